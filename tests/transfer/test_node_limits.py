@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import ctypes
+import mmap
 import os
 import time
-from collections.abc import Callable
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -61,19 +63,22 @@ async def test_transfers_at_once(world: World, limit: int | None, monkeypatch: p
     assert (writing.most == 1, reading.most == 1) == (limit == 1, limit == 1)
 
 
+def is_in_page_cache(path: Path) -> bool:
+    """Asked without reading: a read that may not wait has the kernel fetch the pages, and a fast disk is in time."""
+    with path.open("rb") as file, mmap.mmap(file.fileno(), CHUNK, access=mmap.ACCESS_COPY) as mapped:
+        pages = ctypes.create_string_buffer(CHUNK // mmap.PAGESIZE)
+        assert not ctypes.CDLL(None).mincore(ctypes.byref(ctypes.c_char.from_buffer(mapped)), CHUNK, pages)
+    return all(page & 1 for page in pages.raw)
+
+
 async def test_chunks_leave_the_page_cache(world: World) -> None:
     """Beyond the limit the ones that were not used for longest."""
     node = await world.node("alice")
     node.service.limits = NodeLimits(cache_bytes=2 * CHUNK + CHUNK // 2)
     await world.put(node, os.urandom(12 * CHUNK))
-    out = memoryview(bytearray(CHUNK * 2))
-    ids: list[bytes] = []
-    after = b""
-    while found := node.store.chunk_after(after):
-        after = found[0]
-        ids.append(after)
-    cached: Callable[[bytes], bool] = lambda id_: node.store.read_cached(id_, 0, 4, out) is not None  # noqa: E731
-    assert sum(map(cached, ids)) <= 6  # the kernel keeps some that it is still busy with
+    files = list(node.store.directory.glob("chunks/*/*"))
+    assert len(files) == 12
+    assert 0 < sum(map(is_in_page_cache, files)) <= 6  # the kernel keeps some that it is still busy with
 
 
 def test_which_leave_first() -> None:
