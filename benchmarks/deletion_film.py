@@ -29,7 +29,7 @@ from support.homes import Federation, Home, wait_for
 from collective.catalog.retention.conditions import note_round
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
 from collective.chunks.chunk_file import write_chunk
-from collective.chunks.seal import derive_chunk_key, seal_chunk
+from collective.chunks.encryption import derive_chunk_key, encrypt_chunk
 from collective.cli.demo.film import make_noise
 
 FILM_BYTES, BLOCK_BYTES = 256 << 20, 1 << 20
@@ -42,10 +42,10 @@ ROUND_SECONDS = 3600.0
 def store_chunk(storage: Path, number: int) -> bytes:
     """Put a chunk on the disk of a node that does not run; its id."""
     plain = number.to_bytes(8, "big") * (SIZE_BYTES // 8)
-    chunk = seal_chunk(derive_chunk_key(bytes(32), plain), plain)
-    path = storage / "chunks" / f"{chunk.id[0]:02x}" / f"{chunk.id.hex()}-{len(chunk.sealed)}"
+    chunk = encrypt_chunk(derive_chunk_key(bytes(32), plain), plain)
+    path = storage / "chunks" / f"{chunk.id[0]:02x}" / f"{chunk.id.hex()}-{len(chunk.encrypted)}"
     descriptor = os.open(path, os.O_WRONLY | os.O_CREAT, 0o600)
-    write_chunk(descriptor, chunk.sealed, chunk.hashes)
+    write_chunk(descriptor, chunk.encrypted, chunk.hashes)
     os.close(descriptor)
     return chunk.id
 

@@ -135,15 +135,19 @@ def main() -> None:
         timed("a follower by entries", rows, lambda: pull(alice, bob, store))
         timed("the owner folds a snapshot", rows, lambda: fold(alice.writer, store))
         base = alice.reader.heads()[store].seq
-        for sealed in (False, True):
+        for encrypted in (False, True):
             timed(
-                f"a follower keeps its blocks ({'sealed' if sealed else 'public'})",
+                f"a follower keeps its blocks ({'encrypted' if encrypted else 'public'})",
                 rows,
-                lambda sealed=sealed: keep_blocks(
-                    carol.database, store, base, blocks_here(alice.database, store, base, sealed=sealed), sealed=sealed
+                lambda encrypted=encrypted: keep_blocks(
+                    carol.database,
+                    store,
+                    base,
+                    blocks_here(alice.database, store, base, encrypted=encrypted),
+                    encrypted=encrypted,
                 ),
             )
-        start = partial(start_from, carol.writer, store, alice.own_domain, base, with_sealed=True)
+        start = partial(start_from, carol.writer, store, alice.own_domain, base, with_encrypted=True)
         timed("a follower starts from it", rows, lambda: list(start()))
         sample(bob, store, rows)
         sample(carol, store, rows)

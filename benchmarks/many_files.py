@@ -24,7 +24,7 @@ from collective.catalog import Catalog, holdings
 from collective.catalog.commit import inode_numbers
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
 from collective.chunks import compute_layout_hash, page_name
-from collective.core.layout import CHUNK_ID_BYTES, ChunkReference, decode_page, encode_page, sealed_size
+from collective.core.layout import CHUNK_ID_BYTES, ChunkReference, decode_page, encode_page, encrypted_size
 from collective.daemon.home import Home
 from collective.daemon.runtime import SystemClock
 from collective.identity import load_certificate
@@ -161,9 +161,9 @@ def copy_of_home(folder: Path, files: int, removed: int, into: Path) -> Path:
 
 
 def listed_chunks(catalog: Catalog) -> Iterator[tuple[bytes, int]]:
-    """Ids and sealed sizes of the chunks that a node holds for these files."""
+    """Ids and encrypted sizes of the chunks that a node holds for these files."""
     with catalog.database.each("SELECT page FROM pages WHERE length(page) = ?", PAGE_BYTES) as rows:
         for (page,) in rows:
             for chunk in decode_page(page):
                 if chunk.id is not None:
-                    yield chunk.id, sealed_size(chunk.size_bytes)
+                    yield chunk.id, encrypted_size(chunk.size_bytes)

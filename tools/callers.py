@@ -65,7 +65,7 @@ def callers_page() -> str:
             for number, method in methods.items()
         )
         parts += _section(f"Data connections to a {title}", named)
-    parts.append("\nA [ping](lane.md) is answered to anybody.\n")
+    parts.append("\nA [ping](data-connections.md) is answered to anybody.\n")
     parts += _section("Questions of guests", GUEST.items())
     parts.append(
         "\nEvery answer to a guest has the root certificate and this home's time. An address may ask 30 questions a"

@@ -35,7 +35,7 @@ from collective.identity import (
     save_private_key,
 )
 from collective.identity.invite_code import InviteKeys, invite_keys, parse_invite_code
-from collective.net.lane.guests import LENGTH, MAX_CONNECTIONS, GuestService
+from collective.net.data.guests import LENGTH, MAX_CONNECTIONS, GuestService
 from collective.net.methods import Caller
 from collective.wire import admission_pb2, feed_pb2
 
@@ -200,11 +200,11 @@ async def test_one_use_is_one_home(world: World) -> None:
 class _AtTheDoor(asyncio.Protocol):
     """A connection as the data port hands it over; the handshake before it is tested in tests/net."""
 
-    def __init__(self, door: GuestService) -> None:
-        self._door = door
+    def __init__(self, acceptor: GuestService) -> None:
+        self._acceptor = acceptor
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._door.take(transport)
+        self._acceptor.take(transport)
 
 
 async def _ask_from(address: str, port: int, question: bytes, places: asyncio.Semaphore) -> bytes:
@@ -225,14 +225,14 @@ async def test_homes_at_addresses_of_their_own_share_one_use(world: World) -> No
     offer = await world.offer(keys)
     requests = [request_to_join(world.folder / f"home-{one}", keys, offer, f"home-{one}") for one in range(200)]
     questions = [admission_pb2.GuestRequest(join=request).SerializeToString() for request in requests]
-    door = GuestService(world.service().answer, world.federation.clock, SILENT)
-    server = await asyncio.get_running_loop().create_server(lambda: _AtTheDoor(door), "127.0.0.1", 0)
+    acceptor = GuestService(world.service().answer, world.federation.clock, SILENT)
+    server = await asyncio.get_running_loop().create_server(lambda: _AtTheDoor(acceptor), "127.0.0.1", 0)
     async with server:
         port = server.sockets[0].getsockname()[1]
         places = asyncio.Semaphore(MAX_CONNECTIONS // 2)
         asked = [_ask_from(f"127.0.1.{one + 1}", port, question, places) for one, question in enumerate(questions)]
         answers = await asyncio.gather(*asked)
-    await door.close()
+    await acceptor.close()
     refused = []
     for answer in answers:
         try:

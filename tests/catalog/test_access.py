@@ -20,7 +20,7 @@ def database_bytes(federation: TestFederation, name: str) -> bytes:
 
 
 def test_a_host_learns_no_name(federation: TestFederation) -> None:
-    """bob follows alice's feed sealed: he has every entry and not one name."""
+    """bob follows alice's feed encrypted: he has every entry and not one name."""
     alice, bob = federation.catalogs["alice"], federation.add("bob")
     datastores.create_datastore(alice.writer, b"/media", 0, 0, {})
     put(alice, b"/media/secret-title.mkv", b"secret-words")
@@ -95,7 +95,7 @@ def test_a_grant_opens_what_came_before(federation: TestFederation) -> None:
 
 
 def test_a_grant_that_ends_brings_a_new_key(federation: TestFederation) -> None:
-    """After the end, new entries are sealed under a key that was never wrapped for bob."""
+    """After the end, new entries are encrypted under a key that was never wrapped for bob."""
     alice, bob = federation.catalogs["alice"], federation.add("bob")
     store = datastores.create_datastore(alice.writer, b"/media", 0, 0, {})
     until = int((federation.clock.wall() + 60) * 1000)

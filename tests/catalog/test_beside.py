@@ -59,8 +59,14 @@ def kept_blocks(federation: TestFederation, name: str, store: bytes) -> int:
     """A snapshot of alice's store as it is, its blocks at another member; the base."""
     alice, other = federation.catalogs["alice"], federation.catalogs[name]
     base = fold(alice.writer, store).seq
-    for sealed in (False, True):
-        keep_blocks(other.database, store, base, blocks_here(alice.database, store, base, sealed=sealed), sealed=sealed)
+    for encrypted in (False, True):
+        keep_blocks(
+            other.database,
+            store,
+            base,
+            blocks_here(alice.database, store, base, encrypted=encrypted),
+            encrypted=encrypted,
+        )
     return base
 
 
@@ -72,7 +78,7 @@ def test_a_snapshot_shows_when_it_is_whole(two: tuple[TestFederation, bytes]) ->
         put(alice, b"/media/folder/%d" % number)
     base = kept_blocks(federation, "carol", store)
     before = {path: node for path, node in tree_of(carol).items() if path.startswith(b"/media")}
-    steps = load.start_from(carol.writer, store, alice.own_domain, base, with_sealed=True)
+    steps = load.start_from(carol.writer, store, alice.own_domain, base, with_encrypted=True)
     taken = 0
     for taken, _ in enumerate(steps, 1):
         assert {path: node for path, node in tree_of(carol).items() if path.startswith(b"/media")} == before
@@ -95,7 +101,7 @@ def test_what_is_interrupted_counts_for_nothing(two: tuple[TestFederation, bytes
     before = state_of(carol)
     put(alice, b"/media/later")
     base = kept_blocks(federation, "carol", store)
-    steps = load.start_from(carol.writer, store, alice.own_domain, base, with_sealed=True)
+    steps = load.start_from(carol.writer, store, alice.own_domain, base, with_encrypted=True)
     for _ in range(4):
         next(steps)
     assert left_over(carol) > 0
@@ -163,8 +169,8 @@ def test_a_host_goes_back_without_a_tree(federation: TestFederation) -> None:
     federation.exchange("alice", "bob")  # bob hosts it
     put(alice, b"/media/first")
     base = fold(alice.writer, store).seq
-    keep_blocks(bob.database, store, base, blocks_here(alice.database, store, base, sealed=False), sealed=False)
-    for _ in load.start_from(bob.writer, store, alice.own_domain, base, with_sealed=False):
+    keep_blocks(bob.database, store, base, blocks_here(alice.database, store, base, encrypted=False), encrypted=False)
+    for _ in load.start_from(bob.writer, store, alice.own_domain, base, with_encrypted=False):
         continue
     old = federation.saved_database("alice")
     put(federation.catalogs["alice"], b"/media/lost-and-found")

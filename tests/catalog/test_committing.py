@@ -18,7 +18,7 @@ from collective.catalog.commit.preconditions import NUMBER_FIELDS, token_of
 from collective.catalog.tree.namespace import conflict_name
 from collective.chunks import page_name
 from collective.core.errors import Full, Refused
-from collective.core.layout import ChunkReference, encode_page, sealed_size
+from collective.core.layout import ChunkReference, encode_page, encrypted_size
 from collective.wire import feed_pb2, submit_pb2
 
 BOB, ALICE = "bob.media.collective", "alice.media.collective"
@@ -48,7 +48,7 @@ class Bench:
         return feed_pb2.TreeOperation(id=id_, time_nanoseconds=DAY_NS, **change)  # type: ignore[arg-type]
 
     def commit(
-        self, *operations: feed_pb2.TreeOperation, writer: str = BOB, exact: bool = False
+        self, *operations: feed_pb2.TreeOperation, writer: str = BOB, compare_and_set: bool = False
     ) -> list[submit_pb2.OperationOutcome]:
         staged = [submit_pb2.StagedOperation(operation=operation) for operation in operations]
         outcomes, self.position = commit_operations(
@@ -57,7 +57,7 @@ class Bench:
             staged,
             actor_domain=writer,
             now=self.federation.clock.wall(),
-            exact=exact,
+            compare_and_set=compare_and_set,
         )
         assert len(outcomes) == len(operations)
         return outcomes
@@ -309,7 +309,7 @@ def test_exact_changes_are_told_and_not_done(bench: Bench) -> None:
     """Each with the error number that a file system gives, and the tree as it was."""
     made, folder = bench.make(b"there", data=b"1"), bench.make(b"folder", mode=FOLDER)
     inside = bench.make(b"x", folder.create.inode)
-    assert words(bench.commit(made, folder, inside, exact=True)) == ["APPLIED"] * 3
+    assert words(bench.commit(made, folder, inside, compare_and_set=True)) == ["APPLIED"] * 3
     before = bench.tree()
     number = made.create.inode
     missed = {
@@ -320,7 +320,7 @@ def test_exact_changes_are_told_and_not_done(bench: Bench) -> None:
         errno.ENOTDIR: bench.make(b"x", number),
         errno.EINVAL: bench.move(folder.create.inode, (1, b"folder"), (folder.create.inode, b"y")),
     }
-    outcomes = bench.commit(*missed.values(), exact=True)
+    outcomes = bench.commit(*missed.values(), compare_and_set=True)
     assert words(outcomes) == ["MISSED"] * len(missed)
     assert [outcome.errno for outcome in outcomes] == list(missed)
     assert bench.tree() == before
@@ -418,7 +418,7 @@ def test_versions_come_with_their_layouts(bench: Bench) -> None:
         [staged],
         actor_domain=BOB,
         now=bench.federation.clock.wall(),
-        exact=False,
+        compare_and_set=False,
     )
     assert words(outcomes) == ["APPLIED"]
     assert bench.alice.reader.placed_members(bench.store.feed_id, b"v" * 16) == [BOB, ALICE]
@@ -468,9 +468,12 @@ def test_who_may_not_write_learns_nothing_from_the_refusal(bench: Bench) -> None
         guesses.append({"set_attributes": feed_pb2.SetAttributes(inode=inode, mode=0o600)})
         version = feed_pb2.Content(size_bytes=9, version_id=os.urandom(16))
         guesses.append({"set_content": feed_pb2.SetContent(inode=inode, content=version)})
-    for exact in (True, False):
+    for compare_and_set in (True, False):
         changes = [bench.change(carol, **guess) for guess in guesses]
-        answers = {answer.SerializeToString() for answer in bench.commit(*changes, writer=carol, exact=exact)}
+        answers = {
+            answer.SerializeToString()
+            for answer in bench.commit(*changes, writer=carol, compare_and_set=compare_and_set)
+        }
         assert len(answers) == 1, answers
     assert bench.alice.database.row("SELECT 1 FROM name_detours") is None
 
@@ -497,12 +500,12 @@ def test_the_next_content_of_a_file_is_offered_to_those_that_have_it(bench: Benc
             [staged],
             actor_domain=BOB,
             now=bench.federation.clock.wall(),
-            exact=False,
+            compare_and_set=False,
             choose_members=choose,
         )
         assert words(outcomes) == ["APPLIED"]
         chunks[5] = ChunkReference(os.urandom(32), 8 << 20)
-    chunk_bytes = sealed_size(8 << 20)
+    chunk_bytes = encrypted_size(8 << 20)
     assert asked == [{}, {BOB: chunk_bytes, "carol.media.collective": 600 * chunk_bytes}], "carol has nothing of it yet"
 
 
@@ -525,7 +528,7 @@ def test_a_version_id_that_is_known_is_no_new_content(bench: Bench) -> None:
             [staged],
             actor_domain=writer,
             now=bench.federation.clock.wall(),
-            exact=True,
+            compare_and_set=True,
         )
         return words(outcomes)
 

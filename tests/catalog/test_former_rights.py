@@ -293,7 +293,7 @@ class Bob:
         assert plan.staged
         now = self.federation.clock.wall()
         outcomes, _ = commit_operations(
-            self.alice.writer, self.store, plan.staged, actor_domain=BOB, now=now, exact=False
+            self.alice.writer, self.store, plan.staged, actor_domain=BOB, now=now, compare_and_set=False
         )
         return next((outcome.errno for outcome in outcomes if outcome.outcome != submit_pb2.APPLIED), 0)
 
@@ -347,7 +347,9 @@ def test_copying_takes_a_right_at_both_ends(federation: TestFederation, alice: C
         if layout is not None:
             staged.layout.CopyFrom(layout)
         now = federation.clock.wall()
-        ((outcome,), _) = commit_operations(alice.writer, bob.store, [staged], actor_domain=BOB, now=now, exact=False)
+        ((outcome,), _) = commit_operations(
+            alice.writer, bob.store, [staged], actor_domain=BOB, now=now, compare_and_set=False
+        )
         assert outcome.outcome == submit_pb2.REFUSED
 
 

@@ -10,10 +10,10 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from collective.catalog.commit.preconditions import token_of
 from collective.catalog.entries.entry import (
     build_entry,
+    decrypt_part,
+    decrypt_sub_path,
     key_name_of,
     member_feed_id,
-    open_sealed,
-    open_sub_path,
     operation_hash,
     parse_entry,
     root_feed_id,
@@ -38,7 +38,7 @@ def test_ids() -> None:
 
 
 def test_an_entry_written_once_reads_the_same() -> None:
-    """Header, hash, signature and sealed part of the committed bytes."""
+    """Header, hash, signature and encrypted part of the committed bytes."""
     told = json.loads((GOLDEN / "entry.json").read_text())
     entry = parse_entry(bytes.fromhex(told["entry"]))
     verify_signature(entry, KEY.public_key())
@@ -46,8 +46,8 @@ def test_an_entry_written_once_reads_the_same() -> None:
     assert (entry.header.seq, entry.header.epoch_number, entry.header.lamport) == (8, 3, 41)
     assert entry.header.previous_hash == b"p" * 32
     assert entry.header.key_name == key_name_of(STORE_KEY)
-    sealed = feed_pb2.StoreSealed.FromString(open_sealed(entry, STORE_KEY))
-    assert sealed.operations[0].create.name == b"film.mkv"
+    encrypted = feed_pb2.StoreSealed.FromString(decrypt_part(entry, STORE_KEY))
+    assert encrypted.operations[0].create.name == b"film.mkv"
     public = feed_pb2.StorePublic.FromString(entry.public_part)
     assert public.layouts[0].version_id == b"v" * 16
 
@@ -76,7 +76,7 @@ def test_without_a_sealed_part_the_bytes_are_the_same_each_time() -> None:
 
 
 def staged_operation() -> submit_pb2.StagedOperation:
-    """One of everything that a staged change carries."""
+    """One of everything that a queued change carries."""
     operation = feed_pb2.TreeOperation(
         id=feed_pb2.OperationId(writer="bob.media.collective", random=b"r" * 16),
         actor="client@bob.media.collective",
@@ -102,7 +102,7 @@ def staged_operation() -> submit_pb2.StagedOperation:
 
 
 def test_a_staged_change_reads_the_same() -> None:
-    """What lies staged at one version is sent by the next."""
+    """What lies queued at one version is sent by the next."""
     told = json.loads((GOLDEN / "writing.json").read_text())
     staged = submit_pb2.StagedOperation.FromString(bytes.fromhex(told["staged_operation"]))
     assert staged == staged_operation()
@@ -121,20 +121,20 @@ def test_what_is_derived_from_a_change() -> None:
 
 
 def test_a_folder_in_a_grant_opens_with_the_key() -> None:
-    """A sealed sub-path, and no other key or DataStore opens it."""
-    sealed = bytes.fromhex(json.loads((GOLDEN / "writing.json").read_text())["sealed_sub_path"])
-    assert open_sub_path(STORE_KEY, b"f" * 32, sealed) == b"movies/kids"
-    assert open_sub_path(bytes(32), b"f" * 32, sealed) is None
-    assert open_sub_path(STORE_KEY, b"g" * 32, sealed) is None
+    """An encrypted sub-path, and no other key or DataStore opens it."""
+    encrypted = bytes.fromhex(json.loads((GOLDEN / "writing.json").read_text())["sealed_sub_path"])
+    assert decrypt_sub_path(STORE_KEY, b"f" * 32, encrypted) == b"movies/kids"
+    assert decrypt_sub_path(bytes(32), b"f" * 32, encrypted) is None
+    assert decrypt_sub_path(STORE_KEY, b"g" * 32, encrypted) is None
 
 
 def test_leases_stand_in_the_sealed_part() -> None:
     """Numbers leased by an entry of this form are leased for ever."""
     told = json.loads((GOLDEN / "writing.json").read_text())
-    sealed = feed_pb2.StoreSealed.FromString(bytes.fromhex(told["sealed_with_lease"]))
-    (lease,) = sealed.leases
+    encrypted = feed_pb2.StoreSealed.FromString(bytes.fromhex(told["sealed_with_lease"]))
+    (lease,) = encrypted.leases
     assert (lease.member_domain, lease.first, lease.count) == ("bob.media.collective", 65_538, 65_536)
-    assert sealed.next_number == 131_074
+    assert encrypted.next_number == 131_074
 
 
 def test_epochs_and_snapshots_written_once_read_the_same() -> None:
@@ -151,7 +151,7 @@ def test_epochs_and_snapshots_written_once_read_the_same() -> None:
         public_part=opening.SerializeToString(),
     )
     assert entry.raw.hex() == told["opening_entry"]
-    head = read_head(bytes.fromhex(told["snapshot_head"]), b"s" * 32, sealed=True)
+    head = read_head(bytes.fromhex(told["snapshot_head"]), b"s" * 32, encrypted=True)
     assert (head.base, head.base_lamport) == (base, 8)
     rows = parse_block(bytes.fromhex(told["snapshot_rows"]))
     assert (rows.table, rows.row_count) == ("links", 2)

@@ -34,11 +34,11 @@ class Guesser:
     def number(self, path: bytes) -> int:
         return self.alice.reader.tree.resolve(b"/home" + path).number
 
-    def hand_in(self, *expectations: feed_pb2.Expectation, exact: bool = True, **change: object) -> Outcome:
+    def hand_in(self, *expectations: feed_pb2.Expectation, compare_and_set: bool = True, **change: object) -> Outcome:
         operation = feed_pb2.TreeOperation(id=operation_id(BOB), expectations=expectations, **change)  # type: ignore[arg-type]
         staged = [submit_pb2.StagedOperation(operation=operation)]
         (outcome,), _ = commit_operations(
-            self.alice.writer, self.store, staged, actor_domain=BOB, now=self.now, exact=exact
+            self.alice.writer, self.store, staged, actor_domain=BOB, now=self.now, compare_and_set=compare_and_set
         )
         return outcome
 
@@ -62,20 +62,20 @@ def content(inode: int, guess: bytes) -> feed_pb2.Expectation:
 def test_right_and_wrong_guesses_are_answered_alike(federation: TestFederation, path: bytes) -> None:
     """Names, contents, and which inode numbers are in use."""
     bob = Guesser(federation, path, feed_pb2.WRITE)
-    door = bob.number(b"/door-code")
+    acceptor = bob.number(b"/door-code")
     answers = [
         bob.create(name(1, b"door-code")),
         bob.create(name(1, b"taxes")),
-        bob.create(name(1, b"door-code", door)),
-        bob.create(content(door, b"4711")),
-        bob.create(content(door, b"4712")),
+        bob.create(name(1, b"door-code", acceptor)),
+        bob.create(content(acceptor, b"4711")),
+        bob.create(content(acceptor, b"4712")),
         bob.create(content(bob.number(b"/for-bob/letter"), b"dear")),
         bob.create(content(9_999_999, b"4711")),
     ]
     assert {(one.outcome, one.reason, one.errno, one.name) for one in answers} == {
         (submit_pb2.MISSED, "the file was changed meanwhile", errno.ESTALE, b"")
     }
-    in_use, unused = bob.create(number=door), bob.create(number=9_999_999)
+    in_use, unused = bob.create(number=acceptor), bob.create(number=9_999_999)
     assert in_use == unused
     assert in_use.outcome == submit_pb2.REFUSED
 
@@ -100,7 +100,7 @@ def test_a_file_is_kept_beside_without_telling_what_it_is_called(federation: Tes
     bob = Guesser(federation, b"/home", feed_pb2.WRITE)
     letter = bob.number(b"/for-bob/letter")
     new = feed_pb2.SetContent(inode=letter, content=feed_pb2.Content(size_bytes=4, inline=b"dear"))
-    kept = bob.hand_in(content(letter, b"dear"), exact=False, set_content=new)
+    kept = bob.hand_in(content(letter, b"dear"), compare_and_set=False, set_content=new)
     assert (kept.outcome, kept.name) == (submit_pb2.CONFLICT, b"")
     names = [called for called, _ in bob.alice.reader.tree.list(bob.alice.reader.tree.resolve(b"/home/for-bob").ino)]
     assert len(names) == 2
@@ -121,6 +121,6 @@ def test_what_he_did_himself_he_may_build_upon(federation: TestFederation) -> No
 
 def test_a_reader_is_told_all_of_it(federation: TestFederation) -> None:
     bob = Guesser(federation, b"/home", feed_pb2.READ, feed_pb2.WRITE)
-    door = bob.number(b"/door-code")
-    assert bob.create(name(1, b"taxes"), content(door, b"4711")).outcome == submit_pb2.APPLIED
-    assert bob.create(content(door, b"4712")).reason == "the file was changed meanwhile"
+    acceptor = bob.number(b"/door-code")
+    assert bob.create(name(1, b"taxes"), content(acceptor, b"4711")).outcome == submit_pb2.APPLIED
+    assert bob.create(content(acceptor, b"4712")).reason == "the file was changed meanwhile"

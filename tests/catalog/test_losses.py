@@ -140,7 +140,7 @@ def test_whoever_wrote_into_anothers_datastore_fetches_what_it_lost(federation: 
     change = feed_pb2.TreeOperation(id=id_, create=create, time_nanoseconds=1)
     staged = submit_pb2.StagedOperation(operation=change, layout=layout, pages=[page], key_pages=[b"sealed"])
     outcomes, _ = commit_operations(
-        alice.writer, store.feed_id, [staged], actor_domain=BOB, now=federation.clock.wall(), exact=False
+        alice.writer, store.feed_id, [staged], actor_domain=BOB, now=federation.clock.wall(), compare_and_set=False
     )
     assert [outcome.outcome for outcome in outcomes] == [submit_pb2.APPLIED], outcomes
     holdings.hold(alice.writer, store.feed_id, [layout.version_id])

@@ -43,7 +43,7 @@ def test_chunks_have_a_format_that_every_member_reads(tmp_path: Path) -> None:
 
     def update(catalog: Catalog) -> int:
         """What alice's home may write after a member's was updated."""
-        card = catalog.reader.own_card()
+        card = catalog.reader.own_member_record()
         card.chunk_format = CHACHA20_POLY1305
         catalog.writer.append_member([feed_pb2.MemberOperation(id=operation_id(catalog.own_domain), card=card)])
         federation.sync()

@@ -221,7 +221,7 @@ def test_a_removal_that_waits_for_the_owner_is_not_called_lost(federation: TestF
     federation.sync()
     path = b"/photos/2026/summer/one.jpg"
     plan = plan_path(bob.writer, operation_id(), control_pb2.RemovePath(path=path), "coord@bob.media.collective")
-    outbox.stage(bob.writer, alice.reader.datastores()[0].feed_id, plan.staged, now=federation.clock.wall())
+    outbox.enqueue(bob.writer, alice.reader.datastores()[0].feed_id, plan.staged, now=federation.clock.wall())
     with pytest.raises(Conflict, match="has not received that yet"):
         plan_path(bob.writer, operation_id(), control_pb2.RestoreRemoved(path=path), "coord@bob.media.collective")
     with pytest.raises(Conflict, match="has not received that yet"):

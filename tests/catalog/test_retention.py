@@ -142,7 +142,9 @@ def _anew(alice: Catalog, store: bytes, version: bytes) -> submit_pb2.OperationO
     staged = submit_pb2.StagedOperation(
         operation=feed_pb2.TreeOperation(id=operation_id(alice.own_domain), create=create)
     )
-    (outcome,), _ = commit_operations(alice.writer, store, [staged], actor_domain=alice.own_domain, now=0, exact=False)
+    (outcome,), _ = commit_operations(
+        alice.writer, store, [staged], actor_domain=alice.own_domain, now=0, compare_and_set=False
+    )
     return outcome
 
 
@@ -194,7 +196,7 @@ def test_nothing_is_given_up_while_something_may_come(federation: TestFederation
         "returned": lambda: alice.database._writing.execute(
             "INSERT INTO abandoned VALUES (?, 1, x'00', 9, x'00', x'00', 0, 0)", (store,)
         ),
-        "staged": lambda: outbox.stage(
+        "staged": lambda: outbox.enqueue(
             alice.writer,
             store,
             [submit_pb2.StagedOperation(operation=feed_pb2.TreeOperation(id=operation_id(alice.own_domain)))],

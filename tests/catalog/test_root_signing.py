@@ -45,7 +45,7 @@ def go_on(federation: TestFederation, name: str) -> None:
     take_over(writer, root_key_of(writer))
 
 
-def roster(catalog: Catalog) -> set[str]:
+def member_list(catalog: Catalog) -> set[str]:
     return {member.domain.partition(".")[0] for member in catalog.reader.members()}
 
 
@@ -58,7 +58,7 @@ def test_a_returning_founder_follows_his_deputy(tmp_path: Path) -> None:
     federation.exchange("bob", "carol")
     federation.exchange("zoe", "bob", "carol")
     for catalog in federation.catalogs.values():
-        assert roster(catalog) == {"zoe", "bob", "carol", "dave", "erin"}
+        assert member_list(catalog) == {"zoe", "bob", "carol", "dave", "erin"}
         assert catalog.reader.root_state().signer == f"bob.{FEDERATION}"
         assert not catalog.writer.unverified_feeds()
         assert not catalog.writer.forked_feeds()
@@ -66,7 +66,7 @@ def test_a_returning_founder_follows_his_deputy(tmp_path: Path) -> None:
         admit(federation, "zoe", "fred")
     admit(federation, "bob", "fred")
     federation.exchange("zoe", "bob", "carol")
-    assert "fred" in roster(federation.catalogs["zoe"])
+    assert "fred" in member_list(federation.catalogs["zoe"])
 
 
 def test_a_founder_of_version_0_1_0_takes_it_back(tmp_path: Path) -> None:
@@ -86,13 +86,13 @@ def test_a_founder_of_version_0_1_0_takes_it_back(tmp_path: Path) -> None:
     admit(federation, "zoe", "fred")
     federation.exchange("zoe", "bob", "carol")
     for catalog in federation.catalogs.values():
-        assert roster(catalog) == {"zoe", "bob", "carol", "erin", "fred"}
+        assert member_list(catalog) == {"zoe", "bob", "carol", "erin", "fred"}
         assert catalog.reader.root_state().signer == f"zoe.{FEDERATION}"
         assert not catalog.writer.forked_feeds()
 
 
 def test_only_a_deputy_has_the_key(tmp_path: Path) -> None:
-    """Every member has the entry, and one card opens it."""
+    """Every member has the entry, and one member record opens it."""
     federation = make(tmp_path, ("alice", "bob", "carol"), ("bob",))
     with pytest.raises(Refused, match="no deputy"):
         go_on(federation, "carol")
@@ -128,7 +128,7 @@ def test_separated_deputies_agree(tmp_path: Path, seed: int) -> None:
         signers.pop().partition(".")[0]
     ]
     for catalog in federation.catalogs.values():
-        assert roster(catalog) == admitted
+        assert member_list(catalog) == admitted
         assert not catalog.writer.unverified_feeds()
         assert not catalog.writer.forked_feeds()
     for catalog in federation.catalogs.values():

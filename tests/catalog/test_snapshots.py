@@ -51,16 +51,16 @@ def newest_snapshots(catalog: Catalog) -> list[tuple[object, ...]]:
     return catalog.database.rows("SELECT base_seq, seq FROM snapshots ORDER BY base_seq DESC")
 
 
-def copy_blocks(source: Catalog, target: Catalog, store: bytes, base: int, *, sealed: bool) -> None:
+def copy_blocks(source: Catalog, target: Catalog, store: bytes, base: int, *, encrypted: bool) -> None:
     with source.database.change() as connection:
-        blocks = list(stored_blocks(connection, store, base, sealed=sealed))
-    keep_blocks(target.database, store, base, blocks, sealed=sealed)
+        blocks = list(stored_blocks(connection, store, base, encrypted=encrypted))
+    keep_blocks(target.database, store, base, blocks, encrypted=encrypted)
 
 
-def start(alice: Catalog, target: Catalog, store: bytes, base: int, *, with_sealed: bool = True) -> None:
-    for sealed in (False, True)[: 1 + with_sealed]:
-        copy_blocks(alice, target, store, base, sealed=sealed)
-    for _ in start_from(target.writer, store, "alice.media.collective", base, with_sealed=with_sealed):
+def start(alice: Catalog, target: Catalog, store: bytes, base: int, *, with_encrypted: bool = True) -> None:
+    for encrypted in (False, True)[: 1 + with_encrypted]:
+        copy_blocks(alice, target, store, base, encrypted=encrypted)
+    for _ in start_from(target.writer, store, "alice.media.collective", base, with_encrypted=with_encrypted):
         continue
 
 
@@ -219,12 +219,12 @@ def test_a_host_starts_without_the_tree(folded: tuple[TestFederation, bytes, int
     """Public part alone: layouts are there, entries follow, the tree comes when its blocks do."""
     federation, store, base = folded
     alice, bob = federation.catalogs["alice"], federation.catalogs["bob"]
-    start(alice, bob, store, base, with_sealed=False)
+    start(alice, bob, store, base, with_encrypted=False)
     pull_all(federation, alice, bob)
     assert bob.reader.heads()[store] == alice.reader.heads()[store]
     assert state_of(bob)["versions"] == state_of(alice)["versions"]
     assert state_of(bob)["inodes"] == []
-    copy_blocks(alice, bob, store, base, sealed=True)
+    copy_blocks(alice, bob, store, base, encrypted=True)
     for _ in open_base(bob.writer, store):
         continue
     while maintenance.maintain(bob.writer, federation.clock.wall()):
@@ -232,13 +232,13 @@ def test_a_host_starts_without_the_tree(folded: tuple[TestFederation, bytes, int
     assert tree_of(bob) == tree_of(alice)
 
 
-@pytest.mark.parametrize("sealed", [False, True])
-def test_broken_snapshots_change_nothing(folded: tuple[TestFederation, bytes, int], sealed: bool) -> None:
+@pytest.mark.parametrize("encrypted", [False, True])
+def test_broken_snapshots_change_nothing(folded: tuple[TestFederation, bytes, int], encrypted: bool) -> None:
     """Blocks cut, of another feed, of unknown tables or with names that lead nowhere: refused, in one transaction."""
     federation, store, base = folded
     alice, bob = federation.catalogs["alice"], federation.catalogs["bob"]
     with alice.database.change() as connection:
-        good = list(stored_blocks(connection, store, base, sealed=sealed))
+        good = list(stored_blocks(connection, store, base, encrypted=encrypted))
     other = feed_pb2.SnapshotBlock.FromString(good[0])
     other.head.feed_id = b"o" * 32
     unknown = feed_pb2.SnapshotBlock(table="keys", row_count=0)
@@ -254,14 +254,14 @@ def test_broken_snapshots_change_nothing(folded: tuple[TestFederation, bytes, in
         [*good, good[-1]],
         [good[0], good[1][:-3]],
     ]
-    if sealed:
+    if encrypted:
         bad.append([block for block in good if parse_block(block).table != "inodes"])
     before = state_of(bob)
     for blocks in bad:
-        copy_blocks(alice, bob, store, base, sealed=not sealed)
-        keep_blocks(bob.database, store, base, blocks, sealed=sealed)
+        copy_blocks(alice, bob, store, base, encrypted=not encrypted)
+        keep_blocks(bob.database, store, base, blocks, encrypted=encrypted)
         with pytest.raises((Corrupt, Misconfigured)):
-            list(start_from(bob.writer, store, "alice.media.collective", base, with_sealed=True))
+            list(start_from(bob.writer, store, "alice.media.collective", base, with_encrypted=True))
         while maintenance.sweep(bob.writer):
             continue
         assert state_of(bob) == before
@@ -285,19 +285,20 @@ def test_rows_that_no_entry_can_make_are_refused(
     federation, store, base = folded
     alice, bob = federation.catalogs["alice"], federation.catalogs["bob"]
     before = state_of(bob)
-    for sealed in (False, True):
+    for encrypted in (False, True):
         with alice.database.change() as connection:
             blocks = [
-                feed_pb2.SnapshotBlock.FromString(one) for one in stored_blocks(connection, store, base, sealed=sealed)
+                feed_pb2.SnapshotBlock.FromString(one)
+                for one in stored_blocks(connection, store, base, encrypted=encrypted)
             ]
         for block in blocks:
             for one in block.columns:
                 if (block.table, one.name) == (table, column):
                     (one.integers if isinstance(value, int) else one.strings)[0] = value  # type: ignore[call-overload]
                     one.absent[:] = [index for index in one.absent if index]
-        keep_blocks(bob.database, store, base, (block.SerializeToString() for block in blocks), sealed=sealed)
+        keep_blocks(bob.database, store, base, (block.SerializeToString() for block in blocks), encrypted=encrypted)
     with pytest.raises(Corrupt):
-        list(start_from(bob.writer, store, "alice.media.collective", base, with_sealed=True))
+        list(start_from(bob.writer, store, "alice.media.collective", base, with_encrypted=True))
     while maintenance.sweep(bob.writer):
         continue
     assert state_of(bob) == before
@@ -312,9 +313,9 @@ def test_placements_of_versions_to_come_do_not_stop_the_feed(folded: tuple[TestF
     placed.columns.add(name="domain", strings=[b"bob.media.collective"])
     placed.columns.add(name="rank", integers=[0])
     with alice.database.change() as connection:
-        blocks = [*stored_blocks(connection, store, base, sealed=False), placed.SerializeToString()]
-    keep_blocks(bob.database, store, base, blocks, sealed=False)
-    list(start_from(bob.writer, store, "alice.media.collective", base, with_sealed=False))
+        blocks = [*stored_blocks(connection, store, base, encrypted=False), placed.SerializeToString()]
+    keep_blocks(bob.database, store, base, blocks, encrypted=False)
+    list(start_from(bob.writer, store, "alice.media.collective", base, with_encrypted=False))
     layout = feed_pb2.Layout(
         version_id=b"v" * 16,
         size_bytes=1,
@@ -333,8 +334,8 @@ def test_a_snapshot_does_not_take_back_what_is_here(folded: tuple[TestFederation
     federation, store, base = folded
     bob = federation.catalogs["bob"]
     federation.exchange("alice", "bob")
-    copy_blocks(federation.catalogs["alice"], bob, store, base, sealed=False)
+    copy_blocks(federation.catalogs["alice"], bob, store, base, encrypted=False)
     with pytest.raises(CollectiveError, match="past"):
-        list(start_from(bob.writer, store, "alice.media.collective", base, with_sealed=False))
+        list(start_from(bob.writer, store, "alice.media.collective", base, with_encrypted=False))
     with pytest.raises(Gap):
         federation.catalogs["carol"].receiver.receive(bob.writer.entries_after(store, base)[0])

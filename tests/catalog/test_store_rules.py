@@ -65,7 +65,7 @@ class Bob:
         staged = [submit_pb2.StagedOperation(operation=operation)]
         now = self.federation.clock.wall()
         ((outcome,), _) = commit_operations(
-            self.alice.writer, self.store, staged, actor_domain=self.domain, now=now, exact=True
+            self.alice.writer, self.store, staged, actor_domain=self.domain, now=now, compare_and_set=True
         )
         assert (outcome.outcome == submit_pb2.APPLIED) == (outcome.errno == 0)
         return outcome.errno
@@ -304,7 +304,9 @@ def test_a_members_quota_is_his_alone(federation: TestFederation) -> None:
         operation = feed_pb2.TreeOperation(id=operation_id(bob.own_domain), create=made)
         staged = [submit_pb2.StagedOperation(operation=operation)]
         now = federation.clock.wall()
-        return commit_operations(alice.writer, store, staged, actor_domain=bob.own_domain, now=now, exact=True)[0][0]
+        return commit_operations(
+            alice.writer, store, staged, actor_domain=bob.own_domain, now=now, compare_and_set=True
+        )[0][0]
 
     assert create(b"1", 90).outcome == submit_pb2.APPLIED
     refused = create(b"22", 20)

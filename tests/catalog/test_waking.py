@@ -1,4 +1,5 @@
-"""Waking up: clean or in doubt, what comes back from the others, what is un-applied, handed back and replayed."""
+"""Waking up: clean or in recovery mode, what comes back from the others, what is un-applied, handed back and
+replayed."""
 
 from __future__ import annotations
 
@@ -134,7 +135,7 @@ def test_yesterdays_database_gets_everything_back(three: TestFederation) -> None
 
 
 def test_a_deleted_database_comes_back(three: TestFederation) -> None:
-    """Only heads and keys are left; roster, definitions, keys and tree come from the others."""
+    """Only heads and keys are left; member list, definitions, keys and tree come from the others."""
     store = three.catalogs["alice"].reader.datastores()[0].feed_id
     put(three.catalogs["alice"], b"/media/told")
     three.exchange("alice", "bob", "carol")
@@ -372,7 +373,8 @@ def test_a_crash_in_doubt_stays_in_doubt(three: TestFederation) -> None:
 
 
 def test_a_foreign_entry_stops_signing(three: TestFederation, tmp_path: Path) -> None:
-    """A copy that nothing betrayed meets its own later entries: it stops; started again, it wakes up in doubt."""
+    """A copy that nothing betrayed meets its own later entries: it stops; started again, it wakes up in recovery
+    mode."""
     twin = rebuild(three, three.catalogs["alice"], tmp_path / "twin")
     put(three.catalogs["alice"], b"/media/by-the-first")
     three.exchange("alice", "bob", "carol")
@@ -487,8 +489,8 @@ def test_nobody_waits_for_a_member_that_never_connected(three: TestFederation) -
 
 
 def test_without_a_list_of_contacts_everybody_is_waited_for(three: TestFederation) -> None:
-    """A home of an earlier release that wakes up in doubt has none; it begins one when the doubt is over. Who was
-    excused may have entries all the same, and is on it."""
+    """A home of an earlier release that wakes up in recovery mode has none; it begins one when the doubt is over. Who
+    was excused may have entries all the same, and is on it."""
     admit(three, "dave")
     old = three.saved_database("alice")
     put(three.catalogs["alice"], b"/media/told")

@@ -76,7 +76,7 @@ class Model:
         try:
             position = put(catalog, path, data)
         except (Misconfigured, NotFound, Refused):
-            return  # in doubt, or its own definitions are not back yet
+            return  # in recovery mode, or its own definitions are not back yet
         self.told.append(f"{name} writes {path.decode()} as {position.epoch_number}.{position.seq}")
         content = feed_pb2.Content(size_bytes=len(data), inline=data).SerializeToString()
         self.writes.append(Write(name, content, position.hash))

@@ -18,7 +18,7 @@ from collective.catalog import Catalog, DataStore, Inline, Node, Reader, datasto
 from collective.catalog.commit import inode_numbers, outbox
 from collective.catalog.commit.batch import commit_operations
 from collective.catalog.commit.preconditions import token_of
-from collective.catalog.entries.entry import open_sealed, parse_entry
+from collective.catalog.entries.entry import decrypt_part, parse_entry
 from collective.catalog.requests import versions
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 from collective.catalog.tree.namespace import located
@@ -123,11 +123,12 @@ def check_nothing_overwritten(catalog: Catalog, store: DataStore) -> None:
     for raw in catalog.writer.entries_after(store.feed_id, 0, max_bytes=1 << 30, max_entries=10_000):
         entry = parse_entry(raw)
         key = catalog.reader.store_key(entry.header.key_name)
-        if not entry.sealed_part or key is None:
+        if not entry.encrypted_part or key is None:
             continue
-        sealed = feed_pb2.StoreSealed.FromString(open_sealed(entry, key))
+        encrypted = feed_pb2.StoreSealed.FromString(decrypt_part(entry, key))
         operations |= {
-            entry.header.seq * CHANGES_PER_SEQ + index: operation for index, operation in enumerate(sealed.operations)
+            entry.header.seq * CHANGES_PER_SEQ + index: operation
+            for index, operation in enumerate(encrypted.operations)
         }
     for content, change, removed in catalog.database.rows("SELECT content, replaced_change, removed FROM history"):
         operation = operations[change]  # type: ignore[index]  # an integer
@@ -161,11 +162,16 @@ def test_no_acknowledged_content_is_ever_lost(seed: int) -> None:
 
         def commit(writer: str, staged: list[submit_pb2.StagedOperation]) -> list[submit_pb2.OperationOutcome]:
             return commit_operations(
-                alice.writer, store.feed_id, staged, actor_domain=writer, now=federation.clock.wall(), exact=False
+                alice.writer,
+                store.feed_id,
+                staged,
+                actor_domain=writer,
+                now=federation.clock.wall(),
+                compare_and_set=False,
             )[0]
 
         def deliver() -> None:
-            batch = outbox.staged_batch(bob.writer, store.feed_id, rng.randint(1, 5))
+            batch = outbox.queued_batch(bob.writer, store.feed_id, rng.randint(1, 5))
             outcomes = commit(bob.own_domain, [row.staged for row in batch])
             if rng.random() < 0.7:  # else the answer is lost and all is sent again
                 outbox.note_outcomes(bob.writer, [row.number for row in batch], outcomes)
@@ -180,12 +186,12 @@ def test_no_acknowledged_content_is_ever_lost(seed: int) -> None:
                 case 2 | 3 | 4:
                     change = his.change()
                     if change is not None:
-                        outbox.stage(bob.writer, store.feed_id, [change], now=federation.clock.wall())
+                        outbox.enqueue(bob.writer, store.feed_id, [change], now=federation.clock.wall())
                 case _:
                     deliver()
                     if rng.random() < 0.5:
                         federation.sync()
-        while outbox.staged_batch(bob.writer, store.feed_id):
+        while outbox.queued_batch(bob.writer, store.feed_id):
             deliver()
         federation.sync()
         refused = {
@@ -218,7 +224,12 @@ def test_committing_again_changes_nothing(seed: int) -> None:
 
         def commit(staged: list[submit_pb2.StagedOperation]) -> list[submit_pb2.OperationOutcome]:
             return commit_operations(
-                alice.writer, writer.store.feed_id, staged, actor_domain=alice.own_domain, now=1e9, exact=False
+                alice.writer,
+                writer.store.feed_id,
+                staged,
+                actor_domain=alice.own_domain,
+                now=1e9,
+                compare_and_set=False,
             )[0]
 
         for _ in range(20):
@@ -235,8 +246,8 @@ def test_committing_again_changes_nothing(seed: int) -> None:
 
 
 @law(15)
-@given(seed=st.integers(0, 2**32), exact=st.booleans())
-def test_whatever_a_member_sends_is_answered(seed: int, exact: bool) -> None:
+@given(seed=st.integers(0, 2**32), compare_and_set=st.booleans())
+def test_whatever_a_member_sends_is_answered(seed: int, compare_and_set: bool) -> None:
     """Nonsense and malice from one who may write: each change is answered, the tree stays whole, and what was answered
     with yes is what the entry did."""
     rng = random.Random(seed)
@@ -268,11 +279,16 @@ def test_whatever_a_member_sends_is_answered(seed: int, exact: bool) -> None:
                     )
                 changes.append(submit_pb2.StagedOperation(operation=operation))
             outcomes, _ = commit_operations(
-                alice.writer, store.feed_id, changes, actor_domain=bob.own_domain, now=1e9, exact=exact
+                alice.writer,
+                store.feed_id,
+                changes,
+                actor_domain=bob.own_domain,
+                now=1e9,
+                compare_and_set=compare_and_set,
             )
             for outcome in outcomes:
                 assert bool(outcome.errno) == (outcome.outcome in (submit_pb2.REFUSED, submit_pb2.MISSED))
-                assert not exact or outcome.outcome != submit_pb2.CONFLICT
+                assert not compare_and_set or outcome.outcome != submit_pb2.CONFLICT
                 absorbed += outcome.outcome in (submit_pb2.APPLIED, submit_pb2.CONFLICT)
             check_tree(alice)
         assert state_of(alice)["refused"] == []

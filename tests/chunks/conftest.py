@@ -8,19 +8,19 @@ from pathlib import Path
 
 import pytest
 
-from collective.chunks import ChunkStore, SealedChunk, derive_chunk_key, seal_chunk
+from collective.chunks import ChunkStore, EncryptedChunk, derive_chunk_key, encrypt_chunk
 
 SECRET = bytes(range(32))
-MakeChunk = Callable[[int, int], SealedChunk]
+MakeChunk = Callable[[int, int], EncryptedChunk]
 
 
 @pytest.fixture
 def make_chunk() -> MakeChunk:
-    """(seed, plain size) -> a sealed chunk, the same for the same seed and size."""
+    """(seed, plain size) -> an encrypted chunk, the same for the same seed and size."""
 
-    def make(seed: int, size_bytes: int) -> SealedChunk:
+    def make(seed: int, size_bytes: int) -> EncryptedChunk:
         plain = random.Random(seed).randbytes(size_bytes)
-        return seal_chunk(derive_chunk_key(SECRET, plain), plain)
+        return encrypt_chunk(derive_chunk_key(SECRET, plain), plain)
 
     return make
 

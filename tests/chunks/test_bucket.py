@@ -15,13 +15,13 @@ from obstore.exceptions import GenericError
 from obstore.store import MemoryStore
 from support.clocks import ManualClock
 
-from collective.chunks import ChunkStore, SealedChunk
+from collective.chunks import ChunkStore, EncryptedChunk
 from collective.chunks.bucket import ABSENT_SECONDS, MOST_FAILURES, ROUND_SECONDS, Bucket, StoredObject
 from collective.chunks.object_index import ObjectIndex, ObjectName
 from collective.core.errors import Corrupt, Misconfigured, NotFound, Unreachable
-from collective.core.layout import SEALED_SEGMENT_BYTES
+from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 
-MakeChunk = Callable[[int, int], SealedChunk]
+MakeChunk = Callable[[int, int], EncryptedChunk]
 DOWN = "Server returned non-2xx status code: 503 Service Unavailable: <Code>SlowDown</Code>"
 
 
@@ -90,22 +90,25 @@ def world(tmp_path: Path) -> World:
 async def test_a_chunk_in_a_bucket_is_read_as_from_a_disk(world: World, make_chunk: MakeChunk) -> None:
     store = world.open()
     chunk = make_chunk(1, 300_000)
-    assert await store.put(chunk.id, chunk.sealed) is False
-    assert await store.put(chunk.id, chunk.sealed) is True
+    assert await store.put(chunk.id, chunk.encrypted) is False
+    assert await store.put(chunk.id, chunk.encrypted) is True
     with pytest.raises(Corrupt, match="not the ones"):
-        await store.put(make_chunk(2, 5).id, chunk.sealed)
+        await store.put(make_chunk(2, 5).id, chunk.encrypted)
     await store.close()
     store = world.open()
-    memory = memoryview(bytearray(2 * SEALED_SEGMENT_BYTES))
-    assert store.read_segments(chunk.id, 1, 2, memory) == chunk.sealed[SEALED_SEGMENT_BYTES : 3 * SEALED_SEGMENT_BYTES]
+    memory = memoryview(bytearray(2 * ENCRYPTED_SEGMENT_BYTES))
+    assert (
+        store.read_segments(chunk.id, 1, 2, memory)
+        == chunk.encrypted[ENCRYPTED_SEGMENT_BYTES : 3 * ENCRYPTED_SEGMENT_BYTES]
+    )
     assert store.read_hashes(chunk.id) == chunk.hashes
     whole = memoryview(bytearray(400_000))
-    assert store.read_short(chunk.id, len(chunk.sealed), 0, 1, whole, hashes=True) is None
-    listed, end = store.read_short_from_disk(chunk.id, len(chunk.sealed), 0, 1, whole, hashes=True)
+    assert store.read_short(chunk.id, len(chunk.encrypted), 0, 1, whole, hashes=True) is None
+    listed, end = store.read_short_from_disk(chunk.id, len(chunk.encrypted), 0, 1, whole, hashes=True)
     assert whole[:listed] == chunk.hashes
-    assert whole[listed:end] == chunk.sealed[:SEALED_SEGMENT_BYTES]
+    assert whole[listed:end] == chunk.encrypted[:ENCRYPTED_SEGMENT_BYTES]
     store.check(chunk.id)
-    assert store.delete([chunk.id]) == len(chunk.sealed)
+    assert store.delete([chunk.id]) == len(chunk.encrypted)
     assert world.names() == []
     with pytest.raises(NotFound):
         store.read_hashes(chunk.id)
@@ -130,9 +133,9 @@ async def test_a_broken_object_is_set_aside_and_comes_again_under_another_name(
 ) -> None:
     store = world.open()
     chunk = make_chunk(1, 100_000)
-    await store.put(chunk.id, chunk.sealed)
+    await store.put(chunk.id, chunk.encrypted)
     [name] = world.names()
-    world.objects.put(name, bytes(len(chunk.sealed) + 65), use_multipart=False)
+    world.objects.put(name, bytes(len(chunk.encrypted) + 65), use_multipart=False)
     with pytest.raises(Corrupt):
         store.check(chunk.id)
     assert store.missing(b"", 10) == [chunk.id]
@@ -142,7 +145,7 @@ async def test_a_broken_object_is_set_aside_and_comes_again_under_another_name(
     assert store.missing(b"", 10) == [chunk.id]
     store.look()
     assert not store.has(chunk.id)  # the listing shows it still
-    await store.put(chunk.id, chunk.sealed)
+    await store.put(chunk.id, chunk.encrypted)
     store.check(chunk.id)
     assert store.status().quarantined_count == 0
     assert len(world.names()) == 2
@@ -155,12 +158,12 @@ async def test_an_hour_without_the_store_loses_nothing_and_states_nothing_lost(
     store = world.open()
     chunks = [make_chunk(seed, 1000) for seed in range(20)]
     for chunk in chunks:
-        await store.put(chunk.id, chunk.sealed)
-    memory = memoryview(bytearray(SEALED_SEGMENT_BYTES))
+        await store.put(chunk.id, chunk.encrypted)
+    memory = memoryview(bytearray(ENCRYPTED_SEGMENT_BYTES))
     world.objects.down = True
     for _ in range(MOST_FAILURES):
         with pytest.raises(Unreachable, match=r"503 Service Unavailable \(SlowDown\)"):
-            await store.put(make_chunk(99, 1000).id, make_chunk(99, 1000).sealed)
+            await store.put(make_chunk(99, 1000).id, make_chunk(99, 1000).encrypted)
     assert store.status().free_bytes == 0
     for _ in range(7):
         world.clock.advance(ABSENT_SECONDS)
@@ -188,7 +191,7 @@ async def test_what_others_delete_is_missing_once_it_was_not_found_twice(world: 
     store = world.open()
     kept, gone = make_chunk(1, 1000), make_chunk(2, 1000)
     for chunk in (kept, gone):
-        await store.put(chunk.id, chunk.sealed)
+        await store.put(chunk.id, chunk.encrypted)
     MemoryStore.delete(world.objects, next(name for name in world.names() if gone.id.hex() in name))
     with pytest.raises(Unreachable):
         store.read_hashes(gone.id)
@@ -205,7 +208,7 @@ async def test_the_older_of_two_nodes_on_one_bucket_stops(world: World, make_chu
     """The newer begins with all that is there. Started again, the older does not take the bucket back by itself."""
     older = world.open()
     chunk = make_chunk(1, 1000)
-    await older.put(chunk.id, chunk.sealed)
+    await older.put(chunk.id, chunk.encrypted)
     older.look()
     newer = world.open("node-03")
     assert newer.has(chunk.id)
@@ -228,7 +231,7 @@ async def test_another_bucket_is_refused_and_a_new_index_needs_a_whole_listing(
 ) -> None:
     store = world.open()
     chunk = make_chunk(1, 1000)
-    await store.put(chunk.id, chunk.sealed)
+    await store.put(chunk.id, chunk.encrypted)
     await store.close()
     full, world.objects = world.objects, Objects()
     with pytest.raises(Misconfigured, match="not the bucket that was here before"):
@@ -250,7 +253,7 @@ async def test_a_chunk_deleted_while_its_folder_is_compared_does_not_come_back(
     """It would count as stored, and whoever sends it again would be told that it is here."""
     store = world.open()
     chunk = make_chunk(1, 1000)
-    await store.put(chunk.id, chunk.sealed)
+    await store.put(chunk.id, chunk.encrypted)
     world.clock.advance(ROUND_SECONDS)
     read, deleting = ObjectIndex.objects, []
 
@@ -267,7 +270,7 @@ async def test_a_chunk_deleted_while_its_folder_is_compared_does_not_come_back(
         store.look()
     deleting[0].join()
     assert not store.has(chunk.id)
-    assert await store.put(chunk.id, chunk.sealed) is False
+    assert await store.put(chunk.id, chunk.encrypted) is False
     store.check(chunk.id)
     await store.close()
 
@@ -277,7 +280,7 @@ async def test_what_is_in_the_bucket_besides_comes_into_the_index(world: World, 
     compared."""
     store = world.open()
     chunk = make_chunk(1, 1000)
-    await store.put(chunk.id, chunk.sealed)
+    await store.put(chunk.id, chunk.encrypted)
     [name] = world.names()
     await store.close()
     other = World(world.folder / "other")
@@ -286,11 +289,11 @@ async def test_what_is_in_the_bucket_besides_comes_into_the_index(world: World, 
     store = other.open()
     assert store.status().chunk_count == 1
     second = make_chunk(2, 1000)
-    await store.put(second.id, second.sealed)
+    await store.put(second.id, second.encrypted)
     [added] = set(other.names()) - {name, "chunks/ab/notes.txt"}
-    sealed = bytes(other.objects.get(added).bytes())
+    encrypted = bytes(other.objects.get(added).bytes())
     store.delete([second.id])
-    other.objects.put(added, sealed, use_multipart=False)
+    other.objects.put(added, encrypted, use_multipart=False)
     other.clock.advance(ROUND_SECONDS)
     other.objects.unlisted = "chunks/ff"
     store.look()

@@ -11,10 +11,10 @@ from urllib.parse import parse_qs, unquote, urlsplit
 import pytest
 from support.clocks import ManualClock
 
-from collective.chunks import ChunkStore, SealedChunk
+from collective.chunks import ChunkStore, EncryptedChunk
 from collective.chunks.bucket import ABSENT_SECONDS, ROUND_SECONDS
 from collective.core.errors import Corrupt, Unreachable
-from collective.core.layout import SEALED_SEGMENT_BYTES
+from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 from collective.daemon import object_stores
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.object_stores import open_bucket
@@ -114,7 +114,7 @@ def answers(monkeypatch: pytest.MonkeyPatch) -> Iterator[type[Answers]]:
 
 @pytest.mark.parametrize("trouble", ["403", "half a document", "connection closed", "names missing"])
 async def test_nothing_is_lost_and_nothing_stated_lost(
-    answers: type[Answers], trouble: str, tmp_path: Path, make_chunk: Callable[[int, int], SealedChunk]
+    answers: type[Answers], trouble: str, tmp_path: Path, make_chunk: Callable[[int, int], EncryptedChunk]
 ) -> None:
     """For an hour; and all is there afterwards."""
     clock = ManualClock()
@@ -122,7 +122,7 @@ async def test_nothing_is_lost_and_nothing_stated_lost(
     store = ChunkStore(bucket, capacity_bytes=1 << 30)
     chunks = [make_chunk(seed, 1000) for seed in range(3)]
     for chunk in chunks:
-        await store.put(chunk.id, chunk.sealed)
+        await store.put(chunk.id, chunk.encrypted)
     answers.trouble = trouble
     clock.advance(ROUND_SECONDS)
     for _ in range(7):
@@ -141,14 +141,14 @@ async def test_nothing_is_lost_and_nothing_stated_lost(
 
 
 async def test_an_object_that_is_too_short_is_broken_and_an_answer_is_not(
-    answers: type[Answers], tmp_path: Path, make_chunk: Callable[[int, int], SealedChunk]
+    answers: type[Answers], tmp_path: Path, make_chunk: Callable[[int, int], EncryptedChunk]
 ) -> None:
     clock = ManualClock()
     bucket = open_bucket(HomeFolder(tmp_path), "node-02", "node-02@alice.media.collective", "s3://films/a", clock)
     store = ChunkStore(bucket, capacity_bytes=1 << 30)
     chunks = [make_chunk(seed, 300_000) for seed in range(4)]
     for chunk in chunks:
-        await store.put(chunk.id, chunk.sealed)
+        await store.put(chunk.id, chunk.encrypted)
     answers.trouble = "short answers"
     for read in (store.check, store.read_hashes):
         with pytest.raises(Unreachable, match="too short"):
@@ -158,7 +158,7 @@ async def test_an_object_that_is_too_short_is_broken_and_an_answer_is_not(
     for name in answers.objects:
         if chunks[0].id.hex() not in name:
             answers.objects[name] = answers.objects[name][:100_000]
-    memory = memoryview(bytearray(4 * SEALED_SEGMENT_BYTES))
+    memory = memoryview(bytearray(4 * ENCRYPTED_SEGMENT_BYTES))
     with pytest.raises(Corrupt, match="too short"):
         store.check(chunks[1].id)
     with pytest.raises(Corrupt, match="too short"):

@@ -12,12 +12,12 @@ from collective.chunks.index import ChunkIndex
 
 def test_what_is_deleted_is_gone_and_can_come_again(tmp_path: Path) -> None:
     """Its bytes are free, also after a restart; what is not there is passed over."""
-    sealed = [os.urandom(5000 + number) for number in range(3)]
-    ids = [chunk_id(hash_segments(memoryview(one))) for one in sealed]
+    encrypted = [os.urandom(5000 + number) for number in range(3)]
+    ids = [chunk_id(hash_segments(memoryview(one))) for one in encrypted]
 
     async def run() -> None:
         store = ChunkStore.open(tmp_path, capacity_bytes=1 << 20)
-        for id_, one in zip(ids, sealed, strict=True):
+        for id_, one in zip(ids, encrypted, strict=True):
             await store.put(id_, one)
         assert store.delete([ids[0], os.urandom(32), ids[0]]) == 5000
         assert [store.has(id_) for id_ in ids] == [False, True, True]
@@ -26,7 +26,7 @@ def test_what_is_deleted_is_gone_and_can_come_again(tmp_path: Path) -> None:
         assert len(list(tmp_path.rglob("*-500?"))) == 2
         store = ChunkStore.open(tmp_path, capacity_bytes=1 << 20)
         assert not store.has(ids[0])
-        assert not await store.put(ids[0], sealed[0])
+        assert not await store.put(ids[0], encrypted[0])
         assert store.has(ids[0])
         await store.close()
 

@@ -15,11 +15,11 @@ import pytest
 from support import fork_server
 from support.poor_machine import unavailable
 
-from collective.chunks import ChunkStore, SealedChunk
+from collective.chunks import ChunkStore, EncryptedChunk
 from collective.chunks.disk import Disk
 from collective.core.errors import Full, Misconfigured
 
-MakeChunk = Callable[[int, int], SealedChunk]
+MakeChunk = Callable[[int, int], EncryptedChunk]
 WRITER = Path(__file__).with_name("write_chunks.py")
 SIZES = (1, 1000, 65_536, 200_000, 1_000_000)  # as in the writer
 KILLS = 8
@@ -106,7 +106,7 @@ async def test_a_write_whose_sync_fails_is_a_failed_write(
     for seed in range(30):
         chunk = make_chunk(seed, SIZES[seed % len(SIZES)])
         assert store.has(chunk.id) == (seed in kept)
-        assert await store.put(chunk.id, chunk.sealed) == (seed in kept)
+        assert await store.put(chunk.id, chunk.encrypted) == (seed in kept)
         store.check(chunk.id)
     await store.close()
 
@@ -155,7 +155,7 @@ async def test_a_disk_that_fills_up_refuses_early_and_works_again_when_there_is_
     refused = []
     for chunk in chunks:
         try:
-            await store.put(chunk.id, chunk.sealed)
+            await store.put(chunk.id, chunk.encrypted)
             kept.append(chunk)
         except Full:
             refused.append(chunk)
@@ -163,7 +163,7 @@ async def test_a_disk_that_fills_up_refuses_early_and_works_again_when_there_is_
     assert os.statvfs(small_disk).f_bavail * os.statvfs(small_disk).f_frsize >= 300 << 10
     assert store.status().free_bytes < 200_000 + 64
     ballast.unlink()
-    assert await store.put(refused[0].id, refused[0].sealed) is False
+    assert await store.put(refused[0].id, refused[0].encrypted) is False
     for chunk in kept:
         store.check(chunk.id)
     await store.close()
@@ -176,7 +176,7 @@ async def test_a_disk_that_is_fuller_than_it_said_fails_the_write_and_keeps_the_
     monkeypatch.setattr(Disk, "free_bytes", lambda _self: 1 << 40)
     store = ChunkStore.open(small_disk, capacity_bytes=1 << 40)
     chunks = [make_chunk(seed, 300_000) for seed in range(20)]
-    answers = await asyncio.gather(*(store.put(chunk.id, chunk.sealed) for chunk in chunks), return_exceptions=True)
+    answers = await asyncio.gather(*(store.put(chunk.id, chunk.encrypted) for chunk in chunks), return_exceptions=True)
     assert {type(answer) for answer in answers} == {bool, Full}
     assert names_in(small_disk / "tmp") == []
     for chunk, answer in zip(chunks, answers, strict=True):
@@ -189,7 +189,7 @@ async def test_a_disk_that_is_fuller_than_it_said_fails_the_write_and_keeps_the_
 async def test_a_disk_that_is_not_mounted_is_not_written_under(small_disk: Path, make_chunk: MakeChunk) -> None:
     store = ChunkStore.open(small_disk, capacity_bytes=1 << 40)
     chunk = make_chunk(1, 100)
-    await store.put(chunk.id, chunk.sealed)
+    await store.put(chunk.id, chunk.encrypted)
     marker = store.marker
     await store.close()
     unmount(small_disk)
@@ -203,12 +203,12 @@ async def test_a_disk_taken_away_while_it_is_in_use_fails_and_forgets_nothing(
 ) -> None:
     store = ChunkStore.open(small_disk, capacity_bytes=1 << 40)
     chunk, other = make_chunk(1, 100), make_chunk(2, 100)
-    await store.put(chunk.id, chunk.sealed)
+    await store.put(chunk.id, chunk.encrypted)
     unmount(small_disk, "--lazy")
     with pytest.raises(Misconfigured):
         store.read_hashes(chunk.id)
     with pytest.raises(Misconfigured):
-        await store.put(other.id, other.sealed)
+        await store.put(other.id, other.encrypted)
     assert store.has(chunk.id)
     assert not store.has(other.id)
     assert names_in(small_disk) == []

@@ -18,13 +18,13 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from collective.chunks import (
     ChunkStore,
     compute_layout_hash,
+    decrypt_key_page,
     derive_chunk_key,
     derive_store_secret,
-    open_key_page,
+    encrypt_chunk,
+    encrypt_key_page,
     page_name,
     rank_hosts,
-    seal_chunk,
-    seal_key_page,
 )
 from collective.core.layout import CHACHA20_POLY1305, ChunkReference, encode_page
 from collective.wire import feed_pb2
@@ -47,12 +47,12 @@ def forms() -> dict[str, object]:
     """Every form of the room, made now from fixed inputs."""
     secret = derive_store_secret(MEMBER_SECRET, STORE_ID)
     small_key, large_key = derive_chunk_key(secret, SMALL), derive_chunk_key(secret, LARGE)
-    small, large = seal_chunk(small_key, SMALL), seal_chunk(large_key, LARGE)
+    small, large = encrypt_chunk(small_key, SMALL), encrypt_chunk(large_key, LARGE)
     public = encode_page([ChunkReference(large.id, len(LARGE)), ChunkReference(None, 8 << 20)])
-    keys = seal_key_page(STORE_KEY, [large_key, None])
+    keys = encrypt_key_page(STORE_KEY, [large_key, None])
     chacha_key = derive_chunk_key(secret, LARGE, CHACHA20_POLY1305)
-    chacha = seal_chunk(chacha_key, LARGE)
-    mixed_keys = seal_key_page(STORE_KEY, [chacha_key, None, large_key])
+    chacha = encrypt_chunk(chacha_key, LARGE)
+    mixed_keys = encrypt_key_page(STORE_KEY, [chacha_key, None, large_key])
     layout = feed_pb2.Layout(
         size_bytes=len(LARGE) + (8 << 20),
         chunk_size_bytes=8 << 20,
@@ -63,19 +63,19 @@ def forms() -> dict[str, object]:
         "store secret": secret.hex(),
         "small chunk": {
             "key": small_key.hex(),
-            "sealed": bytes(small.sealed).hex(),
+            "sealed": bytes(small.encrypted).hex(),
             "hashes": small.hashes.hex(),
             "id": small.id.hex(),
         },
         "large chunk": {
             "key": large_key.hex(),
-            "blake3 of sealed": blake3(large.sealed).hexdigest(),
+            "blake3 of sealed": blake3(large.encrypted).hexdigest(),
             "hashes": large.hashes.hex(),
             "id": large.id.hex(),
         },
         "large chunk of format 2": {
             "key": chacha_key.hex(),
-            "blake3 of sealed": blake3(chacha.sealed).hexdigest(),
+            "blake3 of sealed": blake3(chacha.encrypted).hexdigest(),
             "hashes": chacha.hashes.hex(),
             "id": chacha.id.hex(),
         },
@@ -116,13 +116,15 @@ async def test_a_disk_written_by_an_earlier_version_is_read(golden: Any, tmp_pat
 def test_the_golden_chunk_opens_by_the_document_alone(golden: Any) -> None:
     """As another program would, knowing docs/protocol/chunks.md and none of our code."""
     chunk = golden["small chunk"]
-    key, sealed = bytes.fromhex(chunk["key"]), bytes.fromhex(chunk["sealed"])
+    key, encrypted = bytes.fromhex(chunk["key"]), bytes.fromhex(chunk["sealed"])
     store_secret = blake3(b"collective store secret 1\0" + STORE_ID, key=MEMBER_SECRET).digest()
     assert key == blake3(b"\x01" + SMALL, key=store_secret).digest()
-    assert chunk["hashes"] == blake3(sealed).hexdigest()
-    assert chunk["id"] == blake3(blake3(sealed).digest(), derive_key_context="collective 2026 chunk id 1").hexdigest()
+    assert chunk["hashes"] == blake3(encrypted).hexdigest()
+    assert (
+        chunk["id"] == blake3(blake3(encrypted).digest(), derive_key_context="collective 2026 chunk id 1").hexdigest()
+    )
     nonce = bytes(7) + (0).to_bytes(4, "big") + b"\x01"
-    assert AESGCM(key).decrypt(nonce, sealed, None) == SMALL
+    assert AESGCM(key).decrypt(nonce, encrypted, None) == SMALL
     large = golden["large chunk"]
     first = AESGCM(bytes.fromhex(large["key"])).encrypt(bytes(12), LARGE[:65_536], None)
     last = AESGCM(bytes.fromhex(large["key"])).encrypt(bytes(7) + bytes([0, 0, 0, 1, 1]), LARGE[65_536:], None)
@@ -150,5 +152,5 @@ def test_the_golden_chunk_of_format_2_opens_by_the_document_alone(golden: Any) -
 
 
 def test_the_golden_key_page_opens(golden: Any) -> None:
-    keys = open_key_page(STORE_KEY, bytes.fromhex(golden["key page"]["page"]))
+    keys = decrypt_key_page(STORE_KEY, bytes.fromhex(golden["key page"]["page"]))
     assert keys == (bytes.fromhex(golden["large chunk"]["key"]), None)

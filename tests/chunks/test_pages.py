@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from collective.chunks import compute_layout_hash, open_key_page, page_name, seal_key_page
+from collective.chunks import compute_layout_hash, decrypt_key_page, encrypt_key_page, page_name
 from collective.core.errors import Corrupt
 from collective.core.layout import CHUNKS_PER_PAGE
 from collective.wire import feed_pb2
@@ -20,9 +20,9 @@ KEYS = st.lists(st.one_of(st.none(), AES_KEYS, CHACHA_KEYS), max_size=20)
 @given(keys=KEYS)
 @settings(max_examples=50, deadline=None)
 def test_keys_come_back_from_their_page_and_holes_as_holes(keys: list[bytes | None]) -> None:
-    page = seal_key_page(STORE_KEY, keys)
-    assert open_key_page(STORE_KEY, page) == tuple(keys)
-    assert page_name(seal_key_page(STORE_KEY, keys)) == page_name(page)
+    page = encrypt_key_page(STORE_KEY, keys)
+    assert decrypt_key_page(STORE_KEY, page) == tuple(keys)
+    assert page_name(encrypt_key_page(STORE_KEY, keys)) == page_name(page)
     assert page[0] == max(
         [1, *(2 for key in keys if key and len(key) == 33)]
     )  # else earlier versions could not open it
@@ -30,36 +30,36 @@ def test_keys_come_back_from_their_page_and_holes_as_holes(keys: list[bytes | No
 
 def test_a_full_page_holds_512_keys_and_not_one_more() -> None:
     keys = [number.to_bytes(32, "big") for number in range(1, CHUNKS_PER_PAGE + 1)]
-    assert open_key_page(STORE_KEY, seal_key_page(STORE_KEY, keys)) == tuple(keys)
+    assert decrypt_key_page(STORE_KEY, encrypt_key_page(STORE_KEY, keys)) == tuple(keys)
     keys[7] = b"\x02" + keys[7]
-    assert open_key_page(STORE_KEY, seal_key_page(STORE_KEY, keys)) == tuple(keys)
+    assert decrypt_key_page(STORE_KEY, encrypt_key_page(STORE_KEY, keys)) == tuple(keys)
     with pytest.raises(ValueError, match="512"):
-        seal_key_page(STORE_KEY, [*keys, None])
+        encrypt_key_page(STORE_KEY, [*keys, None])
 
 
 def test_a_key_of_another_length_is_refused() -> None:
     with pytest.raises(ValueError, match="32"):
-        seal_key_page(STORE_KEY, [b"short"])
+        encrypt_key_page(STORE_KEY, [b"short"])
 
 
 @pytest.mark.parametrize("key", [b"k" * 32, b"\x02" + b"k" * 32])
 def test_every_flipped_byte_and_every_cut_of_a_key_page_is_corrupt(key: bytes) -> None:
-    page = seal_key_page(STORE_KEY, [key, None])
+    page = encrypt_key_page(STORE_KEY, [key, None])
     for at in range(len(page)):
         broken = bytearray(page)
         broken[at] ^= 1
         with pytest.raises(Corrupt):
-            open_key_page(STORE_KEY, bytes(broken))
+            decrypt_key_page(STORE_KEY, bytes(broken))
         with pytest.raises(Corrupt):
-            open_key_page(STORE_KEY, page[:at])
+            decrypt_key_page(STORE_KEY, page[:at])
 
 
 def test_another_datastores_key_opens_nothing_and_makes_another_page() -> None:
     keys = [b"k" * 32]
-    page = seal_key_page(STORE_KEY, keys)
+    page = encrypt_key_page(STORE_KEY, keys)
     with pytest.raises(Corrupt):
-        open_key_page(bytes(32), page)
-    assert seal_key_page(bytes(32), keys)[1:33] != page[1:33]
+        decrypt_key_page(bytes(32), page)
+    assert encrypt_key_page(bytes(32), keys)[1:33] != page[1:33]
 
 
 def layout() -> feed_pb2.Layout:

@@ -12,10 +12,10 @@ from pathlib import Path
 import pytest
 from support.seeds import seeds
 
-from collective.chunks import SealedChunk, derive_chunk_key, seal_chunk
+from collective.chunks import EncryptedChunk, derive_chunk_key, encrypt_chunk
 from collective.chunks.cache_room import CachedFile, CacheRoom, choose_victims
 from collective.chunks.read_cache import EDGES, KEPT, NEW, CachedRun, ReadCache, open_found
-from collective.core.layout import SEALED_SEGMENT_BYTES, SEGMENT_BYTES, segment_count
+from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, SEGMENT_BYTES, segment_count
 from collective.core.sizes import MIB
 
 SECRET = bytes(range(32))
@@ -28,10 +28,10 @@ class Sample:
     def __init__(self, chance: random.Random, size_bytes: int) -> None:
         self.plain = chance.randbytes(size_bytes)
         self.key = derive_chunk_key(SECRET, self.plain)
-        self.sealed: SealedChunk = seal_chunk(self.key, self.plain)
+        self.encrypted: EncryptedChunk = encrypt_chunk(self.key, self.plain)
 
     def run(self, first: int, count: int, *, is_edge: bool = False) -> CachedRun:
-        return CachedRun(self.sealed.id, len(self.plain), first, count, is_edge)
+        return CachedRun(self.encrypted.id, len(self.plain), first, count, is_edge)
 
     def any_run(self, chance: random.Random) -> CachedRun:
         count = segment_count(len(self.plain))
@@ -39,12 +39,12 @@ class Sample:
         return self.run(first, chance.randint(1, count - first), is_edge=chance.random() < 0.3)
 
     def write(self, cache: ReadCache, run: CachedRun) -> None:
-        start = run.first * SEALED_SEGMENT_BYTES
-        cache.write(run, self.sealed.hashes, self.sealed.sealed[start : start + run.sealed_bytes])
+        start = run.first * ENCRYPTED_SEGMENT_BYTES
+        cache.write(run, self.encrypted.hashes, self.encrypted.encrypted[start : start + run.encrypted_bytes])
 
     def check(self, cache: ReadCache, run: CachedRun) -> int:
         """Read; what is found must be the content. The mask of what was found."""
-        into, out = memoryview(bytearray(run.sealed_bytes)), memoryview(bytearray(run.count * SEGMENT_BYTES))
+        into, out = memoryview(bytearray(run.encrypted_bytes)), memoryview(bytearray(run.count * SEGMENT_BYTES))
         hashes = cache.load(run, into)
         found = open_found(run, self.key, hashes, into, out) if hashes else 0
         for index in range(run.count):
@@ -184,7 +184,7 @@ def test_limit_and_room_on_the_disk_are_kept(tmp_path: Path, monkeypatch: pytest
         clock += 1
         sample = Sample(chance, 200_000)
         run = sample.run(0, 4)
-        if room.take(run.sealed_bytes):
+        if room.take(run.encrypted_bytes):
             sample.write(cache, run)
         assert _taken(tmp_path) <= limit
     assert _taken(tmp_path) > limit // 2

@@ -9,27 +9,27 @@ from pathlib import Path
 
 import pytest
 
-from collective.chunks import ChunkStore, Scrubber, SealedChunk
+from collective.chunks import ChunkStore, EncryptedChunk, Scrubber
 from collective.chunks.disk import Disk
 
-MakeChunk = Callable[[int, int], SealedChunk]
+MakeChunk = Callable[[int, int], EncryptedChunk]
 
 
-async def filled(store: ChunkStore, make_chunk: MakeChunk, count: int) -> list[SealedChunk]:
+async def filled(store: ChunkStore, make_chunk: MakeChunk, count: int) -> list[EncryptedChunk]:
     chunks = sorted((make_chunk(seed, 984) for seed in range(count)), key=lambda chunk: chunk.id)
-    await asyncio.gather(*(store.put(chunk.id, chunk.sealed) for chunk in chunks))
+    await asyncio.gather(*(store.put(chunk.id, chunk.encrypted) for chunk in chunks))
     return chunks
 
 
-def path_of(store: ChunkStore, chunk: SealedChunk) -> Path:
-    name = f"{chunk.id.hex()}-{len(chunk.sealed)}"
+def path_of(store: ChunkStore, chunk: EncryptedChunk) -> Path:
+    name = f"{chunk.id.hex()}-{len(chunk.encrypted)}"
     return store.directory / "chunks" / name[:2] / name
 
 
 async def test_a_walk_reads_every_chunk_once_at_the_rate_and_begins_again(
     store: ChunkStore, make_chunk: MakeChunk
 ) -> None:
-    await filled(store, make_chunk, 10)  # of 1,000 sealed bytes
+    await filled(store, make_chunk, 10)  # of 1,000 encrypted bytes
     scrubber = Scrubber(store, bytes_per_second=2000)
     checked = []
     for second in range(8):
@@ -75,7 +75,7 @@ async def test_broken_short_and_missing_chunks_are_told_and_set_aside(store: Chu
     assert (scrubber.checked, scrubber.broken) == (10, 3)
     assert store.status().chunk_count == 7
     for chunk in (flipped, short, missing):
-        assert await store.put(chunk.id, chunk.sealed) is False
+        assert await store.put(chunk.id, chunk.encrypted) is False
     assert scrubber.tick(2.0) == []
 
 

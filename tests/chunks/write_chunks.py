@@ -15,7 +15,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 from collective.chunks import ChunkStore, group_commit
-from collective.chunks.seal import derive_chunk_key, seal_chunk
+from collective.chunks.encryption import derive_chunk_key, encrypt_chunk
 from collective.core.errors import CollectiveError
 
 SECRET = bytes(range(32))
@@ -26,9 +26,9 @@ AT_ONCE = 12
 async def write(store: ChunkStore, seeds: Iterator[int]) -> None:
     for seed in seeds:
         plain = random.Random(seed).randbytes(SIZES[seed % len(SIZES)])
-        chunk = seal_chunk(derive_chunk_key(SECRET, plain), plain)
+        chunk = encrypt_chunk(derive_chunk_key(SECRET, plain), plain)
         try:
-            await store.put(chunk.id, chunk.sealed)
+            await store.put(chunk.id, chunk.encrypted)
         except CollectiveError as error:
             print(error, file=sys.stderr)
             answer = f"failed {seed} {type(error).__name__} {'here' if store.has(chunk.id) else 'absent'}"

@@ -30,7 +30,7 @@ def alice(founded: Path, tmp_path: Path) -> Home:
 
 
 def test_a_bare_name_is_translated_with_a_warning(alice: Home) -> None:
-    """As owner and as whom a grant is for, a member in the roster or one to come."""
+    """As owner and as whom a grant is for, a member in the member list or one to come."""
     made = alice.ok("datastore", "create", "/media", "--owner", "Alice", "--json")
     assert made.json["owner"] == "alice@media.collective"
     assert "deprecated" in made.err

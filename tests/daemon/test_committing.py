@@ -1,4 +1,5 @@
-"""A mount's way out over a real lane: leases asked back, sessions that end, what a crash and a clean stop leave."""
+"""A mount's way out over a real data connection: leases asked back, sessions that end, what a crash and a clean stop
+leave."""
 
 from __future__ import annotations
 
@@ -13,7 +14,7 @@ from collective.core.address import FederatedAddress
 from collective.core.errors import Refused, Unreachable
 from collective.core.observe import SILENT
 from collective.daemon.mount import coordinator_client, process
-from collective.daemon.mount.coordinator_client import LaneCommitter
+from collective.daemon.mount.coordinator_client import CoordinatorClient
 from collective.daemon.runtime import SystemClock
 from collective.identity import (
     ComponentKind,
@@ -24,8 +25,8 @@ from collective.identity import (
     generate_leaf_key,
 )
 from collective.mount.coordinator_interface import PlainContent
-from collective.net.lane.responses import LaneCaller
-from collective.net.lane.server import LaneConnection, LaneServer, connect_lane
+from collective.net.data.responses import DataCaller
+from collective.net.data.server import DataConnection, DataServer, open_data_connection
 from collective.transfer.nodes.free_space import StorageSpace
 from collective.transfer.writes import lease_service as serve_leases
 from collective.transfer.writes import lease_table as leases
@@ -45,7 +46,7 @@ async def until(condition: Callable[[], bool]) -> None:
             await asyncio.sleep(0.005)
 
 
-async def leased(mount: LaneCommitter, inode: int) -> float:
+async def leased(mount: CoordinatorClient, inode: int) -> float:
     """Ask for a lease as a mount does, again and again; how long it took."""
     began = CLOCK.monotonic()
     async with asyncio.timeout(PATIENCE_SECONDS):
@@ -56,13 +57,13 @@ async def leased(mount: LaneCommitter, inode: int) -> float:
 
 async def changed(coordinator: Coordinator, inode: int) -> None:
     """A command's change of a directory."""
-    async with coordinator.service.changing(None, [(STORE, inode)], exact=True):
+    async with coordinator.service.changing(None, [(STORE, inode)], compare_and_set=True):
         return
 
 
 @dataclass
 class Coordinator:
-    """A lane server with a lease service, and the mounts that are connected to it."""
+    """A data connection server with a lease service, and the mounts that are connected to it."""
 
     credentials: Callable[[str, ComponentKind], Credentials]
     trust: TrustStore
@@ -80,7 +81,7 @@ class Coordinator:
             space=lambda: StorageSpace(100, 40),
             journals=lambda: self.journals,
         )
-        self.server = LaneServer(
+        self.server = DataServer(
             self.credentials("coord", ComponentKind.COORDINATOR),
             self.trust,
             lease_handlers(self.service),
@@ -88,8 +89,8 @@ class Coordinator:
         )
         self.port = await self.server.start("127.0.0.1", self.port)
 
-    async def dial(self, side: Any, handlers: Any) -> LaneConnection:
-        return await connect_lane(
+    async def dial(self, side: Any, handlers: Any) -> DataConnection:
+        return await open_data_connection(
             "127.0.0.1",
             self.port,
             credentials=self.credentials("client", ComponentKind.CLIENT),
@@ -101,9 +102,9 @@ class Coordinator:
 
     async def mount(
         self, journal: int = 0, unsent: Sequence[int] = ()
-    ) -> tuple[LaneCommitter, list[int], asyncio.Task[None]]:
+    ) -> tuple[CoordinatorClient, list[int], asyncio.Task[None]]:
         """A connected committer, the directories it was asked back, and the task that keeps it."""
-        made = LaneCommitter(None, journal, CLOCK, SILENT)  # type: ignore[arg-type]  # dialling is replaced
+        made = CoordinatorClient(None, journal, CLOCK, SILENT)  # type: ignore[arg-type]  # dialling is replaced
         recalled: list[int] = []
 
         async def give_up(store_id: bytes, inode: int) -> None:
@@ -193,9 +194,9 @@ async def test_a_mount_that_stands_still_loses_its_leases_after_the_term(
     await leased(first, 1)
     session = first.session
     resumed = asyncio.Event()
-    renew = LaneCommitter._renew
+    renew = CoordinatorClient._renew
 
-    async def stuck(self: LaneCommitter, *, first: bool = False) -> None:
+    async def stuck(self: CoordinatorClient, *, first: bool = False) -> None:
         if self is standing:
             await resumed.wait()
         await renew(self, first=first)
@@ -204,7 +205,7 @@ async def test_a_mount_that_stands_still_loses_its_leases_after_the_term(
         await resumed.wait()
 
     standing = first
-    monkeypatch.setattr(LaneCommitter, "_renew", stuck)
+    monkeypatch.setattr(CoordinatorClient, "_renew", stuck)
     first.on_recall(never)
     await leased(second, 1)
     assert first.leases_valid_until() < CLOCK.monotonic(), "the holder stopped before"
@@ -267,7 +268,7 @@ async def test_a_mount_does_not_rest_where_the_coordinator_knows_no_rest(
     """An older one would end its session after a term."""
     renew = LeaseService.renew
 
-    async def as_before(self: LeaseService, caller: LaneCaller, request: lane_pb2.RenewRequest) -> lane_pb2.RenewReply:
+    async def as_before(self: LeaseService, caller: DataCaller, request: lane_pb2.RenewRequest) -> lane_pb2.RenewReply:
         assert not request.rests
         reply = await renew(self, caller, request)
         reply.ClearField("may_rest")
@@ -319,20 +320,20 @@ async def test_a_restart_is_another_session(coordinator: Coordinator) -> None:
 
 
 async def test_what_a_dead_mount_left_comes_before_all_others(coordinator: Coordinator) -> None:
-    """A journal has nobody: no lease is lent and no exact change made, until its heir is there; the directories in
-    which the heir has changes to send are its own until it has sent them."""
+    """A journal has nobody: no lease is lent and no compare-and-set change made, until its recovery process is there;
+    the directories in which the recovery process has changes to send are its own until it has sent them."""
     coordinator.journals = {1: False, 2: True}
     await coordinator.start()
     coordinator.service.look()
     second, _, _ = await coordinator.mount(journal=2)
     waiting = [asyncio.create_task(leased(second, inode)) for inode in (1, 5)]
-    exact = asyncio.create_task(changed(coordinator, 9))
+    compare_and_set = asyncio.create_task(changed(coordinator, 9))
     await until(lambda: coordinator.service.table.lapses_in(1, CLOCK.monotonic()) > 0)
-    coordinator.journals = {1: True, 2: True}  # the heir has it, and said nothing yet
+    coordinator.journals = {1: True, 2: True}  # the recovery process has it, and said nothing yet
     coordinator.service.look()
-    assert not any(task.done() for task in (*waiting, exact))
+    assert not any(task.done() for task in (*waiting, compare_and_set))
     heir, asked, _ = await coordinator.mount(journal=1, unsent=[1])
-    await asyncio.gather(*waiting, exact)
+    await asyncio.gather(*waiting, compare_and_set)
     assert asked == [1], "asked back before the other had it, and nothing else"
     assert heir.session
 
@@ -341,7 +342,7 @@ async def test_an_exact_change_waits_for_an_heir_only_so_long(
     coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Then it says why; a change that was promised already is made all the same."""
-    monkeypatch.setattr(serve_leases, "EXACT_WAIT_SECONDS", 0.3)
+    monkeypatch.setattr(serve_leases, "COMPARE_AND_SET_WAIT_SECONDS", 0.3)
     monkeypatch.setattr(serve_leases, "WAIT_SECONDS", 0.3)
     coordinator.journals = {1: False}
     await coordinator.start()
@@ -350,7 +351,7 @@ async def test_an_exact_change_waits_for_an_heir_only_so_long(
     assert await mount.lease_directory(STORE, 1) is None
     with pytest.raises(Unreachable, match="a mount that died"):
         await changed(coordinator, 1)
-    async with coordinator.service.changing(None, [(STORE, 1)], exact=False):
+    async with coordinator.service.changing(None, [(STORE, 1)], compare_and_set=False):
         assert coordinator.service.orphaned_journals.open
 
 
@@ -372,7 +373,7 @@ async def test_whoever_changes_a_directory_recalls_it_first(coordinator: Coordin
     await coordinator.start()
     first, recalled, _ = await coordinator.mount()
     await leased(first, 1)
-    async with coordinator.service.changing(None, [(STORE, 1), (STORE, 7)], exact=True):
+    async with coordinator.service.changing(None, [(STORE, 1), (STORE, 7)], compare_and_set=True):
         assert recalled == [1]
         waiting = asyncio.create_task(leased(first, 7))
         await asyncio.sleep(0)
@@ -383,8 +384,8 @@ async def test_whoever_changes_a_directory_recalls_it_first(coordinator: Coordin
 async def test_a_promised_change_is_made_all_the_same(
     coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An exact change gives up on a holder that does not answer, a replay goes on after a term."""
-    monkeypatch.setattr(serve_leases, "EXACT_WAIT_SECONDS", 0.5)
+    """An compare-and-set change gives up on a holder that does not answer, a replay goes on after a term."""
+    monkeypatch.setattr(serve_leases, "COMPARE_AND_SET_WAIT_SECONDS", 0.5)
     await coordinator.start()
     first, _, _ = await coordinator.mount()
 
@@ -394,9 +395,9 @@ async def test_a_promised_change_is_made_all_the_same(
     first.on_recall(never)
     await leased(first, 1)
     with pytest.raises(Unreachable, match="another mount"):
-        async with coordinator.service.changing(None, [(STORE, 1)], exact=True):
+        async with coordinator.service.changing(None, [(STORE, 1)], compare_and_set=True):
             raise AssertionError("it was not given up")
-    async with coordinator.service.changing(None, [(STORE, 1)], exact=False):
+    async with coordinator.service.changing(None, [(STORE, 1)], compare_and_set=False):
         assert coordinator.service.table.holder((STORE, 1), CLOCK.monotonic()) is not None
 
 
@@ -416,7 +417,7 @@ async def test_a_certificate_that_ended_refuses_no_change(coordinator: Coordinat
     await coordinator.start()
     mount, _, _ = await coordinator.mount()
     assert mount._line is not None
-    sent = asyncio.create_task(mount.submit(STORE, [submit_pb2.StagedOperation()], exact=False))
+    sent = asyncio.create_task(mount.submit(STORE, [submit_pb2.StagedOperation()], compare_and_set=False))
     await asyncio.sleep(0)
     mount._line.refuse(Refused("the certificate of coord@alice.media.collective is not trusted: it has expired"))
     with pytest.raises(Unreachable, match="has expired"):
@@ -430,7 +431,7 @@ async def test_a_mistake_on_the_way_to_the_coordinator_ends_no_mount(
     await coordinator.start()
     mistakes = [ValueError("negative file descriptor"), KeyError("plan")]
 
-    async def dial(side: Any, handlers: Any) -> LaneConnection:
+    async def dial(side: Any, handlers: Any) -> DataConnection:
         if mistakes:
             raise mistakes.pop()
         return await coordinator.dial(side, handlers)

@@ -11,7 +11,7 @@ from support.clocks import ManualClock
 
 from collective.core.errors import CollectiveError, NotFound, Refused, Unreachable
 from collective.daemon.mount.owners_names import OwnersNames
-from collective.net.lane.requests import LaneReply
+from collective.net.data.requests import DataReply
 from collective.net.paths.table import Paths
 from collective.transfer.peers.client import PeerCalls
 from collective.wire import feed_pb2, lane_pb2, submit_pb2
@@ -48,12 +48,12 @@ class Owner:
     def answers(self, method: int) -> bool:
         return self.is_of_today
 
-    async def call(self, method: int, head: bytes, body: bytes, **limits: object) -> LaneReply:
+    async def call(self, method: int, head: bytes, body: bytes, **limits: object) -> DataReply:
         assert method == lane_pb2.LANE_RESERVE_NAME
         self.asked.append(submit_pb2.ReserveNameRequest.FromString(body))
         if isinstance(self.answer, CollectiveError):
             raise self.answer
-        return LaneReply(
+        return DataReply(
             submit_pb2.ReserveNameReply(granted=self.answer, taken=self.taken).SerializeToString(), memoryview(b"")
         )
 

@@ -31,10 +31,10 @@ from collective.identity import (
     save_certificate,
 )
 from collective.net.calls import REGISTER_NODE
-from collective.net.lane import guests
-from collective.net.lane.dial import Dialer
-from collective.net.lane.guests import GuestService
-from collective.net.lane.server import LaneServer
+from collective.net.data import guests
+from collective.net.data.dial import Dialer
+from collective.net.data.guests import GuestService
+from collective.net.data.server import DataServer
 from collective.net.paths.table import Paths
 from collective.transfer.nodes.ticket_sessions import NodePolicy
 from collective.wire import admission_pb2, control_pb2
@@ -72,7 +72,7 @@ class Coordinator:
     async def answer_guests(self) -> int:
         """The data port."""
         own = self.credentials("coord", ComponentKind.COORDINATOR, CLOCK.wall())
-        server = LaneServer(own, self.trust, {}, clock=CLOCK, guests=GuestService(self._answer, CLOCK, SILENT))
+        server = DataServer(own, self.trust, {}, clock=CLOCK, guests=GuestService(self._answer, CLOCK, SILENT))
         self.closers.append(server.stop)
         return await server.start("127.0.0.1", 0)
 
@@ -96,7 +96,7 @@ class Coordinator:
 
         own = self.credentials("coord", ComponentKind.COORDINATOR, CLOCK.wall())
         handlers = {REGISTER_NODE.number: REGISTER_NODE.answered_by(register)}
-        server = LaneServer(own, self.trust, handlers, clock=CLOCK)
+        server = DataServer(own, self.trust, handlers, clock=CLOCK)
         self.closers.append(server.stop)
         return await server.start("127.0.0.1", 0)
 

@@ -37,7 +37,7 @@ async def test_a_home_is_back_when_its_disk_is(nodes: tuple[str, ...], monkeypat
         await asyncio.Event().wait()
 
     side = SimpleNamespace(
-        fetcher=SimpleNamespace(absences=absences, lanes=SimpleNamespace(get=dial)),
+        fetcher=SimpleNamespace(absences=absences, connections=SimpleNamespace(get=dial)),
         coordinators=SimpleNamespace(call=ping, located=lambda domain, node: node),
         book=SimpleNamespace(domains=lambda own: [BOB], endpoints=lambda domain: []),
         credentials=SimpleNamespace(identity=SimpleNamespace(member_domain="alice.media.collective")),

@@ -453,6 +453,6 @@ def test_a_member_that_names_feeds_without_end_takes_no_memory() -> None:
     for batch in range(20):
         heads = [feed_head(b"%032d" % (batch * 1024 + number), Head(1, b"e", 1, b"h")) for number in range(1024)]
         liar.engine._outbox.to(other.name, single="digest", answer=True).digest.CopyFrom(Digest(heads=heads))
-        for _, raw in liar.engine._outbox.take(liar.engine._seal):
+        for _, raw in liar.engine._outbox.take(liar.engine._encrypt):
             other.receive(liar.name, raw)
     assert 0 < len(other.engine.membership.peers[liar.name].known) <= MOST_KNOWN + 1024

@@ -72,8 +72,8 @@ class Ground:
         put(bob, b"/photos/two", b"second")
         forger.define(feed_id=STORE, path=b"/mallory", key_name=key_name_of(KEY))
         for catalog in (alice, bob):
-            card_key = catalog.writer.own.wrapping_key.public_key().public_bytes_raw()
-            forger.say(forger.operation(key_wrap=wrap_for(STORE, KEY, catalog.own_domain, card_key)))
+            wrapping_key = catalog.writer.own.wrapping_key.public_key().public_bytes_raw()
+            forger.say(forger.operation(key_wrap=wrap_for(STORE, KEY, catalog.own_domain, wrapping_key)))
         start = feed_pb2.StorePublic(start=feed_pb2.StoreStart(member_feed_id=forger.member_feed))
         forger.sign(STORE, start.SerializeToString())
         forger.tell()
@@ -172,7 +172,7 @@ def look_into(catalog: Catalog) -> None:
 
 
 def find_members(catalog: Catalog) -> None:
-    """Whatever the cards say of pledges and nodes, a new version is placed, its writer's home first."""
+    """Whatever the member records say of pledges and nodes, a new version is placed, its writer's home first."""
     choose = member_chooser(catalog, cast(Any, SimpleNamespace(all=tuple)), catalog.own_domain)
     for store in catalog.reader.datastores():
         if store.owner == catalog.own_domain:
@@ -183,7 +183,7 @@ def find_members(catalog: Catalog) -> None:
 @law(15, database=None)
 @given(number=st.integers(0, 1 << 32))
 def test_generated_entries_leave_everybody_at_work(ground: Ground, number: int) -> None:
-    """Member entries, definitions, cards, store entries and snapshots, all validly signed."""
+    """Member entries, definitions, member records, store entries and snapshots, all validly signed."""
     odd = OddMessages(Random(number), ground.known)
     with tempfile.TemporaryDirectory(dir=MEMORY) as folder:
         forger = ground.copy(Path(folder))
@@ -236,11 +236,16 @@ def say_something(forger: Forger, odd: OddMessages) -> None:
             public.layouts.append(odd.make(feed_pb2.Layout, a_layout()))
             create = feed_pb2.Create(parent=1, name=b"file", inode=odd.rng.randrange(2, 99), mode=0o100644)
             operation = feed_pb2.TreeOperation(id=operation_id("mallory"), create=odd.make(feed_pb2.Create, create))
-            sealed = odd.make(feed_pb2.StoreSealed)
-            sealed.operations.append(operation)
-            plain = odd.rng.choice([sealed.SerializeToString(), os.urandom(40)])
+            encrypted = odd.make(feed_pb2.StoreSealed)
+            encrypted.operations.append(operation)
+            plain = odd.rng.choice([encrypted.SerializeToString(), os.urandom(40)])
             forger.sign(
-                STORE, public.SerializeToString(), sealed=plain, store_key=KEY, lamport=lamport, wall_milliseconds=wall
+                STORE,
+                public.SerializeToString(),
+                encrypted=plain,
+                store_key=KEY,
+                lamport=lamport,
+                wall_milliseconds=wall,
             )
             return
     forger.sign(forger.member_feed, body, lamport=lamport, wall_milliseconds=wall)
@@ -269,15 +274,17 @@ def start_from_something(catalog: Catalog, odd: OddMessages) -> bool:
     """A snapshot of mallory's DataStore in which any value may be odd; whether it was taken."""
     chance = odd.rng.choice([0.0, 0.01, 0.02, 0.1])
     base = feed_pb2.Position(epoch_number=1, epoch_id=b"e" * 16, seq=1 << 20, hash=b"h" * 32)
-    for sealed, tables in ((False, PUBLIC_TABLES), (True, TREE_TABLES)):
-        head = feed_pb2.SnapshotHead(format=1, feed_id=STORE, base=base, sealed=sealed)
+    for encrypted, tables in ((False, PUBLIC_TABLES), (True, TREE_TABLES)):
+        head = feed_pb2.SnapshotHead(format=1, feed_id=STORE, base=base, sealed=encrypted)
         blocks = [
             feed_pb2.SnapshotBlock(head=odd.make(feed_pb2.SnapshotHead, head) if odd.rng.random() < chance else head)
         ]
         blocks += [odd_block(table, odd, chance) for table in tables if table.name in ROWS]
-        keep_blocks(catalog.database, STORE, base.seq, (block.SerializeToString() for block in blocks), sealed=sealed)
+        keep_blocks(
+            catalog.database, STORE, base.seq, (block.SerializeToString() for block in blocks), encrypted=encrypted
+        )
     try:
-        list(start_from(catalog.writer, STORE, f"mallory.{FEDERATION}", base.seq, with_sealed=True))
+        list(start_from(catalog.writer, STORE, f"mallory.{FEDERATION}", base.seq, with_encrypted=True))
     except CollectiveError:
         return False
     return True
@@ -318,8 +325,8 @@ def test_a_device_that_there_is_not_hides_no_folder(ground: Ground, tmp_path: Pa
     """One in a folder would make it unreadable in every mount."""
     forger = ground.copy(tmp_path)
     create = feed_pb2.Create(parent=1, name=b"device", inode=9, mode=0o020644, rdev=1 << 63)
-    sealed = feed_pb2.StoreSealed(operations=[feed_pb2.TreeOperation(id=operation_id("mallory"), create=create)])
-    forger.sign(STORE, b"", sealed=sealed.SerializeToString(), store_key=KEY)
+    encrypted = feed_pb2.StoreSealed(operations=[feed_pb2.TreeOperation(id=operation_id("mallory"), create=create)])
+    forger.sign(STORE, b"", encrypted=encrypted.SerializeToString(), store_key=KEY)
     forger.tell()
     for catalog in forger.federation.catalogs.values():
         assert b"/mallory/device" in tree_of(catalog)

@@ -155,21 +155,22 @@ class TestTrustStore:
         assert store.verify(before, now=federation.now)
 
     def test_a_roster_ends_a_rotation(self, federation: Any) -> None:
-        """The CA in the roster takes the old one's place at once; a restarted store does not take the old one back."""
+        """The CA in the member list takes the old one's place at once; a restarted store does not take the old one
+        back."""
         running = federation.trust()
         before, old = federation.leaf("bob"), federation.members["bob"].certificate
         assert running.verify(before, now=federation.now)
         federation.now += 60
         new = federation.admit("bob").certificate
         after = federation.leaf("bob")
-        with pytest.raises(Refused):  # before the roster tells of it
+        with pytest.raises(Refused):  # before the member list tells of it
             running.verify(after, [new], now=federation.now)
         cuts: list[int] = []
         running.subscribe(lambda: cuts.append(1))
         restarted = TrustStore(federation.root.certificate, "alice.collective.local")
-        roster = [("bob.collective.local", new, False)]
+        member_list = [("bob.collective.local", new, False)]
         for store in (running, restarted):
-            store.set_roster(roster)
+            store.set_member_list(member_list)
             assert store.verify(after, now=federation.now)
             for presented in ([], [old], [new, old]):
                 with pytest.raises(Refused, match="not trusted"):
@@ -177,10 +178,10 @@ class TestTrustStore:
         assert cuts, "open connections are judged again"
         cuts.clear()
         with patch("collective.identity.trust.read_authority") as reading:
-            running.set_roster(roster)
+            running.set_member_list(member_list)
         assert not cuts, "the same roster again changes nothing"
         assert not reading.called, "it comes after nearly every entry"
-        running.set_roster([("bob.collective.local", new, True)])
+        running.set_member_list([("bob.collective.local", new, True)])
         with pytest.raises(Refused, match="removed"):
             running.verify(after, [new], now=federation.now)
 

@@ -29,7 +29,7 @@ from collective.core.errors import CollectiveError
 from collective.core.layout import decode_page
 from collective.daemon.runtime import SystemClock
 from collective.identity import Credentials, TrustStore
-from collective.net.lane.server import LaneConnection, connect_lane
+from collective.net.data.server import DataConnection, open_data_connection
 from collective.net.rpc.client import Channels
 from collective.net.rpc.server import contract_methods
 from collective.wire import control_pb2, lane_pb2, submit_pb2
@@ -44,7 +44,7 @@ LARGE_CALLS_BYTES = (30 << 20, 50 << 20, 60 << 20)
 CALL_SECONDS = 5
 AT_ONCE = 16
 FILM_BYTES = 300_000
-SEALED_BYTES = range(FILM_BYTES + 1, FILM_BYTES + 20_000)  # with tags and hashes
+ENCRYPTED_BYTES = range(FILM_BYTES + 1, FILM_BYTES + 20_000)  # with tags and hashes
 ASKED_OVER_DATA: dict[int, type[Message]] = {
     lane_pb2.LANE_PRESENT: lane_pb2.PresentRequest,
     lane_pb2.LANE_PRESENT_PAGE: lane_pb2.PresentPageRequest,
@@ -67,7 +67,7 @@ class Member:
         self._alice = alice
         self._keys = Credentials.load(home.path / "identity", "coord")
         self._trust = TrustStore(self._keys.root, self._keys.identity.member_domain)
-        self._lanes: dict[str, LaneConnection] = {}
+        self._connections: dict[str, DataConnection] = {}
         self._connecting = asyncio.Lock()
         self._channels: Channels | None = None
 
@@ -93,17 +93,17 @@ class Member:
         """The same over a data connection. Some methods want their request in the head, some in the body, and those
         that read a page there."""
         async with self._connecting:
-            lane = self._lanes.get(part)
-            if lane is None or lane.is_closed:
-                lane = self._lanes[part] = await self._connect(part)
+            connection = self._connections.get(part)
+            if connection is None or connection.is_closed:
+                connection = self._connections[part] = await self._connect(part)
         raw = request.SerializeToString()
         body = page if method in (lane_pb2.LANE_PRESENT_PAGE, lane_pb2.LANE_OPEN_READ) else raw
-        reply = await lane.call(method, raw, body, timeout_seconds=CALL_SECONDS)
+        reply = await connection.call(method, raw, body, timeout_seconds=CALL_SECONDS)
         return bytes(reply.head) + bytes(reply.body)
 
-    async def _connect(self, part: str) -> LaneConnection:
+    async def _connect(self, part: str) -> DataConnection:
         port = self._alice.ports[1 if part == "coord" else 2]
-        return await connect_lane(
+        return await open_data_connection(
             "127.0.0.1",
             port,
             credentials=self._keys,
@@ -113,8 +113,8 @@ class Member:
         )
 
     async def close(self) -> None:
-        for lane in self._lanes.values():
-            await lane.close()
+        for connection in self._connections.values():
+            await connection.close()
         if self._channels is not None:
             await self._channels.close()
 
@@ -145,9 +145,9 @@ class Asked:
             ((self.store, self.version),) = database.execute("SELECT feed_id, version_id FROM versions").fetchall()
             keys = [key for (key,) in database.execute("SELECT key FROM keys")]
         files = (path for path in self.alice.path.rglob("*") if path.is_file())
-        (chunk,) = [path for path in files if path.stat().st_size in SEALED_BYTES]
-        self.sealed = [chunk.read_bytes()[at : at + 32] for at in range(5_000, FILM_BYTES, 50_000)]
-        self.secrets = [NAME, CONTENT, *keys, *self.sealed]
+        (chunk,) = [path for path in files if path.stat().st_size in ENCRYPTED_BYTES]
+        self.encrypted = [chunk.read_bytes()[at : at + 32] for at in range(5_000, FILM_BYTES, 50_000)]
+        self.secrets = [NAME, CONTENT, *keys, *self.encrypted]
         self.runner = asyncio.Runner()
 
     async def open_film(self, member: str) -> control_pb2.OpenVersionReply:
@@ -251,7 +251,7 @@ async def ask_all(asked: Asked, seed: int) -> int:
             await asyncio.gather(*(ask(asked.members[name], *call) for call in calls[at : at + AT_ONCE]))
     node = [call for call in calls if call[:2] == ("node-01", str(lane_pb2.LANE_OPEN_READ))]
     await ask(asked.members["reader"], *node[-1])
-    assert asked.sealed[0] in read[0], "the same call gives the film to who may read it"
+    assert asked.encrypted[0] in read[0], "the same call gives the film to who may read it"
     return answered
 
 

@@ -14,7 +14,7 @@ from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError
 from collective.daemon.runtime import SystemClock
 from collective.identity import Credentials, TrustStore
-from collective.net.lane.server import LaneConnection, connect_lane
+from collective.net.data.server import DataConnection, open_data_connection
 
 pytestmark = [pytest.mark.timeout(120), pytest.mark.long]
 
@@ -23,10 +23,10 @@ SIZE_BYTES = 100_000
 FILMS = 5
 
 
-async def connect(caller: Home, component: str, called: Home, part: str) -> LaneConnection:
+async def connect(caller: Home, component: str, called: Home, part: str) -> DataConnection:
     """A data connection as a program of the caller's own would open it, to `coord` or `node-01`."""
     credentials = Credentials.load(caller.path / "identity", component)
-    return await connect_lane(
+    return await open_data_connection(
         "127.0.0.1",
         called.ports[1 if part == "coord" else 2],
         credentials=credentials,
@@ -63,10 +63,10 @@ def test_members_that_are_not_trusted_are_left_out(federation: Federation, tmp_p
 
     async def is_refused(part: str) -> bool:
         try:
-            lane = await connect(carol, "coord", alice, part)
+            connection = await connect(carol, "coord", alice, part)
         except CollectiveError:
             return True
-        await asyncio.wait_for(lane.closed.wait(), SECONDS)
+        await asyncio.wait_for(connection.closed.wait(), SECONDS)
         return True
 
     assert asyncio.run(is_refused("coord"))
@@ -84,11 +84,11 @@ def test_a_revoked_machine_is_cut_in_the_middle(federation: Federation, tmp_path
     laptop = Home(tmp_path / "laptop", "laptop")
     laptop.ok("enroll", "--token", line.split()[-1])
     with asyncio.Runner() as runner:
-        lanes = [runner.run(connect(laptop, "laptop", alice, part)) for part in ("coord", "node-01")]
-        assert not any(lane.is_closed for lane in lanes)
+        connections = [runner.run(connect(laptop, "laptop", alice, part)) for part in ("coord", "node-01")]
+        assert not any(connection.is_closed for connection in connections)
         alice.ok("enroll", "revoke", "laptop")
-        for lane in lanes:
-            runner.run(asyncio.wait_for(lane.closed.wait(), SECONDS))
+        for connection in connections:
+            runner.run(asyncio.wait_for(connection.closed.wait(), SECONDS))
         for part in ("coord", "node-01"):
             with pytest.raises(CollectiveError, match="revoked"):
                 runner.run(connect(laptop, "laptop", alice, part))

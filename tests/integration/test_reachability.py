@@ -24,11 +24,11 @@ def network() -> Iterator[Network]:
     made.close()
 
 
-def homes(federation: Federation, network: Network, lane_host: str, node_host: str) -> list[Home]:
+def homes(federation: Federation, network: Network, data_host: str, node_host: str) -> list[Home]:
     """alice and bob on hosts of their own; bob may read her /media and holds no copy."""
     here, there = network.host("alice"), network.host("bob")
     alice = federation.found(
-        "alice", address=here.address, prefix=here.prefix, lane_host=lane_host, node_host=node_host
+        "alice", address=here.address, prefix=here.prefix, data_host=data_host, node_host=node_host
     )
     alice.ok("datastore", "create", "/media", "--replicas", "1")
     alice.start()
@@ -40,7 +40,7 @@ def homes(federation: Federation, network: Network, lane_host: str, node_host: s
 
 
 @pytest.mark.parametrize(
-    ("lane_host", "node_host"),
+    ("data_host", "node_host"),
     [
         pytest.param("", "", id="everything can be reached"),
         pytest.param("0.0.0.0", "0.0.0.0", id="everything, and it listens everywhere"),
@@ -52,11 +52,11 @@ def test_a_film_is_read_from_another_network(
     federation: Federation,
     network: Network,
     tmp_path: Path,
-    lane_host: str,
+    data_host: str,
     node_host: str,
 ) -> None:
     """The bytes come, by the best way there is."""
-    alice, bob = homes(federation, network, lane_host, node_host)
+    alice, bob = homes(federation, network, data_host, node_host)
     content = os.urandom(SIZE_BYTES)
     (tmp_path / "film").write_bytes(content)
     alice.ok("put", tmp_path / "film", "/media/film")

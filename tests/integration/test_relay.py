@@ -21,8 +21,8 @@ def test_homes_behind_an_untrusted_relay(federation: Federation, tmp_path: Path)
     """alice is told of, and reached, through a relay alone. While it meddles, what bob gets is right or refused; when
     it stops, both homes are level, nobody was led to believe in two histories, and nothing unforeseen was met."""
     ports = free_ports(3)
-    with Relay(ports[0]) as control, Relay(ports[1]) as lane:
-        alice = federation.found("alice", ports=ports, published_ports=[control.port, lane.port])
+    with Relay(ports[0]) as control, Relay(ports[1]) as connection:
+        alice = federation.found("alice", ports=ports, published_ports=[control.port, connection.port])
         alice.start()
         bob = federation.join("bob")
         bob.start()
@@ -35,7 +35,7 @@ def test_homes_behind_an_untrusted_relay(federation: Federation, tmp_path: Path)
         alice.ok("put", tmp_path / "film", "/media/film")
         wait_for(lambda: names(bob, "/media") == {"film"}, "bob to list the film")
 
-        control.meddling = lane.meddling = 0.2
+        control.meddling = connection.meddling = 0.2
         for number in range(12):
             alice.ok("mkdir", f"/media/{number}")
             got = bob.run("get", "/media/film", tmp_path / f"got-{number}")
@@ -44,8 +44,8 @@ def test_homes_behind_an_untrusted_relay(federation: Federation, tmp_path: Path)
                     hashlib.sha256((tmp_path / f"got-{number}").read_bytes()).digest()
                     == hashlib.sha256(content).digest()
                 )
-        wait_for(lambda: set(lane.done) == set(TRICKS), "every trick to be tried")
-        control.meddling = lane.meddling = 0.0
+        wait_for(lambda: set(connection.done) == set(TRICKS), "every trick to be tried")
+        control.meddling = connection.meddling = 0.0
 
         everything = {"film", *(f"{number}/" for number in range(12))}
         wait_for(lambda: names(bob, "/media") == everything, "bob to have all names")

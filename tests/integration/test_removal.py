@@ -11,17 +11,17 @@ from support.homes import Federation, Home, wait_for
 from collective.core.address import FederatedAddress
 from collective.daemon.runtime import SystemClock
 from collective.identity import Credentials, TrustStore
-from collective.net.lane.server import LaneConnection, connect_lane
+from collective.net.data.server import DataConnection, open_data_connection
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.long]
 
 SECONDS = 10.0
 
 
-async def _connected_to_node(caller: Home, called: Home) -> LaneConnection:
+async def _connected_to_node(caller: Home, called: Home) -> DataConnection:
     """An idle data connection, as a program of the caller's own would keep it."""
     credentials = Credentials.load(caller.path / "identity", "coord")
-    return await connect_lane(
+    return await open_data_connection(
         "127.0.0.1",
         called.ports[2],
         credentials=credentials,
@@ -46,14 +46,14 @@ def test_a_member_is_removed(federation: Federation, tmp_path: Path) -> None:
 
     bob.ok("get", "/media/letter", tmp_path / "got")
     runner = asyncio.Runner()
-    lane = runner.run(_connected_to_node(bob, alice))
+    connection = runner.run(_connected_to_node(bob, alice))
     asked = alice.run("federation", "remove", "bob")
     assert asked.code == 1
     assert "end everywhere within seconds" in asked.out
     assert "--now" in asked.err
     assert bob.run("federation", "remove", "alice", "--now").code == 1
     assert alice.ok("federation", "remove", "bob", "--now", "--json").json["removed"]
-    runner.run(asyncio.wait_for(lane.closed.wait(), SECONDS))  # alice's node was told
+    runner.run(asyncio.wait_for(connection.closed.wait(), SECONDS))  # alice's node was told
     runner.close()
     wait_for(lambda: bob.run("ping", "alice").code != 0, "bob to be refused", SECONDS)
     assert "was removed from the federation" in bob.run("ping", "alice").err

@@ -49,8 +49,8 @@ def replace_database(home: Home, files: dict[str, bytes]) -> None:
 
 
 def test_yesterdays_database_with_one_member_away(three: Federation, tmp_path: Path) -> None:
-    """alice wakes up in doubt, says so, signs nothing and keeps what she is asked to do, through a kill; without carol
-    she goes on and signs it; what carol alone had comes back."""
+    """alice wakes up in recovery mode, says so, signs nothing and keeps what she is asked to do, through a kill;
+    without carol she goes on and signs it; what carol alone had comes back."""
     alice, bob, carol = three.homes["alice"], three.homes["bob"], three.homes["carol"]
     put(alice, tmp_path, "before")
     wait_for_names(bob, "before")

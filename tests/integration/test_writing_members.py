@@ -133,7 +133,7 @@ def test_an_owner_who_is_away_gets_everything_when_she_is_back(pair: tuple[Home,
     (waiting,) = bob.status()["pending"]
     assert (waiting["owner"], waiting["state"]) == ("alice.media.collective", "waiting")
 
-    bob.kill()  # what is staged survives that too
+    bob.kill()  # what is queued survives that too
     bob.start()
     alice.start()
     wait_for(lambda: not pending(bob), "everything to arrive")

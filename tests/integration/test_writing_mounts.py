@@ -224,8 +224,8 @@ def test_a_name_that_a_dead_mount_created_is_never_created_again(alice: Home, tm
 @pytest.mark.long
 @pytest.mark.timeout(110)
 def test_a_mount_takes_over_from_the_heir(alice: Home, tmp_path: Path) -> None:
-    """The node stands still, so the heir cannot send what a dead mount had closed: the next mount ends it, shows the
-    file at once, and sends it when it can."""
+    """The node stands still, so the recovery process cannot send what a dead mount had closed: the next mount ends it,
+    shows the file at once, and sends it when it can."""
     content = os.urandom(5 << 20)
     top = mounted(alice, tmp_path / "one")
     node = alice.node_pid()

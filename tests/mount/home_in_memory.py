@@ -19,7 +19,7 @@ from collective.catalog.commit.inode_numbers import take_numbers
 from collective.core.errors import Unreachable
 from collective.core.layout import CHUNK_SIZE_BYTES, VersionLayout
 from collective.core.observe import SILENT, Observer
-from collective.mount.coordinator_interface import Author, GiveUp, PlainContent, SealedContent, Unsent
+from collective.mount.coordinator_interface import Author, EncryptedContent, GiveUp, PlainContent, Unsent
 from collective.mount.files.file_system import FileSystem
 from collective.mount.files.kernel_cache import KernelCache
 from collective.mount.journal.directory import JournalFolder
@@ -75,7 +75,7 @@ class MemoryCommitter:
         self._give_up: GiveUp | None = None
 
     async def submit(
-        self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation], *, exact: bool
+        self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation], *, compare_and_set: bool
     ) -> Sequence[submit_pb2.OperationOutcome]:
         self.coordinator.check()
         await asyncio.sleep(0)
@@ -89,7 +89,7 @@ class MemoryCommitter:
             operations,
             actor_domain=ALICE,
             now=self.coordinator.catalog.writer.clock.wall(),
-            exact=exact,
+            compare_and_set=compare_and_set,
         )
         self.coordinator.submitted += len(operations)
         self.coordinator.outcomes += outcomes
@@ -127,7 +127,7 @@ class MemoryCommitter:
     def leases_valid_until(self) -> float:
         return float("inf") if self.coordinator.reachable else 0.0
 
-    async def upload(self, content: PlainContent) -> SealedContent:
+    async def upload(self, content: PlainContent) -> EncryptedContent:
         self.coordinator.check()
         data = bytearray(content.size_bytes)
         previous = self.coordinator.contents[content.previous.version_id] if content.previous is not None else b""
@@ -149,8 +149,8 @@ class MemoryCommitter:
             members=[ALICE],
             pages=[os.urandom(32)] if data else [],
         )
-        sealed = feed_pb2.Content(size_bytes=len(data), version_id=version_id, key_name=store.key_name)
-        return SealedContent(sealed, layout, [b"page"] * len(layout.pages), [], len(data))
+        encrypted = feed_pb2.Content(size_bytes=len(data), version_id=version_id, key_name=store.key_name)
+        return EncryptedContent(encrypted, layout, [b"page"] * len(layout.pages), [], len(data))
 
     async def await_level(self, store_id: bytes, version_id: bytes, level: str, timeout_seconds: float) -> str:
         self.coordinator.check()

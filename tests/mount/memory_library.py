@@ -70,7 +70,7 @@ class MemoryNames:
         self._nodes: dict[int, MemoryNode] = {ROOT_INO: MemoryNode(ROOT_INO, stat.S_IFDIR | 0o755, link_count=2)}
         self._children: dict[int, dict[bytes, int]] = {ROOT_INO: {}}
         self._contents: dict[int, MemoryInline | MemoryReference] = {}
-        self._sealed: set[int] = set()
+        self._encrypted: set[int] = set()
         self._last_ino = ROOT_INO
         self._counter = 1
         self.bytes_of: dict[bytes, bytes] = {}
@@ -139,8 +139,8 @@ class MemoryNames:
         del self._nodes[self._children[parent].pop(name)]
         self._counter += 1
 
-    def seal(self, ino: int) -> None:
-        self._sealed.add(ino)
+    def make_unreadable(self, ino: int) -> None:
+        self._encrypted.add(ino)
         self._counter += 1
 
     def _set_content(self, ino: int, data: bytes, version: int) -> None:
@@ -166,7 +166,7 @@ class MemoryNames:
     def _check_readable(self, ino: int) -> None:
         if self.broken is not None:
             raise self.broken
-        if ino in self._sealed:
+        if ino in self._encrypted:
             raise Refused("the key has not arrived")
 
 

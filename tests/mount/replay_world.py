@@ -74,7 +74,7 @@ class World:
         operation = Author(ALICE, f"client@{ALICE}").operation(1_800_000_000_000_000_000)
         operation.MergeFrom(change)
         staged = [submit_pb2.StagedOperation(operation=operation)]
-        commit_operations(self.catalog.writer, self.store_id, staged, actor_domain=ALICE, now=1.0, exact=True)
+        commit_operations(self.catalog.writer, self.store_id, staged, actor_domain=ALICE, now=1.0, compare_and_set=True)
 
     def write(self, number: int, data: bytes) -> None:
         """Somebody else's content of a file."""
@@ -89,7 +89,9 @@ class World:
             operation = Author(ALICE, f"client@{ALICE}").operation(1)
             operation.unlink.CopyFrom(feed_pb2.Unlink(parent=ROOT, name=name, inode=node.number))
             operations.append(submit_pb2.StagedOperation(operation=operation))
-        commit_operations(self.catalog.writer, self.store_id, operations, actor_domain=ALICE, now=1.0, exact=True)
+        commit_operations(
+            self.catalog.writer, self.store_id, operations, actor_domain=ALICE, now=1.0, compare_and_set=True
+        )
 
     def listing(self) -> dict[bytes, bytes]:
         return {

@@ -89,7 +89,7 @@ def test_a_folder_that_became_unreadable_is_taken_back(names: MemoryNames) -> No
     ino = names.make_file(b"a", b"1", folder)
     cache = KernelCache(names, 5.0)
     cache.add(names.get(ino), 0.0, folder, b"a")
-    names.seal(folder)
+    names.make_unreadable(folder)
     assert stale(cache, 1.0) == [Stale(folder, b"a")]
 
 

@@ -192,7 +192,7 @@ async def test_nothing_can_be_changed(mounted: Mounted, names: MemoryNames) -> N
 async def test_an_unreadable_folder_is_not_an_empty_one(mounted: Mounted, names: MemoryNames) -> None:
     folder = names.make_directory(b"sealed")
     names.make_file(b"film", b"12345", folder)
-    names.seal(folder)
+    names.make_unreadable(folder)
     async with mounted() as directory:
         assert await away(os.listdir, directory) == ["sealed"]
         assert await errno_of(os.listdir, directory / "sealed") == errno.EACCES

@@ -183,7 +183,7 @@ def test_any_order_and_files_that_come_and_go(folder: Folder, names: MemoryNames
 
 def test_a_folder_that_cannot_be_read_any_more(folder: Folder, names: MemoryNames) -> None:
     folder.open(0)
-    names.seal(ROOT_INO)
+    names.make_unreadable(ROOT_INO)
     folder.open(1)
     assert folder.prepared == []
 

@@ -296,7 +296,9 @@ async def test_a_content_that_others_replaced_meanwhile_is_not_overwritten(world
         theirs.set_content.inode = number
         theirs.set_content.content.CopyFrom(feed_pb2.Content(size_bytes=6, inline=b"theirs"))
         staged = [submit_pb2.StagedOperation(operation=theirs)]
-        commit_operations(world.catalog.writer, world.store_id, staged, actor_domain=ALICE, now=1.0, exact=True)
+        commit_operations(
+            world.catalog.writer, world.store_id, staged, actor_domain=ALICE, now=1.0, compare_and_set=True
+        )
         mount.closed(number)
         await mount.replay.wait()
         assert world.outcomes[-1].outcome == submit_pb2.CONFLICT

@@ -246,7 +246,7 @@ class Overheard(MemoryCommitter):
     asked: Sequence[submit_pb2.StagedOperation] = ()
 
     async def submit(
-        self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation], *, exact: bool
+        self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation], *, compare_and_set: bool
     ) -> Sequence[submit_pb2.OperationOutcome]:
         self.asked = [submit_pb2.StagedOperation.FromString(one.SerializeToString()) for one in operations]
         return await asyncio.get_running_loop().create_future()
@@ -307,7 +307,7 @@ async def test_a_content_that_a_create_took_along_is_sent_again_byte_for_byte(
         committer.asked,
         actor_domain=ALICE,
         now=1.0,
-        exact=False,
+        compare_and_set=False,
     )
     assert world.read(b"file") == expected
     async with mounted(world, journals=copy) as third:

@@ -26,7 +26,7 @@ class SlowCommitter:
         self.sent: list[tuple[float, int]] = []
 
     async def submit(
-        self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation], *, exact: bool
+        self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation], *, compare_and_set: bool
     ) -> Sequence[submit_pb2.OperationOutcome]:
         self.sent.append((round(asyncio.get_running_loop().time(), 3), len(operations)))
         await asyncio.sleep(self.seconds)

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 
 from collective.core.errors import Full
-from collective.core.layout import sealed_size
+from collective.core.layout import encrypted_size
 from collective.core.sizes import KIB, MIB
 from collective.mount.library_interface import Space
 from collective.mount.writeback.storage_need import ChangedChunks, StorageNeed
@@ -33,15 +33,15 @@ def test_a_file_needs_each_chunk_that_a_write_touched() -> None:
     """However little of it; what becomes longer or shorter is stored anew, and zeros take nothing."""
     home = Home(0)
     disk = home.file(10 * CHUNK)
-    assert disk.more_for(CHUNK - 1, 2) == 2 * sealed_size(CHUNK)
+    assert disk.more_for(CHUNK - 1, 2) == 2 * encrypted_size(CHUNK)
     disk.wrote(CHUNK - 1, 2)
     disk.wrote(5, 5)
-    assert home.need.waiting_bytes == 2 * sealed_size(CHUNK)
+    assert home.need.waiting_bytes == 2 * encrypted_size(CHUNK)
     assert disk.more_for(100, 100) == 0
     disk.truncated(1 << 40)
-    assert home.need.waiting_bytes == 2 * sealed_size(CHUNK)
+    assert home.need.waiting_bytes == 2 * encrypted_size(CHUNK)
     disk.truncated(CHUNK // 2)
-    assert home.need.waiting_bytes == sealed_size(CHUNK // 2)
+    assert home.need.waiting_bytes == encrypted_size(CHUNK // 2)
     disk.count_in(None)
     assert home.need.waiting_bytes == 0
 
@@ -52,7 +52,7 @@ def test_small_files_need_what_they_are() -> None:
     small.wrote(0, 100 * KIB)
     small.wrote(100 * KIB, 100 * KIB)
     note.wrote(0, 4 * KIB)  # it lies beside its name
-    assert home.need.waiting_bytes == sealed_size(200 * KIB)
+    assert home.need.waiting_bytes == encrypted_size(200 * KIB)
 
 
 def test_what_was_stored_is_free_for_nobody_until_that_is_told() -> None:
@@ -62,13 +62,13 @@ def test_what_was_stored_is_free_for_nobody_until_that_is_told() -> None:
     film.wrote(0, 4 * CHUNK)
     film.freeze(3 * CHUNK, 4 * CHUNK)  # the writer is in the last one
     film.wrote(4 * CHUNK, CHUNK)
-    free = 100 * MIB - 5 * sealed_size(CHUNK)
+    free = 100 * MIB - 5 * encrypted_size(CHUNK)
     assert home.need.space().free_bytes == free
     home.now = 5.0
     film.settle()
-    assert home.need.waiting_bytes == 2 * sealed_size(CHUNK)
+    assert home.need.waiting_bytes == 2 * encrypted_size(CHUNK)
     assert home.need.space().free_bytes == free
-    home.told = Space(1 << 40, 100 * MIB - 3 * sealed_size(CHUNK), 5.5)
+    home.told = Space(1 << 40, 100 * MIB - 3 * encrypted_size(CHUNK), 5.5)
     assert home.need.space().free_bytes == free
 
 
@@ -78,9 +78,9 @@ def test_what_could_not_be_sent_is_needed_still() -> None:
     film.wrote(0, 2 * CHUNK)
     film.freeze(0, 0)
     film.wrote(0, 1)
-    assert home.need.waiting_bytes == 3 * sealed_size(CHUNK), "the first chunk is stored twice"
+    assert home.need.waiting_bytes == 3 * encrypted_size(CHUNK), "the first chunk is stored twice"
     film.thaw()
-    assert home.need.waiting_bytes == 2 * sealed_size(CHUNK)
+    assert home.need.waiting_bytes == 2 * encrypted_size(CHUNK)
 
 
 async def test_a_write_that_does_not_fit_is_refused() -> None:
@@ -157,7 +157,7 @@ def test_a_file_that_is_removed_while_it_is_sent_may_have_taken_its_room() -> No
     film.freeze(0, 0)
     film.count_in(None)
     assert home.need.waiting_bytes == 0
-    assert home.need.space().free_bytes == 10 * MIB - sealed_size(CHUNK)
+    assert home.need.space().free_bytes == 10 * MIB - encrypted_size(CHUNK)
     home.told = Space(1 << 40, 10 * MIB, 0.5)
     assert home.need.space().free_bytes == 10 * MIB
 
@@ -185,9 +185,9 @@ async def test_reserved_room_is_for_its_file_alone() -> None:
     film.freeze(0, 0)
     home.now = 1.0
     film.settle()
-    home.told = Space(1 << 40, 100 * MIB - 8 * sealed_size(CHUNK), 2.0)
+    home.told = Space(1 << 40, 100 * MIB - 8 * encrypted_size(CHUNK), 2.0)
     reserved.look(7, size, 2 * CHUNK, is_stored=True)
-    assert reserved.left_bytes == 2 * sealed_size(CHUNK)
+    assert reserved.left_bytes == 2 * encrypted_size(CHUNK)
     for chunk in (4, 6):
         await write(film, chunk * CHUNK, CHUNK)
     assert reserved.left_bytes == 0

@@ -128,7 +128,7 @@ def test_first_bytes_only_of_the_kind_that_is_opened(names: MemoryNames) -> None
 
 def test_a_folder_that_cannot_be_read_any_more(names: MemoryNames) -> None:
     folder = Folder(names, 100)
-    names.seal(ROOT_INO)
+    names.make_unreadable(ROOT_INO)
     for number in range(20):
         folder.open(number)
     assert folder.foreseen == []

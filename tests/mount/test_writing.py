@@ -41,7 +41,7 @@ class BobsCommitter(MemoryCommitter):
     she answers."""
 
     owner_away = False
-    exact_calls = 0
+    compare_and_set_calls = 0
     reserves = False
 
     def __init__(self, coordinator: Coordinator) -> None:
@@ -62,12 +62,12 @@ class BobsCommitter(MemoryCommitter):
         assert self.reserved.pop(operation.create.name) == operation.id.random
 
     async def submit(
-        self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation], *, exact: bool
+        self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation], *, compare_and_set: bool
     ) -> Sequence[submit_pb2.OperationOutcome]:
         await asyncio.sleep(0)
         if self.owner_away:
             raise Unreachable("alice is away")
-        self.exact_calls += exact
+        self.compare_and_set_calls += compare_and_set
         for directory in touched_directories(store_id, operations) | ordering_directories(store_id, operations):
             if self.coordinator.holders.get(directory) is not self:  # alice knows nothing of leases at bob's
                 await self.coordinator.recall(directory)
@@ -77,7 +77,7 @@ class BobsCommitter(MemoryCommitter):
             operations,
             actor_domain=BOB,
             now=self.coordinator.catalog.writer.clock.wall(),
-            exact=exact,
+            compare_and_set=compare_and_set,
         )
         return outcomes
 
@@ -457,7 +457,7 @@ async def test_who_may_only_write_replaces_a_content_whole(
 async def test_exclusive_changes_are_asked_of_the_owner(home: Home, bob: tuple[Mount, BobsCommitter]) -> None:
     mount, committer = bob
     await create(mount, top(mount), b"file", b"text")
-    assert committer.exact_calls == 1
+    assert committer.compare_and_set_calls == 1
     with pytest.raises(FileExistsError):
         await create(mount, top(mount), b"file")
     alice = await home.mount()
@@ -465,10 +465,10 @@ async def test_exclusive_changes_are_asked_of_the_owner(home: Home, bob: tuple[M
     await alice.settled()
     with pytest.raises(FileExistsError):
         await mount.files.make(top(mount), b"hers", folder())
-    before = committer.exact_calls
+    before = committer.compare_and_set_calls
     await create(mount, top(mount), b"any", flags=0)
     await mount.files.unlink(top(mount), b"any")
-    assert committer.exact_calls == before, "what is not exclusive asks nobody"
+    assert committer.compare_and_set_calls == before, "what is not exclusive asks nobody"
     await mount.settled()
     assert names_in(mount, top(mount)) == [b"file", b"hers"]
 
@@ -480,11 +480,11 @@ async def test_a_reserved_name_is_made_from_the_journal(home: Home, bob: tuple[M
     folder_ino = (await mount.files.make(top(mount), b"folder", folder())).ino
     file = await create(mount, top(mount), b"file", b"text")
     await mount.files.link(file.ino, top(mount), b"link")
-    assert (committer.exact_calls, list(committer.reserved)) == (0, [b"folder", b"file", b"link"])
+    assert (committer.compare_and_set_calls, list(committer.reserved)) == (0, [b"folder", b"file", b"link"])
     assert names_in(mount, top(mount)) == [b"file", b"folder", b"link"]
     await mount.files.rmdir(top(mount), b"folder")
     again = await mount.files.make(top(mount), b"folder", folder())
-    assert committer.exact_calls == 1, "its removal is still on the way"
+    assert committer.compare_and_set_calls == 1, "its removal is still on the way"
     assert again.ino != folder_ino
     await mount.settled()
     assert [name for name, _ in home.names.tree.list(top(mount))] == [b"file", b"folder", b"link"]
@@ -508,7 +508,7 @@ async def test_what_stands_in_the_way_is_seen_then(home: Home, bob: tuple[Mount,
     alice = await home.mount()
     arriving: list[asyncio.Task[Node]] = []
 
-    async def submit(*operations: object, exact: bool) -> list[submit_pb2.OperationOutcome]:
+    async def submit(*operations: object, compare_and_set: bool) -> list[submit_pb2.OperationOutcome]:
         arriving.append(asyncio.create_task(alice.files.make(top(alice), b"metadata", folder())))
         return [submit_pb2.OperationOutcome(outcome=submit_pb2.MISSED, errno=errno.EEXIST)]
 

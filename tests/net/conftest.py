@@ -22,10 +22,10 @@ from collective.identity import (
     generate_leaf_key,
 )
 from collective.identity.trust import certified_key_hash
-from collective.net.lane.guests import GuestService
-from collective.net.lane.server import LaneConnection, LaneHandler, LaneLimits, LaneServer, connect_lane
+from collective.net.data.guests import GuestService
+from collective.net.data.server import ConnectionLimits, DataConnection, DataHandler, DataServer, open_data_connection
 
-LIMITS = LaneLimits()
+LIMITS = ConnectionLimits()
 CLIENT = "client"
 NODE = "node-01"
 COORDINATOR = "coord"
@@ -136,7 +136,7 @@ def recorder() -> Recorder:
 
 
 @dataclass
-class LanePark:
+class ConnectionPark:
     """Lane servers (alice's node) and connections (bob's client) of one test, all closed at its end."""
 
     federation: Federation
@@ -149,13 +149,13 @@ class LanePark:
 
     async def serve(
         self,
-        handlers: Mapping[int, LaneHandler],
+        handlers: Mapping[int, DataHandler],
         *,
-        limits: LaneLimits = LIMITS,
+        limits: ConnectionLimits = LIMITS,
         observer: Observer | None = None,
         guests: GuestService | None = None,
-    ) -> tuple[LaneServer, int]:
-        server = LaneServer(
+    ) -> tuple[DataServer, int]:
+        server = DataServer(
             self.federation.credentials("alice", NODE),
             self.server_trust,
             handlers,
@@ -174,11 +174,11 @@ class LanePark:
         *,
         credentials: Credentials | None = None,
         expected: FederatedAddress | None = None,
-        handlers: Mapping[int, LaneHandler] | None = None,
-        limits: LaneLimits = LIMITS,
+        handlers: Mapping[int, DataHandler] | None = None,
+        limits: ConnectionLimits = LIMITS,
         timeout_seconds: float = 5.0,
-    ) -> LaneConnection:
-        connection = await connect_lane(
+    ) -> DataConnection:
+        connection = await open_data_connection(
             "127.0.0.1",
             port,
             credentials=credentials or self.federation.credentials("bob", CLIENT),
@@ -198,7 +198,7 @@ class LanePark:
 
 
 @pytest.fixture
-async def park(federation: Federation, clock: WallClock) -> AsyncIterator[LanePark]:
-    lanes = LanePark(federation, clock)
-    yield lanes
-    await lanes.close()
+async def park(federation: Federation, clock: WallClock) -> AsyncIterator[ConnectionPark]:
+    connections = ConnectionPark(federation, clock)
+    yield connections
+    await connections.close()

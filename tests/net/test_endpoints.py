@@ -20,12 +20,12 @@ from collective.net.endpoints import (
 hosts = st.sampled_from(["localhost", "10.0.0.7", "home.example.org", "::1", "fd00::12"])
 
 
-@given(kind=st.sampled_from(ENDPOINT_TYPES), host=hosts, port=st.integers(1, 65534), lane=st.none() | hosts)
-def test_round_trip(kind, host, port, lane):
+@given(kind=st.sampled_from(ENDPOINT_TYPES), host=hosts, port=st.integers(1, 65534), data_host=st.none() | hosts)
+def test_round_trip(kind, host, port, data_host):
     """What is printed can be read; data connections to the next port need not be named."""
-    endpoint = NetworkEndpoint(kind, host, port, join_host_port(lane, 9) if lane else "")
+    endpoint = NetworkEndpoint(kind, host, port, join_host_port(data_host, 9) if data_host else "")
     found = parse_endpoint(str(endpoint))
-    assert (found.type, found.address, found.lane_address) == (endpoint.type, endpoint.address, endpoint.lane_address)
+    assert (found.type, found.address, found.data_address) == (endpoint.type, endpoint.address, endpoint.data_address)
     assert parse_host_port(endpoint.address) == (host, port)
 
 
@@ -52,9 +52,9 @@ def test_who_listens_everywhere_is_reached_by_loopback():
     ],
 )
 def test_how_people_write_endpoints(text, type_, address, lane):
-    """Spaces and capitals do not matter; type, port and lane may be left out."""
+    """Spaces and capitals do not matter; type, port and data lane may be left out."""
     endpoint = parse_endpoint(text)
-    assert (endpoint.type, endpoint.address, endpoint.lane_address) == (type_, address, lane)
+    assert (endpoint.type, endpoint.address, endpoint.data_address) == (type_, address, lane)
 
 
 def test_several_in_one_text():

@@ -9,13 +9,13 @@ import struct
 import pytest
 
 from collective.core.errors import Unreachable
-from collective.net.lane import guests
-from collective.net.lane.guests import MAX_QUESTION_BYTES, QUESTIONS_PER_MINUTE, GuestService, ask_as_guest
+from collective.net.data import guests
+from collective.net.data.guests import MAX_QUESTION_BYTES, QUESTIONS_PER_MINUTE, GuestService, ask_as_guest
 
 
 @pytest.fixture
 async def served(park, recorder):
-    """(port, questions heard): a lane that answers guests with what they asked, backwards."""
+    """(port, questions heard): a data connection that answers guests with what they asked, backwards."""
     heard: list[bytes] = []
 
     async def answer(question: bytes) -> bytes:

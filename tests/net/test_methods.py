@@ -10,7 +10,7 @@ import pytest
 
 from collective.core.errors import Misconfigured, Refused
 from collective.identity import ComponentKind, Credentials, generate_leaf_key
-from collective.net.lane.responses import QuickHandler
+from collective.net.data.responses import QuickHandler
 from collective.net.methods import COORDINATOR_DATA, NODE_DATA, RPC, Method, Who, for_guests, guarded, who_is
 from collective.wire import admission_pb2, lane_pb2
 
@@ -32,15 +32,15 @@ async def test_every_method_with_every_certificate(park: Any, methods: Mapping[i
     for member in ("alice", "bob"):
         for part in ("coord", "node-01", "client"):
             credentials = park.federation.credentials(member, part)
-            lane = await park.connect(port, credentials=credentials)
+            connection = await park.connect(port, credentials=credentials)
             for number, method in methods.items():
                 allowed = bool(who_is(credentials.identity, ALICE) & method.callers)
                 tried.add(allowed)
                 if allowed:
-                    assert (await lane.call(number, b"", timeout_seconds=10)).head == b"answered"
+                    assert (await connection.call(number, b"", timeout_seconds=10)).head == b"answered"
                 else:
                     with pytest.raises(Refused, match="may not ask that"):
-                        await lane.call(number, b"", timeout_seconds=10)
+                        await connection.call(number, b"", timeout_seconds=10)
     assert tried == {True, False}
 
 

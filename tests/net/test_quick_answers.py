@@ -11,17 +11,17 @@ from collections.abc import Callable
 import pytest
 
 from collective.core.errors import NotFound, Unreachable
-from collective.net.lane.responses import LaneCaller, QuickHandler, ShortReply
+from collective.net.data.responses import DataCaller, QuickHandler, ShortReply
 
 METHOD = 1
 
 
-async def ordinary(caller: LaneCaller, head: bytes, body: memoryview) -> tuple[bytes, list[memoryview]]:
+async def ordinary(caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, list[memoryview]]:
     return b"ordinary", [body]
 
 
 def at_once(
-    caller: LaneCaller, head: bytes, body: memoryview, room: memoryview
+    caller: DataCaller, head: bytes, body: memoryview, room: memoryview
 ) -> ShortReply | Callable[[], ShortReply] | None:
     """What the head names: an answer now, one by a thread, or one of several failures."""
 
@@ -46,18 +46,18 @@ def at_once(
 )
 async def test_every_way_gives_the_answer(park, head, answer):
     _, port = await park.serve({METHOD: QuickHandler(at_once, ordinary)})
-    lane = await park.connect(port)
+    connection = await park.connect(port)
     for body in (b"", b"bytes", bytes(70_000)):
-        reply = await lane.call(METHOD, head, body, timeout_seconds=10)
+        reply = await connection.call(METHOD, head, body, timeout_seconds=10)
         assert (reply.head, bytes(reply.body)) == (answer, body)
 
 
 async def test_an_error_in_the_thread_is_the_answer(park):
     _, port = await park.serve({METHOD: QuickHandler(at_once, ordinary)})
-    lane = await park.connect(port)
+    connection = await park.connect(port)
     with pytest.raises(NotFound, match="not on the disk"):
-        await lane.call(METHOD, b"missing", timeout_seconds=10)
-    assert (await lane.call(METHOD, b"thread", b"next", timeout_seconds=10)).body == b"next"
+        await connection.call(METHOD, b"missing", timeout_seconds=10)
+    assert (await connection.call(METHOD, b"thread", b"next", timeout_seconds=10)).body == b"next"
 
 
 async def test_an_error_after_the_connection_ended_is_no_news(park):
@@ -72,13 +72,13 @@ async def test_an_error_after_the_connection_ended_is_no_news(park):
         raise error
 
     server, port = await park.serve({METHOD: QuickHandler(lambda *what: fail, ordinary)})
-    lane = await park.connect(port)
-    call = asyncio.create_task(lane.call(METHOD, b"", timeout_seconds=10))
+    connection = await park.connect(port)
+    call = asyncio.create_task(connection.call(METHOD, b"", timeout_seconds=10))
     assert await asyncio.to_thread(begun.wait, 20)
     loop = asyncio.get_running_loop()
     loop.set_exception_handler(lambda loop, context: reports.append(context["message"]))
     try:
-        await lane.close()
+        await connection.close()
         async with asyncio.timeout(20):
             while server.connection_count:
                 await asyncio.sleep(0)

@@ -24,7 +24,7 @@ from collective.core.disk_errors import disk_error
 from collective.core.errors import ERROR_CODES, CollectiveError, Full, Misconfigured, Refused, Unreachable
 from collective.core.sizes import MIB
 from collective.identity import ComponentKind, Credentials, fingerprint, generate_leaf_key
-from collective.net.lane.server import LaneServer
+from collective.net.data.server import DataServer
 from collective.net.methods import RPC, Caller, Who, who_is
 from collective.net.rpc.calls import LocalChannel, call_unary
 from collective.net.rpc.client import Channels
@@ -82,10 +82,10 @@ class Wires:
 
     async def listen(self, server: RpcServer, credentials: Any, trust: Any) -> int:
         """The port at which that server answers."""
-        lane = LaneServer(credentials, trust, {}, clock=self.clock, observer=self.observer, calls=server.take)
-        self.closers.append(lane.stop)
+        data_server = DataServer(credentials, trust, {}, clock=self.clock, observer=self.observer, calls=server.take)
+        self.closers.append(data_server.stop)
         await server.start()
-        return await lane.start("127.0.0.1", 0)
+        return await data_server.start("127.0.0.1", 0)
 
     def channels(self, member: str = "bob", part: str = "coord", credentials=None) -> Channels:
         channels = Channels(credentials or self.federation.credentials(member, part), self.federation.trust(member))
@@ -620,12 +620,12 @@ async def test_renewed_certificates_are_shown_without_a_restart(wires, federatio
         return control_pb2.PingReply()
 
     await wires.serve(table(Ping=ping))
-    _, lane_port = await park.serve({})
+    _, data_port = await park.serve({})
     channels, bob = wires.channels(), federation.credentials("bob", "coord")
     for _ in range(2):
         await wires.ask(channels, PING)
         assert callers[-1] == bob.identity.fingerprint
-        for port, part in ((int(wires.endpoint.rpartition(":")[2]), "coord"), (lane_port, "node-01")):
+        for port, part in ((int(wires.endpoint.rpartition(":")[2]), "coord"), (data_port, "node-01")):
             assert await shown_at(port, bob) == federation.credentials("alice", part).identity.fingerprint
         for member, part in (("alice", "coord"), ("alice", "node-01"), ("bob", "coord")):
             renew(federation, member, part)

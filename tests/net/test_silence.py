@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from random import Random
 
-from collective.net.lane.silence import LineReport, Silence, Step, report_of
+from collective.net.data.silence import LineReport, Silence, Step, report_of
 
 SENDING = LineReport(under_way=True, taken_bytes=1)
 

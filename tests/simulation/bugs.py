@@ -212,7 +212,7 @@ def _gaps_are_overlooked(patch: pytest.MonkeyPatch) -> None:
 
 
 def _late_keys_open_nothing(patch: pytest.MonkeyPatch) -> None:
-    """Sealed parts that came before their key are never applied."""
+    """Encrypted parts that came before their key are never applied."""
     original = EntryApplier.open_waiting
 
     def open_waiting(self: EntryApplier, connection: Any, store_id: bytes, *, is_new: bool = False) -> int:
@@ -282,7 +282,7 @@ def _numbers_go_on_from_the_old_copy(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(f"{CATALOG}.state.stores.NUMBER_GAP", 1)
 
 
-# ---------------------------------------------------------------- staging
+# ---------------------------------------------------------------- queueing
 
 
 def _expectations_are_not_checked(patch: pytest.MonkeyPatch) -> None:
@@ -313,7 +313,7 @@ def _an_answer_ends_the_staging(patch: pytest.MonkeyPatch) -> None:
         original(writer, numbers, outcomes)
         with writer.database.change() as connection:
             connection.execute("DELETE FROM staged WHERE state = 'done'")
-        staging_rows._note_staged(writer)
+        staging_rows._note_queued(writer)
 
     patch.setattr(staging_rows, "note_outcomes", note_outcomes)
 
@@ -324,22 +324,22 @@ def _what_was_done_is_never_sent_again(patch: pytest.MonkeyPatch) -> None:
 
 
 def _the_overlay_is_not_settled(patch: pytest.MonkeyPatch) -> None:
-    """What was staged is shown over what its owner made of it."""
+    """What was queued is shown over what its owner made of it."""
     patch.setattr(Overlay, "settle", lambda self, seqs: None)
-    patch.setattr("collective.catalog.queries.joined_tree.JoinedTree._look_at_staged", _without_a_fresh_overlay())
+    patch.setattr("collective.catalog.queries.joined_tree.JoinedTree._look_at_queued", _without_a_fresh_overlay())
 
 
 def _without_a_fresh_overlay() -> Callable[..., None]:
     from collective.catalog.queries.joined_tree import JoinedTree
 
-    original = JoinedTree._look_at_staged
+    original = JoinedTree._look_at_queued
 
     def look(self: Any, committed: Any, counters: Any) -> None:
         overlay = getattr(self, "_overlay", None)
         original(self, committed, counters)
         if overlay is not None and self._overlay is not overlay and len(overlay):
             self._overlay = overlay
-            self._staged_prefixes = frozenset(ino >> 40 for ino in overlay.nodes)
+            self._queued_prefixes = frozenset(ino >> 40 for ino in overlay.nodes)
 
     return look
 

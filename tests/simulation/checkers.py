@@ -186,7 +186,7 @@ class Checkers:
         return ""
 
     def _under_way(self, home: Home) -> bool:
-        """Staged work that its owner could have answered, numbers that are fetched from one (each block is an entry),
+        """Queued work that its owner could have answered, numbers that are fetched from one (each block is an entry),
         entries that go back to their writer or wait for it.
         """
         strangers = [other.domain for other in self.homes if other not in self.honest]
@@ -330,7 +330,7 @@ class Checkers:
                     assert mine == theirs, f"the {table} of {store.path!r} differ at {home.label} and {owner.label}"
 
     def _check_shown(self) -> None:
-        """What a home shows in a DataStore, with what is staged, is what its owner has when nothing is staged."""
+        """What a home shows in a DataStore, with what is queued, is what its owner has when nothing is queued."""
         for home in self.honest:
             if home.catalog.database.row("SELECT 1 FROM staged"):
                 continue

@@ -32,7 +32,7 @@ class Disk:
     """One node, as its coordinator sees it."""
 
     def __init__(self) -> None:
-        self.chunks: dict[bytes, int] = {}  # id -> sealed size
+        self.chunks: dict[bytes, int] = {}  # id -> encrypted size
         self.freed = 0
         self._record = SimpleNamespace(
             address="node-01", missing=frozenset(), status=SimpleNamespace(free_bytes=1 << 40, capacity_bytes=1 << 40)

@@ -1,7 +1,7 @@
 """Simulated homes: real catalogues under the coordinator's real drivers, in virtual time, on a street of one seed.
 
 What a `Home` has on its disk outlives it: database, kept heads, gossip's state, the book of endpoints. A `Life` is one
-run of its coordinator: gossip, pulls and pushes, staging and forwarding, waking up, background care, joined as
+run of its coordinator: gossip, pulls and pushes, queueing and forwarding, waking up, background care, joined as
 daemon/coordinator/wiring joins them, over `Wire` instead of TLS. Everything in it is the product's own code; not
 simulated: chunks and nodes, mounts, certificates on connections (the wire knows who calls; a removed member is
 refused).

@@ -93,7 +93,7 @@ class Hostile:
             lamport=1 << 40,
             wall_milliseconds=0,
             public_part=body.SerializeToString(),
-            sealed_plain=b"",
+            secret_plain=b"",
             store_key=b"",
         )
         self._push(life, victim, feed, position_of(entry), [entry.raw])

@@ -1,8 +1,8 @@
 """What homes acknowledged, written down beside the simulation, and whether it was kept.
 
-A change is promised when it is durable somewhere: committed by its owner, or staged at its writer. It counts as long as
+A change is promised when it is durable somewhere: committed by its owner, or queued at its writer. It counts as long as
 any home that belongs to the federation has it in any form (its entry on the chain or kept aside, its content, its
-staged row): only a database that is set back or lost may take the last one away, and that is nobody's fault.
+queued row): only a database that is set back or lost may take the last one away, and that is nobody's fault.
 """
 
 from __future__ import annotations
@@ -80,7 +80,7 @@ class Promise:
         return committed_at(catalog.writer, self.id) is not None
 
     def staged_state(self) -> str:
-        """waiting, done or refused; "" when it is not staged at its writer (any more)."""
+        """waiting, done or refused; "" when it is not queued at its writer (any more)."""
         row = self.writer.catalog.database.row(
             "SELECT state FROM staged WHERE writer = ? AND random = ?", self.id.writer, self.id.random
         )
@@ -102,7 +102,7 @@ class Promises:
                     promise.entry_hash = position.hash
 
     def forgotten(self, honest: Iterable[Home]) -> str:
-        """The first change that its writer has neither staged any more nor back as an entry, "" when there is none."""
+        """The first change that its writer has neither queued any more nor back as an entry, "" when there is none."""
         honest = list(honest)
         for promise in self.made:
             home = promise.writer
@@ -116,7 +116,7 @@ class Promises:
         return ""
 
     def lose(self, home: Home) -> None:
-        """What a home had staged went with its database."""
+        """What a home had queued went with its database."""
         for promise in self.made:
             promise.came_back = promise.came_back or promise.writer is home
 

@@ -36,10 +36,10 @@ def _a_release_deletes_its_chunks(patch: pytest.MonkeyPatch) -> None:
 
 
 def _what_waits_for_its_owner_is_not_asked(patch: pytest.MonkeyPatch) -> None:
-    def staged(self: Any) -> Iterator[None]:
+    def queued(self: Any) -> Iterator[None]:
         yield from ()
 
-    patch.setattr(needed_chunks._Search, "staged", staged)
+    patch.setattr(needed_chunks._Search, "queued", queued)
     patch.setattr(unneeded_chunks, "UNLISTED_SECONDS", 0)
 
 

@@ -26,7 +26,7 @@ from collective.catalog import Catalog, DataStore, datastores
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
 from collective.chunks import compute_layout_hash, page_name
 from collective.core.errors import CollectiveError, Conflict
-from collective.core.layout import ChunkReference, decode_page, encode_page, sealed_size
+from collective.core.layout import ChunkReference, decode_page, encode_page, encrypted_size
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
 __all__ = ["StorageStory"]
@@ -103,7 +103,7 @@ class StorageStory(Story):
         """As `put` does: what is there is not sent, and what went meanwhile is sent again."""
         home = life.home
         layout, pages, key_pages = self._content_of_chunks()
-        chunks = {chunk.id: sealed_size(chunk.size_bytes) for chunk in decode_page(pages[0]) if chunk.id}
+        chunks = {chunk.id: encrypted_size(chunk.size_bytes) for chunk in decode_page(pages[0]) if chunk.id}
         content = feed_pb2.Content(
             size_bytes=layout.size_bytes, version_id=layout.version_id, key_pages=layout.key_pages
         )
@@ -124,7 +124,7 @@ class StorageStory(Story):
             )
             plan = plan_path(life.catalog.writer, operation_id(home.domain), put, f"client@{home.domain}")
             try:
-                reply = await life.writing.submit.submit(plan.store.feed_id, plan.staged, exact=False)
+                reply = await life.writing.submit.submit(plan.store.feed_id, plan.staged, compare_and_set=False)
             except Conflict:
                 continue
             kept = (submit_pb2.APPLIED, submit_pb2.CONFLICT, submit_pb2.STAGED)

@@ -218,7 +218,7 @@ class Story:
         ]
 
     def _change_some(self, home: Home, store: DataStore) -> None:
-        """Puts, moves, removals in somebody else's DataStore: staged, or asked exactly."""
+        """Puts, moves, removals in somebody else's DataStore: queued, or asked exactly."""
         life = home.life
         assert life is not None
         for _ in range(self.random.choice([1, 1, 3, 10])):
@@ -233,8 +233,8 @@ class Story:
                 continue
             if plan.store.owner == home.domain or not plan.staged:
                 continue
-            exact = self.random.random() < 0.3
-            life.spawn(self._submit(life, plan.store.feed_id, plan.staged, seen, exact), "submit", told=True)
+            compare_and_set = self.random.random() < 0.3
+            life.spawn(self._submit(life, plan.store.feed_id, plan.staged, seen, compare_and_set), "submit", told=True)
             self.street.run(0)
             if home.life is not life:
                 return
@@ -259,18 +259,18 @@ class Story:
         )
 
     async def _submit(
-        self, life: Life, store_id: bytes, staged: list[submit_pb2.StagedOperation], seen: bytes, exact: bool
+        self, life: Life, store_id: bytes, staged: list[submit_pb2.StagedOperation], seen: bytes, compare_and_set: bool
     ) -> None:
         """As a person's command does; what is durable is promised."""
         store = life.catalog.reader.store(store_id)
         promised = [self._promise(life.home, store.owner, one, seen) for one in staged]
         made = [one for one in promised if one is not None]
-        if not exact:
-            changes = await life.writing.submit.stage(store, staged)
+        if not compare_and_set:
+            changes = await life.writing.submit.enqueue(store, staged)
             self.promises.made += made
             await changes.reply()
             return
-        reply = await life.writing.submit.submit(store_id, staged, exact=True)
+        reply = await life.writing.submit.submit(store_id, staged, compare_and_set=True)
         for promise, outcome in zip(promised, reply.outcomes, strict=True):
             if promise is not None and outcome.outcome in (submit_pb2.APPLIED, submit_pb2.CONFLICT):
                 promise.was_staged = False

@@ -131,7 +131,7 @@ def test_a_lie_about_what_was_sent_keeps_nothing_away(street: Street) -> None:
 
 def test_an_entry_of_another_epoch_has_not_arrived(street: Street) -> None:
     """bob is set back, and takes a change of carol's in his new epoch; her chain is longer and has not got there, so
-    it is staged. Nor does his new epoch hold what the old one did. Seeds of the stories showed that neither was asked:
+    it is queued. Nor does his new epoch hold what the old one did. Seeds of the stories showed that neither was asked:
     what an owner answered and then lost was lost.
     """
     bob, carol = named(street, "bob"), named(street, "carol")
@@ -187,7 +187,7 @@ def test_an_epoch_based_on_an_old_backup_reaches_everybody(street: Street) -> No
 
 def test_a_feed_that_nobody_was_told_of_is_given_up_when_all_have_answered(street: Street) -> None:
     """dave made a DataStore while he was alone, lost his database, and went on without erin: once she is met again,
-    nothing is in doubt any more. A seed of the stories showed that she was never asked.
+    nothing is in recovery mode any more. A seed of the stories showed that she was never asked.
     """
     dave, erin = named(street, "dave"), named(street, "erin")
     street.run(5)

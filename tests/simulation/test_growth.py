@@ -24,8 +24,8 @@ from collective.catalog.holdings import missing_copies, versions_off_target
 from collective.catalog.state.copies import apply_statement
 from collective.chunks import CandidateNode, rank_nodes
 from collective.chunks.chunk_file import trailer_bytes
-from collective.core.layout import CHUNKS_PER_PAGE, ChunkReference, VersionLayout, encode_page, sealed_size
-from collective.net.lane.server import LaneConnection
+from collective.core.layout import CHUNKS_PER_PAGE, ChunkReference, VersionLayout, encode_page, encrypted_size
+from collective.net.data.server import DataConnection
 from collective.transfer.content.upload import Previous, UploadPlan, upload_content
 from collective.transfer.nodes.service import NodeService
 from collective.transfer.replicas.placement import PlacementRetry, choose_hosts, member_chooser
@@ -114,7 +114,7 @@ def test_new_files_follow_the_free_space(files: int, within: float) -> None:
 
 
 class World:
-    """The first home's catalogue, with what the others said: their cards, and which copies they hold."""
+    """The first home's catalogue, with what the others said: their member records, and which copies they hold."""
 
     def __init__(self, folder: Path, files: int, replicas: int = 2) -> None:
         self.federation = TestFederation(folder)
@@ -244,8 +244,8 @@ def test_a_library_takes_little_more_than_its_copies() -> None:
     for size_bytes in (40 * GB, 2 * GB, 4 * MB, 100_000):
         shape = VersionLayout(size_bytes, 8 << 20)
         chunks = [ChunkReference(bytes(32), shape.chunk_size(index)) for index in range(shape.chunk_count)]
-        sealed = [sealed_size(chunk.size_bytes) for chunk in chunks]
-        stored = sum(sealed) + sum(map(trailer_bytes, sealed))
+        encrypted = [encrypted_size(chunk.size_bytes) for chunk in chunks]
+        stored = sum(encrypted) + sum(map(trailer_bytes, encrypted))
         starts = range(0, len(chunks), CHUNKS_PER_PAGE)
         lists = 2 * sum(len(encode_page(chunks[at : at + CHUNKS_PER_PAGE])) for at in starts)  # and as many keys
         assert stored + lists < 1.05 * size_bytes
@@ -267,10 +267,10 @@ class Holder:
         self.there = there
         self.sent: list[bytes] = []
 
-    async def present(self, ids: Sequence[bytes], sealed_sizes: Sequence[int]) -> Sequence[bool]:
+    async def present(self, ids: Sequence[bytes], encrypted_sizes: Sequence[int]) -> Sequence[bool]:
         return [id_ in self.there for id_ in ids]
 
-    async def send(self, id_: bytes, sealed: memoryview) -> bool:
+    async def send(self, id_: bytes, encrypted: memoryview) -> bool:
         self.sent.append(id_)
         return True
 
@@ -314,5 +314,5 @@ async def test_one_byte_of_a_large_image_sends_one_chunk_to_each_holder() -> Non
         _limit_cache=nothing,
         _read_whole=lambda chunks: b"",
     )
-    await NodeService._push_all(cast(NodeService, node), cast(LaneConnection, other), 0, list(chunks), 4)
+    await NodeService._push_all(cast(NodeService, node), cast(DataConnection, other), 0, list(chunks), 4)
     assert other.sent == own.sent

@@ -19,7 +19,7 @@ from google.protobuf.message import Message
 from collective.core.address import FederatedAddress, parse_address
 from collective.core.errors import Unreachable
 from collective.net.calls import PEER_METHODS
-from collective.net.lane.requests import LaneReply
+from collective.net.data.requests import DataReply
 from collective.net.paths.table import Paths
 from collective.wire import control_pb2
 from collective.wire.gossip_pb2 import SignedGossip
@@ -31,7 +31,7 @@ if TYPE_CHECKING:
 __all__ = ["SILENCE_SECONDS", "Wire"]
 
 Reply = TypeVar("Reply", bound=Message)
-SILENCE_SECONDS = 3.5  # net/lane/silence pings a peer that says nothing; so long until a call over a cut link breaks
+SILENCE_SECONDS = 3.5  # net/data/silence pings a peer that says nothing; so long until a call over a cut link breaks
 RESEND_SECONDS = 0.2  # after which TCP sends again what nobody acknowledged; twice as long each time (RFC 6298)
 
 
@@ -47,7 +47,7 @@ class Wire:
 
     async def soon(
         self, address: str, places: Callable[[], Sequence[str]], patience_seconds: float, turn: int = 0
-    ) -> Lane | None:
+    ) -> Connection | None:
         """A connection to wherever the component was said to be; whether it is there shows with the first call."""
         component = parse_address(address)
         ways, home = self._paths.to(component), self._street.homes.get(component.domain)
@@ -56,7 +56,7 @@ class Wire:
             return None
         place = home.place if home is not None and home.place in known else known[0]
         ways.answered(place)
-        return Lane(self, component.domain, place)
+        return Connection(self, component.domain, place)
 
     def forgive(self, address: str) -> None:
         """Nothing rests here."""
@@ -167,7 +167,7 @@ class Wire:
 
 
 @dataclass(frozen=True)
-class Lane:
+class Connection:
     """A data connection, as far as calls need it."""
 
     wire: Wire
@@ -178,11 +178,11 @@ class Lane:
     def answers(self, method: int) -> bool:
         return True
 
-    async def call(self, method: int, head: bytes, body: bytes, *, timeout_seconds: float, stays: bool) -> LaneReply:
+    async def call(self, method: int, head: bytes, body: bytes, *, timeout_seconds: float, stays: bool) -> DataReply:
         (called,) = [one for one in PEER_METHODS.values() if one.number == method]
         request = called.request.FromString(body)
         reply = await self.wire.ask(self.peer, self.place, called.name, request, timeout_seconds)
-        return LaneReply(b"", memoryview(reply))
+        return DataReply(b"", memoryview(reply))
 
 
 async def _silence(peer: str, seconds: float = SILENCE_SECONDS) -> None:

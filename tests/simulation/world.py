@@ -61,7 +61,7 @@ class Feeds(Protocol):
         """Grows when anybody's right to follow a feed may have changed."""
         ...
 
-    def roster(self) -> list[str]: ...
+    def member_list(self) -> list[str]: ...
 
     def in_order(self, feeds: Iterable[bytes]) -> list[bytes]: ...
 
@@ -110,7 +110,7 @@ class MemoryFeeds:
     def rights(self) -> int:
         return 0
 
-    def roster(self) -> list[str]:
+    def member_list(self) -> list[str]:
         return list(self.members)
 
     def in_order(self, feeds: Iterable[bytes]) -> list[bytes]:
@@ -254,7 +254,7 @@ class Member:
             wall=lambda: START + world.now + self.skew,
             versions=self.versions,
         )
-        self._carry_out(self.engine.start(self.durable, self.feeds.roster(), heads, self._time()))
+        self._carry_out(self.engine.start(self.durable, self.feeds.member_list(), heads, self._time()))
         return self
 
     def crash(self, *, durable: bytes | None = None) -> None:
@@ -273,7 +273,7 @@ class Member:
         if self.engine is None:
             return
         moved = {feed: head for feed, head in self.feeds.heads().items() if head != self._seen.get(feed)}
-        self._carry_out(self.engine.set_roster(self.feeds.roster(), self._time()))
+        self._carry_out(self.engine.set_member_list(self.feeds.member_list(), self._time()))
         for feed in self.feeds.in_order(moved):
             before, head = self._seen.get(feed), moved[feed]
             same_epoch = before is None or before.epoch_id == head.epoch_id

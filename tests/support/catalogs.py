@@ -34,7 +34,7 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.recovery import return_entries
 from collective.catalog.requests.path_changes import done_before
 from collective.catalog.requests.planners import PathChange, planning
-from collective.chunks import compute_layout_hash, page_name, seal_key_page
+from collective.chunks import compute_layout_hash, encrypt_key_page, page_name
 from collective.core.address import FederatedAddress
 from collective.core.errors import Conflict, NotFound, Refused
 from collective.core.layout import ChunkReference, encode_page
@@ -78,8 +78,8 @@ class TestFederation:
         self.authority = RootAuthority.create(FEDERATION, self.clock.wall())
 
     def add(self, name: str, domain: str = "", *, ca_key: Ed25519PrivateKey | None = None) -> Catalog:
-        """A member: admitted, its signing key and card in its feed, known to all. `domain`: one of its own; `ca_key`:
-        that of a member who was there before."""
+        """A member: admitted, its signing key and member record in its feed, known to all. `domain`: one of its own;
+        `ca_key`: that of a member who was there before."""
         domain = domain or f"{name}.{FEDERATION}"
         now = self.clock.wall()
         ca_key, request = MemberAuthority.create_request(domain, ca_key)
@@ -242,7 +242,7 @@ def commit_path(catalog: Catalog, id_: feed_pb2.OperationId, request: PathChange
             plan.staged,
             actor_domain=catalog.own_domain,
             now=writer.clock.wall(),
-            exact=True,
+            compare_and_set=True,
             choose_members=lambda *about, **more: members or [about[3]],
         )
         for outcome in outcomes:
@@ -284,7 +284,7 @@ def put_film(catalog: Catalog, path: bytes, members: list[str]) -> bytes:
     store, _ = catalog.reader.tree.datastore_at(path)
     key = catalog.reader.store_key(store.key_name)
     assert key
-    page, key_page = encode_page([ChunkReference(os.urandom(32), 5000)]), seal_key_page(key, [FILM_KEY])
+    page, key_page = encode_page([ChunkReference(os.urandom(32), 5000)]), encrypt_key_page(key, [FILM_KEY])
     layout = a_layout(5000, pages=[page_name(page)], key_pages=[page_name(key_page)], members=members)
     content = feed_pb2.Content(
         size_bytes=5000, version_id=layout.version_id, key_pages=layout.key_pages, key_name=store.key_name

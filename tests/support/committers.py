@@ -11,7 +11,7 @@ from collective.catalog.commit import inode_numbers
 from collective.catalog.commit.batch import commit_operations
 from collective.core.errors import CollectiveError, Refused
 from collective.core.layout import CHUNK_SIZE_BYTES, SEGMENT_BYTES, VersionLayout
-from collective.mount.coordinator_interface import GiveUp, PlainContent, SealedContent, Unsent
+from collective.mount.coordinator_interface import EncryptedContent, GiveUp, PlainContent, Unsent
 from collective.mount.library_interface import Space
 from collective.wire import feed_pb2, submit_pb2
 
@@ -43,7 +43,7 @@ class MemoryCommitter:
         self.never = lambda staged: False  # which operations no call may carry
 
     async def submit(
-        self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation], *, exact: bool
+        self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation], *, compare_and_set: bool
     ) -> Sequence[submit_pb2.OperationOutcome]:
         await self.hook("submit")
         if self.submit_failure is not None:
@@ -57,7 +57,7 @@ class MemoryCommitter:
             copies,
             actor_domain=self.catalog.own_domain,
             now=self.catalog.writer.clock.wall(),
-            exact=exact,
+            compare_and_set=compare_and_set,
         )
         self.batches.append(copies)
         self.outcomes += outcomes
@@ -90,7 +90,7 @@ class MemoryCommitter:
     def leases_valid_until(self) -> float:
         return float("inf")
 
-    async def upload(self, content: PlainContent) -> SealedContent:
+    async def upload(self, content: PlainContent) -> EncryptedContent:
         await self.hook("upload")
         if self.upload_failure is not None:
             raise self.upload_failure
@@ -111,8 +111,8 @@ class MemoryCommitter:
             members=[self.catalog.own_domain],
             pages=[os.urandom(32)] if whole else [],
         )
-        sealed = feed_pb2.Content(size_bytes=len(whole), version_id=version_id, key_name=store.key_name)
-        return SealedContent(sealed, layout, [b"page"] * len(layout.pages), [], len(whole))
+        encrypted = feed_pb2.Content(size_bytes=len(whole), version_id=version_id, key_name=store.key_name)
+        return EncryptedContent(encrypted, layout, [b"page"] * len(layout.pages), [], len(whole))
 
     def _check_changed(self, content: PlainContent, whole: bytearray) -> None:
         """That what is said to be unchanged is: an upload that trusts it must come out the same."""

@@ -79,7 +79,7 @@ class Forger:
         feed_id: bytes,
         public: bytes,
         *,
-        sealed: bytes = b"",
+        encrypted: bytes = b"",
         store_key: bytes = b"",
         lamport: int = 0,
         wall_milliseconds: int = 1_000,
@@ -94,7 +94,7 @@ class Forger:
             lamport=self.lamport,
             wall_milliseconds=wall_milliseconds,
             public_part=public,
-            sealed_plain=sealed,
+            secret_plain=encrypted,
             store_key=store_key,
         )
         self._heads[feed_id] = position_of(entry)

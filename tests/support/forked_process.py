@@ -182,7 +182,7 @@ class _Child:
 
 
 def _fork_children() -> None:
-    """Have a coordinator's node and heirs forked by a process that begins now."""
+    """Have a coordinator's node and recovery processes forked by a process that begins now."""
     ctypes.CDLL(None).prctl(PR_SET_CHILD_SUBREAPER, 1, 0, 0, 0)
     line, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
     if not os.fork():

@@ -85,9 +85,9 @@ class Outcome:
 class Home:
     """One member's home on this machine and the processes that belong to it.
 
-    `address`: where it listens and is reached; `lane_host` and `node_host`: where those two listen, when elsewhere.
-    `published_ports`: where others are told that its gRPC port and its lane are, when something lies between. `hidden`:
-    nobody is told anything.
+    `address`: where it listens and is reached; `data_host` and `node_host`: where those two listen, when elsewhere.
+    `published_ports`: where others are told that its gRPC port and its data connection are, when something lies
+    between. `hidden`: nobody is told anything.
     """
 
     path: Path
@@ -97,7 +97,7 @@ class Home:
     storage: str = "2GB"
     storage_path: Path | None = None
     address: str = "127.0.0.1"
-    lane_host: str = ""
+    data_host: str = ""
     node_host: str = ""
     published_ports: list[int] = field(default_factory=list)
     hidden: bool = False
@@ -162,7 +162,7 @@ class Home:
             "--listen",
             f"{self.address}:{self.ports[0]}",
             "--lane",
-            f"{self.lane_host or self.address}:{self.ports[1]}",
+            f"{self.data_host or self.address}:{self.ports[1]}",
             "--node-lane",
             f"{self.node_host or self.address}:{self.ports[2]}",
             *(("--http", "127.0.0.1:0") if self.http else ()),

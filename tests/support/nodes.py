@@ -23,15 +23,15 @@ from collective.identity import (
     generate_leaf_key,
     generate_signing_key,
 )
+from collective.net.data.server import DataConnection, DataServer, open_data_connection
 from collective.net.endpoints import parse_host_port
-from collective.net.lane.server import LaneConnection, LaneServer, connect_lane
 from collective.transfer.content.download import Fetcher
 from collective.transfer.content.tickets_ahead import TicketAhead
 from collective.transfer.content.upload import Uploaded, UploadPlan, upload
 from collective.transfer.nodes.service import NodeService, node_handlers
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.nodes.ticket_sessions import NodePolicy
-from collective.transfer.peers.lane_pool import LanePool
+from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 STORE_ID, SECRET, STORE_KEY = b"s" * 32, b"x" * 32, b"k" * 32
@@ -61,9 +61,11 @@ class Parts:
         certificate = authority.issue(kind, name, leaf.public_key(), self.now)
         return Credentials(certificate, leaf, authority.certificate, self.root.certificate)
 
-    async def dial_as(self, credentials: Credentials, address: FederatedAddress, place: str) -> LaneConnection:
+    async def dial_as(self, credentials: Credentials, address: FederatedAddress, place: str) -> DataConnection:
         host, port = parse_host_port(place)
-        return await connect_lane(host, port, credentials=credentials, trust=self.trust, clock=CLOCK, expected=address)
+        return await open_data_connection(
+            host, port, credentials=credentials, trust=self.trust, clock=CLOCK, expected=address
+        )
 
 
 @dataclass
@@ -85,13 +87,13 @@ class RunningNode:
         self.store = ChunkStore.open(self.folder, capacity_bytes=1 << 30)
         credentials = self.parts.credentials(self.member, self.name, ComponentKind.NODE)
 
-        async def dial(address: FederatedAddress, place: str) -> LaneConnection:
+        async def dial(address: FederatedAddress, place: str) -> DataConnection:
             return await self.parts.dial_as(credentials, address, place)
 
         self.service = NodeService(
             self.store, self.policy, CLOCK, SILENT, dial, str(self.folder), LoopWatch(CLOCK, SILENT).report
         )
-        self.server = LaneServer(credentials, self.parts.trust, node_handlers(self.service), clock=CLOCK)
+        self.server = DataServer(credentials, self.parts.trust, node_handlers(self.service), clock=CLOCK)
         self.port = await self.server.start("127.0.0.1", 0)
 
     @property
@@ -127,7 +129,7 @@ class World:
         signed, _ = node.office.upload(node.domain, STORE_ID, limit)
         plan = UploadPlan(STORE_ID, SECRET, STORE_KEY, CHUNK, signed, [node.location])
 
-        async def dial(address: FederatedAddress, place: str) -> LaneConnection:
+        async def dial(address: FederatedAddress, place: str) -> DataConnection:
             return await self.parts.dial_as(owner, address, place)
 
         self.uploaded = await upload(source, plan, dial)
@@ -193,10 +195,10 @@ class World:
         raise Unreachable("not asked in these tests")
 
     def fetcher(self) -> Fetcher:
-        async def dial(address: FederatedAddress, place: str) -> LaneConnection:
+        async def dial(address: FederatedAddress, place: str) -> DataConnection:
             return await self.parts.dial_as(self.client, address, place)
 
-        return Fetcher(self, self, LanePool(dial, CLOCK), "carol.media.collective", CLOCK, SILENT)  # type: ignore[arg-type]
+        return Fetcher(self, self, ConnectionPool(dial, CLOCK), "carol.media.collective", CLOCK, SILENT)  # type: ignore[arg-type]
 
     def reference(self) -> VersionReference:
         assert self.uploaded is not None
@@ -216,14 +218,14 @@ class World:
         return bytes(whole)
 
 
-class Lane:
-    """One caller's lane to a node, with short words for its calls."""
+class Connection:
+    """One caller's data connection to a node, with short words for its calls."""
 
-    def __init__(self, lane: LaneConnection) -> None:
-        self.lane = lane
+    def __init__(self, connection: DataConnection) -> None:
+        self.connection = connection
 
     async def ask(self, method: int, request: object, body: bytes = b"") -> bytes:
-        reply = await self.lane.call(method, request.SerializeToString(), body, timeout_seconds=10)  # type: ignore[attr-defined]
+        reply = await self.connection.call(method, request.SerializeToString(), body, timeout_seconds=10)  # type: ignore[attr-defined]
         return reply.head
 
     async def present(self, signed: bytes, layout: feed_pb2.Layout | None = None) -> int:
@@ -240,7 +242,7 @@ async def copy(world: World, source: RunningNode, target: RunningNode) -> None:
     at = source.store.chunk_after(b"")
     while at is not None:
         id_, size = at
-        sealed = memoryview(bytearray(size))
-        source.store.read_segments(id_, 0, -(-size // 65_552), sealed)
-        await target.store.put(id_, sealed)
+        encrypted = memoryview(bytearray(size))
+        source.store.read_segments(id_, 0, -(-size // 65_552), encrypted)
+        await target.store.put(id_, encrypted)
         at = source.store.chunk_after(id_)

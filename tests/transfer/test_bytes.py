@@ -1,4 +1,5 @@
-"""The path of a byte: into sealed chunks on a node, and back from whoever holds them; tickets, failover, hostility."""
+"""The path of a byte: into encrypted chunks on a node, and back from whoever holds them; tickets, failover,
+hostility."""
 
 from __future__ import annotations
 
@@ -9,9 +10,9 @@ from typing import Any
 
 import pytest
 from support.clocks import ManualClock
-from support.nodes import CHUNK, CLOCK, FOREVER, SECRET, STORE_ID, Lane, World, copy
+from support.nodes import CHUNK, CLOCK, FOREVER, SECRET, STORE_ID, Connection, World, copy
 
-from collective.chunks import SealedChunk, derive_chunk_key, seal_chunk
+from collective.chunks import EncryptedChunk, derive_chunk_key, encrypt_chunk
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, NotFound, Refused, Unreachable
 from collective.identity import ComponentKind, generate_signing_key
@@ -185,7 +186,7 @@ async def test_tickets_open_what_they_say_and_nothing_else(world: World) -> None
     uploaded = await world.put(node, os.urandom(CHUNK))
     layout, carol = uploaded.layout, "carol.media.collective"
     raw = await world.parts.dial_as(world.client, FederatedAddress("node-01", node.domain), f"127.0.0.1:{node.port}")
-    lane = Lane(raw)
+    connection = Connection(raw)
     good, _ = node.office.read(carol, layout.layout_hash)
 
     for bad in (
@@ -197,43 +198,47 @@ async def test_tickets_open_what_they_say_and_nothing_else(world: World) -> None
         b"",
     ):
         with pytest.raises(CollectiveError) as caught:
-            await lane.present(bad, layout)
+            await connection.present(bad, layout)
         assert isinstance(caught.value, Refused), bad
 
     several, _ = node.office.read(carol, b"another layout's hash, 32 bytes!", layout.layout_hash)
-    assert await lane.present(several, layout)
+    assert await connection.present(several, layout)
 
-    handle = await lane.present(good, layout)
+    handle = await connection.present(good, layout)
     chunk = node.store.chunk_after(b"")
     assert chunk is not None
     read = lane_pb2.ReadRequest(handle=handle, chunk_id=chunk[0], segment_count=1)
     with pytest.raises(NotFound):  # the page was not shown yet
-        await lane.ask(lane_pb2.LANE_READ, read)
+        await connection.ask(lane_pb2.LANE_READ, read)
     with pytest.raises(Refused):  # another page than the layout names
-        await lane.ask(lane_pb2.LANE_PRESENT_PAGE, lane_pb2.PresentPageRequest(handle=handle), b"\x01" + bytes(36))
-    await lane.ask(lane_pb2.LANE_PRESENT_PAGE, lane_pb2.PresentPageRequest(handle=handle), uploaded.pages[0])
-    await lane.ask(lane_pb2.LANE_READ, read)
+        await connection.ask(
+            lane_pb2.LANE_PRESENT_PAGE, lane_pb2.PresentPageRequest(handle=handle), b"\x01" + bytes(36)
+        )
+    await connection.ask(lane_pb2.LANE_PRESENT_PAGE, lane_pb2.PresentPageRequest(handle=handle), uploaded.pages[0])
+    await connection.ask(lane_pb2.LANE_READ, read)
 
-    other = seal_chunk(derive_chunk_key(SECRET, b"another file"), b"another file")
-    await node.store.put(other.id, other.sealed)
+    other = encrypt_chunk(derive_chunk_key(SECRET, b"another file"), b"another file")
+    await node.store.put(other.id, other.encrypted)
     answers = []
     for guessed in (other.id, os.urandom(32)):
         with pytest.raises(NotFound) as absent:
-            await lane.ask(lane_pb2.LANE_READ, lane_pb2.ReadRequest(handle=handle, chunk_id=guessed, segment_count=1))
+            await connection.ask(
+                lane_pb2.LANE_READ, lane_pb2.ReadRequest(handle=handle, chunk_id=guessed, segment_count=1)
+            )
         answers.append(absent.value.message)
     assert answers[0] == answers[1], "absent and forbidden are answered alike"
 
     with pytest.raises(Refused):  # a read ticket writes nothing
-        await lane.ask(lane_pb2.LANE_WRITE, lane_pb2.WriteRequest(handle=handle, chunk_id=other.id), b"x")
+        await connection.ask(lane_pb2.LANE_WRITE, lane_pb2.WriteRequest(handle=handle, chunk_id=other.id), b"x")
     for method in (lane_pb2.LANE_NODE_STATUS, lane_pb2.LANE_PUSH, lane_pb2.LANE_HEADS, lane_pb2.LANE_KEEP_HEAD):
         with pytest.raises(Refused):  # for the node's own coordinator alone
-            await lane.ask(method, lane_pb2.NodeStatusRequest())
+            await connection.ask(method, lane_pb2.NodeStatusRequest())
     with pytest.raises(Refused):
-        await lane.ask(lane_pb2.LANE_HAS, lane_pb2.HasRequest(chunk_ids=[chunk[0]]))
+        await connection.ask(lane_pb2.LANE_HAS, lane_pb2.HasRequest(chunk_ids=[chunk[0]]))
 
     node.policy.policy_epoch = 2  # the coordinator raised its policy: what was shown before is void
     with pytest.raises(Refused, match="ended"):
-        await lane.ask(lane_pb2.LANE_READ, read)
+        await connection.ask(lane_pb2.LANE_READ, read)
     await raw.close()
 
 
@@ -242,10 +247,12 @@ async def test_a_chunk_that_is_not_its_id_is_refused(world: World) -> None:
     node = await world.node("alice")
     signed, _ = node.office.upload("carol.media.collective", STORE_ID, 1 << 20)
     raw = await world.parts.dial_as(world.client, FederatedAddress("node-01", node.domain), f"127.0.0.1:{node.port}")
-    lane = Lane(raw)
-    handle = await lane.present(signed)
+    connection = Connection(raw)
+    handle = await connection.present(signed)
     with pytest.raises(CollectiveError, match="not the ones its id names"):
-        await lane.ask(lane_pb2.LANE_WRITE, lane_pb2.WriteRequest(handle=handle, chunk_id=bytes(32)), b"poison" * 10)
+        await connection.ask(
+            lane_pb2.LANE_WRITE, lane_pb2.WriteRequest(handle=handle, chunk_id=bytes(32)), b"poison" * 10
+        )
     assert node.store.status().chunk_count == 0
     await raw.close()
 
@@ -256,8 +263,8 @@ async def test_push_from_node_to_node(world: World) -> None:
     content = os.urandom(3 * CHUNK)
     await world.put(alice, content)
     for number in range(5):
-        small = seal_chunk(derive_chunk_key(SECRET, b"%d" % number), b"%d" % number)
-        await alice.store.put(small.id, small.sealed)
+        small = encrypt_chunk(derive_chunk_key(SECRET, b"%d" % number), b"%d" % number)
+        await alice.store.put(small.id, small.encrypted)
     ids = []
     at = alice.store.chunk_after(b"")
     while at is not None:
@@ -266,15 +273,15 @@ async def test_push_from_node_to_node(world: World) -> None:
     signed, _ = bob.office.upload("alice.media.collective", STORE_ID, 1 << 30)
     coordinator = world.parts.credentials("alice", "coord", ComponentKind.COORDINATOR)
     raw = await world.parts.dial_as(coordinator, FederatedAddress("node-01", alice.domain), f"127.0.0.1:{alice.port}")
-    lane = Lane(raw)
+    connection = Connection(raw)
     request = lane_pb2.PushRequest(
         lane_addresses=bob.location.lane_addresses,
         node_address=bob.location.address,
         signed_ticket=signed,
         chunk_ids=ids,
     )
-    first = lane_pb2.PushReply.FromString(await lane.ask(lane_pb2.LANE_PUSH, request))
-    again = lane_pb2.PushReply.FromString(await lane.ask(lane_pb2.LANE_PUSH, request))
+    first = lane_pb2.PushReply.FromString(await connection.ask(lane_pb2.LANE_PUSH, request))
+    again = lane_pb2.PushReply.FromString(await connection.ask(lane_pb2.LANE_PUSH, request))
     assert first.pushed_bytes == sum(bob.store.size_of(id_) for id_ in ids)
     assert (again.pushed_bytes, again.already_there) == (0, len(ids))
     await raw.close()
@@ -283,25 +290,25 @@ async def test_push_from_node_to_node(world: World) -> None:
 async def test_small_chunks_share_a_frame(world: World) -> None:
     """Each is stored or known as if it came alone; a frame that does not say what it has is refused."""
     node = await world.node("alice")
-    sealed = [seal_chunk(derive_chunk_key(SECRET, text), text) for text in (b"one", b"two!", b"three")]
-    await node.store.put(sealed[1].id, sealed[1].sealed)
+    encrypted = [encrypt_chunk(derive_chunk_key(SECRET, text), text) for text in (b"one", b"two!", b"three")]
+    await node.store.put(encrypted[1].id, encrypted[1].encrypted)
     signed, _ = node.office.upload("carol.media.collective", STORE_ID, 1 << 20)
     raw = await world.parts.dial_as(world.client, FederatedAddress("node-01", node.domain), f"127.0.0.1:{node.port}")
-    lane = Lane(raw)
+    connection = Connection(raw)
     write = lane_pb2.WriteManyRequest(
-        handle=await lane.present(signed),
-        chunk_ids=[chunk.id for chunk in sealed],
-        sealed_sizes=[len(chunk.sealed) for chunk in sealed],
+        handle=await connection.present(signed),
+        chunk_ids=[chunk.id for chunk in encrypted],
+        sealed_sizes=[len(chunk.encrypted) for chunk in encrypted],
     )
-    body = b"".join(chunk.sealed for chunk in sealed)
+    body = b"".join(chunk.encrypted for chunk in encrypted)
     with pytest.raises(Refused):
-        await lane.ask(lane_pb2.LANE_WRITE_MANY, write, body + b"x")
+        await connection.ask(lane_pb2.LANE_WRITE_MANY, write, body + b"x")
     with pytest.raises(Corrupt):
-        await lane.ask(lane_pb2.LANE_WRITE_MANY, write, body[:-1] + b"x")
-    assert not node.store.has(sealed[2].id)
-    reply = lane_pb2.WriteManyReply.FromString(await lane.ask(lane_pb2.LANE_WRITE_MANY, write, body))
+        await connection.ask(lane_pb2.LANE_WRITE_MANY, write, body[:-1] + b"x")
+    assert not node.store.has(encrypted[2].id)
+    reply = lane_pb2.WriteManyReply.FromString(await connection.ask(lane_pb2.LANE_WRITE_MANY, write, body))
     assert list(reply.already_there) == [True, True, False], "the first came with the frame before"
-    assert all(node.store.size_of(chunk.id) == len(chunk.sealed) for chunk in sealed)
+    assert all(node.store.size_of(chunk.id) == len(chunk.encrypted) for chunk in encrypted)
     await raw.close()
 
 
@@ -310,17 +317,19 @@ async def test_what_is_kept_of_a_refused_frame_counts(world: World, everything: 
     """One wrong chunk does not make room for the others beyond the ticket's limit; and who sends them again, right,
     needs no more than that."""
     node = await world.node("alice")
-    sealed = [seal_chunk(derive_chunk_key(SECRET, b"%d" % n), b"%d" % n) for n in range(4)]
-    size = len(sealed[0].sealed)
+    encrypted = [encrypt_chunk(derive_chunk_key(SECRET, b"%d" % n), b"%d" % n) for n in range(4)]
+    size = len(encrypted[0].encrypted)
     signed, _ = node.office.upload("carol.media.collective", STORE_ID, 2 * size, everything=everything)
     raw = await world.parts.dial_as(world.client, FederatedAddress("node-01", node.domain), f"127.0.0.1:{node.port}")
-    lane = Lane(raw)
-    handle = await lane.present(signed)
+    connection = Connection(raw)
+    handle = await connection.present(signed)
 
     async def write(good: int, wrong: int | None) -> None:
-        ids = [sealed[good].id] if wrong is None else [sealed[good].id, sealed[wrong].id]
+        ids = [encrypted[good].id] if wrong is None else [encrypted[good].id, encrypted[wrong].id]
         request = lane_pb2.WriteManyRequest(handle=handle, chunk_ids=ids, sealed_sizes=[size] * len(ids))
-        await lane.ask(lane_pb2.LANE_WRITE_MANY, request, bytes(sealed[good].sealed) + bytes(size * (len(ids) - 1)))
+        await connection.ask(
+            lane_pb2.LANE_WRITE_MANY, request, bytes(encrypted[good].encrypted) + bytes(size * (len(ids) - 1))
+        )
 
     with pytest.raises(Corrupt):
         await write(0, 3)
@@ -337,15 +346,15 @@ async def test_what_is_kept_of_a_refused_frame_counts(world: World, everything: 
 async def test_who_hangs_up_before_the_answer_has_used_his_room_too(world: World) -> None:
     """What he sent is kept, and counts."""
     node = await world.node("alice")
-    sealed = [seal_chunk(derive_chunk_key(SECRET, b"%d" % n), b"%d" % n) for n in range(3)]
-    signed, _ = node.office.upload("carol.media.collective", STORE_ID, 2 * len(sealed[0].sealed))
+    encrypted = [encrypt_chunk(derive_chunk_key(SECRET, b"%d" % n), b"%d" % n) for n in range(3)]
+    signed, _ = node.office.upload("carol.media.collective", STORE_ID, 2 * len(encrypted[0].encrypted))
 
-    async def write(chunk: SealedChunk, *, hang_up: bool = False) -> None:
+    async def write(chunk: EncryptedChunk, *, hang_up: bool = False) -> None:
         address = FederatedAddress("node-01", node.domain)
         raw = await world.parts.dial_as(world.client, address, f"127.0.0.1:{node.port}")
-        lane = Lane(raw)
-        request = lane_pb2.WriteRequest(handle=await lane.present(signed), chunk_id=chunk.id)
-        answer = asyncio.create_task(lane.ask(lane_pb2.LANE_WRITE, request, bytes(chunk.sealed)))
+        connection = Connection(raw)
+        request = lane_pb2.WriteRequest(handle=await connection.present(signed), chunk_id=chunk.id)
+        answer = asyncio.create_task(connection.ask(lane_pb2.LANE_WRITE, request, bytes(chunk.encrypted)))
         try:
             while hang_up and not node.store._arriving and not node.store.has(chunk.id):
                 await asyncio.sleep(0)
@@ -355,12 +364,12 @@ async def test_who_hangs_up_before_the_answer_has_used_his_room_too(world: World
             await raw.close()
             await asyncio.wait([answer])
 
-    for chunk in sealed[:2]:
+    for chunk in encrypted[:2]:
         await write(chunk, hang_up=True)
         while not node.store.has(chunk.id):
             await asyncio.sleep(0.01)
     with pytest.raises(Full, match="limit"):
-        await write(sealed[2])
+        await write(encrypted[2])
 
 
 async def test_what_is_sent_again_while_it_is_being_stored_counts_once(
@@ -368,8 +377,8 @@ async def test_what_is_sent_again_while_it_is_being_stored_counts_once(
 ) -> None:
     """After the line broke, and the disk is slow."""
     node = await world.node("alice")
-    sealed = seal_chunk(derive_chunk_key(SECRET, b"film"), b"film")
-    signed, _ = node.office.upload("carol.media.collective", STORE_ID, len(sealed.sealed))
+    encrypted = encrypt_chunk(derive_chunk_key(SECRET, b"film"), b"film")
+    signed, _ = node.office.upload("carol.media.collective", STORE_ID, len(encrypted.encrypted))
     put, begun, go_on = node.store.put_many, asyncio.Event(), asyncio.Event()
 
     async def slow(chunks: Any) -> Any:
@@ -382,9 +391,9 @@ async def test_what_is_sent_again_while_it_is_being_stored_counts_once(
     for _ in range(2):
         address = FederatedAddress("node-01", node.domain)
         raw = await world.parts.dial_as(world.client, address, f"127.0.0.1:{node.port}")
-        lane = Lane(raw)
-        request = lane_pb2.WriteRequest(handle=await lane.present(signed), chunk_id=sealed.id)
-        answers.append(asyncio.create_task(lane.ask(lane_pb2.LANE_WRITE, request, bytes(sealed.sealed))))
+        connection = Connection(raw)
+        request = lane_pb2.WriteRequest(handle=await connection.present(signed), chunk_id=encrypted.id)
+        answers.append(asyncio.create_task(connection.ask(lane_pb2.LANE_WRITE, request, bytes(encrypted.encrypted))))
         await begun.wait()
         if len(answers) == 1:
             await raw.close()
@@ -400,28 +409,30 @@ async def test_who_names_chunks_that_others_sent_has_to_send_them_too(world: Wor
     """By a ticket for everything: bytes that are not the chunk's show nothing, and what was shown is known."""
     node = await world.node("alice")
     bob = world.parts.credentials("bob", "node-01", ComponentKind.NODE)
-    sealed = seal_chunk(derive_chunk_key(SECRET, b"film"), b"film")
-    id_, body = sealed.id, bytes(sealed.sealed)
+    encrypted = encrypt_chunk(derive_chunk_key(SECRET, b"film"), b"film")
+    id_, body = encrypted.id, bytes(encrypted.encrypted)
     await node.store.put(id_, body)
-    lane = Lane(await world.parts.dial_as(bob, FederatedAddress("node-01", node.domain), f"127.0.0.1:{node.port}"))
+    connection = Connection(
+        await world.parts.dial_as(bob, FederatedAddress("node-01", node.domain), f"127.0.0.1:{node.port}")
+    )
 
     async def has(handle: int) -> list[bool]:
         request = lane_pb2.HasRequest(handle=handle, chunk_ids=[id_], sealed_sizes=[len(body)])
-        return list(lane_pb2.HasReply.FromString(await lane.ask(lane_pb2.LANE_HAS, request)).present)
+        return list(lane_pb2.HasReply.FromString(await connection.ask(lane_pb2.LANE_HAS, request)).present)
 
     usual, everything = [
-        await lane.present(node.office.upload("bob.media.collective", STORE_ID, 1 << 20, everything=each)[0])
+        await connection.present(node.office.upload("bob.media.collective", STORE_ID, 1 << 20, everything=each)[0])
         for each in (False, True)
     ]
     assert (await has(usual), await has(everything)) == ([True], [False])
     write = lane_pb2.WriteRequest(handle=usual, chunk_id=id_)
-    await lane.ask(lane_pb2.LANE_WRITE, write, bytes(len(body)))
+    await connection.ask(lane_pb2.LANE_WRITE, write, bytes(len(body)))
     assert await has(everything) == [False], "nobody looked at those bytes"
     write.handle = everything
     with pytest.raises(Corrupt):
-        await lane.ask(lane_pb2.LANE_WRITE, write, bytes(len(body)))
+        await connection.ask(lane_pb2.LANE_WRITE, write, bytes(len(body)))
     assert await has(everything) == [False]
-    await lane.ask(lane_pb2.LANE_WRITE, write, body)
+    await connection.ask(lane_pb2.LANE_WRITE, write, body)
     assert await has(everything) == [True]
 
 

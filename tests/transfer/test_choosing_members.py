@@ -91,7 +91,7 @@ def test_a_changed_file_stays_where_it_was(tmp_path: Path) -> None:
 
 
 def test_a_home_that_offers_more_than_its_disk_has_says_what_is_free() -> None:
-    """Rounded, so that its card seldom changes."""
+    """Rounded, so that its member record seldom changes."""
     stated = room_to_state(None, 50 * 10**9, 15 * 10**12)
     assert 25 * 10**9 <= stated <= 50 * 10**9
     assert room_to_state(stated, 49 * 10**9, 15 * 10**12) == stated

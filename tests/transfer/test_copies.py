@@ -16,7 +16,7 @@ from collective.catalog import Catalog, datastores, holdings
 from collective.catalog.hosted import hosted_here
 from collective.core.address import FederatedAddress
 from collective.core.errors import Refused, Unreachable
-from collective.core.layout import ChunkReference, sealed_size
+from collective.core.layout import ChunkReference, encrypted_size
 from collective.net.paths.table import Paths
 from collective.transfer.peers.client import PeerCalls
 from collective.transfer.replicas import sender
@@ -204,7 +204,7 @@ async def test_what_versions_share_counts_once_against_a_pledge(world: World, mo
     store_id = store_of(world)
     alice, bob = world.federation.catalogs["alice"], world.federation.catalogs["bob"]
     chunks = [ChunkReference(os.urandom(32), 1 << 20) for _ in range(5)]
-    world.pledge_bytes = 8 * sealed_size(1 << 20)
+    world.pledge_bytes = 8 * encrypted_size(1 << 20)
     (first,) = put_versions(alice, store_id, 1, [ALICE, BOB], chunks=chunks)
     (inode,) = alice.database.row("SELECT number FROM inodes WHERE version_id = ?", first) or ()
     maker = world.maker()
@@ -233,7 +233,7 @@ async def test_an_edited_image_that_failed_once_is_not_offered_whole_for_ever(
     store_id = store_of(world)
     alice = world.federation.catalogs["alice"]
     chunks = [ChunkReference(os.urandom(32), 1 << 20) for _ in range(5)]
-    world.pledge_bytes = 6 * sealed_size(1 << 20)
+    world.pledge_bytes = 6 * encrypted_size(1 << 20)
     (first,) = put_versions(alice, store_id, 1, [ALICE, BOB], chunks=chunks)
     maker = world.maker()
     await world.rounds(maker)
@@ -281,7 +281,7 @@ async def test_what_a_removed_member_held_is_placed_on_another(world: World) -> 
     alice.writer.append_root([feed_pb2.RootOperation(id=operation_id(), remove_member=removal)])
     hopeless = set(sorted(versions)[:256])
 
-    def choose(store: object, version_id: bytes, sealed_bytes: int, writer: str) -> list[str]:
+    def choose(store: object, version_id: bytes, encrypted_bytes: int, writer: str) -> list[str]:
         return [writer] if version_id in hopeless else [writer, CAROL]
 
     again = PlacementRetry(alice, choose)

@@ -11,7 +11,7 @@ from support.catalogs import FILM_KEY, commit_path, operation_id, put, put_film,
 from support.writing import FOLDER, SYSTEM, World
 
 from collective.catalog import VersionReference
-from collective.chunks import open_key_page
+from collective.chunks import decrypt_key_page
 from collective.core.address import FederatedAddress
 from collective.core.errors import Conflict
 from collective.net.methods import Caller
@@ -65,7 +65,7 @@ async def test_a_rename_names_who_gains_rights_by_the_new_path(members: World) -
     alice = members.members["alice"]
     await create(members, "alice", b"/media")
     diary = (await create(members, "alice", b"/diary")).datastore.feed_id
-    await alice.submit.submit(diary, [await alice.make(diary, b"box", mode=FOLDER)], exact=True)
+    await alice.submit.submit(diary, [await alice.make(diary, b"box", mode=FOLDER)], compare_and_set=True)
     await grant(members, b"/diary/box", feed_pb2.WRITE)
 
     async def rename(path: bytes, new_path: bytes) -> list[str]:
@@ -137,7 +137,7 @@ async def test_a_folder_becomes_a_datastore_with_all_that_is_in_it(members: Worl
     key, page = bob.reader.store_key(content.key_name), alice.reader.page(content.key_pages[0])
     assert key
     assert page
-    assert open_key_page(key, page) == (FILM_KEY,)
+    assert decrypt_key_page(key, page) == (FILM_KEY,)
     assert bob.reader.may("bob@media.collective", feed_pb2.WRITE, made.feed_id, b"ponyo", now=SYSTEM.wall()).allowed
     assert not bob.reader.may("bob@media.collective", feed_pb2.WRITE, made.feed_id, now=SYSTEM.wall()).allowed
 
@@ -152,7 +152,7 @@ async def test_what_mounts_hand_in_for_it_comes_along(members: World) -> None:
     class Leases:
         @asynccontextmanager
         async def changing(
-            self, session: None, directories: set[tuple[bytes, int]], *, exact: bool
+            self, session: None, directories: set[tuple[bytes, int]], *, compare_and_set: bool
         ) -> AsyncIterator[None]:
             if not asked:
                 put(alice.catalog, b"/media/kids/new/two", b"2")

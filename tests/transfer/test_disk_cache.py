@@ -148,7 +148,7 @@ async def test_the_limit_holds_where_files_have_no_holes(tmp_path: Path, monkeyp
     cache = DiskCache(ReadCache(tmp_path, CLOCK.wall), CacheRoom(tmp_path, limit), CLOCK, SILENT)
     for _ in range(40):
         run = CachedRun(os.urandom(32), MIB, 0, 1)
-        cache.keep(run, bytes(16 * HASH_BYTES), memoryview(bytes(run.sealed_bytes)), lambda: None)
+        cache.keep(run, bytes(16 * HASH_BYTES), memoryview(bytes(run.encrypted_bytes)), lambda: None)
         await cache.has_written(0)
         assert sum(path.stat().st_blocks * 512 for path in tmp_path.glob("new/*/*")) <= limit
     cache.close()

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 import pytest
 
-from collective.chunks import derive_chunk_key, open_key_page, open_segments, seal_chunk, verify_hashes
+from collective.chunks import decrypt_key_page, decrypt_segments, derive_chunk_key, encrypt_chunk, verify_hashes
 from collective.core.errors import Corrupt
 from collective.core.layout import AES_GCM, CHACHA20_POLY1305, ChunkReference, VersionLayout, decode_page, segment_count
 from collective.transfer.content.node_client import UploadPlan
@@ -17,20 +17,20 @@ CHUNK = 1 << 20
 SECRET, STORE_KEY = b"x" * 32, b"k" * 32
 
 
-class MemoryNodeLane:
-    """A node's chunks in a dict, with the shape of NodeLane."""
+class MemoryNodeClient:
+    """A node's chunks in a dict, with the shape of NodeClient."""
 
     def __init__(self) -> None:
         self.chunks: dict[bytes, bytes] = {}
         self.sent: list[bytes] = []
 
-    async def present(self, ids: Sequence[bytes], sealed_sizes: Sequence[int]) -> list[bool]:
+    async def present(self, ids: Sequence[bytes], encrypted_sizes: Sequence[int]) -> list[bool]:
         return [id_ in self.chunks for id_ in ids]
 
-    async def send(self, id_: bytes, sealed: memoryview) -> bool:
+    async def send(self, id_: bytes, encrypted: memoryview) -> bool:
         if id_ in self.chunks:
             return False
-        self.chunks[id_] = bytes(sealed)
+        self.chunks[id_] = bytes(encrypted)
         self.sent.append(id_)
         return True
 
@@ -55,72 +55,72 @@ def plan(secret: bytes = SECRET, chunk_format: int = AES_GCM) -> UploadPlan:
 
 def as_previous(uploaded: Uploaded, chunk_size: int = CHUNK) -> Previous:
     async def page(index: int) -> tuple[Sequence[ChunkReference], Sequence[bytes | None]]:
-        return decode_page(uploaded.pages[index]), open_key_page(STORE_KEY, uploaded.key_pages[index])
+        return decode_page(uploaded.pages[index]), decrypt_key_page(STORE_KEY, uploaded.key_pages[index])
 
     return Previous(VersionLayout(uploaded.layout.size_bytes, chunk_size), page)
 
 
-def read_back(lane: MemoryNodeLane, uploaded: Uploaded) -> bytes:
+def read_back(client: MemoryNodeClient, uploaded: Uploaded) -> bytes:
     """The plain bytes that a reader gets from this node alone."""
     parts = []
     for page, key_page in zip(uploaded.pages, uploaded.key_pages, strict=True):
-        for chunk, key in zip(decode_page(page), open_key_page(STORE_KEY, key_page), strict=True):
+        for chunk, key in zip(decode_page(page), decrypt_key_page(STORE_KEY, key_page), strict=True):
             out = bytearray(chunk.size_bytes)
             if chunk.id is not None:
                 assert key is not None
-                sealed = lane.chunks[chunk.id]
-                hashes = seal_chunk(key, _open(key, sealed, out)).hashes
-                verify_hashes(chunk.id, hashes, len(sealed))
+                encrypted = client.chunks[chunk.id]
+                hashes = encrypt_chunk(key, _open(key, encrypted, out)).hashes
+                verify_hashes(chunk.id, hashes, len(encrypted))
             parts.append(bytes(out))
     return b"".join(parts)
 
 
-def _open(key: bytes, sealed: bytes, out: bytearray) -> bytearray:
+def _open(key: bytes, encrypted: bytes, out: bytearray) -> bytearray:
     from collective.chunks import hash_segments
 
-    hashes = hash_segments(sealed)
+    hashes = hash_segments(encrypted)
     assert len(hashes) == 32 * segment_count(len(out))
-    open_segments(key, sealed, hashes, first_segment=0, chunk_size_bytes=len(out), out=memoryview(out))
+    decrypt_segments(key, encrypted, hashes, first_segment=0, chunk_size_bytes=len(out), out=memoryview(out))
     return out
 
 
-async def first_version(data: bytes, lane: MemoryNodeLane) -> Uploaded:
-    return await upload_content(MemoryBytes(data), plan(), lane)  # type: ignore[arg-type]
+async def first_version(data: bytes, client: MemoryNodeClient) -> Uploaded:
+    return await upload_content(MemoryBytes(data), plan(), client)  # type: ignore[arg-type]
 
 
 async def test_only_changed_chunks_are_read_and_sent() -> None:
     """One byte in the third of five chunks: one chunk read, one sent, the others taken over with their keys."""
-    lane = MemoryNodeLane()
+    client = MemoryNodeClient()
     data = bytearray(os.urandom(5 * CHUNK - 100))
-    before = await first_version(bytes(data), lane)
-    lane.sent.clear()
+    before = await first_version(bytes(data), client)
+    client.sent.clear()
     data[2 * CHUNK + 17] ^= 1
     source = MemoryBytes(bytes(data))
     spot = 2 * CHUNK + 17
-    made = await upload_content(source, plan(), lane, changed=[(spot, spot + 1)], previous=as_previous(before))  # type: ignore[arg-type]
+    made = await upload_content(source, plan(), client, changed=[(spot, spot + 1)], previous=as_previous(before))  # type: ignore[arg-type]
     assert source.reads == [(2 * CHUNK, CHUNK)]
-    assert len(lane.sent) == 1
+    assert len(client.sent) == 1
     assert made.sent_bytes == CHUNK
-    assert read_back(lane, made) == data
+    assert read_back(client, made) == data
 
 
 @pytest.mark.parametrize("size", [CHUNK // 2, 3 * CHUNK, 3 * CHUNK + 5, 9 * CHUNK + 7])
 async def test_a_new_size_seals_the_chunk_at_the_old_end_and_leaves_holes(size: int) -> None:
-    """Shorter or longer: the chunk whose plain size changes is sealed again, what lies beyond is a hole."""
-    lane = MemoryNodeLane()
+    """Shorter or longer: the chunk whose plain size changes is encrypted again, what lies beyond is a hole."""
+    client = MemoryNodeClient()
     data = os.urandom(3 * CHUNK + 1000)
-    before = await first_version(data, lane)
+    before = await first_version(data, client)
     wanted = (data + bytes(size))[:size]
     source = MemoryBytes(wanted)
-    made = await upload_content(source, plan(), lane, changed=[], previous=as_previous(before))  # type: ignore[arg-type]
-    assert read_back(lane, made) == wanted
+    made = await upload_content(source, plan(), client, changed=[], previous=as_previous(before))  # type: ignore[arg-type]
+    assert read_back(client, made) == wanted
     assert len(source.reads) <= 1
     assert made.layout.size_bytes == size
 
 
 async def test_chunks_the_node_lacks_come_back_as_they_were() -> None:
-    """What another member wrote and this node never had is read, and sealed to the very same chunk."""
-    theirs, ours = MemoryNodeLane(), MemoryNodeLane()
+    """What another member wrote and this node never had is read, and encrypted to the very same chunk."""
+    theirs, ours = MemoryNodeClient(), MemoryNodeClient()
     data = os.urandom(3 * CHUNK)
     before = await upload_content(MemoryBytes(data), plan(b"their secret".ljust(32)), theirs)  # type: ignore[arg-type]
     wanted = b"!" + data[1:]
@@ -137,7 +137,7 @@ async def test_an_edit_on_a_machine_with_another_cipher_leaves_the_other_chunks_
     before_format: int, after_format: int
 ) -> None:
     """Also those that its own node lacks. One page then has the keys of both formats."""
-    theirs, ours = MemoryNodeLane(), MemoryNodeLane()
+    theirs, ours = MemoryNodeClient(), MemoryNodeClient()
     data = os.urandom(3 * CHUNK)
     before = await upload_content(MemoryBytes(data), plan(chunk_format=before_format), theirs)  # type: ignore[arg-type]
     wanted = b"!" + data[1:]
@@ -154,13 +154,13 @@ async def test_an_edit_on_a_machine_with_another_cipher_leaves_the_other_chunks_
         chunk.id for chunk in decode_page(before.pages[0])
     ][1:]
     lengths = {AES_GCM: 32, CHACHA20_POLY1305: 33}
-    keys = open_key_page(STORE_KEY, made.key_pages[0])
+    keys = decrypt_key_page(STORE_KEY, made.key_pages[0])
     assert [len(key or b"") for key in keys] == [lengths[one] for one in (after_format, before_format, before_format)]
 
 
 async def test_a_wrong_previous_is_noticed_before_anything_is_sent() -> None:
-    """Under a key that sealed other bytes nothing may be sealed and sent: that would break both."""
-    theirs, ours = MemoryNodeLane(), MemoryNodeLane()
+    """Under a key that encrypted other bytes nothing may be encrypted and sent: that would break both."""
+    theirs, ours = MemoryNodeClient(), MemoryNodeClient()
     before = await upload_content(MemoryBytes(os.urandom(CHUNK)), plan(), theirs)  # type: ignore[arg-type]
     with pytest.raises(Corrupt):
         await upload_content(
@@ -174,24 +174,24 @@ async def test_a_wrong_previous_is_noticed_before_anything_is_sent() -> None:
 
 
 async def test_without_a_previous_what_is_not_changed_is_a_hole() -> None:
-    """A sparse file is sealed where it was written, and read nowhere else."""
-    lane = MemoryNodeLane()
+    """A sparse file is encrypted where it was written, and read nowhere else."""
+    client = MemoryNodeClient()
     piece = os.urandom(100)
     wanted = bytes(6 * CHUNK) + piece + bytes(4 * CHUNK)
     source = MemoryBytes(wanted)
-    made = await upload_content(source, plan(), lane, changed=[(6 * CHUNK, 6 * CHUNK + 100)])  # type: ignore[arg-type]
+    made = await upload_content(source, plan(), client, changed=[(6 * CHUNK, 6 * CHUNK + 100)])  # type: ignore[arg-type]
     assert source.reads == [(6 * CHUNK, CHUNK)]
-    assert read_back(lane, made) == wanted
-    assert derive_chunk_key(SECRET, wanted[6 * CHUNK : 7 * CHUNK]) in open_key_page(STORE_KEY, made.key_pages[0])
+    assert read_back(client, made) == wanted
+    assert derive_chunk_key(SECRET, wanted[6 * CHUNK : 7 * CHUNK]) in decrypt_key_page(STORE_KEY, made.key_pages[0])
 
 
 async def test_another_chunk_size_seals_everything_again() -> None:
     """A DataStore whose chunk size changed: nothing can be taken over."""
-    lane = MemoryNodeLane()
+    client = MemoryNodeClient()
     data = os.urandom(2 * CHUNK)
-    before = await first_version(data, lane)
+    before = await first_version(data, client)
     source = MemoryBytes(data)
     other = UploadPlan(b"s" * 32, SECRET, STORE_KEY, 2 * CHUNK, b"", [])
-    made = await upload_content(source, other, lane, changed=[], previous=as_previous(before))  # type: ignore[arg-type]
+    made = await upload_content(source, other, client, changed=[], previous=as_previous(before))  # type: ignore[arg-type]
     assert source.reads == [(0, 2 * CHUNK)]
-    assert read_back(lane, made) == data
+    assert read_back(client, made) == data

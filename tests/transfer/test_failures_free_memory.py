@@ -19,7 +19,7 @@ from support.nodes import CLOCK, World
 
 from collective.core.errors import CollectiveError, Full
 from collective.core.layout import decode_page
-from collective.net.lane.responses import LaneCaller
+from collective.net.data.responses import DataCaller
 from collective.transfer.content import upload
 from collective.transfer.content.holder import Holder
 from collective.transfer.content.node_client import UploadPlan
@@ -63,7 +63,7 @@ async def test_reads_that_fail(world: World) -> None:
     uploaded = await world.put(node, os.urandom(100_000))
     fetcher = world.fetcher()
     try:
-        holder = Holder(node.domain, b"s" * 32, b"v", world, fetcher.lanes, CLOCK)  # type: ignore[arg-type]
+        holder = Holder(node.domain, b"s" * 32, b"v", world, fetcher.connections, CLOCK)  # type: ignore[arg-type]
         page = uploaded.pages[0]
         for chunk_id in (b"x" * 32, b"y" * 32):
             assert await frees(lambda into, id_=chunk_id: holder.read(id_, 0, page, 0, 1, into, hashes=False))
@@ -87,10 +87,10 @@ async def test_uploads_that_fail(monkeypatch: pytest.MonkeyPatch) -> None:
             into[:3] = b"abc"
 
     class FullNode:
-        async def present(self, ids: Sequence[bytes], sealed_sizes: Sequence[int]) -> list[bool]:
+        async def present(self, ids: Sequence[bytes], encrypted_sizes: Sequence[int]) -> list[bool]:
             return [False] * len(ids)
 
-        async def send(self, id_: bytes, sealed: memoryview) -> bool:
+        async def send(self, id_: bytes, encrypted: memoryview) -> bool:
             raise Full("the storage is full")
 
     buffers: weakref.WeakSet[Memory] = weakref.WeakSet()
@@ -104,7 +104,7 @@ async def test_uploads_that_fail(monkeypatch: pytest.MonkeyPatch) -> None:
     with suppress(Full):
         await upload_content(Bytes(), plan, FullNode())  # type: ignore[arg-type]
     async with asyncio.timeout(5):
-        while len(buffers):  # a thread that seals ends when it is done
+        while len(buffers):  # a thread that encrypts ends when it is done
             await asyncio.sleep(0.001)
 
 
@@ -116,7 +116,7 @@ async def test_chunks_that_a_disk_does_not_take(world: World, is_full: bool) -> 
         node.store._capacity_bytes = 0
     assert await frees(lambda memory: node.store.put(bytes(32), memory))
     nothing: Any = None
-    caller = LaneCaller(world.client.identity, nothing, nothing)
+    caller = DataCaller(world.client.identity, nothing, nothing)
     signed, _ = node.office.upload(world.client.identity.member_domain, b"s" * 32, 1 << 30)
     handle = node.service.shown.take_ticket(caller, lane_pb2.PresentRequest(signed_ticket=signed))
     write = lane_pb2.WriteRequest(handle=handle, chunk_id=bytes(32)).SerializeToString()

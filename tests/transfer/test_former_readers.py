@@ -23,12 +23,12 @@ BOB = "bob.media.collective"
 
 
 class Maker(SnapshotMaker):
-    """Its uploads go nowhere; each notes the key it was sealed under. `before_upload` is what happens meanwhile."""
+    """Its uploads go nowhere; each notes the key it was encrypted under. `before_upload` is what happens meanwhile."""
 
     keys: list[bytes]
     before_upload: Any = None
 
-    async def _upload(self, store_id: bytes, base: int, secret: bytes, key: bytes, *, sealed: bool) -> Any:
+    async def _upload(self, store_id: bytes, base: int, secret: bytes, key: bytes, *, encrypted: bool) -> Any:
         if self.before_upload:
             self.before_upload()
             self.before_upload = None
@@ -111,11 +111,11 @@ async def test_who_lost_read_cannot_open_a_later_snapshot(
     assert alice.database.row("SELECT count(*) FROM snapshots") == (1,)
     known = {key for (key,) in bob.database.rows("SELECT key FROM keys")}
     assert known
-    _, sealed_under = maker.keys
-    assert sealed_under not in known
-    ((public, sealed),) = alice.database.rows("SELECT public_version, sealed_version FROM snapshots")
+    _, encrypted_under = maker.keys
+    assert encrypted_under not in known
+    ((public, encrypted),) = alice.database.rows("SELECT public_version, sealed_version FROM snapshots")
     assert isinstance(public, bytes)
-    assert isinstance(sealed, bytes)
+    assert isinstance(encrypted, bytes)
     assert alice.reader.is_public_snapshot_for(BOB, media.feed_id, public)
-    assert not alice.reader.is_public_snapshot_for(BOB, media.feed_id, sealed)
+    assert not alice.reader.is_public_snapshot_for(BOB, media.feed_id, encrypted)
     assert not alice.reader.is_public_snapshot_for("carol.media.collective", media.feed_id, public)

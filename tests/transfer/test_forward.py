@@ -1,4 +1,4 @@
-"""Changes to another member's DataStore: staged while it is away, sent in order, never dropped, never done twice."""
+"""Changes to another member's DataStore: queued while it is away, sent in order, never dropped, never done twice."""
 
 from __future__ import annotations
 
@@ -54,7 +54,7 @@ async def bob(members: World, media: DataStore) -> WritingMember:
 async def test_an_owner_who_is_there_answers(members: World, media: DataStore, bob: WritingMember) -> None:
     """APPLIED is the owner's word; alice, bob and everybody see the same names."""
     operations = [await bob.make(media.feed_id, b"%d" % number, b"x") for number in range(5)]
-    assert words(await bob.submit.submit(media.feed_id, operations, exact=False)) == ["APPLIED"] * 5
+    assert words(await bob.submit.submit(media.feed_id, operations, compare_and_set=False)) == ["APPLIED"] * 5
     assert bob.names(b"/media") == members.members["alice"].names(b"/media") == [b"%d" % n for n in range(5)]
     assert outbox.pending(bob.catalog.writer) == []
 
@@ -72,7 +72,7 @@ async def test_an_owner_who_is_away_gets_everything_later_in_order(
     )
     remove = bob.change(unlink=feed_pb2.Unlink(parent=number, name=b"000", inode=files[0].operation.create.inode))
     for batch in ([folder], files, [rename, remove]):
-        assert set(words(await bob.submit.submit(media.feed_id, batch, exact=False))) == {"STAGED"}
+        assert set(words(await bob.submit.submit(media.feed_id, batch, compare_and_set=False))) == {"STAGED"}
     assert bob.names(b"/media") == [b"shows"]
     assert len(bob.names(b"/media/shows")) == 299
     assert members.members["alice"].names(b"/media") == []
@@ -94,7 +94,7 @@ async def test_an_answer_that_was_lost_does_nothing_twice(
     alice = members.members["alice"]
     alice.answer_lost = True
     film = await bob.make(media.feed_id, b"film", b"content")
-    assert words(await bob.submit.submit(media.feed_id, [film], exact=False)) == ["STAGED"]
+    assert words(await bob.submit.submit(media.feed_id, [film], compare_and_set=False)) == ["STAGED"]
     async with asyncio.timeout(PATIENCE_SECONDS):
         while sum(method == "Submit" for method, _ in alice.calls) < 2:
             await asyncio.sleep(0.01)
@@ -110,9 +110,9 @@ async def test_a_name_that_alice_took_meanwhile_is_a_conflict_and_told(
     alice = members.members["alice"]
     members.away.add("alice")
     mine = await bob.make(media.feed_id, b"film.mkv", b"bob's")
-    assert words(await bob.submit.submit(media.feed_id, [mine], exact=False)) == ["STAGED"]
+    assert words(await bob.submit.submit(media.feed_id, [mine], compare_and_set=False)) == ["STAGED"]
     hers = await alice.make(media.feed_id, b"film.mkv", b"alice's")
-    await alice.submit.submit(media.feed_id, [hers], exact=True)
+    await alice.submit.submit(media.feed_id, [hers], compare_and_set=True)
     members.away.clear()
     await settled(members, bob)
     names = alice.names(b"/media")
@@ -129,11 +129,11 @@ async def test_what_is_refused_is_kept_until_it_is_discarded(
     """The right was taken back meanwhile: listed with its reason, readable, later work goes on behind it."""
     members.away.add("alice")
     hers = await members.members["alice"].make(media.feed_id, b"hers", b"x")
-    await members.members["alice"].submit.submit(media.feed_id, [hers], exact=True)
+    await members.members["alice"].submit.submit(media.feed_id, [hers], compare_and_set=True)
     members.flow()
     remove = bob.change(unlink=feed_pb2.Unlink(parent=1, name=b"hers", inode=hers.operation.create.inode))
     later = await bob.make(media.feed_id, b"later", b"x")
-    await bob.submit.submit(media.feed_id, [remove, later], exact=False)
+    await bob.submit.submit(media.feed_id, [remove, later], compare_and_set=False)
     members.away.clear()
     await settled(members, bob)
     (refused,) = outbox.pending(bob.catalog.writer)
@@ -145,27 +145,27 @@ async def test_what_is_refused_is_kept_until_it_is_discarded(
 
 
 async def test_an_exact_change_is_asked_of_the_owner(members: World, media: DataStore, bob: WritingMember) -> None:
-    """EEXIST from the owner; nothing is staged; away is Unreachable, at once the second time."""
+    """EEXIST from the owner; nothing is queued; away is Unreachable, at once the second time."""
     first, second = [await bob.make(media.feed_id, b"film", b"x") for _ in range(2)]
-    assert words(await bob.submit.submit(media.feed_id, [first], exact=True)) == ["APPLIED"]
+    assert words(await bob.submit.submit(media.feed_id, [first], compare_and_set=True)) == ["APPLIED"]
     assert bob.names(b"/media") == [b"film"]
-    missed = await bob.submit.submit(media.feed_id, [second], exact=True)
+    missed = await bob.submit.submit(media.feed_id, [second], compare_and_set=True)
     assert (words(missed), missed.outcomes[0].errno) == (["MISSED"], errno.EEXIST)
     members.away.add("alice")
     for _ in range(2):
         with pytest.raises(Unreachable):
-            await bob.submit.submit(media.feed_id, [second], exact=True)
+            await bob.submit.submit(media.feed_id, [second], compare_and_set=True)
     assert outbox.pending(bob.catalog.writer) == []
 
 
 async def test_an_exact_change_goes_behind_what_waits(members: World, media: DataStore, bob: WritingMember) -> None:
-    """The folder is staged; the exact creation in it finds it there when the owner is back."""
+    """The folder is queued; the exact creation in it finds it there when the owner is back."""
     members.away.add("alice")
     folder = await bob.make(media.feed_id, b"new", mode=FOLDER)
-    await bob.submit.submit(media.feed_id, [folder], exact=False)
+    await bob.submit.submit(media.feed_id, [folder], compare_and_set=False)
     inside = await bob.make(media.feed_id, b"film", b"x", parent=folder.operation.create.inode)
     members.away.clear()
-    assert words(await bob.submit.submit(media.feed_id, [inside], exact=True)) == ["APPLIED"]
+    assert words(await bob.submit.submit(media.feed_id, [inside], compare_and_set=True)) == ["APPLIED"]
     members.flow()
     assert members.members["alice"].names(b"/media/new") == [b"film"]
 
@@ -177,7 +177,7 @@ async def test_an_exact_change_shows_here_before_its_entry_comes(
     members.flows = False
     film = await bob.make(media.feed_id, b"film", b"x")
     async with asyncio.timeout(outbox_sender.ANSWER_SECONDS / 2):
-        assert words(await bob.submit.submit(media.feed_id, [film], exact=True)) == ["APPLIED"]
+        assert words(await bob.submit.submit(media.feed_id, [film], compare_and_set=True)) == ["APPLIED"]
     assert bob.names(b"/media") == [b"film"]
     assert not outbox.stores_with_work(bob.catalog.writer), "one round trip: it is not sent again"
     members.flows = True
@@ -194,7 +194,7 @@ async def test_a_mount_shows_an_exact_change_before_the_database_does(
     reader, folder = bob.catalog.reader, await bob.make(media.feed_id, b"new", mode=FOLDER)
     overlay = Overlay(reader.tree)
     committed = CommittedChanges(overlay, reader.has_change, SYSTEM.monotonic)
-    assert words(await bob.submit.submit(media.feed_id, [folder], exact=True, shown=True)) == ["APPLIED"]
+    assert words(await bob.submit.submit(media.feed_id, [folder], compare_and_set=True, shown=True)) == ["APPLIED"]
     assert bob.names(b"/media") == []
     committed.show(reader.store(media.feed_id), folder.operation)
     committed.refresh()
@@ -211,23 +211,23 @@ async def outdated(members: World, media: DataStore, bob: WritingMember) -> feed
     alice = members.members["alice"]
     await alice.numbers.tick()
     lock = await alice.make(media.feed_id, b"lock")
-    assert words(await alice.submit.submit(media.feed_id, [lock], exact=False)) == ["APPLIED"]
+    assert words(await alice.submit.submit(media.feed_id, [lock], compare_and_set=False)) == ["APPLIED"]
     members.flow()
     members.flows = False
     create = lock.operation.create
     removal = alice.change(unlink=feed_pb2.Unlink(parent=1, name=b"lock", inode=create.inode))
-    assert words(await alice.submit.submit(media.feed_id, [removal], exact=False)) == ["APPLIED"]
+    assert words(await alice.submit.submit(media.feed_id, [removal], compare_and_set=False)) == ["APPLIED"]
     return create
 
 
-@pytest.mark.parametrize("exact", [False, True])
+@pytest.mark.parametrize("compare_and_set", [False, True])
 async def test_a_promised_name_is_its_makers(
-    members: World, media: DataStore, bob: WritingMember, outdated: feed_pb2.Create, exact: bool
+    members: World, media: DataStore, bob: WritingMember, outdated: feed_pb2.Create, compare_and_set: bool
 ) -> None:
     """Whoever removes or writes to it there means the file that he made, not the one that stood there before."""
     lock = await bob.make(media.feed_id, b"lock")
-    lock.promised = not exact
-    assert words(await bob.submit.submit(media.feed_id, [lock], exact=exact)) == ["APPLIED"]
+    lock.promised = not compare_and_set
+    assert words(await bob.submit.submit(media.feed_id, [lock], compare_and_set=compare_and_set)) == ["APPLIED"]
     top = bob.catalog.reader.tree.resolve(b"/media").ino
     assert [(name, node.number) for name, node in bob.catalog.reader.tree.list(top)] == [
         (b"lock", lock.operation.create.inode)
@@ -246,7 +246,7 @@ async def test_a_mount_shows_what_its_program_made_in_place_of_what_is_gone(
     overlay, top = Overlay(reader.tree), reader.tree.resolve(b"/media").ino
     committed = CommittedChanges(overlay, reader.has_change, SYSTEM.monotonic)
     lock = await bob.make(media.feed_id, b"lock")
-    assert words(await bob.submit.submit(media.feed_id, [lock], exact=True, shown=True)) == ["APPLIED"]
+    assert words(await bob.submit.submit(media.feed_id, [lock], compare_and_set=True, shown=True)) == ["APPLIED"]
     assert overlay.lookup(top, b"lock").number == outdated.inode
     committed.show(reader.store(media.feed_id), lock.operation)
     assert overlay.lookup(top, b"lock").number == lock.operation.create.inode
@@ -264,14 +264,14 @@ async def test_a_mount_shows_a_name_that_is_made_and_removed_again_and_again(
     overlay, top = Overlay(reader.tree), reader.tree.resolve(b"/media").ino
     committed = CommittedChanges(overlay, reader.has_change, SYSTEM.monotonic)
     first = await bob.make(media.feed_id, b"lock")
-    assert words(await bob.submit.submit(media.feed_id, [first], exact=True, shown=True)) == ["APPLIED"]
+    assert words(await bob.submit.submit(media.feed_id, [first], compare_and_set=True, shown=True)) == ["APPLIED"]
     committed.show(reader.store(media.feed_id), first.operation)
     removal = bob.change(unlink=feed_pb2.Unlink(parent=1, name=b"lock", inode=first.operation.create.inode))
     assert not overlay.apply(1, reader.store(media.feed_id), removal.operation, 1)
-    assert words(await bob.submit.submit(media.feed_id, [removal], exact=False)) == ["APPLIED"]
+    assert words(await bob.submit.submit(media.feed_id, [removal], compare_and_set=False)) == ["APPLIED"]
     overlay.settle([1])
     second = await bob.make(media.feed_id, b"lock")
-    assert words(await bob.submit.submit(media.feed_id, [second], exact=True)) == ["APPLIED"]
+    assert words(await bob.submit.submit(media.feed_id, [second], compare_and_set=True)) == ["APPLIED"]
     committed.show(reader.store(media.feed_id), second.operation)
     assert overlay.lookup(top, b"lock").number == second.operation.create.inode
 
@@ -295,15 +295,18 @@ async def test_a_link_that_is_made_again_stays(members: World, media: DataStore,
     file = await bob.make(media.feed_id, b"file")
     number = file.operation.create.inode
     link = feed_pb2.Link(parent=1, name=b"lock", inode=number)
-    assert words(await bob.submit.submit(media.feed_id, [file, bob.change(link=link)], exact=False)) == ["APPLIED"] * 2
+    assert (
+        words(await bob.submit.submit(media.feed_id, [file, bob.change(link=link)], compare_and_set=False))
+        == ["APPLIED"] * 2
+    )
     members.flow()
     members.flows = False
     await alice.numbers.tick()
     removal = alice.change(unlink=feed_pb2.Unlink(parent=1, name=b"lock", inode=number))
-    assert words(await alice.submit.submit(media.feed_id, [removal], exact=False)) == ["APPLIED"]
+    assert words(await alice.submit.submit(media.feed_id, [removal], compare_and_set=False)) == ["APPLIED"]
     again = bob.change(link=link)
     again.promised = True
-    assert words(await bob.submit.submit(media.feed_id, [again], exact=False)) == ["APPLIED"]
+    assert words(await bob.submit.submit(media.feed_id, [again], compare_and_set=False)) == ["APPLIED"]
     for entry in alice.catalog.writer.entries_beyond(media.feed_id, bob.catalog.reader.heads()[media.feed_id]):
         assert (b"lock" in bob.names(b"/media"), bob.catalog.reader.tree.lookup(top, b"lock").link_count) == (True, 2)
         bob.catalog.receiver.receive(entry)
@@ -314,7 +317,7 @@ async def test_staged_work_outlives_the_process(members: World, media: DataStore
     """A coordinator that starts anew sends what the last one left."""
     members.away.add("alice")
     film = await bob.make(media.feed_id, b"film", b"x")
-    await bob.submit.submit(media.feed_id, [film], exact=False)
+    await bob.submit.submit(media.feed_id, [film], compare_and_set=False)
     await bob.close()
     again = members.add("bob")
     members.away.clear()

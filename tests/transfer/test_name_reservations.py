@@ -120,8 +120,10 @@ class Owner:
         self.taken = reply.taken
         return reply.granted
 
-    async def submit(self, member: WritingMember, *staged: Staged, exact: bool = False) -> list[tuple[str, int]]:
-        request = submit_pb2.SubmitRequest(store_id=self.media.feed_id, operations=staged, exact=exact)
+    async def submit(
+        self, member: WritingMember, *staged: Staged, compare_and_set: bool = False
+    ) -> list[tuple[str, int]]:
+        request = submit_pb2.SubmitRequest(store_id=self.media.feed_id, operations=staged, exact=compare_and_set)
         reply = await self.alice.submit.receive(member.domain, request)
         return [(submit_pb2.Outcome.Name(one.outcome), one.errno) for one in reply.outcomes]
 
@@ -132,15 +134,16 @@ def owner(members: World, media: DataStore) -> Owner:
 
 
 async def test_a_reserved_name_goes_to_its_operation(members: World, owner: Owner) -> None:
-    """Whoever comes before it: an exact change is told that the name is taken, another one gets a conflict name."""
+    """Whoever comes before it: a compare-and-set change is told that the name is taken, another one gets a conflict
+    name."""
     bob, alice, store = members.members["bob"], owner.alice, owner.media.feed_id
-    mine, exact, staged = [await bob.make(store, b"name") for _ in range(3)]
+    mine, compare_and_set, staged = [await bob.make(store, b"name") for _ in range(3)]
     assert owner.reserve(bob, mine)
-    assert not owner.reserve(bob, exact)
+    assert not owner.reserve(bob, compare_and_set)
     assert owner.taken
-    assert await owner.submit(bob, exact, exact=True) == [("MISSED", errno.EEXIST)]
+    assert await owner.submit(bob, compare_and_set, compare_and_set=True) == [("MISSED", errno.EEXIST)]
     assert await owner.submit(bob, staged) == [("CONFLICT", 0)]
-    (hers,) = (await alice.submit.submit(store, [await alice.make(store, b"name")], exact=True)).outcomes
+    (hers,) = (await alice.submit.submit(store, [await alice.make(store, b"name")], compare_and_set=True)).outcomes
     assert (hers.outcome, hers.errno) == (submit_pb2.MISSED, errno.EEXIST)
     assert await owner.submit(bob, mine) == [("APPLIED", 0)]
     assert len(alice.names(b"/media")) == 2
@@ -240,8 +243,8 @@ class SimulatedOwner:
 
     # the owner
 
-    def submit(self, staged: Staged, answered: Callable[[bool], None], *, exact: bool) -> None:
-        self.queue.append((staged, exact, answered))
+    def submit(self, staged: Staged, answered: Callable[[bool], None], *, compare_and_set: bool) -> None:
+        self.queue.append((staged, compare_and_set, answered))
         if not self.busy:
             self.commit()
 
@@ -250,12 +253,12 @@ class SimulatedOwner:
         self.busy = bool(self.queue)
         if not self.busy:
             return
-        staged, exact, answered = self.queue.pop(0)
+        staged, compare_and_set, answered = self.queue.pop(0)
         create, id_ = staged.operation.create, staged.operation.id
         committing = self.names.committing(STORE, [staged])
         holder = committing.__enter__().get((create.parent, create.name))
         fits = create.name not in self.tree and holder in (None, (id_.writer, id_.random))
-        assert fits or exact, f"{create.name!r} was promised to {id_.writer}, and is gone"
+        assert fits or compare_and_set, f"{create.name!r} was promised to {id_.writer}, and is gone"
 
         def written() -> None:
             if fits:
@@ -280,7 +283,7 @@ class SimulatedOwner:
         def answered(granted: bool) -> None:
             if granted:
                 self.succeeded(staged, "reservation")
-                self.later(lambda: self.submit(staged, lambda _: None, exact=False), 0.5)
+                self.later(lambda: self.submit(staged, lambda _: None, compare_and_set=False), 0.5)
             else:
                 self.later(lambda: self.exactly(staged))
 
@@ -295,7 +298,7 @@ class SimulatedOwner:
                 self.succeeded(staged, "exact")
 
         self.leases.begin([HERE])
-        self.recall(lambda: self.submit(staged, answered, exact=True))
+        self.recall(lambda: self.submit(staged, answered, compare_and_set=True))
 
     def recall(self, then: Callable[[], None]) -> None:
         """The own mount makes nothing more from memory, and answers when what it made is committed."""
@@ -303,7 +306,7 @@ class SimulatedOwner:
             then()
         elif self.unsent:
             self.leases.recall(1, HERE)
-            self.submit(self.unsent.pop(0), lambda _: self.recall(then), exact=False)
+            self.submit(self.unsent.pop(0), lambda _: self.recall(then), compare_and_set=False)
         else:
             self.leases.give_up(1, HERE)
             then()
@@ -319,7 +322,7 @@ class SimulatedOwner:
 
     def give_up(self) -> None:
         for staged in self.unsent:
-            self.submit(staged, lambda _: None, exact=False)
+            self.submit(staged, lambda _: None, compare_and_set=False)
         self.unsent.clear()
         self.leases.give_up(1, HERE)
 

@@ -9,12 +9,12 @@ from pathlib import Path
 import pytest
 from support.nodes import CLOCK, Parts, RunningNode
 
-from collective.chunks import derive_chunk_key, seal_chunk
+from collective.chunks import derive_chunk_key, encrypt_chunk
 from collective.core.address import FederatedAddress
 from collective.core.errors import NotFound, Refused
 from collective.core.observe import SILENT
 from collective.identity import ComponentKind
-from collective.net.lane.server import LaneConnection
+from collective.net.data.server import DataConnection
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.replicas.node_drain import ROUND_SECONDS, NodeDrain
 from collective.wire import control_pb2, feed_pb2
@@ -30,7 +30,7 @@ class Home:
         self.second = RunningNode(parts, "alice", folder / "two", "node-02")
         coordinator = parts.credentials("alice", "coord", ComponentKind.COORDINATOR)
 
-        async def dial(address: FederatedAddress, place: str) -> LaneConnection:
+        async def dial(address: FederatedAddress, place: str) -> DataConnection:
             return await parts.dial_as(coordinator, address, place)
 
         self.nodes = NodeDirectory(dial, SILENT)
@@ -63,10 +63,10 @@ async def test_chunks_move_and_are_deleted_a_round_later(home: Home) -> None:
     chunks = []
     for number in range(40):
         plain = bytes([number]) * 1000
-        chunks.append(seal_chunk(derive_chunk_key(bytes(32), plain), plain))
-        await home.first.store.put(chunks[-1].id, chunks[-1].sealed)
+        chunks.append(encrypt_chunk(derive_chunk_key(bytes(32), plain), plain))
+        await home.first.store.put(chunks[-1].id, chunks[-1].encrypted)
     broken = chunks[7]
-    path = home.first.folder / "chunks" / broken.id.hex()[:2] / f"{broken.id.hex()}-{len(broken.sealed)}"
+    path = home.first.folder / "chunks" / broken.id.hex()[:2] / f"{broken.id.hex()}-{len(broken.encrypted)}"
     path.write_bytes(bytes(path.stat().st_size))
     home.drain.begin("node-01")
     assert home.kept == [[f"node-01@{OWN}"]]
@@ -97,34 +97,34 @@ async def test_the_last_node_is_not_emptied(home: Home) -> None:
 async def test_no_chunk_is_deleted_on_two_nodes_that_both_have_it(home: Home) -> None:
     """The one is emptied while old files leave the other."""
     plain = bytes(1000)
-    chunk = seal_chunk(derive_chunk_key(bytes(32), plain), plain)
+    chunk = encrypt_chunk(derive_chunk_key(bytes(32), plain), plain)
     for node in (home.first, home.second):
-        await node.store.put(chunk.id, chunk.sealed)
+        await node.store.put(chunk.id, chunk.encrypted)
     await home.nodes.refresh()
     first, second = home.nodes.all()
-    chunks = [(chunk.id, len(chunk.sealed))]
+    chunks = [(chunk.id, len(chunk.encrypted))]
     await asyncio.gather(home.drain.move(first, chunks, [second]), home.drain.move(second, chunks, [first], first))
     assert home.first.store.has(chunk.id) or home.second.store.has(chunk.id)
 
 
 async def test_a_chunk_stays_while_only_a_node_that_leaves_has_it_too(home: Home) -> None:
     plain = bytes(1000)
-    chunk = seal_chunk(derive_chunk_key(bytes(32), plain), plain)
+    chunk = encrypt_chunk(derive_chunk_key(bytes(32), plain), plain)
     for node in (home.first, home.second):
-        await node.store.put(chunk.id, chunk.sealed)
+        await node.store.put(chunk.id, chunk.encrypted)
     await home.nodes.refresh()
     first, second = home.nodes.all()
     home.drain.begin("node-02")
-    assert await home.drain.move(first, [(chunk.id, len(chunk.sealed))], [second], second) == set()
+    assert await home.drain.move(first, [(chunk.id, len(chunk.encrypted))], [second], second) == set()
     assert home.first.store.has(chunk.id)
 
 
 async def test_a_chunk_that_was_deleted_meanwhile_holds_up_no_other(home: Home) -> None:
     """Those that are to leave a fast node are noted for some rounds."""
     plain = bytes(1000)
-    chunk = seal_chunk(derive_chunk_key(bytes(32), plain), plain)
-    await home.first.store.put(chunk.id, chunk.sealed)
+    chunk = encrypt_chunk(derive_chunk_key(bytes(32), plain), plain)
+    await home.first.store.put(chunk.id, chunk.encrypted)
     await home.nodes.refresh()
     first, second = home.nodes.all()
-    await home.drain.move(first, [(bytes(32), 1016), (chunk.id, len(chunk.sealed))], [second], second)
+    await home.drain.move(first, [(bytes(32), 1016), (chunk.id, len(chunk.encrypted))], [second], second)
     assert home.second.store.has(chunk.id)

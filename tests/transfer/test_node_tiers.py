@@ -12,7 +12,7 @@ from support.catalogs import TestFederation, put_versions
 from collective.catalog.datastores import create_datastore
 from collective.catalog.retention.overflow import note_opened
 from collective.catalog.retention.pins import pin
-from collective.core.layout import ids_in_page, sealed_size
+from collective.core.layout import encrypted_size, ids_in_page
 from collective.transfer.replicas.node_tiers import NodeTiers
 from collective.wire import feed_pb2
 
@@ -39,7 +39,7 @@ class Nodes:
 
     async def chunks_after(self, node: Any, after: bytes) -> list[tuple[bytes, int]]:
         self.listings += not after
-        return sorted((id_, sealed_size(SIZE)) for id_ in node.chunks if id_ > after)
+        return sorted((id_, encrypted_size(SIZE)) for id_ in node.chunks if id_ > after)
 
     async def move(
         self, node: Any, chunks: Sequence[tuple[bytes, int]], others: Collection[Any], target: Any

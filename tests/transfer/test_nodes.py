@@ -17,13 +17,13 @@ from support.clocks import ManualClock
 from collective.core.address import FederatedAddress
 from collective.core.errors import Full, Refused, Unreachable
 from collective.core.observe import SILENT
-from collective.net.lane.requests import LaneReply
-from collective.net.lane.server import LaneConnection
-from collective.transfer.content.node_client import NodeLane, UploadPlan
+from collective.net.data.requests import DataReply
+from collective.net.data.server import DataConnection
+from collective.transfer.content.node_client import NodeClient, UploadPlan
 from collective.transfer.nodes.absent_nodes import holding_lately
-from collective.transfer.nodes.directory import NodeDirectory, reachable_lanes
+from collective.transfer.nodes.directory import NodeDirectory, reachable_addresses
 from collective.transfer.nodes.free_space import JournalDisk, StorageSpace, space_of
-from collective.transfer.peers.lane_pool import PLACES_PER_NODE, LanePool
+from collective.transfer.peers.connection_pool import PLACES_PER_NODE, ConnectionPool
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 
@@ -31,18 +31,18 @@ def endpoint(lane: str, grpc: str = "", kind: str = "lan") -> feed_pb2.Endpoint:
     return feed_pb2.Endpoint(type=kind, lane=lane, grpc=grpc)
 
 
-async def no_dial(address: FederatedAddress, place: str) -> LaneConnection:
+async def no_dial(address: FederatedAddress, place: str) -> DataConnection:
     raise Unreachable(f"{place} does not answer")
 
 
 def test_a_node_that_listens_everywhere_is_where_its_coordinator_is() -> None:
     """Its own words would lead others to themselves; what it says plainly is taken as said."""
     own = [endpoint("", "192.168.1.10:8001"), endpoint("", "[fd00::10]:8001", "vpn")]
-    lanes = [(found.type, found.lane) for found in reachable_lanes([endpoint("0.0.0.0:8003")], own)]
-    assert lanes == [("lan", "192.168.1.10:8003"), ("vpn", "[fd00::10]:8003")]
+    addresses = [(found.type, found.lane) for found in reachable_addresses([endpoint("0.0.0.0:8003")], own)]
+    assert addresses == [("lan", "192.168.1.10:8003"), ("vpn", "[fd00::10]:8003")]
     plain = [endpoint("10.0.0.7:8003"), endpoint("127.0.0.1:8003")]
-    assert reachable_lanes(plain, own) == plain
-    assert reachable_lanes([endpoint("[::]:8003")], []) == [endpoint("[::]:8003")], "nobody told where we are"
+    assert reachable_addresses(plain, own) == plain
+    assert reachable_addresses([endpoint("[::]:8003")], []) == [endpoint("[::]:8003")], "nobody told where we are"
 
 
 def test_registering_again_is_the_same_node() -> None:
@@ -58,10 +58,10 @@ def test_registering_again_is_the_same_node() -> None:
 
     record = register("127.0.0.1:8003")
     (known,) = directory.all()
-    known.status = lane_status = object()  # type: ignore[assignment]
+    known.status = connection_status = object()  # type: ignore[assignment]
     assert register("127.0.0.1:8003", capacity=7) is record
     assert directory.all() == [known]
-    assert known.status is lane_status
+    assert known.status is connection_status
     assert known.capacity_bytes == 7
     assert register("127.0.0.1:9003") is record
     assert known.status is None
@@ -105,12 +105,12 @@ async def test_a_place_that_was_long_silent_is_not_dialled_again_at_once() -> No
     clock = ManualClock()
     dialled = []
 
-    async def slow(address: FederatedAddress, place: str) -> LaneConnection:
+    async def slow(address: FederatedAddress, place: str) -> DataConnection:
         dialled.append(place)
         clock.advance(3.0 if place == "black-hole:1" else 0.0)
         raise Unreachable(f"{place} does not answer")
 
-    pool = LanePool(slow, clock)
+    pool = ConnectionPool(slow, clock)
     node = control_pb2.NodeLocation(
         address="node-01@alice.media.collective", lane_addresses=["black-hole:1", "refuses:1"]
     )
@@ -129,7 +129,7 @@ async def test_a_place_that_was_long_silent_is_not_dialled_again_at_once() -> No
 
 
 class MemoryNode:
-    """A node's lane that keeps chunks in memory, with so much room."""
+    """A node's data connection that keeps chunks in memory, with so much room."""
 
     is_closed = False
 
@@ -141,7 +141,7 @@ class MemoryNode:
     def answers(self, method: int) -> bool:
         return method != lane_pb2.LANE_WRITE_MANY
 
-    async def call(self, method: int, head: bytes, body: memoryview | bytes = b"", **settings: object) -> LaneReply:
+    async def call(self, method: int, head: bytes, body: memoryview | bytes = b"", **settings: object) -> DataReply:
         if self.silent:
             raise Unreachable("it is silent")
         free = self.capacity_bytes - sum(self.chunks.values())
@@ -157,7 +157,7 @@ class MemoryNode:
             reply = lane_pb2.WriteReply()
         else:
             reply = lane_pb2.PresentReply(handle=1)
-        return LaneReply(reply.SerializeToString(), memoryview(b""))
+        return DataReply(reply.SerializeToString(), memoryview(b""))
 
     def abort(self, reason: Exception) -> None: ...
 
@@ -169,9 +169,9 @@ def two_nodes() -> dict[str, MemoryNode]:
     return {"node-01": MemoryNode(100), "node-02": MemoryNode(60)}
 
 
-def dial_to(nodes: dict[str, MemoryNode]) -> Callable[[FederatedAddress, str], Awaitable[LaneConnection]]:
-    async def dial(address: FederatedAddress, place: str) -> LaneConnection:
-        return cast(LaneConnection, nodes[address.local_part])
+def dial_to(nodes: dict[str, MemoryNode]) -> Callable[[FederatedAddress, str], Awaitable[DataConnection]]:
+    async def dial(address: FederatedAddress, place: str) -> DataConnection:
+        return cast(DataConnection, nodes[address.local_part])
 
     return dial
 
@@ -227,34 +227,34 @@ async def test_a_coordinator_that_has_just_started_does_not_call_chunks_gone(
 async def test_a_chunk_goes_to_the_first_node_with_room(two_nodes: dict[str, MemoryNode]) -> None:
     """One that any node has is not sent again; a silent node keeps nobody from the others."""
     locations = [record.location() for record in directory_of(two_nodes).all()]
-    lane = NodeLane(UploadPlan(b"", b"", b"", 8, b"", locations), dial_to(two_nodes))
+    client = NodeClient(UploadPlan(b"", b"", b"", 8, b"", locations), dial_to(two_nodes))
     first, second = two_nodes.values()
-    assert await lane.send(b"a", memoryview(bytes(70)))
-    assert await lane.send(b"b", memoryview(bytes(50)))
+    assert await client.send(b"a", memoryview(bytes(70)))
+    assert await client.send(b"b", memoryview(bytes(50)))
     assert (list(first.chunks), list(second.chunks)) == ([b"a"], [b"b"])
-    assert await lane.present([b"a", b"x", b"b"], [70, 1, 50]) == [True, False, True]
-    assert not await lane.send(b"b", memoryview(bytes(50)))
+    assert await client.present([b"a", b"x", b"b"], [70, 1, 50]) == [True, False, True]
+    assert not await client.send(b"b", memoryview(bytes(50)))
     with pytest.raises(Full):
-        await lane.send(b"c", memoryview(bytes(50)))
+        await client.send(b"c", memoryview(bytes(50)))
     second.silent = True
-    lane = NodeLane(UploadPlan(b"", b"", b"", 8, b"", locations[::-1]), dial_to(two_nodes))
-    lane._lines[0]._silent_until = math.inf
-    assert await lane.send(b"d", memoryview(bytes(20)))
+    client = NodeClient(UploadPlan(b"", b"", b"", 8, b"", locations[::-1]), dial_to(two_nodes))
+    client._lines[0]._silent_until = math.inf
+    assert await client.send(b"d", memoryview(bytes(20)))
     assert list(first.chunks) == [b"a", b"d"]
-    await lane.aclose()
+    await client.aclose()
 
 
 async def test_a_node_that_is_full_in_the_middle_leaves_the_rest_to_the_next(two_nodes: dict[str, MemoryNode]) -> None:
     """Of chunks that go together each lies at one node; when none has room for one, that is told."""
     locations = [record.location() for record in directory_of(two_nodes).all()]
-    lane = NodeLane(UploadPlan(b"", b"", b"", 8, b"", locations), dial_to(two_nodes))
+    client = NodeClient(UploadPlan(b"", b"", b"", 8, b"", locations), dial_to(two_nodes))
     first, second = two_nodes.values()
-    assert await lane.send_many({b"a": memoryview(bytes(70)), b"b": memoryview(bytes(50))}) == {b"a", b"b"}
+    assert await client.send_many({b"a": memoryview(bytes(70)), b"b": memoryview(bytes(50))}) == {b"a", b"b"}
     assert (list(first.chunks), list(second.chunks)) == ([b"a"], [b"b"])
     with pytest.raises(Full):
-        await lane.send_many({b"c": memoryview(bytes(20)), b"d": memoryview(bytes(50))})
-    assert await lane.send_many({b"b": memoryview(bytes(50)), b"c": memoryview(bytes(20))}) == set()
-    await lane.aclose()
+        await client.send_many({b"c": memoryview(bytes(20)), b"d": memoryview(bytes(50))})
+    assert await client.send_many({b"b": memoryview(bytes(50)), b"c": memoryview(bytes(20))}) == set()
+    await client.aclose()
 
 
 async def test_an_upload_that_is_given_up_while_it_connects_spoils_no_other(
@@ -262,22 +262,22 @@ async def test_an_upload_that_is_given_up_while_it_connects_spoils_no_other(
 ) -> None:
     """Its file was removed before the node had seen the ticket, without which it takes nothing."""
     (record, _) = directory_of(two_nodes).all()
-    lane = NodeLane(UploadPlan(b"", b"", b"", 8, b"", [record.location()]), dial_to(two_nodes))
+    client = NodeClient(UploadPlan(b"", b"", b"", 8, b"", [record.location()]), dial_to(two_nodes))
     node, shown = two_nodes["node-01"], asyncio.Event()
     answer = node.call
 
-    async def silent(method: int, head: bytes, *rest: object, **settings: object) -> LaneReply:
+    async def silent(method: int, head: bytes, *rest: object, **settings: object) -> DataReply:
         shown.set()
         return await asyncio.Future()
 
     monkeypatch.setattr(node, "call", silent)
-    first = asyncio.create_task(lane.send(b"a", memoryview(bytes(10))))
+    first = asyncio.create_task(client.send(b"a", memoryview(bytes(10))))
     await shown.wait()
     first.cancel()
     await asyncio.wait([first])
     monkeypatch.setattr(node, "call", answer)
-    assert await lane.send(b"b", memoryview(bytes(10)))
-    assert lane._lines[0]._handle == 1, "the ticket was shown"
+    assert await client.send(b"b", memoryview(bytes(10)))
+    assert client._lines[0]._handle == 1, "the ticket was shown"
 
 
 def test_what_journals_take_of_a_node_s_disk_counts_as_free() -> None:

@@ -185,9 +185,11 @@ def change_of(kind: str, message: type[Message], **fields: st.SearchStrategy[Any
 
 
 named = {"parent": numbers, "name": names}
-sealed = contents.map(content)
+encrypted = contents.map(content)
 changes = st.one_of(
-    change_of("create", feed_pb2.Create, inode=st.just(0) | numbers, mode=st.just(0o100644), content=sealed, **named),
+    change_of(
+        "create", feed_pb2.Create, inode=st.just(0) | numbers, mode=st.just(0o100644), content=encrypted, **named
+    ),
     change_of("link", feed_pb2.Link, inode=numbers, **named),
     change_of("unlink", feed_pb2.Unlink, inode=numbers, **named),
     change_of(
@@ -201,7 +203,7 @@ changes = st.one_of(
         replaced_inode=numbers,
         flags=st.integers(0, 2),
     ),
-    change_of("set_content", feed_pb2.SetContent, inode=numbers, content=sealed),
+    change_of("set_content", feed_pb2.SetContent, inode=numbers, content=encrypted),
     change_of("set_xattr", feed_pb2.SetXattr, inode=numbers, name=names, value=contents),
     change_of("set_attributes", feed_pb2.SetAttributes, inode=numbers, mode=numbers),
 )
@@ -222,16 +224,16 @@ def operation(
 @law(200)
 @given(
     member=st.sampled_from(MEMBERS[:3]),
-    exact=st.booleans(),
+    compare_and_set=st.booleans(),
     asked=st.lists(st.tuples(changes, expectations), min_size=1, max_size=4),
 )
 def test_changes_tell_nothing(
-    homes: Homes, member: str, exact: bool, asked: list[tuple[dict[str, Any], list[feed_pb2.Expectation]]]
+    homes: Homes, member: str, compare_and_set: bool, asked: list[tuple[dict[str, Any], list[feed_pb2.Expectation]]]
 ) -> None:
     operations = [
         submit_pb2.StagedOperation(operation=operation(homes, member, change, expected)) for change, expected in asked
     ]
-    one, other = homes.ask(member, "Submit", submit_pb2.SubmitRequest(operations=operations, exact=exact))
+    one, other = homes.ask(member, "Submit", submit_pb2.SubmitRequest(operations=operations, exact=compare_and_set))
     assert one == other
     for staged in operations:
         one, other = homes.ask(member, "ReserveName", submit_pb2.ReserveNameRequest(operation=staged.operation))

@@ -1,4 +1,4 @@
-"""What dead mounts left: when the coordinator has to wait for an heir, and when it does not."""
+"""What dead mounts left: when the coordinator has to wait for a recovery process, and when it does not."""
 
 from __future__ import annotations
 
@@ -7,7 +7,8 @@ from collective.transfer.writes.orphaned_journals import OrphanedJournals
 
 
 def test_a_journal_that_nobody_has_waits_for_its_heir_as_long_as_it_takes() -> None:
-    """Open and orphaned, however late it is; closed when an heir has claimed it, or nothing is in it any more."""
+    """Open and orphaned, however late it is; closed when a recovery process has claimed it, or nothing is in it any
+    more."""
     book = OrphanedJournals()
     book.look({1: False}, 0.0)
     assert (book.open, book.orphaned) == (True, True)

@@ -17,11 +17,11 @@ from collective.chunks import DiskReader
 from collective.core.errors import NotFound, Refused, Unreachable
 from collective.core.observe import SILENT
 from collective.mount.settings import MountSettings
-from collective.net.lane.requests import LaneReply
+from collective.net.data.requests import DataReply
 from collective.transfer.content.absences import Absences
 from collective.transfer.content.download import Fetcher
 from collective.transfer.content.holder import Holder
-from collective.transfer.content.routes import ShownLane
+from collective.transfer.content.routes import TicketedConnection
 from collective.transfer.content.short_reads import KnownChunk, ShortReads
 from collective.wire import control_pb2, lane_pb2
 
@@ -47,7 +47,7 @@ class Coordinator:
         return control_pb2.OpenVersionReply(expires_milliseconds=ends, nodes=self.nodes)
 
 
-class Lanes:
+class Connections:
     """Connections to alice's nodes, of which the second one has the chunk; `meanwhile` happens before it answers."""
 
     is_closed = is_silent = False
@@ -56,7 +56,7 @@ class Lanes:
         self.meanwhile = meanwhile
         self.node = ""
 
-    async def get(self, node: control_pb2.NodeLocation, turn: int) -> Lanes:
+    async def get(self, node: control_pb2.NodeLocation, turn: int) -> Connections:
         self.node = node.address
         return self
 
@@ -69,11 +69,11 @@ class Lanes:
     def answers(self, method: int) -> bool:
         return True
 
-    async def call(self, method: int, head: bytes, *body: bytes, **settings: object) -> LaneReply:
+    async def call(self, method: int, head: bytes, *body: bytes, **settings: object) -> DataReply:
         await self.meanwhile()
         if self.node.startswith("node-01"):
             raise NotFound("not here")
-        return LaneReply(lane_pb2.OpenReadReply(handle=1).SerializeToString(), memoryview(b""))
+        return DataReply(lane_pb2.OpenReadReply(handle=1).SerializeToString(), memoryview(b""))
 
 
 async def test_a_ticket_is_renewed_early_and_serves_to_its_end() -> None:
@@ -105,7 +105,7 @@ async def test_a_ticket_may_be_renewed_or_given_up_while_a_read_is_under_way() -
     chunk, into = b"c" * 32, memoryview(bytearray(16))
 
     async def renew() -> None:
-        if lanes.node.startswith("node-02"):
+        if connections.node.startswith("node-02"):
             coordinator.nodes = coordinator.nodes[:1]
             clock.advance(TICKET_SECONDS)
             await holder.ready()
@@ -113,16 +113,16 @@ async def test_a_ticket_may_be_renewed_or_given_up_while_a_read_is_under_way() -
     async def give_up() -> None:
         holder.opened = None
 
-    lanes = Lanes(renew)
-    holder = Holder("alice.media.collective", b"s", b"v", coordinator, lanes, clock)  # type: ignore[arg-type]
+    connections = Connections(renew)
+    holder = Holder("alice.media.collective", b"s", b"v", coordinator, connections, clock)  # type: ignore[arg-type]
     await holder.read(chunk, 0, b"", 0, 1, into, hashes=False)
     assert holder.shown(chunk, 0) is None
-    lanes.meanwhile = give_up
+    connections.meanwhile = give_up
     coordinator.nodes *= 2
     clock.advance(TICKET_SECONDS)
     with pytest.raises(Refused):
         await holder.read(chunk, 0, b"", 0, 1, into, hashes=False)
-    shown = ShownLane(lanes, 0, math.inf)  # type: ignore[arg-type]
+    shown = TicketedConnection(connections, 0, math.inf)  # type: ignore[arg-type]
     known = KnownChunk(chunk, 16, AESGCM(bytes(32)), b"", holder, shown, math.inf, 0, b"")
     assert ShortReads(clock.monotonic, Counter(), lambda holder: None).begin(known, 0, into) is None
 
@@ -136,7 +136,7 @@ async def test_a_ticket_from_before_the_nodes_registered_is_used_once() -> None:
     async def answer_at_once() -> None:
         return None
 
-    holder = Holder("alice.media.collective", b"s", b"v", coordinator, Lanes(answer_at_once), clock)  # type: ignore[arg-type]
+    holder = Holder("alice.media.collective", b"s", b"v", coordinator, Connections(answer_at_once), clock)  # type: ignore[arg-type]
     into = memoryview(bytearray(16))
     with pytest.raises(Unreachable):
         await holder.read(b"c" * 32, 0, b"", 0, 1, into, hashes=False)
@@ -155,7 +155,7 @@ async def test_the_disk_of_a_stopped_node_is_read_by_its_own_home(tmp_path: Path
     own = Fetcher(
         world,
         world,
-        there.lanes,
+        there.connections,
         node.domain,
         CLOCK,
         SILENT,  # type: ignore[arg-type]

@@ -27,7 +27,7 @@ async def test_each_path_has_a_latency_or_failed(monkeypatch: pytest.MonkeyPatch
     ways.order([LAN, WAN, VPN, "forwarded/data"])
     ways.answered(LAN, 0.001)
 
-    class Lane:
+    class Connection:
         async def close(self) -> None: ...
 
     async def dial(peer: FederatedAddress, place: str, handlers: Any = None) -> Any:
@@ -37,7 +37,7 @@ async def test_each_path_has_a_latency_or_failed(monkeypatch: pytest.MonkeyPatch
             ways.failed(place)
             raise Unreachable(f"nobody answers at {place}")
         ways.answered(place, 0.02)
-        return Lane()
+        return Connection()
 
     async def sleep(seconds: float) -> None:
         nonlocal rounds

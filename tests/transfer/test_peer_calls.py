@@ -13,13 +13,13 @@ from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Refused, Unreachable
 from collective.identity import ComponentKind
 from collective.net.calls import SUBMIT
-from collective.net.lane.requests import LaneReply
-from collective.net.lane.responses import LaneCaller
+from collective.net.data.requests import DataReply
+from collective.net.data.responses import DataCaller
 from collective.net.paths.table import Paths
+from collective.transfer.api.data_calls import data_calls
 from collective.transfer.api.federation import change_handlers
-from collective.transfer.api.lane_calls import lane_calls
 from collective.transfer.peers.client import PeerCalls
-from collective.transfer.peers.lane_pool import LanePool
+from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.wire import feed_pb2, submit_pb2
 
 ALICE, BOB = "alice.media.collective", "bob.media.collective"
@@ -30,7 +30,7 @@ PLACES = [
 
 
 class Owner:
-    """alice's coordinator, as bob's asks it; `lane_fails` is what happens to calls over data connections."""
+    """alice's coordinator, as bob's asks it; `connection_fails` is what happens to calls over data connections."""
 
     round_trip_seconds = 0.001
     is_closed = is_silent = False
@@ -39,18 +39,18 @@ class Owner:
         self.asked: list[str] = []
         self.dialled: list[str] = []
         self.looks = 0
-        self.lane_fails: CollectiveError | None = None
+        self.connection_fails: CollectiveError | None = None
         self.is_of_today, self.port_is_closed, self.opens_at = True, False, ""
-        self.handlers = lane_calls(change_handlers(cast(Any, self), cast(Any, self)))
+        self.handlers = data_calls(change_handlers(cast(Any, self), cast(Any, self)))
         self.caller = cast(
-            LaneCaller,
+            DataCaller,
             SimpleNamespace(
                 peer=SimpleNamespace(member_domain=BOB, address=BOB, kind=ComponentKind.COORDINATOR),
                 seen_address="192.168.1.20:4711",
             ),
         )
         dial, book = cast(Any, self.dial), SimpleNamespace(endpoints=self.endpoints)
-        self.pool = LanePool(dial, ManualClock())
+        self.pool = ConnectionPool(dial, ManualClock())
         channels = SimpleNamespace(unary=self.call_by_grpc, first_place=self.first_place)
         self.calls = PeerCalls(cast(Any, channels), cast(Any, book), Paths(ManualClock()), self.pool)
 
@@ -71,13 +71,13 @@ class Owner:
     def answers(self, method: int) -> bool:
         return self.is_of_today
 
-    async def call(self, method: int, head: bytes, body: bytes, **limits: object) -> LaneReply:
+    async def call(self, method: int, head: bytes, body: bytes, **limits: object) -> DataReply:
         self.asked.append("lane")
-        if self.lane_fails is not None:
-            self.is_closed = isinstance(self.lane_fails, Unreachable)
-            raise self.lane_fails
+        if self.connection_fails is not None:
+            self.is_closed = isinstance(self.connection_fails, Unreachable)
+            raise self.connection_fails
         _, (reply,) = await self.handlers[method](self.caller, head, memoryview(body))
-        return LaneReply(b"", memoryview(reply))
+        return DataReply(b"", memoryview(reply))
 
     async def call_by_grpc(
         self, peer: FederatedAddress, place: str, method: str, request: Any, *rest: object
@@ -132,7 +132,7 @@ async def test_a_line_is_found_behind_many_addresses(monkeypatch: pytest.MonkeyP
 
 async def test_a_broken_connection_is_replaced() -> None:
     owner = Owner()
-    owner.lane_fails = Unreachable("lost")
+    owner.connection_fails = Unreachable("lost")
     assert await owner.submit() == "lane, then lane, then lane, then gRPC"
     await owner.pool.close()
 
@@ -148,7 +148,7 @@ async def test_grpc_helps_out(lacks: str) -> None:
 
 async def test_who_has_no_right_is_told_so_at_once() -> None:
     owner = Owner()
-    owner.lane_fails = Refused("no right")
+    owner.connection_fails = Refused("no right")
     with pytest.raises(Refused, match="no right"):
         await owner.submit()
     assert owner.asked == ["lane"]

@@ -7,16 +7,16 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from support.nodes import CHUNK, CLOCK, Lane, Parts, RunningNode, World
+from support.nodes import CHUNK, CLOCK, Connection, Parts, RunningNode, World
 
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Corrupt, NotFound, Refused, Unreachable
 from collective.core.layout import SEGMENT_BYTES, decode_page
 from collective.core.observe import SILENT
 from collective.identity import ComponentKind
-from collective.net.lane.server import LaneConnection, LaneServer
+from collective.net.data.server import DataConnection, DataServer
 from collective.net.methods import Caller
-from collective.transfer.content.holder import LanePool
+from collective.transfer.content.holder import ConnectionPool
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.relay import RelayService, relay_handlers
 from collective.wire import control_pb2, feed_pb2, lane_pb2
@@ -25,7 +25,8 @@ BLOCKED = "127.0.0.1:1"  # nothing listens there
 
 
 class RelayWorld(World):
-    """alice's node can be dialled by alice's coordinator alone; carol is told the coordinator's lane, or nothing."""
+    """alice's node can be dialled by alice's coordinator alone; carol is told the coordinator's data connection, or
+    nothing."""
 
     lane_is_open = True
     streamed = 0
@@ -34,7 +35,7 @@ class RelayWorld(World):
         node = self.behind = await self.node("alice")
         coordinator = self.parts.credentials("alice", "coord", ComponentKind.COORDINATOR)
 
-        async def dial(address: FederatedAddress, place: str) -> LaneConnection:
+        async def dial(address: FederatedAddress, place: str) -> DataConnection:
             return await self.parts.dial_as(coordinator, address, place)
 
         self.directory = NodeDirectory(dial, SILENT)
@@ -44,13 +45,13 @@ class RelayWorld(World):
                 endpoints=[feed_pb2.Endpoint(type="lan", lane=node.location.lane_addresses[0])],
             )
         )
-        self.service = RelayService(self.directory, LanePool(dial, CLOCK), node.policy, CLOCK)
-        self.server = LaneServer(coordinator, self.parts.trust, relay_handlers(self.service), clock=CLOCK)
+        self.service = RelayService(self.directory, ConnectionPool(dial, CLOCK), node.policy, CLOCK)
+        self.server = DataServer(coordinator, self.parts.trust, relay_handlers(self.service), clock=CLOCK)
         self.port = await self.server.start("127.0.0.1", 0)
 
     async def stop(self) -> None:
         await self.server.stop()
-        await self.service.lanes.close()
+        await self.service.connections.close()
         await self.directory.close()
         await self.behind.stop()
 
@@ -80,11 +81,11 @@ class RelayWorld(World):
         leaf = self.parts.credentials(member, "client", ComponentKind.CLIENT)
         return Caller(leaf.identity)
 
-    async def lane(self) -> tuple[Lane, LaneConnection]:
+    async def connection(self) -> tuple[Connection, DataConnection]:
         raw = await self.parts.dial_as(
             self.client, FederatedAddress("coord", "alice.media.collective"), f"127.0.0.1:{self.port}"
         )
-        return Lane(raw), raw
+        return Connection(raw), raw
 
 
 @pytest.fixture
@@ -99,7 +100,7 @@ async def world(tmp_path: Path) -> AsyncIterator[RelayWorld]:
 async def test_a_node_that_cannot_be_dialled_is_read_through_its_coordinator(
     world: RelayWorld, lane_is_open: bool
 ) -> None:
-    """Its lane first, the stream of the control wire where that is closed too; byte for byte."""
+    """Its data connection first, the stream of the control wire where that is closed too; byte for byte."""
     world.lane_is_open = lane_is_open
     content = os.urandom(3 * CHUNK + 70_001)
     await world.put(world.behind, content)
@@ -188,27 +189,27 @@ async def test_the_relay_refuses_what_the_node_refuses(world: RelayWorld) -> Non
     upload, _ = office.upload("carol.media.collective", b"s" * 32, 1 << 20)
     other_layout, _ = office.read("carol.media.collective", bytes(32))
 
-    lane, raw = await world.lane()
+    connection, raw = await world.connection()
     for bad in (others, other_layout, good[:-1], b""):
         with pytest.raises(Refused):
-            await lane.present(bad, layout)
+            await connection.present(bad, layout)
     with pytest.raises(Refused):  # not as the node's own coordinator, though the relay is one
-        await lane.ask(lane_pb2.LANE_READ, lane_pb2.ReadRequest(chunk_id=chunk[0], segment_count=1))
+        await connection.ask(lane_pb2.LANE_READ, lane_pb2.ReadRequest(chunk_id=chunk[0], segment_count=1))
     for method in (lane_pb2.LANE_WRITE, lane_pb2.LANE_HAS, lane_pb2.LANE_HEADS, lane_pb2.LANE_PUSH):
         with pytest.raises(Refused, match="does not answer"):
-            await lane.ask(method, lane_pb2.HeadsRequest())
-    handle = await lane.present(good, layout)
+            await connection.ask(method, lane_pb2.HeadsRequest())
+    handle = await connection.present(good, layout)
     read = lane_pb2.ReadRequest(handle=handle, chunk_id=chunk[0], segment_count=1)
     with pytest.raises(NotFound):  # the page was not shown yet
-        await lane.ask(lane_pb2.LANE_READ, read)
-    await lane.ask(lane_pb2.LANE_PRESENT_PAGE, lane_pb2.PresentPageRequest(handle=handle), uploaded.pages[0])
-    await lane.ask(lane_pb2.LANE_READ, read)
+        await connection.ask(lane_pb2.LANE_READ, read)
+    await connection.ask(lane_pb2.LANE_PRESENT_PAGE, lane_pb2.PresentPageRequest(handle=handle), uploaded.pages[0])
+    await connection.ask(lane_pb2.LANE_READ, read)
     for wrong in (
         lane_pb2.ReadRequest(handle=handle, chunk_id=os.urandom(32), segment_count=1),
         lane_pb2.ReadRequest(handle=handle, chunk_id=chunk[0], first_segment=1 << 20, segment_count=1),
     ):
         with pytest.raises(NotFound):
-            await lane.ask(lane_pb2.LANE_READ, wrong)
+            await connection.ask(lane_pb2.LANE_READ, wrong)
     await raw.close()
 
     def request(ticket: bytes, **more: object) -> control_pb2.ReadSegmentsRequest:
@@ -266,5 +267,5 @@ async def test_a_node_gives_its_own_coordinator_without_a_ticket_and_nobody_else
             assert len(reply.body) == 2 * 65_552
         else:
             with pytest.raises(Refused):
-                await Lane(raw).ask(lane_pb2.LANE_READ, ask)
+                await Connection(raw).ask(lane_pb2.LANE_READ, ask)
         await raw.close()

@@ -12,7 +12,7 @@ from support.nodes import CHUNK, FOREVER, RunningNode, World, copy
 
 from collective.core.errors import Refused
 from collective.core.layout import SEGMENT_BYTES
-from collective.net.lane.responses import LaneCaller
+from collective.net.data.responses import DataCaller
 from collective.transfer.content import holder, short_reads
 from collective.transfer.content.download import VersionSource
 from collective.transfer.nodes.service import node_handlers
@@ -157,7 +157,7 @@ async def test_an_answer_that_waits_behind_other_bytes_is_waited_for(
     source = await warmed(world, content)
     answer = asyncio.Event()
 
-    async def third_is_late(caller: LaneCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[object]]:
+    async def third_is_late(caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[object]]:
         if lane_pb2.ReadRequest.FromString(head).first_segment == 3:
             await answer.wait()
         return await node.service.read(caller, head, body)
@@ -174,7 +174,7 @@ async def test_an_answer_that_waits_behind_other_bytes_is_waited_for(
     answer.set()
     assert await arriving
     assert out == content[3 * SEGMENT_BYTES : 4 * SEGMENT_BYTES]
-    assert not source._fetcher.shunned
+    assert not source._fetcher.backed_off
     await close(source)
 
 

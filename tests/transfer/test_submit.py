@@ -48,12 +48,12 @@ async def test_batches_that_wait_together_share_an_entry(alice: WritingMember, m
     operations = [await alice.make(media.feed_id, b"%d" % number, b"x") for number in range(24)]
     before = alice.catalog.reader.heads()[media.feed_id].seq
     replies = await asyncio.gather(
-        *(alice.submit.submit(media.feed_id, operations[at : at + 3], exact=False) for at in range(0, 24, 3))
+        *(alice.submit.submit(media.feed_id, operations[at : at + 3], compare_and_set=False) for at in range(0, 24, 3))
     )
     assert [words(reply) for reply in replies] == [["APPLIED"] * 3] * 8
     assert alice.catalog.reader.heads()[media.feed_id].seq == before + 1
     assert len(alice.names(b"/media")) == 24
-    again = await alice.submit.submit(media.feed_id, operations, exact=True)
+    again = await alice.submit.submit(media.feed_id, operations, compare_and_set=True)
     assert words(again) == ["APPLIED"] * 24
     assert alice.catalog.reader.heads()[media.feed_id].seq == before + 1
 
@@ -61,10 +61,10 @@ async def test_batches_that_wait_together_share_an_entry(alice: WritingMember, m
 async def test_an_exact_change_that_does_not_fit_is_not_done(alice: WritingMember, media: DataStore) -> None:
     """EEXIST for whoever waits; a conflict name for what was promised already, and it is told."""
     first, second, third = [await alice.make(media.feed_id, b"film", bytes([n])) for n in range(3)]
-    assert words(await alice.submit.submit(media.feed_id, [first], exact=True)) == ["APPLIED"]
-    missed = await alice.submit.submit(media.feed_id, [second], exact=True)
+    assert words(await alice.submit.submit(media.feed_id, [first], compare_and_set=True)) == ["APPLIED"]
+    missed = await alice.submit.submit(media.feed_id, [second], compare_and_set=True)
     assert (words(missed), missed.outcomes[0].errno, missed.position.seq) == (["MISSED"], 17, 0)
-    kept = await alice.submit.submit(media.feed_id, [third], exact=False)
+    kept = await alice.submit.submit(media.feed_id, [third], compare_and_set=False)
     assert words(kept) == ["CONFLICT"]
     assert alice.names(b"/media") == sorted([b"film", kept.outcomes[0].name])
     assert len(alice.events.named("submit.conflict")) == 1
@@ -88,14 +88,14 @@ async def test_what_is_not_whole_is_refused_and_the_rest_goes_on(alice: WritingM
             staged.layout.size_bytes = 5
         bad.append(staged)
     bad.append(alice.change())
-    reply = await alice.submit.submit(media.feed_id, [*bad[:3], good, *bad[3:]], exact=False)
+    reply = await alice.submit.submit(media.feed_id, [*bad[:3], good, *bad[3:]], compare_and_set=False)
     assert words(reply) == ["REFUSED"] * 3 + ["APPLIED"] + ["REFUSED"] * 3
     assert all(outcome.reason and outcome.errno for outcome in reply.outcomes if outcome.outcome == submit_pb2.REFUSED)
     assert alice.names(b"/media") == [b"good"]
     with pytest.raises(Refused, match="1025 operations"):
-        await alice.submit.submit(media.feed_id, [good] * 1025, exact=False)
+        await alice.submit.submit(media.feed_id, [good] * 1025, compare_and_set=False)
     with pytest.raises(NotFound):
-        await alice.submit.submit(b"x" * 32, [good], exact=False)
+        await alice.submit.submit(b"x" * 32, [good], compare_and_set=False)
 
 
 async def _of_one_chunk(alice: WritingMember, media: DataStore, name: bytes) -> submit_pb2.StagedOperation:
@@ -128,12 +128,12 @@ async def test_a_content_is_committed_only_while_its_chunks_are_there(members: W
     members.flow()
     staged = await _of_one_chunk(alice, store, b"film")
     alice.gone.add(CHUNK)
-    for exact in (True, False):
+    for compare_and_set in (True, False):
         with pytest.raises(Conflict, match="1 chunks are not on this home's nodes"):
-            await alice.submit.submit(store.feed_id, [staged], exact=exact)
+            await alice.submit.submit(store.feed_id, [staged], compare_and_set=compare_and_set)
     assert alice.names(b"/shared") == []
     alice.gone.clear()
-    assert words(await alice.submit.submit(store.feed_id, [staged], exact=False)) == ["APPLIED"]
+    assert words(await alice.submit.submit(store.feed_id, [staged], compare_and_set=False)) == ["APPLIED"]
 
 
 async def test_pages_are_the_ones_the_layout_names(alice: WritingMember, media: DataStore) -> None:
@@ -151,7 +151,7 @@ async def test_pages_are_the_ones_the_layout_names(alice: WritingMember, media: 
     bad[6].layout.chunk_size_bytes = 1
     for made_up in bad[5:]:
         made_up.layout.layout_hash = compute_layout_hash(made_up.layout)
-    reply = await alice.submit.submit(media.feed_id, [*bad, good], exact=False)
+    reply = await alice.submit.submit(media.feed_id, [*bad, good], compare_and_set=False)
     assert words(reply) == ["REFUSED"] * 7 + ["APPLIED"]
     (page,) = good.pages
     assert alice.catalog.reader.page(page_name(page)) == page
@@ -171,8 +171,8 @@ async def test_a_batch_that_cannot_be_written_spoils_no_other(
     monkeypatch.setattr(commit_service, "commit_operations", commit)
     good, bad = await alice.make(media.feed_id, b"good"), await alice.make(media.feed_id, b"bad")
     outcomes = await asyncio.gather(
-        alice.submit.submit(media.feed_id, [good], exact=False),
-        alice.submit.submit(media.feed_id, [bad], exact=False),
+        alice.submit.submit(media.feed_id, [good], compare_and_set=False),
+        alice.submit.submit(media.feed_id, [bad], compare_and_set=False),
         return_exceptions=True,
     )
     assert isinstance(outcomes[0], submit_pb2.SubmitReply)
@@ -183,8 +183,8 @@ async def test_a_batch_that_cannot_be_written_spoils_no_other(
 async def test_a_caller_that_leaves_takes_nothing_along(alice: WritingMember, media: DataStore) -> None:
     """Its change is committed all the same; whoever waits beside it is served."""
     first, second = await alice.make(media.feed_id, b"first"), await alice.make(media.feed_id, b"second")
-    leaving = asyncio.create_task(alice.submit.submit(media.feed_id, [first], exact=False))
-    staying = asyncio.create_task(alice.submit.submit(media.feed_id, [second], exact=False))
+    leaving = asyncio.create_task(alice.submit.submit(media.feed_id, [first], compare_and_set=False))
+    staying = asyncio.create_task(alice.submit.submit(media.feed_id, [second], compare_and_set=False))
     await asyncio.sleep(0)
     leaving.cancel()
     assert words(await staying) == ["APPLIED"]
@@ -245,9 +245,9 @@ async def test_a_change_that_can_never_be_committed_is_found_and_kept(
     names = [b"bad %d" % n if n in (3, 11) else b"%02d" % n for n in range(20)]
     changes = [await alice.make(media.feed_id, name, name) for name in names]
     spoiled(alice, monkeypatch, error)
-    reply = await alice.submit.submit(media.feed_id, changes, exact=False)
+    reply = await alice.submit.submit(media.feed_id, changes, compare_and_set=False)
     assert words(reply) == ["REFUSED" if name.startswith(b"bad") else "APPLIED" for name in names]
-    assert words(await alice.submit.submit(media.feed_id, changes, exact=False)) == words(reply), (
+    assert words(await alice.submit.submit(media.feed_id, changes, compare_and_set=False)) == words(reply), (
         "a second time: the same"
     )
     assert alice.names(b"/media") == sorted(names)
@@ -267,38 +267,40 @@ async def test_a_change_that_can_never_be_committed_is_found_and_kept(
 async def test_whoever_waits_for_a_change_is_told_why_it_is_not_done(
     alice: WritingMember, media: DataStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Nothing of an exact change is kept; what may pass refuses nothing."""
+    """Nothing of a compare-and-set change is kept; what may pass refuses nothing."""
     bad = await alice.make(media.feed_id, b"bad", b"content")
     spoiled(alice, monkeypatch, Refused("not like this"))
     with pytest.raises(Refused, match="not like this"):
-        await alice.submit.submit(media.feed_id, [bad], exact=True)
+        await alice.submit.submit(media.feed_id, [bad], compare_and_set=True)
     spoiled(alice, monkeypatch, OSError("the disk fails"))
     with pytest.raises(OSError, match="the disk fails"):
-        await alice.submit.submit(media.feed_id, [bad], exact=False)
+        await alice.submit.submit(media.feed_id, [bad], compare_and_set=False)
     assert outbox.pending(alice.catalog.writer) == []
 
 
-@pytest.mark.parametrize("exact", [True, False])
+@pytest.mark.parametrize("compare_and_set", [True, False])
 async def test_who_may_not_write_disturbs_no_mount(
-    members: World, media: DataStore, monkeypatch: pytest.MonkeyPatch, exact: bool
+    members: World, media: DataStore, monkeypatch: pytest.MonkeyPatch, compare_and_set: bool
 ) -> None:
     """The changes are refused, wherever they are meant for, and no lease is called back for them."""
     alice, carol = members.members["alice"], members.members["carol"]
     folder, other = [await alice.make(media.feed_id, name, mode=FOLDER) for name in (b"folder", b"other")]
-    await alice.submit.submit(media.feed_id, [folder, other], exact=True)
+    await alice.submit.submit(media.feed_id, [folder, other], compare_and_set=True)
     called_back: set[object] = set()
     changing = alice.leases.changing
 
-    def watched(session: int | None, directories: set[Directory], *, exact: bool) -> AbstractAsyncContextManager[None]:
+    def watched(
+        session: int | None, directories: set[Directory], *, compare_and_set: bool
+    ) -> AbstractAsyncContextManager[None]:
         called_back.update(directories)
-        return changing(session, directories, exact=exact)
+        return changing(session, directories, compare_and_set=compare_and_set)
 
     monkeypatch.setattr(alice.leases, "changing", watched)
 
     async def hand_in(member: WritingMember) -> list[str]:
         create = feed_pb2.Create(parent=folder.operation.create.inode, name=b"file", inode=5_000_000, mode=FILE)
         request = submit_pb2.SubmitRequest(
-            store_id=media.feed_id, operations=[member.change(create=create)], exact=exact
+            store_id=media.feed_id, operations=[member.change(create=create)], exact=compare_and_set
         )
         return words(await alice.submit.receive(member.domain, request))
 
@@ -319,15 +321,17 @@ async def test_who_may_write_in_one_folder_calls_back_leases_there(
     hers, other = [await alice.make(media.feed_id, name, mode=FOLDER) for name in (b"hers", b"other")]
     here, there = hers.operation.create.inode, other.operation.create.inode
     film = await alice.make(media.feed_id, b"film", b"x", parent=there)
-    await alice.submit.submit(media.feed_id, [hers, other, film], exact=True)
+    await alice.submit.submit(media.feed_id, [hers, other, film], compare_and_set=True)
     datastores.grant(alice.catalog.writer, b"/media/hers", [feed_pb2.WRITE], "carol@media.collective")
     members.flow()
     called_back: set[object] = set()
     changing = alice.leases.changing
 
-    def watched(session: int | None, directories: set[Directory], *, exact: bool) -> AbstractAsyncContextManager[None]:
+    def watched(
+        session: int | None, directories: set[Directory], *, compare_and_set: bool
+    ) -> AbstractAsyncContextManager[None]:
         called_back.update(number for _, number in directories)
-        return changing(session, directories, exact=exact)
+        return changing(session, directories, compare_and_set=compare_and_set)
 
     monkeypatch.setattr(alice.leases, "changing", watched)
     inode_numbers.add_numbers(
@@ -361,7 +365,12 @@ async def test_who_did_not_write_a_version_is_not_told_whether_it_is_there(alice
     staged.layout.CopyFrom(layout)
     staged.pages.append(b"page")
     commit_operations(
-        alice.catalog.writer, store.feed_id, [staged], actor_domain=alice.domain, now=SYSTEM.wall(), exact=True
+        alice.catalog.writer,
+        store.feed_id,
+        [staged],
+        actor_domain=alice.domain,
+        now=SYSTEM.wall(),
+        compare_and_set=True,
     )
     answers = set()
     for version_id in (layout.version_id, bytes(16)):
@@ -387,7 +396,9 @@ async def test_an_answer_waits_for_the_database_alone(
         raise Full("no space for a head")
 
     monkeypatch.setattr(heads, "keep", refuse)
-    reply = await alice.submit.submit(media.feed_id, [await alice.make(media.feed_id, b"film", b"x")], exact=True)
+    reply = await alice.submit.submit(
+        media.feed_id, [await alice.make(media.feed_id, b"film", b"x")], compare_and_set=True
+    )
     assert (words(reply), reply.position.seq) == (["APPLIED"], before + 1)
     assert not tried.is_set()
     await tried.wait()
@@ -409,7 +420,7 @@ async def test_one_task_tries_again_for_all_heads(
 
     monkeypatch.setattr(alice.catalog.writer.heads_kept, "keep", refuse)
     for name in (b"one", b"two", b"three"):
-        await alice.submit.submit(media.feed_id, [await alice.make(media.feed_id, name, b"x")], exact=True)
+        await alice.submit.submit(media.feed_id, [await alice.make(media.feed_id, name, b"x")], compare_and_set=True)
     await tried.wait()
     waiting = [task for task in asyncio.all_tasks() if "HeadKeeper" in task.get_coro().__qualname__]  # type: ignore[union-attr]
     assert len(waiting) == 1

@@ -65,7 +65,7 @@ async def test_each_ticket_is_used_once_and_reported(monkeypatch: pytest.MonkeyP
     taken = ahead.take(ALICE, STORE, b"1")
     assert taken is not None
     assert (taken.ticket.signed_ticket, [node.address for node in taken.ticket.nodes]) == (b"for 1", ["node"])
-    assert taken.sealed == b"first bytes of 1"
+    assert taken.encrypted == b"first bytes of 1"
     assert ahead.take(ALICE, STORE, b"1") is None
     assert ahead.take(ALICE, STORE, b"gone") is None
     assert ahead.take("bob.media.collective", STORE, b"2") is None

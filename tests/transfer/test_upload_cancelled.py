@@ -28,10 +28,10 @@ class FullNode:
     def __init__(self) -> None:
         self.stopping, self.may_stop, self.calls = asyncio.Event(), asyncio.Event(), 0
 
-    async def present(self, ids: Sequence[bytes], sealed_sizes: Sequence[int]) -> list[bool]:
+    async def present(self, ids: Sequence[bytes], encrypted_sizes: Sequence[int]) -> list[bool]:
         return [False] * len(ids)
 
-    async def send(self, id_: bytes, sealed: memoryview) -> bool:
+    async def send(self, id_: bytes, encrypted: memoryview) -> bool:
         self.calls += 1
         if self.calls == 2:
             raise Full("the storage is full")

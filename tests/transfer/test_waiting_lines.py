@@ -17,11 +17,11 @@ from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Full, NotFound, Refused, Unreachable
 from collective.core.observe import SILENT
 from collective.identity import ComponentKind
-from collective.net.lane import arrivals as arrivals_module
-from collective.net.lane.arrivals import EXPECTED_AT_ONCE, Arrivals, greeting
-from collective.net.lane.requests import LaneReply
-from collective.net.lane.responses import LaneCaller
-from collective.net.paths.both_dial import receive_address
+from collective.net.data import arrivals as arrivals_module
+from collective.net.data.arrivals import EXPECTED_AT_ONCE, Arrivals, greeting
+from collective.net.data.requests import DataReply
+from collective.net.data.responses import DataCaller
+from collective.net.paths.hole_punching import receive_address
 from collective.transfer.peers import waiting_lines
 from collective.transfer.peers.own_lines import OwnLines
 from collective.transfer.peers.waiting_lines import Pace, WaitingLines
@@ -80,11 +80,11 @@ class BobsLine:
         self.asked += 1
         assert method == lane_pb2.LANE_CALL_BACK
         self.opened.append(await self.port.connect(greeting(lane_pb2.CallBackRequest.FromString(head).token)))
-        return LaneReply(b"", memoryview(b""))
+        return DataReply(b"", memoryview(b""))
 
 
-def caller(address: str, connection: object = None, kind: ComponentKind = ComponentKind.COORDINATOR) -> LaneCaller:
-    return LaneCaller(cast(Any, Peer(address, kind)), cast(Any, connection), cast(Any, None), "203.0.113.9:4711")
+def caller(address: str, connection: object = None, kind: ComponentKind = ComponentKind.COORDINATOR) -> DataCaller:
+    return DataCaller(cast(Any, Peer(address, kind)), cast(Any, connection), cast(Any, None), "203.0.113.9:4711")
 
 
 @pytest.fixture
@@ -245,11 +245,11 @@ async def test_a_home_opens_only_its_own_ports() -> None:
         await bob._call_back(ALICE, caller(f"coord@{ALICE}"), asked)
     with pytest.raises(Refused, match="does not wait"):
         await bob._meet_back(ALICE, caller(f"coord@{ALICE}"), lane_pb2.MeetBackRequest(port=lane_pb2.LINE_CALLS))
-    lane = cast(Any, object())
-    bob._lines[ALICE] = cast(Any, type("Line", (), {"lane": lane, "place": "127.0.0.1:1"})())
+    connection = cast(Any, object())
+    bob._lines[ALICE] = cast(Any, type("Line", (), {"connection": connection, "place": "127.0.0.1:1"})())
     asked = lane_pb2.CallBackRequest(token=bytes(16), port=lane_pb2.LINE_NODE)
     with pytest.raises(Refused, match="own ports"):
-        await bob._call_back(ALICE, caller(f"coord@{ALICE}", lane), asked)
+        await bob._call_back(ALICE, caller(f"coord@{ALICE}", connection), asked)
 
 
 async def test_a_home_notices_that_nobody_takes_what_it_sends() -> None:

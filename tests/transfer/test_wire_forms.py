@@ -1,4 +1,5 @@
-"""The bytes of what mounts and coordinators say about leases and numbers (docs/protocol/lane.md): they stay."""
+"""The bytes of what mounts and coordinators say about leases and numbers (docs/protocol/data-connections.md): they
+stay."""
 
 from __future__ import annotations
 

@@ -56,7 +56,7 @@ def admit(writer: str, member_domain: str, ca: x509.Certificate) -> feed_pb2.Roo
 
 
 def first_entries(home_keys: HomeKeys, endpoints: Iterable[feed_pb2.Endpoint]) -> list[feed_pb2.MemberOperation]:
-    """What a member feed begins with: the signing certificate, then the card."""
+    """What a member feed begins with: the signing certificate, then the member record."""
     keys = home_keys.keys
     return [
         feed_pb2.MemberOperation(

@@ -54,7 +54,7 @@ class MemberSecrets:
     stay as long as it is a member."""
 
     signing_key: Ed25519PrivateKey
-    card_key: X25519PrivateKey
+    wrapping_key: X25519PrivateKey
     chunk_secret: bytes
 
 
@@ -74,7 +74,7 @@ def furnish(directory: Path, authority: MemberAuthority, now: float, secrets: Me
     secrets = secrets or MemberSecrets(generate_signing_key(), generate_wrapping_key(), os.urandom(SECRET_BYTES))
     save_private_key(directory / "signing.key", secrets.signing_key)
     save_certificate(directory / "signing.crt", authority.issue_signing(secrets.signing_key.public_key(), now))
-    save_private_key(directory / "card.key", secrets.card_key)
+    save_private_key(directory / "card.key", secrets.wrapping_key)
     write_private(directory / "chunk.secret", secrets.chunk_secret)
 
 

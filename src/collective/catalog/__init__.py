@@ -1,17 +1,17 @@
 """What one home knows of the federation: feeds, the tree, members, grants, placements. The only SQL.
 
 *Entry*: one signed link of a *feed*; its name is (epoch, seq, hash). *Root feed*: who is a member. *Member feed*: a
-member's card, DataStores, grants, wrapped keys, holding statements. *Store feed*: a DataStore's layouts, and sealed,
-its tree. *Position*: an entry's name. *Head*: the newest entry's. *Wrap*: a DataStore key encrypted for a member's
-card. *Holding*: a member's statement that it has what was placed on it. *Operation*: one change of a tree.
-*Expectation*: what its writer saw. *Staged*: kept here until the owner's entry has arrived. *Overlay*: a tree with
-changes on top that its database does not have yet. *Conflict*: a change that was kept under another name. *Plan*: the
-operations of a command by path.
+member's member record, DataStores, grants, wrapped keys, holding statements. *Store feed*: a DataStore's layouts, and
+encrypted, its tree. *Position*: an entry's name. *Head*: the newest entry's. *Wrap*: a DataStore key encrypted for a
+member's member record. *Holding*: a member's statement that it has what was placed on it. *Operation*: one change of a
+tree. *Expectation*: what its writer saw. *Queued*: kept here until the owner's entry has arrived. *Overlay*: a tree
+with changes on top that its database does not have yet. *Conflict*: a change that was kept under another name. *Plan*:
+the operations of a command by path.
 """
 
 from collective.catalog.catalog import Catalog, Write
 from collective.catalog.commit.batch import ChooseMembers, ConflictReport
-from collective.catalog.commit.outbox import Pending, StagedRow
+from collective.catalog.commit.outbox import Pending, QueuedRow
 from collective.catalog.database.connection import is_upgraded, upgrade_database
 from collective.catalog.entries.chain_rules import Fork, Gap
 from collective.catalog.entries.entry import key_name_of, member_feed_id, position_in, root_feed_id
@@ -51,8 +51,8 @@ __all__ = [
     "Pending",
     "Plan",
     "Position",
+    "QueuedRow",
     "Reader",
-    "StagedRow",
     "SupersededEntries",
     "Verdict",
     "VersionReference",

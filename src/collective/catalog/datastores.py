@@ -9,7 +9,7 @@ from shlex import quote
 
 from collective.catalog import store_keys
 from collective.catalog.commit.inode_numbers import BLOCK_COUNT, add_numbers
-from collective.catalog.entries.entry import key_name_of, seal_sub_path, store_feed_id
+from collective.catalog.entries.entry import encrypt_sub_path, key_name_of, store_feed_id
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import holds_copies
 from collective.catalog.hosted import offered_by
@@ -91,8 +91,8 @@ def begin_feed(
     )
     definition.hosts[:] = sorted({*hosts_for(writer, feed_id, definition.replicas), *more_hosts})
     check_definition(definition)
-    card_key = writer.own.wrapping_key.public_key().public_bytes_raw()
-    wrap = store_keys.wrap_for(feed_id, key, writer.own_domain, card_key)
+    wrapping_key = writer.own.wrapping_key.public_key().public_bytes_raw()
+    wrap = store_keys.wrap_for(feed_id, key, writer.own_domain, wrapping_key)
     writer.append_member(
         [
             feed_pb2.MemberOperation(id=operation_id(writer), datastore=definition),
@@ -253,7 +253,7 @@ def grant(
 ) -> feed_pb2.Grant:
     """Give rights in an own DataStore, in a folder of one, or at a path above several.
 
-    READ is given per DataStore, the others on folders too (named sealed). `valid_until` in milliseconds, 0: no end.
+    READ is given per DataStore, the others on folders too (named encrypted). `valid_until` in milliseconds, 0: no end.
 
     Raises: Refused, NotFound.
     """
@@ -261,16 +261,16 @@ def grant(
     covered = [store for store in writer.reader.own_datastores() if path_covers(path, store.path)]
     if not rights:
         raise Refused("a grant gives at least one right")
-    sealed_folder = b""
+    encrypted_folder = b""
     if not covered:
-        store, sealed_folder = _sealed_folder(writer, path, rights)
+        store, encrypted_folder = _encrypted_folder(writer, path, rights)
         covered, path = [store], store.path
     made = feed_pb2.Grant(
         id=os.urandom(16),
         subject=str(pattern),
         feed_id=covered[0].feed_id if covered[0].path == path else b"",
         path=path,
-        sealed_sub_path=sealed_folder,
+        sealed_sub_path=encrypted_folder,
         rights=rights,  # type: ignore[arg-type]  # ints of the enum
         valid_until_milliseconds=valid_until,
         granted_by=granted_by,
@@ -280,7 +280,7 @@ def grant(
     return next(grant for grant in writer.reader.grants(covered[0].feed_id) if grant.id == made.id)
 
 
-def _sealed_folder(writer: FeedWriter, path: bytes, rights: list[int]) -> tuple[DataStore, bytes]:
+def _encrypted_folder(writer: FeedWriter, path: bytes, rights: list[int]) -> tuple[DataStore, bytes]:
     """The DataStore that a folder lies in, and the folder as a grant names it."""
     inside = [store for store in writer.reader.own_datastores() if path_covers(store.path, path)]
     if not inside:
@@ -296,7 +296,7 @@ def _sealed_folder(writer: FeedWriter, path: bytes, rights: list[int]) -> tuple[
     key = writer.reader.store_key(store.key_name)
     if key is None:
         raise Misconfigured("the DataStore's key is missing here")
-    return store, seal_sub_path(key, store.feed_id, path[len(store.path) :].strip(b"/"))
+    return store, encrypt_sub_path(key, store.feed_id, path[len(store.path) :].strip(b"/"))
 
 
 def maintain(writer: FeedWriter, now: float) -> bool:
@@ -346,9 +346,9 @@ def _tend_own(writer: FeedWriter, store: DataStore, now: float) -> bool:
         readers = list(store_keys.readers_of(writer, store, now))
         operations += [
             feed_pb2.MemberOperation(
-                id=operation_id(writer), key_wrap=store_keys.wrap_for(store.feed_id, key, domain, card_key)
+                id=operation_id(writer), key_wrap=store_keys.wrap_for(store.feed_id, key, domain, wrapping_key)
             )
-            for domain, card_key in readers
+            for domain, wrapping_key in readers
         ]
     operations.append(feed_pb2.MemberOperation(id=operation_id(writer), datastore=definition))
     writer.append_member(operations)

@@ -13,7 +13,7 @@ def add_enrolment(writer: FeedWriter, invite: feed_pb2.Invite, name: str) -> Non
     """Keep a code's public half. One for the same name that was not used gives way. Raises: Conflict (name in use)."""
     with writer.database.change() as connection:
         used = "SELECT 1 FROM enrolments WHERE name = ? AND public_key IS NOT NULL"
-        if connection.execute(used, (name,)).fetchone() or name in _names_on_card(writer):
+        if connection.execute(used, (name,)).fetchone() or name in _names_on_record(writer):
             hint = f"choose another name, or end that one: collective enroll revoke {name}"
             raise Conflict(f"{name} is a machine of this home already", hint)
         connection.execute("DELETE FROM enrolments WHERE name = ?", (name,))
@@ -57,5 +57,5 @@ def forget_enrolment(writer: FeedWriter, name: str) -> None:
         connection.execute("DELETE FROM enrolments WHERE name = ?", (name,))
 
 
-def _names_on_card(writer: FeedWriter) -> set[str]:
-    return {card.address.partition("@")[0] for card in writer.reader.own_card().nodes}
+def _names_on_record(writer: FeedWriter) -> set[str]:
+    return {card.address.partition("@")[0] for card in writer.reader.own_member_record().nodes}

@@ -1,7 +1,7 @@
 """What members store for others: what is really there, since the versions of a large file share most of their chunks.
 
-Each daily round (transfer/deletion) counts it on the own nodes; what arrives afterwards is added. The card tells others
-how much room is left.
+Each daily round (transfer/deletion) counts it on the own nodes; what arrives afterwards is added. The member record
+tells others how much room is left.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ if TYPE_CHECKING:
     from collective.catalog.queries.reader import Reader
 
 _KEY = "hosted_bytes"
-STEP = 20  # a card is written anew when the room on it is wrong by one part in so many …
+STEP = 20  # a member record is written anew when the room on it is wrong by one part in so many …
 LEAST_STEP = 200  # … or this part of all that is offered, if that is more
 
 
@@ -46,7 +46,7 @@ def note_arrived(writer: FeedWriter, size_bytes: int) -> None:
 
 
 def free_for_others(reader: Reader, member: Member) -> int:
-    """What others may still store at a member: as its card says, without what is on its way there.
+    """What others may still store at a member: as its member record says, without what is on its way there.
 
     Homes of earlier versions do not say it. What is placed there is counted instead, as far as this home follows those
     DataStores, and each version whole.
@@ -72,8 +72,8 @@ def offered_by(reader: Reader, member: Member) -> int:
 
 
 def room_to_state(stated_bytes: int | None, free_bytes: int, offered_bytes: int) -> int:
-    """What a card is to say of the free bytes: what it says, while that is nearly so and not too much; else a little
-    less than there are, and half of them at least: much may be offered that the disks do not have."""
+    """What a member record is to say of the free bytes: what it says, while that is nearly so and not too much; else a
+    little less than there are, and half of them at least: much may be offered that the disks do not have."""
     step = min(max(free_bytes // STEP, offered_bytes // LEAST_STEP), free_bytes // 2)
     if stated_bytes is not None and stated_bytes <= free_bytes <= stated_bytes + 2 * step:
         return stated_bytes

@@ -17,7 +17,7 @@ DELETED = b"/.deleted"  # above the paths of deleted DataStores; who does not kn
 
 @dataclass(frozen=True)
 class Member:
-    """One member of the roster; `card` and `signing_certificate` (DER) None until its feed arrived."""
+    """One member of the member list; `card` and `signing_certificate` (DER) None until its feed arrived."""
 
     domain: str
     ca_certificate: x509.Certificate

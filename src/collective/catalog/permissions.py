@@ -38,7 +38,7 @@ def judge(
     now: float,
     removed: bool = False,
     sub_path: bytes | None = b"",
-    open_sub_path: Callable[[bytes], bytes | None] = lambda sealed: None,
+    decrypt_sub_path: Callable[[bytes], bytes | None] = lambda encrypted: None,
     federation_domain: str = "",
 ) -> Verdict:
     """The verdict over the owner's grants for a path `sub_path` inside a DataStore; None: anywhere in it. `now` in
@@ -46,8 +46,8 @@ def judge(
 
     `*@` and the federation's domain means every member, those with domains of their own included.
 
-    A grant on a folder inside names it sealed; `open_sub_path` opens that where the DataStore's key is. Where it cannot
-    be opened the grant gives nothing.
+    A grant on a folder inside names it encrypted; `decrypt_sub_path` opens that where the DataStore's key is. Where it
+    cannot be opened the grant gives nothing.
     """
     name = feed_pb2.Right.Name(right)  # type: ignore[arg-type]  # any int of the enum
     if removed:
@@ -60,7 +60,7 @@ def judge(
             continue
         where = grant.path
         if grant.sealed_sub_path:
-            folder = open_sub_path(grant.sealed_sub_path)
+            folder = decrypt_sub_path(grant.sealed_sub_path)
             if folder is None or not (sub_path is None or path_covers(folder, sub_path)):
                 continue
             where += b"/" + folder

@@ -102,7 +102,7 @@ def _judge(
         subject=subject,
         right=right,
         now=now,
-        open_sub_path=lambda sealed: writer.reader.open_sub_path(store.feed_id, sealed),
+        decrypt_sub_path=lambda encrypted: writer.reader.decrypt_sub_path(store.feed_id, encrypted),
         federation_domain=writer.reader.federation_domain(),
     )
 
@@ -159,7 +159,7 @@ def _withdraw_lapsed_shares(writer: FeedWriter, now: float) -> bool:
 
 def _may_pass_on(writer: FeedWriter, giver: FederatedAddress, grant: feed_pb2.Grant, now: float) -> bool:
     """Whether a member has SHARE and the rights of a grant, where that counts."""
-    folder = writer.reader.open_sub_path(grant.feed_id, grant.sealed_sub_path) if grant.sealed_sub_path else b""
+    folder = writer.reader.decrypt_sub_path(grant.feed_id, grant.sealed_sub_path) if grant.sealed_sub_path else b""
     return all(
         writer.reader.may(giver, right, grant.feed_id, folder or b"", now=now).allowed
         for right in (feed_pb2.SHARE, *grant.rights)
@@ -175,5 +175,5 @@ def _shown_path(writer: FeedWriter, grant: feed_pb2.Grant) -> bytes:
     """The path as it was granted, also where it is a folder inside."""
     if not grant.sealed_sub_path:
         return grant.path
-    folder = writer.reader.open_sub_path(grant.feed_id, grant.sealed_sub_path)
+    folder = writer.reader.decrypt_sub_path(grant.feed_id, grant.sealed_sub_path)
     return grant.path + b"/" + folder if folder else b""

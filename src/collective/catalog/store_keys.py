@@ -1,8 +1,8 @@
 """DataStore keys: wrapped for the members that may read, and opened by them.
 
-The owner wraps each key that is still needed for the card key of every member with READ, and for its own, before the
-first entry sealed with it. "Who can read" is "for whom it was wrapped". A member whose card has no usable key gets
-none, and does not delay the others.
+The owner wraps each key that is still needed for the wrapping key of every member with READ, and for its own, before
+the first entry encrypted with it. "Who can read" is "for whom it was wrapped". A member whose member record has no
+usable key gets none, and does not delay the others.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ def wrap_for(store_id: bytes, key: bytes, recipient: str, recipient_key: bytes) 
 
 
 def readers_of(writer: FeedWriter, store: DataStore, now: float) -> Iterator[tuple[str, bytes]]:
-    """(domain, card key) of every member that may read a DataStore now and whose card has a key."""
+    """(domain, wrapping key) of every member that may read a DataStore now and whose member record has a key."""
     for member in writer.reader.members():
         if member.removed or member.card is None or not is_wrapping_key(member.card.wrapping_key):
             continue
@@ -51,7 +51,7 @@ def readers_of(writer: FeedWriter, store: DataStore, now: float) -> Iterator[tup
 
 
 def members_without_key(writer: FeedWriter) -> list[str]:
-    """Members whose card is here and has no key that a DataStore's could be wrapped to; for people."""
+    """Members whose member record is here and has no key that a DataStore's could be wrapped to; for people."""
     return [
         member.domain
         for member in writer.reader.members()
@@ -66,15 +66,15 @@ def missing_wraps(writer: FeedWriter, now: float) -> list[feed_pb2.KeyWrap]:
         query = "SELECT key_name, recipient, recipient_key FROM wraps WHERE feed_id = ?"
         there = set(writer.database.rows(query, store.feed_id))
         keys = writer.database.rows("SELECT name, key FROM keys WHERE feed_id = ?", store.feed_id)
-        for domain, card_key in readers_of(writer, store, now):
+        for domain, wrapping_key in readers_of(writer, store, now):
             for name, key in keys:
-                if (name, domain, card_key) not in there:
-                    wraps.append(wrap_for(store.feed_id, key, domain, card_key))
+                if (name, domain, wrapping_key) not in there:
+                    wraps.append(wrap_for(store.feed_id, key, domain, wrapping_key))
     return wraps
 
 
 def open_wraps(writer: FeedWriter) -> int:
-    """Open the wraps that are for this home's card key, and the entries that waited for them; how many keys."""
+    """Open the wraps that are for this home's wrapping key, and the entries that waited for them; how many keys."""
     own_key = writer.own.wrapping_key.public_key().public_bytes_raw()
     rows = writer.database.rows(
         "SELECT w.feed_id, w.key_name, w.wrapped FROM wraps w LEFT JOIN keys k ON k.name = w.key_name"

@@ -1,15 +1,28 @@
-"""Sealed chunks: splitting, encrypting, naming, storing on disks, choosing their homes. No names, no grants.
+"""Encrypted chunks: splitting, encrypting, naming, storing on disks, choosing their homes. No names, no grants.
 
-*Segment*: 64 KiB of plain bytes, sealed by itself. *Chunk*: up to 8 MiB of segments under one key, named by its id.
-*Hash list*: the hash of each sealed segment; the id is the hash of the list. *Page*: 512 chunks of a version, listed;
-a public page has their ids, the sealed page beside it their keys. *Store*: a disk of chunks. *Quarantine*: where
-broken chunks are set aside.
+*Segment*: 64 KiB of plain bytes, encrypted by itself. *Chunk*: up to 8 MiB of segments under one key, named by its id.
+*Hash list*: the hash of each encrypted segment; the id is the hash of the list. *Page*: 512 chunks of a version,
+listed; a public page has their ids, the encrypted page beside it their keys. *Store*: a disk of chunks. *Quarantine*:
+where broken chunks are set aside.
 """
 
 from collective.chunks.chunk_file import room_for
 from collective.chunks.disk import OtherDisk, is_served
 from collective.chunks.disk_reader import DiskReader
-from collective.chunks.pages import compute_layout_hash, newest_format_in, open_key_page, page_name, seal_key_page
+from collective.chunks.encryption import (
+    HASH_BYTES,
+    EncryptedChunk,
+    SegmentCipher,
+    chunk_id,
+    cipher_of,
+    decrypt_segments,
+    derive_chunk_key,
+    derive_store_secret,
+    encrypt_chunk,
+    hash_segments,
+    verify_hashes,
+)
+from collective.chunks.pages import compute_layout_hash, decrypt_key_page, encrypt_key_page, newest_format_in, page_name
 from collective.chunks.placement import (
     CandidateMember,
     CandidateNode,
@@ -20,19 +33,6 @@ from collective.chunks.placement import (
     rank_nodes,
 )
 from collective.chunks.scrub import Finding, Scrubber
-from collective.chunks.seal import (
-    HASH_BYTES,
-    SealedChunk,
-    SegmentCipher,
-    chunk_id,
-    cipher_of,
-    derive_chunk_key,
-    derive_store_secret,
-    hash_segments,
-    open_segments,
-    seal_chunk,
-    verify_hashes,
-)
 from collective.chunks.store import ChunkStore
 from collective.chunks.store_status import StoreStatus
 from collective.core.layout import Run, runs_of
@@ -43,32 +43,32 @@ __all__ = [
     "CandidateNode",
     "ChunkStore",
     "DiskReader",
+    "EncryptedChunk",
     "Finding",
     "OtherDisk",
     "PlacementInput",
     "Run",
     "Scrubber",
-    "SealedChunk",
     "SegmentCipher",
     "StoreStatus",
     "chunk_id",
     "cipher_of",
     "compute_layout_hash",
+    "decrypt_key_page",
+    "decrypt_segments",
     "derive_chunk_key",
     "derive_store_secret",
+    "encrypt_chunk",
+    "encrypt_key_page",
     "hash_segments",
     "is_fast",
     "is_served",
     "newest_format_in",
-    "open_key_page",
-    "open_segments",
     "page_name",
     "place_members",
     "rank_hosts",
     "rank_nodes",
     "room_for",
     "runs_of",
-    "seal_chunk",
-    "seal_key_page",
     "verify_hashes",
 ]

@@ -16,7 +16,7 @@ Settle = Callable[[CollectiveError | None], None]
 
 
 class Changes(NamedTuple):
-    """What others changed: chunks (id, sealed size) that are there too, and ids of chunks that are gone."""
+    """What others changed: chunks (id, encrypted size) that are there too, and ids of chunks that are gone."""
 
     found: list[tuple[bytes, int]]
     gone: list[bytes]
@@ -58,13 +58,13 @@ class Backend(Protocol):
         """The same for all stores that share their free space. Raises: OSError."""
 
     def load(self, folder: int) -> Iterable[tuple[bytes, int]]:
-        """(id, sealed size) of every chunk whose id begins with this byte."""
+        """(id, encrypted size) of every chunk whose id begins with this byte."""
 
     def free_bytes(self) -> int:
         """What it still has for us, whatever the pledge. Raises: Misconfigured, Unreachable (it takes nothing now)."""
 
-    def write(self, id_: bytes, sealed: memoryview, hashes: bytes, settle: Settle) -> None:
-        """Store a chunk; `sealed` is not used after the return, and every outcome goes to `settle`."""
+    def write(self, id_: bytes, encrypted: memoryview, hashes: bytes, settle: Settle) -> None:
+        """Store a chunk; `encrypted` is not used after the return, and every outcome goes to `settle`."""
 
     def reading(self, id_: bytes, size_bytes: int) -> AbstractContextManager[StoredChunk]:
         """The chunk, for as long as the block lasts. Raises: FileNotFoundError (it is gone for good)."""

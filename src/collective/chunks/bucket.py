@@ -1,6 +1,6 @@
 """Chunks in a bucket of an object store: a `Backend`.
 
-    chunks/ab/<id>-<size>-<random>   sealed bytes and trailer, as in a disk's file
+    chunks/ab/<id>-<size>-<random>   encrypted bytes and trailer, as in a disk's file
     owner/<number>-<random>          marker of the node that has the bucket: the last one
 
 The index lies on the node's machine and says what is here. Listings add to it. A chunk is gone when its object was not
@@ -25,9 +25,9 @@ from obstore.exceptions import BaseError, GenericError, PermissionDeniedError, U
 
 from collective.chunks.backend import GONE, Changes, Settle
 from collective.chunks.chunk_file import BrokenFileError, check_segments, trailer_bytes, trailer_of, verified_hashes
+from collective.chunks.encryption import range_of
 from collective.chunks.heads import FeedHeads
 from collective.chunks.object_index import SUFFIX_BYTES, ObjectIndex, ObjectName
-from collective.chunks.seal import range_of
 from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
 from collective.core.disk_errors import disk_error
@@ -245,12 +245,12 @@ class Bucket:
             if not reason:
                 yield name.id, name.size_bytes
 
-    def write(self, id_: bytes, sealed: memoryview, hashes: bytes, settle: Settle) -> None:
+    def write(self, id_: bytes, encrypted: memoryview, hashes: bytes, settle: Settle) -> None:
         """In one request: a repeated one writes the same object again."""
-        name = ObjectName(id_, len(sealed), secrets.token_bytes(SUFFIX_BYTES))
+        name = ObjectName(id_, len(encrypted), secrets.token_bytes(SUFFIX_BYTES))
         refusal: CollectiveError | None = None
         try:
-            self._objects.put(str(name), b"".join((sealed, trailer_of(hashes))), use_multipart=False)
+            self._objects.put(str(name), b"".join((encrypted, trailer_of(hashes))), use_multipart=False)
             self._failures = 0
             self._index.add(name)
         except (BaseError, OSError) as error:

@@ -1,6 +1,6 @@
 """One chunk's file: its format, descriptors kept open, and reads through and past the page cache.
 
-The file holds the sealed bytes, then a trailer of one version byte and the hash list.
+The file holds the encrypted bytes, then a trailer of one version byte and the hash list.
 
     from the page cache     when all of a run lies there
     through the page cache  short runs, and where the file system knows no other way
@@ -21,9 +21,9 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from collective.chunks.cached_open import open_cached
-from collective.chunks.seal import HASH_BYTES, hash_segments, range_of, verify_hashes
+from collective.chunks.encryption import HASH_BYTES, hash_segments, range_of, verify_hashes
 from collective.core.errors import Corrupt
-from collective.core.layout import SEALED_SEGMENT_BYTES
+from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 from collective.core.sizes import KIB, MIB
 
 TRAILER_VERSION = b"\x01"
@@ -54,19 +54,19 @@ def read_exactly(descriptor: int, out: memoryview, offset: int) -> None:
 
 
 def read_trailer(descriptor: int, id_: bytes, size: int) -> bytes:
-    """The verified hash list behind the sealed bytes. Raises: BrokenFileError, OSError."""
+    """The verified hash list behind the encrypted bytes. Raises: BrokenFileError, OSError."""
     trailer = memoryview(bytearray(trailer_bytes(size)))
     read_exactly(descriptor, trailer, size)
     return verified_hashes(trailer, id_, size)
 
 
 def trailer_bytes(size: int) -> int:
-    """How long the trailer behind so many sealed bytes is."""
-    return 1 + HASH_BYTES * -(-size // SEALED_SEGMENT_BYTES)
+    """How long the trailer behind so many encrypted bytes is."""
+    return 1 + HASH_BYTES * -(-size // ENCRYPTED_SEGMENT_BYTES)
 
 
 def trailer_of(hashes: bytes) -> bytes:
-    """What stands behind the sealed bytes."""
+    """What stands behind the encrypted bytes."""
     return TRAILER_VERSION + hashes
 
 
@@ -82,17 +82,17 @@ def verified_hashes(trailer: memoryview, id_: bytes, size: int) -> bytes:
     return hashes
 
 
-def check_segments(sealed: memoryview, hashes: bytes, start: int) -> None:
+def check_segments(encrypted: memoryview, hashes: bytes, start: int) -> None:
     """Compare whole segments with the hash list; they begin at the byte `start`. Raises: BrokenFileError."""
-    first = start // SEALED_SEGMENT_BYTES * HASH_BYTES
-    found = hash_segments(sealed)
+    first = start // ENCRYPTED_SEGMENT_BYTES * HASH_BYTES
+    found = hash_segments(encrypted)
     if found != hashes[first : first + len(found)]:
-        raise BrokenFileError(f"a segment between bytes {start} and {start + len(sealed)} does not match its hash")
+        raise BrokenFileError(f"a segment between bytes {start} and {start + len(encrypted)} does not match its hash")
 
 
-def write_chunk(descriptor: int, sealed: memoryview, hashes: bytes) -> None:
-    """Write sealed bytes and their trailer. Raises: OSError."""
-    buffers = [sealed, memoryview(trailer_of(hashes))]
+def write_chunk(descriptor: int, encrypted: memoryview, hashes: bytes) -> None:
+    """Write encrypted bytes and their trailer. Raises: OSError."""
+    buffers = [encrypted, memoryview(trailer_of(hashes))]
     while buffers:
         written = os.writev(descriptor, buffers)
         while buffers and written >= len(buffers[0]):
@@ -117,7 +117,7 @@ class OpenFile:
     def __init__(self, path: Path, size_bytes: int, descriptor: int | None = None) -> None:
         """`descriptor`: of the file, where it is open already. Raises: OSError."""
         self._path = path
-        self.size_bytes = size_bytes  # sealed, without the trailer
+        self.size_bytes = size_bytes  # encrypted, without the trailer
         self._lock = threading.Lock()
         self._direct: int | None = None
         self._is_direct = True  # until the file system says no
@@ -148,10 +148,10 @@ class OpenFile:
         return self.hashes
 
     def read_short(self, id_: bytes, first: int, count: int, memory: memoryview, *, hashes: bool) -> tuple[int, int]:
-        """Read a few sealed segments into `memory`, behind the hash list if asked for: how many bytes the list has, and
-        all. Raises: NotFound (no such segment), BrokenFileError, OSError, ValueError (too little memory)."""
+        """Read a few encrypted segments into `memory`, behind the hash list if asked for: how many bytes the list has,
+        and all. Raises: NotFound (no such segment), BrokenFileError, OSError, ValueError (too little memory)."""
         if hashes and not self.hashes:  # the disk reads both at the same time
-            start, length = first * SEALED_SEGMENT_BYTES, count * SEALED_SEGMENT_BYTES
+            start, length = first * ENCRYPTED_SEGMENT_BYTES, count * ENCRYPTED_SEGMENT_BYTES
             os.posix_fadvise(self.descriptor, start, length, os.POSIX_FADV_WILLNEED)
         listed = self.hash_list(id_) if hashes else b""
         memory[: len(listed)] = listed
@@ -192,7 +192,7 @@ class OpenFile:
         """Read all of it from the disk, not from its cache, and check every segment. Raises: BrokenFileError,
         OSError."""
         size = self.size_bytes
-        buffer = memoryview(bytearray(min(size, CHECK_SEGMENTS * SEALED_SEGMENT_BYTES)))
+        buffer = memoryview(bytearray(min(size, CHECK_SEGMENTS * ENCRYPTED_SEGMENT_BYTES)))
         self.uncache()
         hashes = read_trailer(self.descriptor, id_, size)
         for start in range(0, size, len(buffer)):

@@ -1,7 +1,7 @@
 """The folder of one disk, beside its chunks: the marker, the lock, the feed heads, the quarantine.
 
     DIR/collective-disk          marker: this disk's random id; locked while the disk is open
-    DIR/chunks/ab/<id>-<size>    sealed bytes, then a trailer {version byte, hash list}; <size> without the trailer
+    DIR/chunks/ab/<id>-<size>    encrypted bytes, then a trailer {version byte, hash list}; <size> without the trailer
     DIR/tmp/                     files being written; emptied at open
     DIR/quarantine/              chunks that turned out broken, with reasons.jsonl
     DIR/heads/<feed id>          signed feed heads kept for the coordinator
@@ -27,7 +27,7 @@ from collective.chunks.group_commit import GroupCommitter, WrittenFile
 from collective.chunks.heads import FeedHeads
 from collective.core.disk_errors import disk_error, lacks_inodes
 from collective.core.errors import Misconfigured
-from collective.core.layout import CHUNK_ID_BYTES, MAX_SEALED_CHUNK_BYTES
+from collective.core.layout import CHUNK_ID_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
 
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 MARKER = "collective-disk"
@@ -47,7 +47,7 @@ def file_system_name(path: Path) -> bytes:
 
 
 def chunk_file(directory: Path, id_: bytes, size_bytes: int) -> Path:
-    """Where a disk keeps a chunk of this sealed size."""
+    """Where a disk keeps a chunk of this encrypted size."""
     return directory.joinpath("chunks", f"{id_[0]:02x}", f"{id_.hex()}-{size_bytes}")
 
 
@@ -143,17 +143,17 @@ class Disk:
         return chunk_file(self.directory, id_, size_bytes)
 
     def load(self, folder: int) -> Iterator[tuple[bytes, int]]:
-        """(id, sealed size) of every chunk in one of the 256 folders, by names alone. Raises: OSError."""
+        """(id, encrypted size) of every chunk in one of the 256 folders, by names alone. Raises: OSError."""
         with os.scandir(self._chunks / f"{folder:02x}") as entries:
             yield from _parsed(folder, (entry.name for entry in entries))
 
-    def write(self, id_: bytes, sealed: memoryview, hashes: bytes, settle: Settle) -> None:
+    def write(self, id_: bytes, encrypted: memoryview, hashes: bytes, settle: Settle) -> None:
         """Write a temporary file, and leave it to the committer."""
         temporary = self.temporary / f"{id_.hex()}-{secrets.token_hex(4)}"
         descriptor = -1
         try:
             descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-            write_chunk(descriptor, sealed, hashes)
+            write_chunk(descriptor, encrypted, hashes)
         except OSError as error:
             if descriptor >= 0:
                 with contextlib.suppress(OSError):  # emptied at the next opening
@@ -161,8 +161,8 @@ class Disk:
                     temporary.unlink()
             settle(disk_error(error, f"a chunk cannot be written to {self.directory}"))
             return
-        path = self.chunk_path(id_, len(sealed))
-        self._committer.submit(WrittenFile(temporary, path, len(sealed), descriptor, settle))
+        path = self.chunk_path(id_, len(encrypted))
+        self._committer.submit(WrittenFile(temporary, path, len(encrypted), descriptor, settle))
 
     def reading(self, id_: bytes, size_bytes: int) -> contextlib.AbstractContextManager[OpenFile]:
         """Raises: OSError."""
@@ -278,5 +278,5 @@ def _parsed(folder: int, names: Iterable[str]) -> Iterator[tuple[bytes, int]]:
         except ValueError:
             continue
         canonical = name == f"{id_.hex()}-{size_bytes}" and len(id_) == CHUNK_ID_BYTES and id_[0] == folder
-        if canonical and 0 < size_bytes <= MAX_SEALED_CHUNK_BYTES:
+        if canonical and 0 < size_bytes <= MAX_ENCRYPTED_CHUNK_BYTES:
             yield id_, size_bytes

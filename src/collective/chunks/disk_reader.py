@@ -10,7 +10,7 @@ from pathlib import Path
 from collective.chunks.chunk_file import BrokenFileError, OpenFile, read_trailer
 from collective.chunks.disk import chunk_file
 from collective.core.errors import Corrupt, NotFound
-from collective.core.layout import SEALED_SEGMENT_BYTES
+from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 
 
 class DiskReader:
@@ -23,8 +23,8 @@ class DiskReader:
     def read(
         self, id_: bytes, size_bytes: int, first: int, count: int, into: memoryview, *, hashes: bool
     ) -> tuple[int, int]:
-        """Sealed segments of a chunk of this sealed size, the hash list before them if asked for: how many bytes the
-        list has, and all. Blocks. Raises: NotFound (no disk here has it), Corrupt."""
+        """Encrypted segments of a chunk of this encrypted size, the hash list before them if asked for: how many bytes
+        the list has, and all. Blocks. Raises: NotFound (no disk here has it), Corrupt."""
         for folder in self._folders():
             try:
                 file = OpenFile(chunk_file(folder, id_, size_bytes), size_bytes)
@@ -40,8 +40,8 @@ class DiskReader:
         raise NotFound("no disk of this machine has that chunk")
 
     def read_beginnings(self, wanted: Sequence[tuple[bytes, int, int]]) -> list[tuple[bytes, bytes] | None]:
-        """The hash lists of several chunks and their first sealed segments, by (id, sealed size, segments); None for
-        what no disk here has whole. The disks read all of them at the same time. Blocks."""
+        """The hash lists of several chunks and their first encrypted segments, by (id, encrypted size, segments); None
+        for what no disk here has whole. The disks read all of them at the same time. Blocks."""
         folders = self._folders()
         with ExitStack() as opened:
             files = [self._begin(opened, folders, *one) for one in wanted]
@@ -55,16 +55,16 @@ class DiskReader:
             with suppress(OSError):
                 file = os.open(chunk_file(folder, id_, size_bytes), os.O_RDONLY | os.O_CLOEXEC)
                 opened.callback(os.close, file)
-                os.posix_fadvise(file, 0, segments * SEALED_SEGMENT_BYTES, os.POSIX_FADV_WILLNEED)
+                os.posix_fadvise(file, 0, segments * ENCRYPTED_SEGMENT_BYTES, os.POSIX_FADV_WILLNEED)
                 os.posix_fadvise(file, size_bytes, 0, os.POSIX_FADV_WILLNEED)
                 return file
         return None
 
 
 def _beginning(file: int, id_: bytes, size_bytes: int, segments: int) -> tuple[bytes, bytes] | None:
-    wanted = min(segments * SEALED_SEGMENT_BYTES, size_bytes)
+    wanted = min(segments * ENCRYPTED_SEGMENT_BYTES, size_bytes)
     try:
-        sealed = os.pread(file, wanted, 0)
-        return (read_trailer(file, id_, size_bytes), sealed) if len(sealed) == wanted else None
+        encrypted = os.pread(file, wanted, 0)
+        return (read_trailer(file, id_, size_bytes), encrypted) if len(encrypted) == wanted else None
     except (BrokenFileError, OSError):
         return None

@@ -12,7 +12,7 @@ _RECORD_BYTES = 36
 
 
 class ChunkIndex:
-    """id (32 bytes) -> sealed size. Lookup is a binary search, adding moves the folder's tail (256 folders)."""
+    """id (32 bytes) -> encrypted size. Lookup is a binary search, adding moves the folder's tail (256 folders)."""
 
     def __init__(self) -> None:
         self._folders = [bytearray() for _ in range(256)]
@@ -30,7 +30,7 @@ class ChunkIndex:
         self.total_bytes += sum(int.from_bytes(row[_ID_BYTES:], "big") for row in rows)
 
     def size_of(self, id_: bytes) -> int | None:
-        """The sealed size, None when the chunk is not there (or the id none)."""
+        """The encrypted size, None when the chunk is not there (or the id none)."""
         if len(id_) != _ID_BYTES:
             return None
         rows, at = self._find(id_)

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple, Self
 
 from collective.core.errors import Full, Misconfigured
-from collective.core.layout import CHUNK_ID_BYTES, MAX_SEALED_CHUNK_BYTES
+from collective.core.layout import CHUNK_ID_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
 
 SUFFIX_BYTES = 4
 
@@ -32,7 +32,7 @@ class ObjectName(NamedTuple):
     which arrives late never hits its successor."""
 
     id: bytes
-    size_bytes: int  # sealed, without the trailer
+    size_bytes: int  # encrypted, without the trailer
     suffix: bytes
 
     def __str__(self) -> str:
@@ -53,7 +53,7 @@ class ObjectName(NamedTuple):
         except ValueError:
             return None
         is_whole = len(name.id) == CHUNK_ID_BYTES and len(name.suffix) == SUFFIX_BYTES
-        return name if is_whole and 0 < name.size_bytes <= MAX_SEALED_CHUNK_BYTES and str(name) == text else None
+        return name if is_whole and 0 < name.size_bytes <= MAX_ENCRYPTED_CHUNK_BYTES and str(name) == text else None
 
 
 class ObjectIndex:

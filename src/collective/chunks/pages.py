@@ -1,7 +1,7 @@
-"""Names of pages and layouts, and the sealed pages that carry the chunk keys.
+"""Names of pages and layouts, and the encrypted pages that carry the chunk keys.
 
-    page name   = BLAKE3, in its own context, of the page's bytes (public or sealed)
-    sealed page = format byte, salt of 32 bytes, AES-256-GCM(HKDF-SHA256(DataStore key, salt), keys)
+    page name   = BLAKE3, in its own context, of the page's bytes (public or encrypted)
+    encrypted page = format byte, salt of 32 bytes, AES-256-GCM(HKDF-SHA256(DataStore key, salt), keys)
     layout hash = BLAKE3, in its own context, of size, chunk size, coding and the public pages' names
 
 In format 1 each key has 32 bytes. Format 2 is for pages with a chunk of another format than 1: each key has its chunk's
@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from collective.chunks.seal import KEY_BYTES
+from collective.chunks.encryption import KEY_BYTES
 from collective.core.errors import Corrupt
 from collective.core.layout import AES_GCM, CHACHA20_POLY1305, CHUNKS_PER_PAGE
 from collective.wire import feed_pb2
@@ -58,8 +58,8 @@ def _page_key(store_key: bytes, salt: bytes) -> bytes:
     return HKDF(hashes.SHA256(), KEY_BYTES, salt, _KEY_INFO).derive(store_key)
 
 
-def seal_key_page(store_key: bytes, keys: Sequence[bytes | None]) -> bytes:
-    """The sealed page beside a public one; None for a hole."""
+def encrypt_key_page(store_key: bytes, keys: Sequence[bytes | None]) -> bytes:
+    """The encrypted page beside a public one; None for a hole."""
     if len(keys) > CHUNKS_PER_PAGE:
         raise ValueError(f"a page holds {CHUNKS_PER_PAGE} keys, not {len(keys)}")
     if any(key is not None and len(key) not in (KEY_BYTES, 1 + KEY_BYTES) for key in keys):
@@ -75,17 +75,17 @@ def seal_key_page(store_key: bytes, keys: Sequence[bytes | None]) -> bytes:
 
 
 def newest_format_in(key_page: bytes) -> int:
-    """Of the chunks whose keys a sealed page has."""
+    """Of the chunks whose keys an encrypted page has."""
     return AES_GCM if key_page[:1] == _KEYS_ALONE else CHACHA20_POLY1305
 
 
-def open_key_page(store_key: bytes, page: bytes) -> tuple[bytes | None, ...]:
+def decrypt_key_page(store_key: bytes, page: bytes) -> tuple[bytes | None, ...]:
     """The keys, None for holes. Raises: Corrupt."""
-    form, head, sealed = page[:1], page[: 1 + _SALT_BYTES], page[1 + _SALT_BYTES :]
+    form, head, encrypted = page[:1], page[: 1 + _SALT_BYTES], page[1 + _SALT_BYTES :]
     if form not in _SALT_CONTEXTS or len(page) < 1 + _SALT_BYTES + 16:
         raise Corrupt("a page of chunk keys has an unknown form", "a newer version of Collective may know it")
     try:
-        plain = AESGCM(_page_key(store_key, head[1:])).decrypt(bytes(12), sealed, head)
+        plain = AESGCM(_page_key(store_key, head[1:])).decrypt(bytes(12), encrypted, head)
     except InvalidTag as error:
         raise Corrupt("a page of chunk keys does not open with the DataStore's key") from error
     width = KEY_BYTES if form == _KEYS_ALONE else 1 + KEY_BYTES

@@ -54,7 +54,7 @@ class CandidateNode:
 
 @dataclass(frozen=True)
 class PlacementInput:
-    """What is to be placed: `key` (the version id), strategy, copies asked for, who writes it, its sealed bytes."""
+    """What is to be placed: `key` (the version id), strategy, copies asked for, who writes it, its encrypted bytes."""
 
     key: bytes
     strategy: int

@@ -1,4 +1,4 @@
-"""Chunks that were read from other homes, kept on a disk to be read again: sealed, as on a node's disk, with holes.
+"""Chunks that were read from other homes, kept on a disk to be read again: encrypted, as on a node's disk, with holes.
 
 There is no index and nothing is synced: what does not match its hash is absent. So a kill, a power loss, a full disk or
 another program costs a fetch and never a wrong byte. Several processes may share a folder, since equal names have equal
@@ -7,7 +7,7 @@ bytes.
     new/     read on one day
     kept/    read again on a later day, or put there by `collective warm`
     edges/   the chunks at the beginnings and ends of large files, which media servers read again and again
-    pages/   the lists of a version's chunks, with their sealed keys
+    pages/   the lists of a version's chunks, with their encrypted keys
 
 A file's time of change is when it was used last. `cache_room` decides what goes.
 """
@@ -22,9 +22,9 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from collective.chunks.chunk_file import BrokenFileError, read_exactly, read_trailer, trailer_bytes, trailer_of
-from collective.chunks.seal import HASH_BYTES, SegmentCipher, cipher_of, open_segments
+from collective.chunks.encryption import HASH_BYTES, SegmentCipher, cipher_of, decrypt_segments
 from collective.core.errors import Corrupt
-from collective.core.layout import SEALED_SEGMENT_BYTES, SEGMENT_BYTES, sealed_size
+from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, SEGMENT_BYTES, encrypted_size
 
 NEW, KEPT, EDGES, PAGES = "new", "kept", "edges", "pages"
 CHUNK_AREAS = (KEPT, EDGES, NEW)  # in the order in which they are looked through
@@ -48,10 +48,10 @@ class CachedRun:
     is_edge: bool = False
 
     @property
-    def sealed_bytes(self) -> int:
+    def encrypted_bytes(self) -> int:
         """Of these segments."""
-        start = self.first * SEALED_SEGMENT_BYTES
-        return min(self.count * SEALED_SEGMENT_BYTES, sealed_size(self.size_bytes) - start)
+        start = self.first * ENCRYPTED_SEGMENT_BYTES
+        return min(self.count * ENCRYPTED_SEGMENT_BYTES, encrypted_size(self.size_bytes) - start)
 
 
 class ReadCache:
@@ -66,9 +66,9 @@ class ReadCache:
     # ------------------------------------------------------------ chunks
 
     def load(self, run: CachedRun, into: memoryview) -> bytes:
-        """Read the sealed segments, as far as they are there, into `into`. The chunk's verified hash list, empty when
-        nothing of the chunk is here; the segments are not verified yet (`open_found`)."""
-        size = sealed_size(run.size_bytes)
+        """Read the encrypted segments, as far as they are there, into `into`. The chunk's verified hash list, empty
+        when nothing of the chunk is here; the segments are not verified yet (`open_found`)."""
+        size = encrypted_size(run.size_bytes)
         for area in CHUNK_AREAS:
             path = self._path(area, run.chunk_id, size)
             try:
@@ -77,7 +77,7 @@ class ReadCache:
                 continue
             try:
                 hashes = read_trailer(file, run.chunk_id, size)
-                read_exactly(file, into[: run.sealed_bytes], run.first * SEALED_SEGMENT_BYTES)
+                read_exactly(file, into[: run.encrypted_bytes], run.first * ENCRYPTED_SEGMENT_BYTES)
                 if any(into[:_TAG_BYTES]):
                     self._used(file, path, area, run)
                 return hashes
@@ -87,10 +87,10 @@ class ReadCache:
                 os.close(file)
         return b""
 
-    def write(self, run: CachedRun, hashes: bytes, sealed: memoryview) -> int:
-        """Keep sealed segments; `hashes` is the chunk's verified list. How many bytes more the file takes of the disk:
-        all of the chunk where a file system has no holes (exFAT). Raises: OSError."""
-        size = sealed_size(run.size_bytes)
+    def write(self, run: CachedRun, hashes: bytes, encrypted: memoryview) -> int:
+        """Keep encrypted segments; `hashes` is the chunk's verified list. How many bytes more the file takes of the
+        disk: all of the chunk where a file system has no holes (exFAT). Raises: OSError."""
+        size = encrypted_size(run.size_bytes)
         paths = {area: self._path(area, run.chunk_id, size) for area in CHUNK_AREAS}
         fresh = KEPT if self._keeps else EDGES if run.is_edge else NEW
         path = next((path for path in paths.values() if path.exists()), paths[fresh])
@@ -103,7 +103,7 @@ class ReadCache:
                 read_trailer(file, run.chunk_id, size)
             except BrokenFileError:
                 _write_all(file, trailer_of(hashes), size)
-            _write_all(file, sealed, run.first * SEALED_SEGMENT_BYTES)
+            _write_all(file, encrypted, run.first * ENCRYPTED_SEGMENT_BYTES)
             os.utime(file, (self._now(), self._now()))
             return (os.fstat(file).st_blocks - before.st_blocks) * BLOCK_BYTES
         finally:
@@ -119,7 +119,7 @@ class ReadCache:
         # scans read a film's edges alone: what lies beside them was played before
         is_kept = self._keeps or (not run.is_edge if area == EDGES else is_later)
         if is_kept and area != KEPT:
-            kept = self._path(KEPT, run.chunk_id, sealed_size(run.size_bytes))
+            kept = self._path(KEPT, run.chunk_id, encrypted_size(run.size_bytes))
             with suppress(OSError):
                 kept.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
                 path.rename(kept)
@@ -130,7 +130,7 @@ class ReadCache:
     # ------------------------------------------------------------ pages
 
     def load_pages(self, name: bytes) -> tuple[bytes, bytes] | None:
-        """The public page and the sealed one beside it, whose `name` this is; the caller verifies both."""
+        """The public page and the encrypted one beside it, whose `name` this is; the caller verifies both."""
         path = self._page_path(name)
         try:
             with path.open("rb") as file:
@@ -145,11 +145,11 @@ class ReadCache:
             return None
         return whole[_LENGTH.size : _LENGTH.size + length], whole[_LENGTH.size + length :]
 
-    def write_pages(self, name: bytes, public: bytes, sealed: bytes) -> int:
+    def write_pages(self, name: bytes, public: bytes, encrypted: bytes) -> int:
         """How many bytes were written. Raises: OSError."""
         file = _open_to_write(self._page_path(name))
         try:
-            whole = _LENGTH.pack(len(public)) + public + sealed
+            whole = _LENGTH.pack(len(public)) + public + encrypted
             _write_all(file, whole, 0)
             os.ftruncate(file, len(whole))
             os.utime(file, (self._now(), self._now()))
@@ -173,16 +173,20 @@ class ReadCache:
         return self.folder.joinpath(PAGES, f"{name[0]:02x}", name.hex())
 
 
-def open_found(run: CachedRun, key: bytes | SegmentCipher, hashes: bytes, sealed: memoryview, out: memoryview) -> int:
+def open_found(
+    run: CachedRun, key: bytes | SegmentCipher, hashes: bytes, encrypted: memoryview, out: memoryview
+) -> int:
     """Verify and decrypt into `out` what `ReadCache.load` found. The segments that are in `out` now, as a bit mask."""
     cipher, found = cipher_of(key) if isinstance(key, bytes) else key, 0
     for index in range(run.count):
-        part = sealed[index * SEALED_SEGMENT_BYTES : min((index + 1) * SEALED_SEGMENT_BYTES, run.sealed_bytes)]
+        part = encrypted[
+            index * ENCRYPTED_SEGMENT_BYTES : min((index + 1) * ENCRYPTED_SEGMENT_BYTES, run.encrypted_bytes)
+        ]
         if not any(part[:_TAG_BYTES]):
-            continue  # a hole; a sealed segment begins so once in 2^128
+            continue  # a hole; an encrypted segment begins so once in 2^128
         number = run.first + index
         with suppress(Corrupt):
-            open_segments(
+            decrypt_segments(
                 cipher,
                 part,
                 hashes[number * HASH_BYTES : (number + 1) * HASH_BYTES],

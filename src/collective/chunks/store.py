@@ -1,4 +1,4 @@
-"""Sealed chunks on a disk or in a bucket: their index, the room that is left, and the checks of what is read.
+"""Encrypted chunks on a disk or in a bucket: their index, the room that is left, and the checks of what is read.
 
 `put` hashes in a pool thread and gives the bytes to the backend; once they are durable, the chunk enters the index and
 `put` returns. Reading is plain, blocking and thread-safe. A chunk that turns out broken is set
@@ -21,12 +21,12 @@ from typing_extensions import Buffer
 from collective.chunks.backend import GONE, Backend, StoredChunk
 from collective.chunks.chunk_file import BrokenFileError
 from collective.chunks.disk import FOLDERS, Disk
+from collective.chunks.encryption import HASH_BYTES, chunk_id, hash_segments, range_of
 from collective.chunks.index import ChunkIndex
-from collective.chunks.seal import HASH_BYTES, chunk_id, hash_segments, range_of
 from collective.chunks.store_status import StoreStatus
 from collective.core.disk_errors import disk_error, lacks_inodes
 from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, NotFound, Unreachable
-from collective.core.layout import CHUNK_ID_BYTES, MAX_SEALED_CHUNK_BYTES, SEALED_SEGMENT_BYTES
+from collective.core.layout import CHUNK_ID_BYTES, ENCRYPTED_SEGMENT_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
 from collective.core.sizes import format_shortfall
 from collective.core.tasks import finish
 
@@ -34,7 +34,7 @@ WRITERS = 4  # threads that hash and write; more than the cores only wait
 
 
 class ChunkStore:
-    """Sealed chunks by id. Laws: a put that returned is there after any crash; what is read opens or is Corrupt."""
+    """Encrypted chunks by id. Laws: a put that returned is there after any crash; what is read opens or is Corrupt."""
 
     def __init__(self, backend: Backend, capacity_bytes: int, reserve_bytes: int = 0) -> None:
         self.directory = backend.directory
@@ -85,18 +85,18 @@ class ChunkStore:
 
     # ------------------------------------------------------------ writing
 
-    async def put(self, id_: bytes, sealed: Buffer) -> bool:
-        """Keep a sealed chunk; True when it was there already. Returns when it is durable.
+    async def put(self, id_: bytes, encrypted: Buffer) -> bool:
+        """Keep an encrypted chunk; True when it was there already. Returns when it is durable.
 
         The buffer is read until this returns, also when it is cancelled; a cancelled write may still be kept.
         Raises: Corrupt (the bytes are not the id's), Full, Misconfigured (the disk refuses), Unreachable (closing).
         """
-        return were_there(await self.put_many([(id_, sealed)]))[0]
+        return were_there(await self.put_many([(id_, encrypted)]))[0]
 
     async def put_many(self, chunks: Sequence[tuple[bytes, Buffer]]) -> list[bool | CollectiveError]:
         """As `put`, for several that share syncs: of each what `put` would return or raise."""
         found: list[bool | CollectiveError] = [True] * len(chunks)
-        left = [(index, id_, memoryview(sealed).cast("B")) for index, (id_, sealed) in enumerate(chunks)]
+        left = [(index, id_, memoryview(encrypted).cast("B")) for index, (id_, encrypted) in enumerate(chunks)]
         while left:
             ours: list[tuple[bytes, memoryview]] = []
             writing: list[tuple[Future[None], int]] = []
@@ -124,8 +124,8 @@ class ChunkStore:
 
     def _begin(self, id_: bytes, size_bytes: int, free_on_disk: int) -> tuple[Future[None] | None, bool]:
         """What to wait for: nothing (it is here), another write, or ours (True), for which room is set apart."""
-        if len(id_) != CHUNK_ID_BYTES or not 0 < size_bytes <= MAX_SEALED_CHUNK_BYTES:
-            raise Corrupt(f"a sealed chunk of {size_bytes} bytes with an id of {len(id_)} cannot be")
+        if len(id_) != CHUNK_ID_BYTES or not 0 < size_bytes <= MAX_ENCRYPTED_CHUNK_BYTES:
+            raise Corrupt(f"an encrypted chunk of {size_bytes} bytes with an id of {len(id_)} cannot be")
         with self._lock:
             if self._closed:
                 raise Unreachable("the storage is closing")
@@ -193,7 +193,7 @@ class ChunkStore:
             return self._index.size_of(id_) is not None
 
     def size_of(self, id_: bytes) -> int:
-        """Its sealed size. Raises: NotFound."""
+        """Its encrypted size. Raises: NotFound."""
         with self._lock:
             size = self._index.size_of(id_)
         if size is None:
@@ -201,7 +201,7 @@ class ChunkStore:
         return size
 
     def read_segments(self, id_: bytes, first: int, count: int, memory: memoryview) -> memoryview:
-        """Sealed segments as they are stored, somewhere in `memory`: the reader verifies them.
+        """Encrypted segments as they are stored, somewhere in `memory`: the reader verifies them.
 
         `count` may reach beyond the chunk's end. `memory` has room for what there is; with `room_for` it, from the
         edge of a page on, much is read faster. Raises: NotFound (no such chunk or segment), Corrupt (the file is gone,
@@ -215,13 +215,13 @@ class ChunkStore:
     def read_short(
         self, id_: bytes, size_bytes: int, first: int, count: int, memory: memoryview, *, hashes: bool
     ) -> tuple[int, int] | None:
-        """A few segments of a chunk of this sealed size into `memory`, the hash list before them if asked for: how many
-        bytes the list has, and all. None where that takes more than a moment, or fails."""
-        start = first * SEALED_SEGMENT_BYTES
-        end = min(start + count * SEALED_SEGMENT_BYTES, size_bytes)
+        """A few segments of a chunk of this encrypted size into `memory`, the hash list before them if asked for: how
+        many bytes the list has, and all. None where that takes more than a moment, or fails."""
+        start = first * ENCRYPTED_SEGMENT_BYTES
+        end = min(start + count * ENCRYPTED_SEGMENT_BYTES, size_bytes)
         with self._lock:
             is_here = start < end and self._index.size_of(id_) == size_bytes
-        list_bytes = HASH_BYTES * -(-size_bytes // SEALED_SEGMENT_BYTES) if hashes else 0
+        list_bytes = HASH_BYTES * -(-size_bytes // ENCRYPTED_SEGMENT_BYTES) if hashes else 0
         out = memory[list_bytes : list_bytes + end - start]
         file = None
         with contextlib.suppress(BrokenFileError):
@@ -273,7 +273,7 @@ class ChunkStore:
                 file.uncache()
 
     def chunk_after(self, id_: bytes) -> tuple[bytes, int] | None:
-        """(id, sealed size) of the chunk after an id, b"" for the first; None at the end."""
+        """(id, encrypted size) of the chunk after an id, b"" for the first; None at the end."""
         with self._lock:
             return self._index.after(id_)
 
@@ -345,7 +345,7 @@ class ChunkStore:
             self._quarantined_count += moved
 
     def delete(self, ids: Iterable[bytes]) -> int:
-        """Remove chunks for good; the sealed bytes of those that were here. Raises: Misconfigured, Unreachable."""
+        """Remove chunks for good; the encrypted bytes of those that were here. Raises: Misconfigured, Unreachable."""
         self._backend.ensure_ours()
         freed = 0
         for id_ in ids:
@@ -361,7 +361,7 @@ class ChunkStore:
         return freed
 
     def chunks_after(self, id_: bytes, limit: int) -> bytes:
-        """The next chunks past an id, b"" for the first: 32 bytes of id and 4 of sealed size (big-endian) each."""
+        """The next chunks past an id, b"" for the first: 32 bytes of id and 4 of encrypted size (big-endian) each."""
         with self._lock:
             return self._index.rows_after(id_, limit)
 

@@ -17,8 +17,8 @@ from collective.daemon.library_client import read_members
 def full_address(home: Home, text: str) -> str:
     """The federated address that a person typed, whole or as a bare name; "" and patterns as they are.
 
-    A bare name is the one member in the roster whose name it is, or, when no member has it yet, a member of that name
-    directly under the federation's domain. Raises: Refused (`federation_only`; several members bear the name).
+    A bare name is the one member in the member list whose name it is, or, when no member has it yet, a member of that
+    name directly under the federation's domain. Raises: Refused (`federation_only`; several members bear the name).
     """
     text = as_typed(text)
     if not text or "@" in text or "." in text or "*" in text:

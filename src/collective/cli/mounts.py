@@ -135,11 +135,11 @@ def mount(
 @click.pass_context
 def heir(context: click.Context, parent: int) -> None:
     """Send what mounts that died left in their journals, then end."""
-    from collective.daemon.mount.journal_upload import run_heir
+    from collective.daemon.mount.journal_upload import recover_journals
 
     die_with_parent(parent)
     raise_memory_thresholds()
-    start(run_heir(home_of(context), SystemClock()))
+    start(recover_journals(home_of(context), SystemClock()))
 
 
 @click.command()

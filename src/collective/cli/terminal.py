@@ -99,7 +99,7 @@ def describe_peer(peer: dict[str, Any]) -> str:
 def path_and_owner(text: str, known_domains: set[str]) -> tuple[bytes, str]:
     """(path, owner's domain or "") of an address as typed.
 
-    A suffix `@…` is a domain only when the roster knows it: `/media/logo@2x.png` is a name. Paths are bytes.
+    A suffix `@…` is a domain only when the member list knows it: `/media/logo@2x.png` is a name. Paths are bytes.
     """
     if not text.startswith("/") and as_typed(text).startswith("/"):
         text = as_typed(text)
@@ -148,7 +148,7 @@ def endpoints_to_publish(typed: Sequence[str]) -> list[feed_pb2.Endpoint] | None
     if not typed:
         return None
     parsed = [parse_endpoint(text) for text in typed if text != "none"]
-    return [feed_pb2.Endpoint(type=end.type, grpc=end.address, lane=end.lane_address) for end in parsed]
+    return [feed_pb2.Endpoint(type=end.type, grpc=end.address, lane=end.data_address) for end in parsed]
 
 
 class NewFile:

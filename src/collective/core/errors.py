@@ -76,7 +76,7 @@ class Conflict(CollectiveError):
 
 
 class Corrupt(CollectiveError):
-    """Bytes are not what they were signed, sealed or hashed as."""
+    """Bytes are not what they were signed, encrypted or hashed as."""
 
 
 class Full(CollectiveError):

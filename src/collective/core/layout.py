@@ -1,9 +1,9 @@
 """How a version's bytes are laid out: chunks of segments, listed in pages (design of the stored forms).
 
 A version of `size_bytes` is cut into chunks of `chunk_size_bytes` (the last is short); 512 chunks make a page; a
-chunk is sealed in segments of 65,536 plain bytes, 65,552 sealed (16 bytes of tag each). A chunk that is all zeros is
-a hole: it has a size and no id. The public page lists (id, plain size); the sealed page beside it lists the keys.
-Everything here is arithmetic and packing; hashing and sealing live in `chunks`.
+chunk is encrypted in segments of 65,536 plain bytes, 65,552 encrypted (16 bytes of tag each). A chunk that is all zeros
+is a hole: it has a size and no id. The public page lists (id, plain size); the encrypted page beside it lists the keys.
+Everything here is arithmetic and packing; hashing and encrypting live in `chunks`.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from collective.core.sizes import KIB, MIB
 
 SEGMENT_BYTES = 64 * KIB
 TAG_BYTES = 16
-SEALED_SEGMENT_BYTES = SEGMENT_BYTES + TAG_BYTES
+ENCRYPTED_SEGMENT_BYTES = SEGMENT_BYTES + TAG_BYTES
 CHUNK_SIZE_BYTES = 8 * MIB  # media and hybrid
 CHUNK_SIZE_BACKUP_BYTES = 4 * MIB
 MAX_CHUNK_SIZE_BYTES = 8 * MIB
@@ -40,12 +40,12 @@ def segment_count(size_bytes: int) -> int:
     return -(-size_bytes // SEGMENT_BYTES)
 
 
-def sealed_size(size_bytes: int) -> int:
-    """Sealed bytes, without the trailer, of a chunk of `size_bytes` plain bytes."""
+def encrypted_size(size_bytes: int) -> int:
+    """Encrypted bytes, without the trailer, of a chunk of `size_bytes` plain bytes."""
     return size_bytes + TAG_BYTES * segment_count(size_bytes)
 
 
-MAX_SEALED_CHUNK_BYTES = sealed_size(MAX_CHUNK_SIZE_BYTES)
+MAX_ENCRYPTED_CHUNK_BYTES = encrypted_size(MAX_CHUNK_SIZE_BYTES)
 
 
 @dataclass(frozen=True)
@@ -72,10 +72,10 @@ class VersionLayout:
         return -(-self.chunk_count // CHUNKS_PER_PAGE)
 
     @property
-    def sealed_bytes(self) -> int:
+    def encrypted_bytes(self) -> int:
         """What all chunks take together when they are encrypted."""
         whole, rest = divmod(self.size_bytes, self.chunk_size_bytes)
-        return whole * sealed_size(self.chunk_size_bytes) + (sealed_size(rest) if rest else 0)
+        return whole * encrypted_size(self.chunk_size_bytes) + (encrypted_size(rest) if rest else 0)
 
     def chunk_size(self, index: int) -> int:
         """Plain bytes of chunk `index`. Raises: IndexError."""
@@ -126,10 +126,10 @@ def ids_in_page(page: bytes) -> list[bytes]:
 
 
 def bytes_beyond(pages: Sequence[bytes], earlier: Sequence[bytes]) -> int:
-    """The sealed bytes of the chunks on these public pages that are not on earlier ones. A broken page has none: it
+    """The encrypted bytes of the chunks on these public pages that are not on earlier ones. A broken page has none: it
     must not keep its file from being changed."""
     there, new = dict(_chunks_on(earlier)), dict(_chunks_on(pages))
-    return sum(sealed_size(size_bytes) for id_, size_bytes in new.items() if id_ not in there)
+    return sum(encrypted_size(size_bytes) for id_, size_bytes in new.items() if id_ not in there)
 
 
 def _chunks_on(pages: Sequence[bytes]) -> Iterator[tuple[bytes, int]]:

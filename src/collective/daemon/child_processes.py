@@ -1,4 +1,5 @@
-"""The coordinator's child processes, which end with their parent: its own node, and heirs of mounts that ended."""
+"""The coordinator's child processes, which end with their parent: its own node, and recovery processes of mounts that
+ended."""
 
 from __future__ import annotations
 
@@ -19,7 +20,7 @@ from collective.transfer.writes.lease_service import LeaseService
 
 STEADY_SECONDS = 10.0  # a child that ran this long failed for a new reason: the pause begins anew
 STOP_SECONDS = 10.0
-HEIR_SECONDS = 5.0  # an heir has begun by then, or will not
+RECOVERY_SECONDS = 5.0  # a recovery process has begun by then, or will not
 LOOK_SECONDS = 4.0  # between two looks at the journals of mounts that were never connected …
 OPEN_LOOK_SECONDS = 0.05  # … and at all of them while a user may wait for what is in one
 
@@ -66,8 +67,9 @@ class NodeChild:
         self._observer.event("node.ended", exit_code=code, **why)
 
 
-class Heirs:
-    """Looks at the journals of this home's mounts, and starts an heir while one has no process, until cancelled."""
+class JournalRecoveries:
+    """Looks at the journals of this home's mounts, and starts a recovery process while one has no process, until
+    cancelled."""
 
     def __init__(self, home: Path, leases: LeaseService, clock: Clock, observer: Observer) -> None:
         self._arguments = ("--home", str(home), "heir", "--parent", str(os.getpid()))
@@ -85,7 +87,7 @@ class Heirs:
                 if not self._leases.orphaned_journals.orphaned:
                     not_before = 0.0
                 elif (now := self._clock.monotonic()) >= not_before:
-                    not_before = now + HEIR_SECONDS
+                    not_before = now + RECOVERY_SECONDS
                     group.create_task(self._run_one())
                 if self._leases.orphaned_journals.open:
                     await asyncio.sleep(OPEN_LOOK_SECONDS)

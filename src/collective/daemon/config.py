@@ -25,13 +25,13 @@ from collective.daemon.config_notify import MediaServerConfig
 from collective.daemon.config_source import Variable, read_settings
 from collective.daemon.config_values import (
     ComponentAddress,
-    CoordinatorLane,
+    CoordinatorDataAddress,
     Count,
     Domain,
     FilePath,
     HostName,
     HttpPlace,
-    NodeLane,
+    NodeDataAddress,
     Place,
     Seconds,
     SizeBytes,
@@ -156,7 +156,7 @@ class CoordinatorSection(Section):
         description="Where it accepts calls (gRPC); without it, `0.0.0.0:8001` with `--federation`, else"
         " `127.0.0.1:8001`. `--listen`",
     )
-    lane: CoordinatorLane = Field(
+    lane: CoordinatorDataAddress = Field(
         default="", description="Where it accepts data connections; without it, the port after `listen`. `--lane`"
     )
     http: HttpPlace = Field(
@@ -240,7 +240,7 @@ class NodeSection(Section):
         default="",
         description="Where its coordinator accepts calls; without it, the node looks for it. `--coordinator`",
     )
-    lane: NodeLane = Field(
+    lane: NodeDataAddress = Field(
         default="", description="Where it accepts data connections; without it, `127.0.0.1:8003`. `--lane`"
     )
 

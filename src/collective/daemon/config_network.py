@@ -55,7 +55,7 @@ class EndpointConfig(Section):
         except CollectiveError as error:
             raise ValueError(error.message) from error
         more = value if isinstance(value, dict) else {}
-        return {**more, "type": endpoint.type, "address": endpoint.address, "lane": endpoint.lane_address}
+        return {**more, "type": endpoint.type, "address": endpoint.address, "lane": endpoint.data_address}
 
 
 class NetworkSection(Section):

@@ -75,7 +75,7 @@ def _prepare(folder: Path) -> None:
 def promised_bytes(home: HomeFolder, reader: Reader, folder: Path) -> int:
     """What this home's storage nodes on the same disk may still fill. Raises: OSError."""
     device, offered, beside = folder.stat().st_dev, 0, 0
-    for node in reader.own_card().nodes:
+    for node in reader.own_member_record().nodes:
         offered += node.capacity_bytes
         disk = noted_disk(home, parse_address(node.address).local_part)
         with contextlib.suppress(OSError):

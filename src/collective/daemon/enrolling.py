@@ -15,8 +15,8 @@ from collective.daemon.joining import find_offer
 from collective.identity import ComponentKind, PeerIdentity, ensure_private_directory, read_identity, save_certificate
 from collective.identity.invite_code import InviteKeys
 from collective.identity.keys import CURRENT_ROOT, FIRST_ROOT
+from collective.net.data.guests import ask_as_guest
 from collective.net.endpoints import DEFAULT_PORT, parse_host_port
-from collective.net.lane.guests import ask_as_guest
 from collective.wire import admission_pb2
 
 NODE_LANE = f"0.0.0.0:{DEFAULT_PORT + 2}"  # the coordinator and readers are on other machines

@@ -28,8 +28,8 @@ from collective.daemon.founding import admitted_home
 from collective.daemon.home import Home
 from collective.identity import ensure_private_directory, write_private
 from collective.identity.invite_code import InviteKeys
+from collective.net.data.guests import ask_as_guest, ask_first_as_guest
 from collective.net.endpoints import DEFAULT_PORT, join_host_port, parse_host_port
-from collective.net.lane.guests import ask_as_guest, ask_first_as_guest
 from collective.net.racing import first_to_succeed
 from collective.wire import admission_pb2, feed_pb2
 

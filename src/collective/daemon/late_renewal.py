@@ -14,8 +14,8 @@ from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.moments import format_period
 from collective.identity import Credentials, save_certificate
 from collective.identity.renewal import sign_renewal, take_authorities
+from collective.net.data.guests import ask_first_as_guest
 from collective.net.endpoints import parse_host_port
-from collective.net.lane.guests import ask_first_as_guest
 from collective.wire import admission_pb2
 
 CLOCK_SECONDS = 300.0

@@ -23,16 +23,16 @@ from collective.daemon.own_disks import disk_reader
 from collective.daemon.path_blocks import PathBlocks
 from collective.identity import Credentials, TrustStore
 from collective.net.calls import PING
-from collective.net.lane.connection import LaneConnection
-from collective.net.lane.dial import Dialer
-from collective.net.lane.responses import LaneHandler
+from collective.net.data.connection import DataConnection
+from collective.net.data.dial import Dialer
+from collective.net.data.responses import DataHandler
 from collective.net.paths.table import Paths
 from collective.transfer.content.download import Fetcher, VersionSource
 from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.peers.client import PeerCalls, open_peer_calls
+from collective.transfer.peers.connection_pool import ConnectionPool
+from collective.transfer.peers.dialing import dial_first
 from collective.transfer.peers.directory import PeerDirectory
-from collective.transfer.peers.lane_pool import LanePool
-from collective.transfer.peers.lanes import dial_first
 from collective.wire import control_pb2
 
 DIAL_TIMEOUT_SECONDS = 3.0
@@ -57,7 +57,7 @@ class ReadSide:
 
     def refresh_trust(self) -> None:
         """Take over who is a member now."""
-        self.trust.set_roster(
+        self.trust.set_member_list(
             (member.domain, member.ca_certificate, member.removed) for member in self.reader.members()
         )
 
@@ -92,8 +92,9 @@ class ReadSide:
         return [reference for reference in references if holders.get(reference.version_id) not in asked]
 
 
-async def dial_own_coordinator(side: ReadSide, handlers: Mapping[int, LaneHandler] | None = None) -> LaneConnection:
-    """A lane to this home's coordinator, at whichever of its endpoints answers. Raises: Unreachable, Refused."""
+async def dial_own_coordinator(side: ReadSide, handlers: Mapping[int, DataHandler] | None = None) -> DataConnection:
+    """A data connection to this home's coordinator, at whichever of its endpoints answers. Raises: Unreachable,
+    Refused."""
     domain = side.credentials.identity.member_domain
     places = [endpoint.lane for endpoint in side.book.endpoints(domain) if endpoint.lane]
     if not places:
@@ -107,10 +108,10 @@ async def stay_connected(side: ReadSide) -> None:
     async def greet(domain: str) -> None:
         absences = side.fetcher.absences
         with contextlib.suppress(CollectiveError):
-            lanes = [endpoint.lane for endpoint in side.book.endpoints(domain) if endpoint.lane]
+            addresses = [endpoint.lane for endpoint in side.book.endpoints(domain) if endpoint.lane]
             with contextlib.suppress(CollectiveError):  # its data port may be closed
-                await side.fetcher.lanes.get(
-                    control_pb2.NodeLocation(address=f"coord@{domain}", lane_addresses=lanes), 0
+                await side.fetcher.connections.get(
+                    control_pb2.NodeLocation(address=f"coord@{domain}", lane_addresses=addresses), 0
                 )
             try:
                 reply = await side.coordinators.call(domain, PING, control_pb2.PingRequest(), DIAL_TIMEOUT_SECONDS)
@@ -118,7 +119,7 @@ async def stay_connected(side: ReadSide) -> None:
                 absences.failed(domain, error)
                 raise
             for node in reply.nodes[:MOST_KEPT_CONNECTIONS]:
-                await side.fetcher.lanes.get(side.coordinators.located(domain, node), 0)
+                await side.fetcher.connections.get(side.coordinators.located(domain, node), 0)
             if reply.nodes:  # its coordinator alone has no bytes
                 absences.answered(domain)
 
@@ -146,13 +147,13 @@ async def open_read_side(
     paths.known = book.kinds
     paths.blocked = PathBlocks(home.path, clock).kinds
     dial = Dialer(credentials, trust, paths, clock, DIAL_TIMEOUT_SECONDS)
-    lanes = LanePool(dial, clock, paths)
-    coordinators = open_peer_calls(dial, book, lanes)
+    connections = ConnectionPool(dial, clock, paths)
+    coordinators = open_peer_calls(dial, book, connections)
     provider = RpcTicketProvider(coordinators, with_beginnings=with_beginnings)
     fetcher = Fetcher(
         reader=reader,
         provider=provider,
-        lanes=lanes,
+        connections=connections,
         own_domain=own_domain,
         clock=clock,
         observer=observer,
@@ -171,7 +172,7 @@ async def open_read_side(
 
 
 @dataclass(frozen=True)
-class RosterRow:
+class MemberRow:
     """One member for people: identity, domain, where its coordinator is reached, what it pledges."""
 
     identity: str
@@ -181,13 +182,13 @@ class RosterRow:
     pledge_bytes: int
 
 
-def read_members(home: Home) -> list[RosterRow]:
-    """The roster, from this home's database. Raises: Misconfigured when there is no home."""
+def read_members(home: Home) -> list[MemberRow]:
+    """The member list, from this home's database. Raises: Misconfigured when there is no home."""
     home.check()
     own_domain = Credentials.load(home.identity, "client").identity.member_domain
     with contextlib.closing(Reader.open(home.database, own_domain)) as reader:
         return [
-            RosterRow(
+            MemberRow(
                 identity=member_identity(member.domain),
                 domain=member.domain,
                 removed=member.removed,

@@ -2,7 +2,7 @@
 
     a member's instance   NAME-HASH._collective._tcp.local.     HASH of the federation's root and the member's domain
       SRV  gRPC port, at NAME-HASH.local. with this machine's addresses
-      TXT  address=coord@alice.media.collective  root=SHA-256 of the root certificate  lane=PORT
+      TXT  address=coord@alice.media.collective  root=SHA-256 of the root certificate  data connection=PORT
 
 Every device on the network can answer: an answer is a hint where to dial, and proves nothing. A flood of packets blocks
 the event loop for 40 ms at most (measured). Source: RFC 6762, RFC 6763.

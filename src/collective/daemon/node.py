@@ -22,9 +22,9 @@ from collective.daemon.own_disks import note_disk, note_owner, noted_disk, refus
 from collective.daemon.runtime import ready
 from collective.identity import Credentials, TrustStore
 from collective.identity.trust import certified_key_hash
+from collective.net.data.dial import Dialer
+from collective.net.data.server import DataServer
 from collective.net.endpoints import DEFAULT_PORT, join_host_port, parse_host_port
-from collective.net.lane.dial import Dialer
-from collective.net.lane.server import LaneServer
 from collective.net.paths.table import Paths
 from collective.transfer.nodes.limits import NodeLimits
 from collective.transfer.nodes.service import NodeService, node_handlers
@@ -78,11 +78,11 @@ async def run_node(
             untrusted.members, [(machine.member, machine.key_hash) for machine in untrusted.machines]
         ),
     )
-    lane = LaneServer(credentials, trust, node_handlers(service), clock=clock, observer=observer)
+    server = DataServer(credentials, trust, node_handlers(service), clock=clock, observer=observer)
     try:
         host, port = parse_host_port(settings.lane, DEFAULT_PORT + 2)
         coordinator = settings.coordinator and join_host_port(*parse_host_port(settings.coordinator, DEFAULT_PORT))
-        port = await lane.start(host, port)
+        port = await server.start(host, port)
         registration = Registration(
             dial=dial,
             credentials=credentials,
@@ -102,7 +102,7 @@ async def run_node(
         places = fixed_places(coordinator) if coordinator else _search(home, credentials)
         async with asyncio.TaskGroup() as group:
             registering = group.create_task(registration.keep(request, places, host, port))
-            ready(f"ready: {own.address} on lane {host}:{port}, chunks in {settings.storage_path}")
+            ready(f"ready: {own.address} on {host}:{port}, chunks in {settings.storage_path}")
             background = [
                 registering,
                 group.create_task(_scrub(store, clock, observer)),
@@ -113,7 +113,7 @@ async def run_node(
             for task in background:
                 task.cancel()
     finally:
-        await lane.stop()
+        await server.stop()
         await store.close()
 
 

@@ -24,12 +24,12 @@ from collective.daemon.late_renewal import renew_if_ended
 from collective.identity import Credentials, TrustStore, can_renew, is_due, save_certificate
 from collective.identity.renewal import take_authorities
 from collective.net.calls import REGISTER_NODE
+from collective.net.data.connection import DataConnection
 from collective.net.endpoints import EVERYWHERE, join_host_port, parse_host_port
-from collective.net.lane.connection import LaneConnection
 from collective.net.listeners import own_address_towards
 from collective.net.racing import first_to_succeed
 from collective.transfer.nodes.ticket_sessions import NodePolicy
-from collective.transfer.peers.lanes import Dial
+from collective.transfer.peers.dialing import Dial
 from collective.wire import control_pb2
 
 RENEWAL_SECONDS = 10.0  # between two requests without a certificate, of which a coordinator answers few
@@ -65,7 +65,7 @@ class Registration:
     _reported: set[str] = field(default_factory=set)  # what does not work, each once
 
     async def keep(self, request: control_pb2.RegisterNodeRequest, places: Places, host: str, port: int) -> None:
-        """Register now and then, for ever. `host` and `port` are where the node's lane listens."""
+        """Register now and then, for ever. `host` and `port` are where the node listens."""
         coordinator = FederatedAddress("coord", self.credentials.identity.member_domain)
 
         registered, since, asked = False, self.clock.monotonic(), -math.inf
@@ -102,14 +102,14 @@ class Registration:
 
     async def _registered(
         self, coordinator: FederatedAddress, known: Sequence[str], request: control_pb2.RegisterNodeRequest, lane: str
-    ) -> tuple[str, LaneConnection]:
+    ) -> tuple[str, DataConnection]:
         """Register at whichever place answers first: that place, and the connection. `lane` is where the node listens.
         Raises: Unreachable, Refused."""
 
-        async def connect(place: str) -> tuple[str, LaneConnection]:
+        async def connect(place: str) -> tuple[str, DataConnection]:
             return place, await self.dial(coordinator, place)
 
-        def let_go(late: tuple[str, LaneConnection]) -> None:
+        def let_go(late: tuple[str, DataConnection]) -> None:
             late[1].abort(Unreachable("another place answered sooner"))
 
         places = map(parse_host_port, known)
@@ -121,7 +121,7 @@ class Registration:
         )
         try:
             request.ClearField("endpoints")
-            request.endpoints.add(type="lan", lane=_published_lane(*parse_host_port(lane), place))
+            request.endpoints.add(type="lan", lane=_published_data_address(*parse_host_port(lane), place))
             await self._register(connection, known, request)
         except BaseException:
             connection.abort(Unreachable("the node was not registered"))
@@ -145,7 +145,7 @@ class Registration:
         self.observer.event("certificate.renewed", component=self.credentials.identity.address.local_part)
 
     async def _register(
-        self, connection: LaneConnection, known: Sequence[str], request: control_pb2.RegisterNodeRequest
+        self, connection: DataConnection, known: Sequence[str], request: control_pb2.RegisterNodeRequest
     ) -> None:
         """Each answer brings the key and epoch that tickets are judged by, and newer certificates."""
         due = is_due(self.credentials.certificate, self.clock.wall())
@@ -169,7 +169,7 @@ class Registration:
             self._renewed()
 
 
-def _published_lane(host: str, port: int, coordinator: str) -> str:
+def _published_data_address(host: str, port: int, coordinator: str) -> str:
     """Where to be dialled: as it listens; a node that listens everywhere has the address it asks its coordinator from.
 
     On its coordinator's own machine it says that it listens everywhere, and the coordinator knows where that is.

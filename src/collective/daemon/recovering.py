@@ -22,8 +22,8 @@ from collective.daemon.home import Home
 from collective.daemon.joining import find_offer, place_as_endpoint
 from collective.identity.invite_code import InviteKeys
 from collective.identity.recovery_words import recovery_key
+from collective.net.data.guests import ask_as_guest
 from collective.net.endpoints import DEFAULT_PORT, parse_host_port
-from collective.net.lane.guests import ask_as_guest
 from collective.wire import admission_pb2, feed_pb2
 
 

@@ -1,7 +1,7 @@
 """Lists what waits in the journals of this home's mounts, whether a mount runs or not.
 
-The process that has a journal (a mount, or the heir of one that ended) keeps a file beside its segments, `unsent.json`.
-When no process has it any more, its segments say that something is left, and the file says what.
+The process that has a journal (a mount, or the recovery process of one that ended) keeps a file beside its segments,
+`unsent.json`. When no process has it any more, its segments say that something is left, and the file says what.
 """
 
 from __future__ import annotations
@@ -52,8 +52,8 @@ class UnsentJournal:
 
 
 class UnsentRecord:
-    """Keeps the file of a journal that this process has. `directory` of its mount; "" in an heir, which leaves what the
-    mount said."""
+    """Keeps the file of a journal that this process has. `directory` of its mount; "" in a recovery process, which
+    leaves what the mount said."""
 
     def __init__(self, journal: Path, directory: str) -> None:
         self._path = journal / FILE

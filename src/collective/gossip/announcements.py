@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError
 
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Corrupt, Misconfigured
-from collective.gossip.messages import Opened, Sign, Verify, Versions, open_statement, seal
+from collective.gossip.messages import Opened, Sign, Verify, Versions, encrypt, open_statement
 from collective.wire.feed_pb2 import Endpoint
 from collective.wire.gossip_pb2 import (
     JOIN,
@@ -109,7 +109,7 @@ class Statements:
             message.datastores.extend(self.own.datastores)
         if kind == JOIN:
             message.certificates.extend(self.own.certificates)
-        opened = Opened(message, seal(message, self.sign), self.own.domain, self.versions.newest)
+        opened = Opened(message, encrypt(message, self.sign), self.own.domain, self.versions.newest)
         self._keep(opened)
         return opened
 

@@ -21,13 +21,13 @@ from collective.wire.gossip_pb2 import JOIN, LEAVE, UPDATE
 class Engine(GossipReceiver):
     """One member's gossip: what its driver calls."""
 
-    def start(self, saved: bytes, roster: Iterable[str], heads: Mapping[bytes, Head], now: float) -> list[Effect]:
+    def start(self, saved: bytes, member_list: Iterable[str], heads: Mapping[bytes, Head], now: float) -> list[Effect]:
         """Begin: `saved` is what an earlier run persisted (b"" for none). Raises: Misconfigured when it is broken."""
         own = self.statements.own
         self.statements.own = replace(own, endpoints=tuple(own.endpoints))  # as announced; the driver's may change
         known = self.statements.load(saved)
         self.entropy.heads = dict(heads)
-        self.membership.set_roster(roster, now)
+        self.membership.set_member_list(member_list, now)
         self.statements.retain(self.membership.peers)
         for domain in self.membership.peers:
             if (statement := self.statements.get(domain)) is not None:
@@ -40,10 +40,10 @@ class Engine(GossipReceiver):
         self._next_gossip = now + self._random.uniform(0.5, 1.0) * self.settings.gossip_seconds
         return self._finish()
 
-    def set_roster(self, domains: Iterable[str], now: float) -> list[Effect]:
+    def set_member_list(self, domains: Iterable[str], now: float) -> list[Effect]:
         """Who is a member now."""
         before = set(self.membership.peers)
-        self.membership.set_roster(domains, now)
+        self.membership.set_member_list(domains, now)
         for domain in before - self.membership.peers.keys():
             self.entropy.forget(domain)
             self._shared.pop(domain, None)

@@ -37,7 +37,7 @@ class GossipReceiver(GossipSender):
         self.statements.saw_stamp(message.lamport)
         if sender not in self.membership.peers:
             # its admission has not arrived here yet, but its certificates lead to the root
-            self.membership.set_roster([*self.membership.peers, sender], now)
+            self.membership.set_member_list([*self.membership.peers, sender], now)
         peer = self.membership.peers[sender]
         if not peer.window.take(message.lamport):
             self._answer_old_stamp(peer, message)
@@ -83,7 +83,7 @@ class GossipReceiver(GossipSender):
             self._spread(self.statements.state_myself(UPDATE, opened.message.incarnation + 1), now)
             return
         if opened.domain not in self.membership.peers:
-            self.membership.set_roster([*self.membership.peers, opened.domain], now)
+            self.membership.set_member_list([*self.membership.peers, opened.domain], now)
         self.statements.keep(opened)
         self._believe(opened, now)
         self._spread(opened, now, had_it=(peer.domain, opened.domain))

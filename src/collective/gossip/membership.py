@@ -13,7 +13,7 @@ some more in shuffled order. Where there are only two members, they take turns.
 An unanswered probe is repeated through helpers; then the member is suspected, and all members are informed. A suspect
 answers by a statement of a higher incarnation. Each member declares another one dead by its own clock and its own
 probes only. A member that gets neither answers nor refusals through its helpers assumes that it is slow itself, and
-waits longer. A dead member stays in the roster and is dialled again, with growing pauses, until it is removed.
+waits longer. A dead member stays in the member list and is dialled again, with growing pauses, until it is removed.
 
 Source: Das, Gupta, Motivala, "SWIM" (DSN 2002); Dadgar, Phillips, Currey, "Lifeguard" (DSN-W 2018).
 """
@@ -116,7 +116,7 @@ class _Probe:
 
 
 class Membership:
-    """The roster with the state of each member. Methods return what is to be done."""
+    """The member list with the state of each member. Methods return what is to be done."""
 
     def __init__(self, own: str, settings: GossipSettings, random: Random) -> None:
         self.own = own
@@ -131,13 +131,13 @@ class Membership:
         self._probed_at = math.inf
         self._ring: list[str] | None = None
 
-    # ------------------------------------------------------------ the roster
+    # ------------------------------------------------------------ the member list
 
     def start(self, now: float) -> None:
         """Begin to probe, at a moment of one's own within the first heartbeat."""
         self._next_heartbeat = now + self._random.uniform(0.2, 1.0) * self._settings.heartbeat_seconds
 
-    def set_roster(self, domains: Iterable[str], now: float) -> None:
+    def set_member_list(self, domains: Iterable[str], now: float) -> None:
         """These are the members; those not seen yet are dialled, those gone from it are forgotten."""
         wanted = set(domains) - {self.own}
         for domain in self.peers.keys() - wanted:

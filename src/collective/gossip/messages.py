@@ -69,7 +69,7 @@ class Opened:
         return self.message.incarnation, self.message.lamport
 
 
-def seal(message: GossipMessage, sign: Sign) -> bytes:
+def encrypt(message: GossipMessage, sign: Sign) -> bytes:
     """The signed bytes of a message. Raises: Refused when it is larger than any member accepts."""
     encoded = message.SerializeToString()
     raw = SignedGossip(message=encoded, signature=sign(TAG + encoded)).SerializeToString()

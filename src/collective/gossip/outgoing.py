@@ -12,7 +12,7 @@ from collective.gossip.dissemination import NOWHERE, Dissemination, Head, Interv
 from collective.gossip.effects import Effect, Persist, Pull, Send, StateChanged
 from collective.gossip.membership import REACHABLE, Ask, Changed, Membership, Nack, Peer, Ping, State
 from collective.gossip.message_batch import Outbox
-from collective.gossip.messages import Opened, Sign, Verify, Versions, seal
+from collective.gossip.messages import Opened, Sign, Verify, Versions, encrypt
 from collective.gossip.settings import GossipSettings
 from collective.wire.gossip_pb2 import GossipMessage, Notice, Probe, Push, SignedGossip, Suspicion
 
@@ -158,7 +158,7 @@ class GossipSender:
     def _summary(self, peer: str) -> bytes:
         return self.entropy.summary(peer, self.statements.sum())
 
-    def _seal(self, peer: str, message: GossipMessage) -> bytes:
+    def _encrypt(self, peer: str, message: GossipMessage) -> bytes:
         thought = self.membership.peers.get(peer)
         if thought is not None and thought.state in (State.SUSPECT, State.DEAD) and thought.incarnation:
             # it is the first that should know what is thought of it
@@ -166,10 +166,10 @@ class GossipSender:
         if peer in self._introduce or not self._is_live(peer):
             message.certificates.extend(self.statements.own.certificates)
             self._introduce.discard(peer)
-        return seal(self.statements.fill(message), self._sign)
+        return encrypt(self.statements.fill(message), self._sign)
 
     def _finish(self) -> list[Effect]:
-        sends = [Send(peer, raw) for peer, raw in self._outbox.take(self._seal)]
+        sends = [Send(peer, raw) for peer, raw in self._outbox.take(self._encrypt)]
         effects, self._effects = self._effects, []
         if self.statements.dirty:
             effects.insert(0, Persist(self.statements.saved()))

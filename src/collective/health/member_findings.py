@@ -17,11 +17,12 @@ UPDATE_SECONDS = 90 * 86400.0  # before a home of an earlier version stops
 
 
 def access_findings(writer: FeedWriter) -> Iterable[Finding]:
-    """Members that can read nothing here: without a usable key on their card, or not confirmed after an invite."""
+    """Members that can read nothing here: without a usable key on their member record, or not confirmed after an
+    invite."""
     for domain in members_without_key(writer):
         yield Finding(
             "warning",
-            f"{member_identity(domain)} has no usable key on its card, and can read no DataStore of yours",
+            f"{member_identity(domain)} has no usable key in its member record, and can read no DataStore of yours",
             "tell its owner: its program is broken, or not the one it should be",
             "member-without-key",
             domain,

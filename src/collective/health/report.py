@@ -209,7 +209,7 @@ class StatusService:
         status = node.status
         row: dict[str, object] = {
             "address": str(node.address),
-            "lane": node.lane_addresses,
+            "lane": node.data_addresses,
             "pledged_bytes": node.capacity_bytes,
             "answers": status is not None,
             "labels": node.labels,

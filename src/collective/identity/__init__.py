@@ -2,8 +2,8 @@
 
 *Root*: the federation's CA. *Member CA*: a home's own, signed by the root, bound to its domain by name constraints.
 *Leaf*: a component's certificate (coordinator, node, client), P-256. *Signing key*: the Ed25519 key of a member's
-feeds. *Card key*: the X25519 key that DataStore keys are wrapped to. *Ticket*: what a coordinator lets a member do at
-its nodes.
+feeds. *Wrapping key*: the X25519 key that DataStore keys are wrapped to. *Ticket*: what a coordinator lets a member do
+at its nodes.
 """
 
 from collective.identity.authority import MemberAuthority, RootAuthority, check_member_domain

@@ -1,5 +1,5 @@
-"""Encrypting to a public key: HPKE base mode. A DataStore's key is wrapped to a member's card key, a home's keys to the
-key that its owner's recovery words make.
+"""Encrypting to a public key: HPKE base mode. A DataStore's key is wrapped to a member's wrapping key, a home's keys to
+the key that its owner's recovery words make.
 
 Source: RFC 9180; DHKEM(X25519, HKDF-SHA256), HKDF-SHA256, AES-256-GCM. The info binds a wrap to its store feed and to
 the key's name, and a backup to its member, so that one that was moved elsewhere does not open.
@@ -27,7 +27,7 @@ def _info(feed_id: bytes, key_name: bytes) -> bytes:
     return _TAG + len(feed_id).to_bytes(2, "big") + feed_id + key_name
 
 
-@lru_cache(maxsize=256)  # every member's card key is judged at every round of care
+@lru_cache(maxsize=256)  # every member's wrapping key is judged at every round of care
 def is_wrapping_key(public: bytes) -> bool:
     """Whether a DataStore key can be wrapped to it: 32 bytes, and no point that gives the same secret to all."""
     try:
@@ -43,7 +43,7 @@ def wrap_key(recipient_public: bytes, key: bytes, *, feed_id: bytes, key_name: b
         public = X25519PublicKey.from_public_bytes(recipient_public)
         return bytes(_suite().encrypt(key, public, info=_info(feed_id, key_name)))
     except ValueError as error:  # of another length, or a point that gives the same secret to all
-        raise Corrupt("a card's wrapping key is not an X25519 public key") from error
+        raise Corrupt("a member's wrapping key is not an X25519 public key") from error
 
 
 def unwrap_key(private: X25519PrivateKey, wrapped: bytes, *, feed_id: bytes, key_name: bytes) -> bytes:
@@ -51,7 +51,7 @@ def unwrap_key(private: X25519PrivateKey, wrapped: bytes, *, feed_id: bytes, key
     try:
         return bytes(_suite().decrypt(wrapped, private, info=_info(feed_id, key_name)))
     except (InvalidTag, ValueError) as error:
-        raise Corrupt("a wrapped key does not open with this home's card key") from error
+        raise Corrupt("a wrapped key does not open with this home's wrapping key") from error
 
 
 def encrypt_backup(words_public: X25519PublicKey, keys: bytes, member_domain: str) -> bytes:

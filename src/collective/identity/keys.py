@@ -41,7 +41,7 @@ def generate_leaf_key() -> EllipticCurvePrivateKey:
 
 
 def generate_wrapping_key() -> X25519PrivateKey:
-    """For the card: DataStore keys are wrapped to its public half."""
+    """For the member record: DataStore keys are wrapped to its public half."""
     return X25519PrivateKey.generate()
 
 

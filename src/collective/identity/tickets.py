@@ -52,8 +52,8 @@ def mint_upload_ticket(
     policy_epoch: int,
     everything: bool = False,
 ) -> bytes:
-    """A SignedTicket to write up to `byte_limit` sealed bytes for one DataStore; `everything`: also what is there and
-    was not sent by the bearer."""
+    """A SignedTicket to write up to `byte_limit` encrypted bytes for one DataStore; `everything`: also what is there
+    and was not sent by the bearer."""
     ticket = ticket_pb2.Ticket(
         issuer=issuer,
         bearer=bearer,

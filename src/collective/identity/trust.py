@@ -2,8 +2,8 @@
 
 Chains are checked by OpenSSL (signatures, times, name constraints), then by the federation's own rules: leaf and CA
 have the same member domain, that member is not removed, the component is of a kind that was asked for, nothing was
-revoked. Of a member in the roster a CA that is only presented counts when it is for the key that the roster has: it was
-signed again, which has not arrived here yet. Verdicts are cached until they could change.
+revoked. Of a member in the member list a CA that is only presented counts when it is for the key that the member list
+has: it was signed again, which has not arrived here yet. Verdicts are cached until they could change.
 """
 
 from __future__ import annotations
@@ -47,7 +47,7 @@ class TrustStore:
         self.federation_domain = read_text_extension(root, OID_FEDERATION_DOMAIN)
         self._authorities: dict[str, dict[bytes, x509.Certificate]] = {}
         self._removed: set[str] = set()
-        self._shunned: frozenset[str] = frozenset()
+        self._backed_off: frozenset[str] = frozenset()
         self._limited_to: frozenset[str] = frozenset()  # none: no limit
         self._revoked: set[bytes] = set()
         self._revoked_keys: frozenset[tuple[str, bytes]] = frozenset()
@@ -85,13 +85,14 @@ class TrustStore:
             self._revoked.discard(name)
         self._changed()
 
-    def set_roster(self, roster: Iterable[tuple[str, x509.Certificate, bool]]) -> None:
-        """Take over the roster as it stands now: (member domain, its one CA, whether it was removed) of each member.
+    def set_member_list(self, member_list: Iterable[tuple[str, x509.Certificate, bool]]) -> None:
+        """Take over the member list as it stands now: (member domain, its one CA, whether it was removed) of each
+        member.
 
         The CA takes the place of every one the member had before: a rotation ends here. Members that are not named
         keep what they have (the own one, before its admission has arrived). Raises: Refused, as `add_member`.
         """
-        for domain, authority, removed in roster:
+        for domain, authority, removed in member_list:
             if removed:
                 self.remove_member(domain)
                 continue
@@ -132,9 +133,9 @@ class TrustStore:
     def set_untrusted(self, domains: Iterable[str], revoked_keys: Iterable[tuple[str, bytes]]) -> None:
         """For a node, which does not know the members: whom its coordinator refuses now, and which machines of the
         others (`key_hash`)."""
-        shunned = frozenset(domains)
+        backed_off = frozenset(domains)
         with self._lock:
-            is_new, self._shunned = shunned != self._shunned, shunned
+            is_new, self._backed_off = backed_off != self._backed_off, backed_off
         if is_new:
             self._changed()
         self.set_revoked_keys(revoked_keys)
@@ -171,7 +172,7 @@ class TrustStore:
 
     def _leaves_out(self, domain: str) -> bool:
         is_beyond = bool(self._limited_to) and domain not in self._limited_to
-        return domain != self.own_domain and (domain in self._shunned or is_beyond)
+        return domain != self.own_domain and (domain in self._backed_off or is_beyond)
 
     def members(self) -> list[str]:
         """Domains whose CA is known."""

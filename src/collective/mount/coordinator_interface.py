@@ -48,13 +48,13 @@ class Author:
 
 @dataclass(frozen=True)
 class PlainContent:
-    """A file's bytes as they were frozen, to be split, sealed and stored.
+    """A file's bytes as they were frozen, to be split, encrypted and stored.
 
     `changed` are byte ranges [start, end), sorted and disjoint, outside of which the bytes equal those of `previous`
     up to the smaller of both sizes (what lies beyond the end of `previous` is in `changed` or zeros: a hole). Chunks
     that no range touches and whose plain size stays are taken over from `previous` by id and key, provided the node
-    has them; what it lacks is read and sealed again under the same key. Without `previous` (None) whatever is outside
-    of `changed` is zeros.
+    has them; what it lacks is read and encrypted again under the same key. Without `previous` (None) whatever is
+    outside of `changed` is zeros.
     """
 
     store_id: bytes
@@ -65,7 +65,7 @@ class PlainContent:
 
 
 @dataclass(frozen=True)
-class SealedContent:
+class EncryptedContent:
     """A content whose chunks are all durable at a node of this home. `content` and `layout` name the same version."""
 
     content: feed_pb2.Content
@@ -83,20 +83,20 @@ class Committer(Protocol):
     """
 
     async def submit(
-        self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation], *, exact: bool
+        self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation], *, compare_and_set: bool
     ) -> Sequence[submit_pb2.OperationOutcome]:
         """Hand over up to 1,024 operations of one DataStore, in order; an outcome each, in order.
 
-        Returns when this home's own database shows them (applied or staged), so a reader of the home sees them.
-        `exact`: what no longer holds is not done (MISSED with an errno); an owner who is away is Unreachable, and
-        nothing is staged. In another member's DataStore these return earlier: the mount shows them until then.
+        Returns when this home's own database shows them (applied or queued), so a reader of the home sees them.
+        `compare_and_set`: what no longer holds is not done (MISSED with an errno); an owner who is away is Unreachable,
+        and nothing is queued. In another member's DataStore these return earlier: the mount shows them until then.
         """
         ...
 
     async def reserve_name(self, store: DataStore, operation: feed_pb2.TreeOperation) -> bool:
         """Have the owner of another member's DataStore keep a name free for a creation or link that is submitted next,
-        not exact. False: not to be had now; submit it exactly. Raises: FileExistsError alone (another program is making
-        the name)."""
+        without compare-and-set. False: not to be had now; submit it exactly. Raises: FileExistsError alone (another
+        program is making the name)."""
         ...
 
     async def give_up_name(self, store: DataStore, operation: feed_pb2.TreeOperation) -> None:
@@ -133,8 +133,8 @@ class Committer(Protocol):
         """Monotonic seconds until which leases of this session may be used, from the last renewal."""
         ...
 
-    async def upload(self, content: PlainContent) -> SealedContent:
-        """Split, seal and send a content under a fresh version id; returns when all of its chunks are durable.
+    async def upload(self, content: PlainContent) -> EncryptedContent:
+        """Split, encrypt and send a content under a fresh version id; returns when all of its chunks are durable.
 
         Everything that `content.read` raises comes through unchanged.
         """

@@ -12,8 +12,8 @@ from typing_extensions import Buffer
 from collective.wire import admission_pb2, control_pb2, gossip_pb2, lane_pb2, submit_pb2
 
 if TYPE_CHECKING:
-    from collective.net.lane.requests import Asker
-    from collective.net.lane.responses import LaneCaller, LaneHandler
+    from collective.net.data.requests import Asker
+    from collective.net.data.responses import DataCaller, DataHandler
 
 _Request = TypeVar("_Request", bound=Message)
 _Reply = TypeVar("_Reply", bound=Message)
@@ -29,19 +29,19 @@ class DataMethod(Generic[_Request, _Reply]):
     in_body: ClassVar[bool] = False
 
     async def ask(
-        self, lane: Asker, request: _Request, timeout_seconds: float, body: Buffer = b"", *, stays: bool = True
+        self, connection: Asker, request: _Request, timeout_seconds: float, body: Buffer = b"", *, stays: bool = True
     ) -> _Reply:
-        """See `LaneConnection.call`; without the bytes beside the reply."""
+        """See `DataConnection.call`; without the bytes beside the reply."""
         raw = request.SerializeToString()
         frame = (b"", raw) if self.in_body else (raw, body)
-        answer = await lane.call(self.number, *frame, timeout_seconds=timeout_seconds, stays=stays)
+        answer = await connection.call(self.number, *frame, timeout_seconds=timeout_seconds, stays=stays)
         # what is answered at once is always the head
         return self.reply.FromString(bytes(answer.body) or answer.head if self.in_body else answer.head)
 
-    def answered_by(self, answer: Callable[[LaneCaller, _Request], Awaitable[_Reply]]) -> LaneHandler:
+    def answered_by(self, answer: Callable[[DataCaller, _Request], Awaitable[_Reply]]) -> DataHandler:
         """The handler, where no bytes stand beside the messages."""
 
-        async def handle(caller: LaneCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
+        async def handle(caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
             reply = await answer(caller, self.request.FromString(bytes(body) if self.in_body else head))
             raw = reply.SerializeToString()
             return (b"", (raw,)) if self.in_body else (raw, ())

@@ -40,7 +40,7 @@ class NetworkEndpoint:
         return join_host_port(self.host, self.port)
 
     @property
-    def lane_address(self) -> str:
+    def data_address(self) -> str:
         """`HOST:PORT` for data connections."""
         return self.lane or self.address
 
@@ -102,20 +102,20 @@ def parse_endpoint(text: str) -> NetworkEndpoint:
     try:
         host, port = parse_host_port(rest, DEFAULT_PORT)
         same_port = join_host_port(host, port)
-        lane_host, lane_port = parse_host_port(
+        data_host, data_port = parse_host_port(
             join_host_port(host, int(lane)) if lane.isdecimal() else lane or same_port
         )
     except Misconfigured as error:
         raise Misconfigured(f"{text!r} is not an endpoint: {error.message}", _ENDPOINT_HINT) from error
-    if not port or not lane_port:
+    if not port or not data_port:
         raise Misconfigured(f"{text!r} is not an endpoint: port 0 cannot be reached", _ENDPOINT_HINT)
-    if EVERYWHERE & {host, lane_host}:
+    if EVERYWHERE & {host, data_host}:
         raise Misconfigured(
             f"{text!r} is not an endpoint: it says where one listens, not where one is",
             "name the address at which others reach this home",
         )
-    lane_address = join_host_port(lane_host, lane_port)
-    return NetworkEndpoint(kind, host, port, "" if lane_address == same_port else lane_address)
+    data_address = join_host_port(data_host, data_port)
+    return NetworkEndpoint(kind, host, port, "" if data_address == same_port else data_address)
 
 
 def parse_endpoints(text: str) -> list[NetworkEndpoint]:

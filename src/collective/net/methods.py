@@ -18,7 +18,7 @@ from typing_extensions import Buffer
 from collective.core.errors import Misconfigured, Refused
 from collective.identity import ComponentKind, PeerIdentity
 from collective.net import calls
-from collective.net.lane.responses import LaneCaller, LaneHandler, QuickHandler, ShortReply
+from collective.net.data.responses import DataCaller, DataHandler, QuickHandler, ShortReply
 
 
 class Who(Flag):
@@ -149,7 +149,7 @@ RPC: Mapping[str, Method] = {
         COORDINATORS,
         "",
         "whether his own addresses can be dialled, and this home's time",
-        "some connections to the addresses that his card has",
+        "some connections to the addresses that his member record has",
     ),
     "Federation/ShareRights": Method(
         COORDINATORS, "SHARE, and the rights passed on", "", "an entry", "grants to single members"
@@ -332,25 +332,25 @@ def for_guests(answers: Answers) -> Answers:
 
 
 def guarded(
-    handlers: Mapping[int, LaneHandler], methods: Mapping[int, Method], own_domain: str
-) -> Mapping[int, LaneHandler]:
+    handlers: Mapping[int, DataHandler], methods: Mapping[int, Method], own_domain: str
+) -> Mapping[int, DataHandler]:
     """The handlers, for those callers that the table names. Raises: Misconfigured (one of them is not in it)."""
     if unknown := handlers.keys() - methods.keys():
         raise Misconfigured(f"nothing says who may call method {sorted(unknown)}")
     return {number: _guarded(handler, methods[number].callers, own_domain) for number, handler in handlers.items()}
 
 
-def _guarded(handler: LaneHandler, callers: Who, own_domain: str) -> LaneHandler:
+def _guarded(handler: DataHandler, callers: Who, own_domain: str) -> DataHandler:
     known: set[object] = set()  # a film asks a hundred times a second
 
-    def judge(caller: LaneCaller) -> None:
+    def judge(caller: DataCaller) -> None:
         peer = caller.peer
         kind = peer.kind, peer.member_domain == own_domain, *(word in peer.capabilities for word in CAPABILITIES)
         if kind not in known:
             check_caller(peer, own_domain, callers)
             known.add(kind)
 
-    async def answer(caller: LaneCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
+    async def answer(caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
         judge(caller)
         return await handler(caller, head, body)
 
@@ -358,7 +358,7 @@ def _guarded(handler: LaneHandler, callers: Who, own_domain: str) -> LaneHandler
         return answer
     quick = handler
 
-    def at_once(caller: LaneCaller, head: bytes, body: memoryview, room: memoryview) -> ShortReply | object:
+    def at_once(caller: DataCaller, head: bytes, body: memoryview, room: memoryview) -> ShortReply | object:
         judge(caller)
         return quick.at_once(caller, head, body, room)
 

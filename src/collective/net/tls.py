@@ -118,7 +118,7 @@ def keep_alive(transport: asyncio.BaseTransport) -> None:
     """Have the kernel probe a connection that is silent for a minute, and end it when three probes are not answered.
 
     Home routers forget what was silent for a few minutes, although RFC 5382 wants them to wait for two hours. Who waits
-    for an answer asks sooner (net/lane/silence).
+    for an answer asks sooner (net/data/silence).
     """
     connection = transport.get_extra_info("socket")
     if connection is not None:

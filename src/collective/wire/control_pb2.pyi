@@ -801,7 +801,7 @@ Global___PingReply: _TypeAlias = PingReply  # noqa: Y015
 
 @_typing.final
 class ReadSegmentsRequest(_message.Message):
-    """What a reader shows a node in three calls on the lane, in one: each call stands for itself."""
+    """What a reader shows a node in three calls on a data connection, in one: each call stands for itself."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -911,7 +911,7 @@ class RegisterNodeRequest(_message.Message):
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
     def endpoints(self) -> _containers.RepeatedCompositeFieldContainer[_feed_pb2.Endpoint]:
-        """lane addresses"""
+        """its data ports"""
 
     def __init__(
         self,

@@ -659,7 +659,7 @@ class NodeCard(_message.Message):
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
     def endpoints(self) -> _containers.RepeatedCompositeFieldContainer[Global___Endpoint]:
-        """lane addresses of the node itself"""
+        """data ports of the node itself"""
 
     def __init__(
         self,

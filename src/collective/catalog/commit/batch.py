@@ -1,6 +1,6 @@
-"""Where changes are committed: the owner's side of writing (docs/protocol/staging.md).
+"""Where changes are committed: the owner's side of writing (docs/protocol/write-queue.md).
 
-`commit_operations` takes changes as they were staged, from the own mounts and commands and from other members, and puts
+`commit_operations` takes changes as they were queued, from the own mounts and commands and from other members, and puts
 everything that can be applied into one entry (a very large batch: into a few, in one transaction). Each is judged
 against the tree as those before it left it: absorbed already, allowed, as its writer expected, and numbered rightly;
 what does not fit is settled by catalog/commit/conflicts, and judged again where it goes. An id is absorbed once:
@@ -40,15 +40,15 @@ NO_MEMBERS: Mapping[str, int] = {}
 class ChooseMembers(Protocol):
     """Says which members shall hold a version, its writer (a member domain) first.
 
-    `earlier`: who is to hold what the file has now, with the sealed bytes of its next content that each lacks. They go
-    on with it where these fit.
+    `earlier`: who is to hold what the file has now, with the encrypted bytes of its next content that each lacks. They
+    go on with it where these fit.
     """
 
     def __call__(
         self,
         store: DataStore,
         version_id: bytes,
-        sealed_bytes: int,
+        encrypted_bytes: int,
         writer: str,
         /,
         earlier: Mapping[str, int] = NO_MEMBERS,
@@ -79,7 +79,7 @@ class ConflictReport:
 def writer_and_owner(
     store: DataStore,
     version_id: bytes,
-    sealed_bytes: int,
+    encrypted_bytes: int,
     writer: str,
     /,
     earlier: Mapping[str, int] = NO_MEMBERS,
@@ -95,24 +95,24 @@ def commit_operations(
     *,
     actor_domain: str,
     now: float,
-    exact: bool,
+    compare_and_set: bool,
     choose_members: ChooseMembers = writer_and_owner,
     reserved: ReservedNames = NOTHING_RESERVED,
 ) -> tuple[list[Outcome], feed_pb2.Position | None]:
     """Commit changes of one member to an own DataStore, in order; one outcome each, and the position of the last.
 
-    `actor_domain` is the member that sends them: it must be the writer of every id. `now` in seconds since 1970. Exact:
-    what no longer holds is not done (MISSED). Pages are kept under the names that their layouts give them: the caller
-    has checked that they have those hashes. A `reserved` name counts as taken. The position is None when nothing of it
-    is in the feed.
-    Raises: Refused (not the owner here), NotFound, Misconfigured (in doubt), Full.
+    `actor_domain` is the member that sends them: it must be the writer of every id. `now` in seconds since 1970.
+    Compare-and-set: what no longer holds is not done (MISSED). Pages are kept under the names that their layouts give
+    them: the caller has checked that they have those hashes. A `reserved` name counts as taken. The position is None
+    when nothing of it is in the feed.
+    Raises: Refused (not the owner here), NotFound, Misconfigured (in recovery mode), Full.
     """
     with writer.database.change():
         store = writer.reader.store(store_id)
         if store.owner != writer.own_domain:
             raise Refused(f"{store.owner} orders the changes of that DataStore")
         writer.check_verified(store_id)
-        batch = Batch(writer, store, actor_domain, now, exact, choose_members, reserved)
+        batch = Batch(writer, store, actor_domain, now, compare_and_set, choose_members, reserved)
         if len(staged) > 1:
             batch.look_up(staged)
         outcomes = [batch.take(one) for one in staged]
@@ -177,7 +177,7 @@ class Batch:
         store: DataStore,
         domain: str,
         now: float,
-        exact: bool,
+        compare_and_set: bool,
         choose_members: ChooseMembers,
         reserved: ReservedNames = NOTHING_RESERVED,
     ) -> None:
@@ -185,7 +185,7 @@ class Batch:
         self._store = store
         self._domain = domain
         self._now = now
-        self._exact = exact
+        self._compare_and_set = compare_and_set
         self._choose_members = choose_members
         self._reserved = reserved
         self._tree = UnchangingTree(writer.reader.tree.committed())
@@ -255,7 +255,7 @@ class Batch:
                 break
             if self._resolver.follow_redirect(operation):
                 continue
-            if self._exact:
+            if self._compare_and_set:
                 return Outcome(outcome=submit_pb2.MISSED, reason=obstacle.reason, errno=obstacle.errno)
             again = self._resolver.resolve(operation, obstacle) if attempt < MAX_REPAIRS else None
             if again is None:
@@ -346,17 +346,17 @@ class Batch:
             check_layout(layout)
         except Refused as error:
             return error.message
-        sealed = VersionLayout(layout.size_bytes, layout.chunk_size_bytes).sealed_bytes
-        earlier = self._earlier(operation, layout, staged.pages, sealed)
-        members = self._choose_members(self._store, layout.version_id, sealed, self._domain, earlier=earlier)
+        encrypted = VersionLayout(layout.size_bytes, layout.chunk_size_bytes).encrypted_bytes
+        earlier = self._earlier(operation, layout, staged.pages, encrypted)
+        members = self._choose_members(self._store, layout.version_id, encrypted, self._domain, earlier=earlier)
         layout.members[:] = list(dict.fromkeys([self._domain, *members]))
         return layout
 
     def _earlier(
-        self, operation: feed_pb2.TreeOperation, layout: feed_pb2.Layout, pages: Sequence[bytes], sealed_bytes: int
+        self, operation: feed_pb2.TreeOperation, layout: feed_pb2.Layout, pages: Sequence[bytes], encrypted_bytes: int
     ) -> Mapping[str, int]:
         """The members that are to hold what a file has now, and the bytes of its next content that each lacks: all
-        `sealed_bytes` where nothing of the file has arrived, perhaps for want of room."""
+        `encrypted_bytes` where nothing of the file has arrived, perhaps for want of room."""
         node = self._view.node(operation.set_content.inode) if operation.HasField("set_content") else None
         now = self._known_layout(node.version_id) if node is not None and node.version_id else None
         if now is None:
@@ -368,7 +368,7 @@ class Batch:
         version = self._store.feed_id, now.version_id
         holders = reader.holders(*version)
         return {
-            domain: new_bytes if domain in holders or earlier_held(self._writer, *version, domain) else sealed_bytes
+            domain: new_bytes if domain in holders or earlier_held(self._writer, *version, domain) else encrypted_bytes
             for domain in reader.placed_members(*version) or now.members
         }
 

@@ -1,4 +1,4 @@
-"""Where a change goes that no longer fits the tree, so that nothing is overwritten (docs/protocol/staging.md).
+"""Where a change goes that no longer fits the tree, so that nothing is overwritten (docs/protocol/write-queue.md).
 
     name taken, parent gone, target taken   the same change under a conflict name, in the nearest folder that exists
     content changed meanwhile               the new content becomes a file beside it

@@ -3,10 +3,10 @@
 A block is leased once, in the feed, and belongs to its member for ever: what was created while the owner was away keeps
 its number. Numbers that get lost on the way (a mount that dies with some in hand) are never used; 2^40 last.
 
-In doubt nothing can be leased, and which numbers the lost entries gave out is not known. A new epoch leaves a gap of
-2^24 above every number before it (`apply.open_numbers`); what is created in doubt is numbered from the third quarter of
-that gap, beginning at a random block: neither what was lost nor another doubt on the same database comes there. Such a
-block is leased in the entry that first uses it.
+In recovery mode nothing can be leased, and which numbers the lost entries gave out is not known. A new epoch leaves a
+gap of 2^24 above every number before it (`apply.open_numbers`); what is created in recovery mode is numbered from the
+third quarter of that gap, beginning at a random block: neither what was lost nor another doubt on the same database
+comes there. Such a block is leased in the entry that first uses it.
 """
 
 from __future__ import annotations
@@ -88,7 +88,7 @@ def stock_count(writer: FeedWriter, store_id: bytes) -> int:
 def take_numbers(writer: FeedWriter, store_id: bytes, count: int) -> range | None:
     """Up to `count` numbers out of the stock, each handed out once. None: there are none.
 
-    The stock of an own DataStore fills itself and never runs out, in doubt from the gap.
+    The stock of an own DataStore fills itself and never runs out, in recovery mode from the gap.
     """
     with writer.database.change() as connection:
         query = "SELECT first, count FROM number_stock WHERE feed_id = ? ORDER BY first LIMIT 1"

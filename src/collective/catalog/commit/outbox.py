@@ -1,4 +1,4 @@
-"""Changes on their way to the owner of their DataStore: the writer's side (docs/protocol/staging.md).
+"""Changes on their way to the owner of their DataStore: the writer's side (docs/protocol/write-queue.md).
 
 A change that another member has to commit is kept in the table `staged` until its entry came back by the feed and is
 applied, in that very transaction (catalog/state/stores). Until then this home shows it (queries/joined_tree) and holds
@@ -28,14 +28,14 @@ from collective.core.errors import Full, NotFound, Refused
 from collective.core.sizes import MIB
 from collective.wire import feed_pb2, submit_pb2
 
-MAX_STAGED_PER_STORE = 1_000_000  # changes that may wait for one owner; by then a user should look
+MAX_QUEUED_PER_STORE = 1_000_000  # changes that may wait for one owner; by then a user should look
 ALREADY_APPLIED = 0  # instead of a number
 WAITING, DONE, REFUSED = "waiting", "done", "refused"
 _KEEPS_CONTENT = frozenset({"create", "link", "set_content"})
 
 
 @dataclass(frozen=True)
-class StagedRow:
+class QueuedRow:
     """One change as it is sent; `number` is its name here."""
 
     number: int
@@ -44,7 +44,7 @@ class StagedRow:
 
 @dataclass(frozen=True)
 class Pending:
-    """One staged change, for people."""
+    """One queued change, for people."""
 
     number: int
     store_id: bytes
@@ -56,25 +56,25 @@ class Pending:
     since_milliseconds: int
 
 
-def stage(
+def enqueue(
     writer: FeedWriter, store_id: bytes, staged: Sequence[submit_pb2.StagedOperation], *, now: float
 ) -> list[int]:
-    """Keep changes for the owner, in order; their numbers here. Staging the same id again is the same row.
+    """Keep changes for the owner, in order; their numbers here. Queueing the same id again is the same row.
 
-    A change that is in the feed here already is not staged again: its number is 0. `now` in seconds since 1970.
+    A change that is in the feed here already is not queued again: its number is 0. `now` in seconds since 1970.
     Raises: Refused (a change without id), Full.
     """
     with writer.database.change() as connection:
         store = writer.reader.store(store_id)
         (count,) = connection.execute("SELECT count(*) FROM staged WHERE feed_id = ?", (store_id,)).fetchone()
-        if count + len(staged) > MAX_STAGED_PER_STORE:
+        if count + len(staged) > MAX_QUEUED_PER_STORE:
             raise Full(f"{count} changes wait for {store.owner} already", "see what is pending: collective pending")
-        numbers = [_stage_one(writer, store_id, one, int(now * 1000)) for one in staged]
-        _note_staged(writer)
+        numbers = [_enqueue_one(writer, store_id, one, int(now * 1000)) for one in staged]
+        _note_queued(writer)
         return numbers
 
 
-def stage_done(
+def dequeue(
     writer: FeedWriter,
     store_id: bytes,
     staged: Sequence[submit_pb2.StagedOperation],
@@ -89,7 +89,7 @@ def stage_done(
     for one, outcome in zip(staged, outcomes, strict=True):
         one.promised = outcome.outcome == submit_pb2.APPLIED
     with writer.database.change():
-        note_outcomes(writer, stage(writer, store_id, staged, now=now), outcomes)
+        note_outcomes(writer, enqueue(writer, store_id, staged, now=now), outcomes)
 
 
 def keep_refused(
@@ -98,16 +98,16 @@ def keep_refused(
     """Keep changes that will not be committed, and why. May be repeated. `now` in seconds since 1970."""
     with writer.database.change():
         for staged, reason in refused:
-            number = _stage_one(writer, store_id, staged, int(now * 1000))
+            number = _enqueue_one(writer, store_id, staged, int(now * 1000))
             if number != ALREADY_APPLIED:
                 _set_refused(writer, number, staged.operation, reason)
-        _note_staged(writer)
+        _note_queued(writer)
 
 
-def _stage_one(writer: FeedWriter, store_id: bytes, staged: submit_pb2.StagedOperation, since_ms: int) -> int:
+def _enqueue_one(writer: FeedWriter, store_id: bytes, staged: submit_pb2.StagedOperation, since_ms: int) -> int:
     operation = staged.operation
     if operation.id.writer != writer.own_domain or len(operation.id.random) != 16:
-        raise Refused("a change without an id of this home cannot be staged")
+        raise Refused("a change without an id of this home cannot be queued")
     with writer.database.change() as connection:
         key = (operation.id.writer, operation.id.random)
         row = connection.execute("SELECT number FROM staged WHERE writer = ? AND random = ?", key).fetchone()
@@ -130,7 +130,7 @@ def _stage_one(writer: FeedWriter, store_id: bytes, staged: submit_pb2.StagedOpe
         return cursor.lastrowid or 0
 
 
-def _note_staged(writer: FeedWriter) -> None:
+def _note_queued(writer: FeedWriter) -> None:
     """Let every reader look again."""
     with writer.database.change() as connection:
         connection.execute("UPDATE meta SET value = value + 1 WHERE key IN ('staged', 'changes')")
@@ -148,7 +148,7 @@ def has_work(writer: FeedWriter, store_id: bytes, *, refused: bool = False) -> b
     return writer.database.has(query, store_id, *states)
 
 
-def staged_batch(writer: FeedWriter, store_id: bytes, limit: int = 256, max_bytes: int = 4 * MIB) -> list[StagedRow]:
+def queued_batch(writer: FeedWriter, store_id: bytes, limit: int = 256, max_bytes: int = 4 * MIB) -> list[QueuedRow]:
     """The next changes to be sent, in order, complete with their pages; at least one when there is any."""
     rows = writer.database.rows(
         "SELECT number, size_bytes, operation FROM staged WHERE feed_id = ? AND state = ? ORDER BY number LIMIT ?",
@@ -156,7 +156,7 @@ def staged_batch(writer: FeedWriter, store_id: bytes, limit: int = 256, max_byte
         WAITING,
         limit,
     )
-    batch: list[StagedRow] = []
+    batch: list[QueuedRow] = []
     total = 0
     for number, size, raw in rows:
         total += size
@@ -165,7 +165,7 @@ def staged_batch(writer: FeedWriter, store_id: bytes, limit: int = 256, max_byte
         staged = submit_pb2.StagedOperation.FromString(raw)
         staged.pages.extend(_pages(writer, staged.layout.pages))
         staged.key_pages.extend(_pages(writer, staged.layout.key_pages))
-        batch.append(StagedRow(number, staged))
+        batch.append(QueuedRow(number, staged))
     return batch
 
 
@@ -174,7 +174,7 @@ def _pages(writer: FeedWriter, names: Iterable[bytes]) -> list[bytes]:
     for name in names:
         page = writer.reader.page(name)
         if page is None:
-            raise NotFound(f"page {name.hex()[:12]} of a staged version is missing here")
+            raise NotFound(f"page {name.hex()[:12]} of a queued version is missing here")
         pages.append(page)
     return pages
 
@@ -198,7 +198,7 @@ def note_outcomes(writer: FeedWriter, numbers: Sequence[int], outcomes: Sequence
                     _set_state(writer, number, DONE, outcome.reason)
                 else:
                     connection.execute("DELETE FROM staged WHERE number = ?", (number,))
-        _note_staged(writer)
+        _note_queued(writer)
 
 
 def _set_refused(writer: FeedWriter, number: int, operation: feed_pb2.TreeOperation, reason: str) -> None:
@@ -318,5 +318,5 @@ def discard(writer: FeedWriter, numbers: Iterable[int]) -> int:
                 "DELETE FROM staged WHERE number = ? AND state = ?", (number, REFUSED)
             ).rowcount
         if dropped:
-            _note_staged(writer)
+            _note_queued(writer)
         return dropped

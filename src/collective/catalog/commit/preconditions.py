@@ -1,7 +1,7 @@
 """Whether a change still fits the tree: what its writer expected, and what every change needs.
 
 `find_obstacle` returns the first violation, with the error number that a file system gives for it. The caller of an
-exact change gets that error; all other changes are settled by catalog/commit/conflicts.
+compare-and-set change gets that error; all other changes are settled by catalog/commit/conflicts.
 """
 
 from __future__ import annotations

@@ -1,4 +1,4 @@
-"""Names that are free and kept so for one operation that is on its way (docs/protocol/staging.md)."""
+"""Names that are free and kept so for one operation that is on its way (docs/protocol/write-queue.md)."""
 
 from __future__ import annotations
 

@@ -36,7 +36,9 @@ class StoreRules:
         self._used = (
             writer.files_by_member.of(writer.reader, view.store) if limits.quota_bytes or limits.member_quotas else None
         )
-        self._is_exact = True  # whose bytes they are: who changes another's file grows it, or takes his own back
+        self._is_compare_and_set = (
+            True  # whose bytes they are: who changes another's file grows it, or takes his own back
+        )
         self._overwritten: dict[int, int] = {}  # files that their creators had written last -> bytes
 
     def refuse(self, operation: feed_pb2.TreeOperation) -> Refusal | None:
@@ -64,7 +66,7 @@ class StoreRules:
         if (
             self._used is not None
             and feed is not None
-            and (self._is_exact or not self._view.store.limits.member_quotas)
+            and (self._is_compare_and_set or not self._view.store.limits.member_quotas)
         ):
             self._writer.files_by_member.note(feed.feed_id, feed.head.hash, self._used)
 
@@ -85,12 +87,12 @@ class StoreRules:
             case "set_content":
                 node = self._view.node(operation.set_content.inode)
                 more = operation.set_content.content.size_bytes - (node.size_bytes if node is not None else 0)
-                self._is_exact &= _creator(node) == self._domain
+                self._is_compare_and_set &= _creator(node) == self._domain
                 return self._domain if more >= 0 else _creator(node), more
             case "set_xattr":
                 change = operation.set_xattr
                 before = self._view.xattr(change.inode, change.name)
-                self._is_exact &= _creator(self._view.node(change.inode)) == self._domain
+                self._is_compare_and_set &= _creator(self._view.node(change.inode)) == self._domain
                 after = 0 if change.removed else len(change.name) + len(change.value)
                 return self._domain, after - (len(change.name) + len(before) if before is not None else 0)
             case "unlink":

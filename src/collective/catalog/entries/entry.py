@@ -1,10 +1,10 @@
 """An entry's bytes: built once, signed, kept verbatim, verified without re-encoding.
 
-    hash      = BLAKE3-256 in its own context over the length-framed header, public part and sealed part
+    hash      = BLAKE3-256 in its own context over the length-framed header, public part and encrypted part
     signature = Ed25519 over a tag and the hash
-    sealed    = AES-256-GCM under HKDF-SHA256(DataStore key, salt), the header's bytes as associated data
+    encrypted    = AES-256-GCM under HKDF-SHA256(DataStore key, salt), the header's bytes as associated data
 
-The header carries the hash of the public part, so that the sealed part is bound to it too.
+The header carries the hash of the public part, so that the encrypted part is bound to it too.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ _STORE_CONTEXT = "collective 2026 store feed id 1"
 _OPERATION_CONTEXT = "collective 2026 operation id 1"
 _KEY_CONTEXT = "collective 2026 datastore key name 1"
 _SIGNATURE_TAG = b"collective feed entry 1\0"
-_SEAL_INFO = b"collective entry seal 1"
+_ENCRYPTION_INFO = b"collective entry seal 1"
 _SUB_PATH_INFO = b"collective grant sub-path 1"
 
 
@@ -69,13 +69,13 @@ def operation_hash(operation_id: feed_pb2.OperationId) -> bytes:
 
 @dataclass(frozen=True)
 class ParsedEntry:
-    """An entry's parts; `raw` is what arrived, `header_bytes` what the hash and the seal cover."""
+    """An entry's parts; `raw` is what arrived, `header_bytes` what the hash and the encrypt cover."""
 
     raw: bytes
     header_bytes: bytes
     header: feed_pb2.Header
     public_part: bytes
-    sealed_part: bytes
+    encrypted_part: bytes
     signature: bytes
     hash: bytes
 
@@ -104,21 +104,21 @@ def parse_entry(raw: bytes) -> ParsedEntry:
     if blake3(envelope.public_part, derive_key_context=_PUBLIC_CONTEXT).digest() != header.public_hash:
         raise Corrupt("an entry's public part is not the one its header names")
     if bool(envelope.sealed_part) != bool(header.salt) or bool(header.salt) != bool(header.key_name):
-        raise Corrupt("an entry's sealed part and its header disagree")
+        raise Corrupt("an entry's encrypted part and its header disagree")
     return ParsedEntry(
         raw=raw,
         header_bytes=envelope.header,
         header=header,
         public_part=envelope.public_part,
-        sealed_part=envelope.sealed_part,
+        encrypted_part=envelope.sealed_part,
         signature=envelope.signature,
         hash=_hash(envelope.header, envelope.public_part, envelope.sealed_part),
     )
 
 
-def _hash(header: bytes, public: bytes, sealed: bytes) -> bytes:
+def _hash(header: bytes, public: bytes, encrypted: bytes) -> bytes:
     hasher = blake3(derive_key_context=_HASH_CONTEXT)
-    for part in (header, public, sealed):
+    for part in (header, public, encrypted):
         hasher.update(len(part).to_bytes(4, "big"))
         hasher.update(part)
     return hasher.digest()
@@ -142,7 +142,7 @@ def build_entry(
     lamport: int,
     wall_milliseconds: int,
     public_part: bytes,
-    sealed_plain: bytes = b"",
+    secret_plain: bytes = b"",
     store_key: bytes = b"",
 ) -> ParsedEntry:
     """The next entry after `previous` (a Position without hash: the first of epoch 1). Raises: Refused (too large)."""
@@ -157,50 +157,50 @@ def build_entry(
         wall_milliseconds=wall_milliseconds,
         public_hash=blake3(public_part, derive_key_context=_PUBLIC_CONTEXT).digest(),
     )
-    if sealed_plain:
+    if secret_plain:
         header.salt = os.urandom(SALT_BYTES)
         header.key_name = key_name_of(store_key)
     header_bytes = header.SerializeToString(deterministic=True)
-    sealed = b""
-    if sealed_plain:
-        sealed = AESGCM(_entry_key(store_key, header.salt)).encrypt(bytes(12), sealed_plain, header_bytes)
-    digest = _hash(header_bytes, public_part, sealed)
+    encrypted = b""
+    if secret_plain:
+        encrypted = AESGCM(_entry_key(store_key, header.salt)).encrypt(bytes(12), secret_plain, header_bytes)
+    digest = _hash(header_bytes, public_part, encrypted)
     envelope = feed_pb2.Entry(
         header=header_bytes,
         public_part=public_part,
-        sealed_part=sealed,
+        sealed_part=encrypted,
         signature=signing_key.sign(_SIGNATURE_TAG + digest),
     )
     raw = envelope.SerializeToString()
     if len(raw) > MAX_ENTRY_BYTES:
         raise Refused(f"an entry of {len(raw)} bytes is too large", "split the change")
-    return ParsedEntry(raw, header_bytes, header, public_part, sealed, envelope.signature, digest)
+    return ParsedEntry(raw, header_bytes, header, public_part, encrypted, envelope.signature, digest)
 
 
 def _entry_key(store_key: bytes, salt: bytes) -> bytes:
-    return HKDF(hashes.SHA256(), 32, salt, _SEAL_INFO).derive(store_key)
+    return HKDF(hashes.SHA256(), 32, salt, _ENCRYPTION_INFO).derive(store_key)
 
 
-def open_sealed(entry: ParsedEntry, store_key: bytes) -> bytes:
-    """The sealed part's plain bytes. Raises: Corrupt."""
+def decrypt_part(entry: ParsedEntry, store_key: bytes) -> bytes:
+    """The encrypted part's plain bytes. Raises: Corrupt."""
     try:
         return AESGCM(_entry_key(store_key, entry.header.salt)).decrypt(
-            bytes(12), entry.sealed_part, entry.header_bytes
+            bytes(12), entry.encrypted_part, entry.header_bytes
         )
     except InvalidTag as error:
         raise Corrupt(f"entry {entry.header.seq} does not open with its DataStore's key") from error
 
 
-def seal_sub_path(store_key: bytes, store_id: bytes, path: bytes) -> bytes:
+def encrypt_sub_path(store_key: bytes, store_id: bytes, path: bytes) -> bytes:
     """A folder inside a DataStore, as a public grant names it: nonce and AES-256-GCM under a key of its own."""
     nonce = os.urandom(12)
     return nonce + AESGCM(_sub_path_key(store_key)).encrypt(nonce, path, store_id)
 
 
-def open_sub_path(store_key: bytes, store_id: bytes, sealed: bytes) -> bytes | None:
-    """The folder, None when it was sealed under another key."""
+def decrypt_sub_path(store_key: bytes, store_id: bytes, encrypted: bytes) -> bytes | None:
+    """The folder, None when it was encrypted under another key."""
     try:
-        return AESGCM(_sub_path_key(store_key)).decrypt(sealed[:12], sealed[12:], store_id)
+        return AESGCM(_sub_path_key(store_key)).decrypt(encrypted[:12], encrypted[12:], store_id)
     except (InvalidTag, ValueError):
         return None
 

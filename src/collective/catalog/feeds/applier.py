@@ -1,6 +1,6 @@
 """Applying entries: verified against their one writer, chained, stored and applied in one transaction.
 
-Own entries and received ones take the same way. The sealed part of an entry whose key is not here yet waits, and is
+Own entries and received ones take the same way. The encrypted part of an entry whose key is not here yet waits, and is
 applied in order when the key comes; hosts never get it and follow all the same. An entry that is signed and chained
 stands, whatever it says: what cannot be done of it is skipped (catalog/state/attempts).
 """
@@ -114,7 +114,7 @@ class EntryApplier:
                         self.root_certificate,
                     )
                     self._skipped(connection, number, header.seq, index, attempt(connection, apply_root))
-            applying.note_joined(connection)  # the roster's order is who was first
+            applying.note_joined(connection)  # the member list's order is who was first
         elif isinstance(body, feed_pb2.MemberBody):
             for index, operation in enumerate(body.operations):
                 if self._fresh(connection, number, header.seq, index, operation.id):
@@ -204,7 +204,7 @@ class EntryApplier:
         return number
 
     def open_waiting(self, connection: sqlite3.Connection, store_id: bytes, *, is_new: bool = False) -> int:
-        """Apply sealed parts in order, as far as their keys are here; returns how many. One slice at a time."""
+        """Apply encrypted parts in order, as far as their keys are here; returns how many. One slice at a time."""
         feed = self.reader.feed(store_id)
         if feed is None:
             return 0
@@ -235,4 +235,4 @@ class EntryApplier:
         if row is None:
             return False
         entry = parse_entry(row[0])
-        return not entry.sealed_part or self.reader.store_key(entry.header.key_name) is not None
+        return not entry.encrypted_part or self.reader.store_key(entry.header.key_name) is not None

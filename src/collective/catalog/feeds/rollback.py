@@ -124,8 +124,8 @@ def _rebuild(applier: EntryApplier, connection: sqlite3.Connection, feed: Feed) 
     header, hash_ = feed_pb2.Header(), b""
     if feed.dropped_seq:
         load_public(applier.reader, connection, feed.id, feed.feed_id, feed.dropped_seq)
-        first = next(stored_blocks(connection, feed.feed_id, feed.dropped_seq, sealed=False))
-        head = read_head(first, feed.feed_id, sealed=False)
+        first = next(stored_blocks(connection, feed.feed_id, feed.dropped_seq, encrypted=False))
+        head = read_head(first, feed.feed_id, encrypted=False)
         header.epoch_number, header.epoch_id, header.seq = head.base.epoch_number, head.base.epoch_id, head.base.seq
         header.lamport, hash_ = head.base_lamport, head.base.hash
     else:

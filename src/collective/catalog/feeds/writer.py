@@ -246,14 +246,14 @@ class FeedWriter:
     # ------------------------------------------------------------ appending
 
     def append_root(self, operations: Sequence[feed_pb2.RootOperation]) -> feed_pb2.Position:
-        """Append to the root feed. Raises: Refused where the root key is not, Misconfigured in doubt."""
+        """Append to the root feed. Raises: Refused where the root key is not, Misconfigured in recovery mode."""
         if self.own.root_key is None or not self.writes("root", ""):
             raise Refused("this home does not admit members", f"{self.reader.root_state().signer}'s does")
         body = feed_pb2.RootBody(operations=operations)
         return self._append(self.root_feed_id, self.own.root_key, body)
 
     def append_member(self, operations: Sequence[feed_pb2.MemberOperation]) -> feed_pb2.Position:
-        """Append to the own member feed. Raises: Misconfigured in doubt."""
+        """Append to the own member feed. Raises: Misconfigured in recovery mode."""
         with self.database.change():
             feed_id = self.own_member_feed()
             position = feed_pb2.Position()
@@ -275,7 +275,8 @@ class FeedWriter:
         snapshots: Sequence[feed_pb2.SnapshotPointer] = (),
         start: feed_pb2.StoreStart | None = None,
     ) -> feed_pb2.Position:
-        """Append to an own DataStore's feed, sealed under its current key. Raises: Refused, Misconfigured in doubt.
+        """Append to an own DataStore's feed, encrypted under its current key. Raises: Refused, Misconfigured in
+        recovery mode.
 
         `absorbed`: hashes of the ids of other members' operations that the entry settles, for those who cannot open it.
         """
@@ -294,9 +295,9 @@ class FeedWriter:
                 releases=releases,
                 snapshots=snapshots,
             )
-            sealed = feed_pb2.StoreSealed(operations=operations, leases=leases)
+            encrypted = feed_pb2.StoreSealed(operations=operations, leases=leases)
             row = self.database.row("SELECT next_number FROM store_numbers WHERE store = ?", store.store_number)
-            sealed.next_number = max(
+            encrypted.next_number = max(
                 [
                     2,
                     *([row[0]] if row else []),
@@ -304,7 +305,7 @@ class FeedWriter:
                     *(lease.first + lease.count for lease in leases),
                 ]
             )
-            return self._append(store_id, self.own.signing_key, public, sealed.SerializeToString(), key)
+            return self._append(store_id, self.own.signing_key, public, encrypted.SerializeToString(), key)
 
     def append_opening(
         self, feed_id: bytes, previous: feed_pb2.Position, start: feed_pb2.EpochStart
@@ -344,7 +345,7 @@ class FeedWriter:
         feed_id: bytes,
         key: Ed25519PrivateKey,
         body: Body,
-        sealed: bytes = b"",
+        encrypted: bytes = b"",
         store_key: bytes = b"",
         previous: feed_pb2.Position | None = None,
     ) -> feed_pb2.Position:
@@ -369,7 +370,7 @@ class FeedWriter:
                 lamport=lamport + 1,
                 wall_milliseconds=int(self.clock.wall() * 1000),
                 public_part=body.SerializeToString(),
-                sealed_plain=sealed,
+                secret_plain=encrypted,
                 store_key=store_key,
             )
             self.applier.apply(connection, entry, is_new=True)

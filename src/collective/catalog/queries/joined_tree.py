@@ -1,4 +1,4 @@
-"""The joined tree as this home shows it: what is applied here, with what is staged here on top.
+"""The joined tree as this home shows it: what is applied here, with what is queued here on top.
 
 The mount and the commands read it while the coordinator writes; whichever member is away, every answer is local. What
 this home wants changed in another member's DataStore is seen here at once, from the table `staged`, until its entry
@@ -40,7 +40,7 @@ class JoinedTree:
         self._seen_joined = 0
         self._has_hidden = False  # whether there are rows of a DataStore that cannot be read here
         self._rows: dict[int, int] = {}  # number of a row that was looked at -> prefix of its DataStore
-        self._staged_prefixes: frozenset[int] = frozenset()
+        self._queued_prefixes: frozenset[int] = frozenset()
         reader.database.after_rollback.append(self._forget)
 
     def _forget(self) -> None:
@@ -48,11 +48,11 @@ class JoinedTree:
         self._committed = None
         with self._lock:
             self._rows.clear()
-            self._staged_prefixes, self._has_hidden = frozenset(), False
+            self._queued_prefixes, self._has_hidden = frozenset(), False
             self._seen = -1
 
     def committed(self) -> CommittedTree:
-        """The tree as it is, without what is staged."""
+        """The tree as it is, without what is queued."""
         return self._committed_at(self._reader.counters().joined)
 
     def _committed_at(self, joined: int) -> CommittedTree:
@@ -62,16 +62,16 @@ class JoinedTree:
         return cached[1]
 
     def _look(self) -> CommittedTree:
-        """The tree as it is, after a look at what is staged."""
+        """The tree as it is, after a look at what is queued."""
         counters = self._reader.counters()
         committed = self._committed_at(counters.joined)
         if counters.staged != self._seen or (self._has_hidden and counters.joined != self._seen_joined):
             with self._lock:
-                self._look_at_staged(committed, counters)
+                self._look_at_queued(committed, counters)
         return committed
 
-    def _staged_over(self, committed: CommittedTree) -> Overlay:
-        """For inodes of DataStores with staged changes; under the lock."""
+    def _queued_over(self, committed: CommittedTree) -> Overlay:
+        """For inodes of DataStores with queued changes; under the lock."""
         self._overlay.base = committed
         return self._overlay
 
@@ -84,36 +84,36 @@ class JoinedTree:
     def get(self, ino: int) -> Node:
         """Raises: NotFound."""
         committed = self._look()
-        if ino >> NUMBER_BITS not in self._staged_prefixes:
+        if ino >> NUMBER_BITS not in self._queued_prefixes:
             return committed.get(ino)
         with self._lock:
-            return self._staged_over(committed).get(ino)
+            return self._queued_over(committed).get(ino)
 
     def lookup(self, parent_ino: int, name: bytes) -> Node:
         """Raises: NotFound; Refused below a DataStore that is not readable here."""
         committed = self._look()
-        if parent_ino >> NUMBER_BITS not in self._staged_prefixes:
-            return self._with_staged(committed.lookup(parent_ino, name))
+        if parent_ino >> NUMBER_BITS not in self._queued_prefixes:
+            return self._with_queued(committed.lookup(parent_ino, name))
         with self._lock:
-            return self._staged_over(committed).lookup(parent_ino, name)
+            return self._queued_over(committed).lookup(parent_ino, name)
 
     def list(self, ino: int, after: bytes = b"", limit: int = 1000) -> builtins.list[tuple[bytes, Node]]:
         """A page of a directory: names above `after` in byte order. Raises: NotFound, Refused."""
         committed = self._look()
-        if ino >> NUMBER_BITS not in self._staged_prefixes:
+        if ino >> NUMBER_BITS not in self._queued_prefixes:
             page = committed.list(ino, after, limit)
-            return [(name, self._with_staged(node)) for name, node in page] if self._staged_prefixes else page
+            return [(name, self._with_queued(node)) for name, node in page] if self._queued_prefixes else page
         with self._lock:
-            return self._staged_over(committed).list(ino, after, limit)
+            return self._queued_over(committed).list(ino, after, limit)
 
-    def _with_staged(self, node: Node) -> Node:
-        """A node in a folder without staged changes: the root of a DataStore that has some is as they leave it."""
-        return self.get(node.ino) if node.ino >> NUMBER_BITS in self._staged_prefixes else node
+    def _with_queued(self, node: Node) -> Node:
+        """A node in a folder without queued changes: the root of a DataStore that has some is as they leave it."""
+        return self.get(node.ino) if node.ino >> NUMBER_BITS in self._queued_prefixes else node
 
     def names(self, ino: int) -> builtins.list[tuple[bytes, int, int, int]]:
         """(name, ino, mode, size) of what a folder's own DataStore has in it, by name. Raises: NotFound, Refused."""
         committed = self._look()
-        if ino >> NUMBER_BITS not in self._staged_prefixes:
+        if ino >> NUMBER_BITS not in self._queued_prefixes:
             return committed.names(ino)
         found: builtins.list[tuple[bytes, Node]] = []
         while page := self.list(ino, found[-1][0] if found else b""):
@@ -126,7 +126,7 @@ class JoinedTree:
 
     def get_many(self, inos: Sequence[int]) -> dict[int, Node]:
         """Those of these inodes that are there and readable, with few questions."""
-        committed, staged = self._look(), self._staged_prefixes
+        committed, staged = self._look(), self._queued_prefixes
         found = committed.get_many([ino for ino in inos if ino >> NUMBER_BITS not in staged])
         for ino in inos if staged else ():
             if ino >> NUMBER_BITS in staged:
@@ -137,26 +137,26 @@ class JoinedTree:
     def content(self, node: Node) -> Inline | VersionReference:
         """Where a file's content is. Raises: NotFound."""
         committed = self._look()
-        if node.ino >> NUMBER_BITS not in self._staged_prefixes:
+        if node.ino >> NUMBER_BITS not in self._queued_prefixes:
             return committed.content(node)
         with self._lock:
-            return self._staged_over(committed).content(node)
+            return self._queued_over(committed).content(node)
 
     def xattrs(self, ino: int) -> dict[bytes, bytes]:
         """The extended attributes of an inode. Raises: NotFound."""
         committed = self._look()
-        if ino >> NUMBER_BITS not in self._staged_prefixes:
+        if ino >> NUMBER_BITS not in self._queued_prefixes:
             return committed.xattrs(ino)
         with self._lock:
-            return dict(self._staged_over(committed).xattrs(ino))
+            return dict(self._queued_over(committed).xattrs(ino))
 
     def place_of(self, ino: int) -> tuple[int, bytes] | None:
         """(ino of the directory, name) of an inode, one of them; None of a DataStore's root and of what is gone."""
         committed = self._look()
-        if ino >> NUMBER_BITS not in self._staged_prefixes:
+        if ino >> NUMBER_BITS not in self._queued_prefixes:
             return committed.place_of(ino)
         with self._lock:
-            return self._staged_over(committed).place_of(ino)
+            return self._queued_over(committed).place_of(ino)
 
     def parent(self, ino: int) -> int:
         """The folder of the joined tree in which an inode stands, by one of its names. Raises: NotFound."""
@@ -225,10 +225,10 @@ class JoinedTree:
         """Where a DataStore stands in the joined tree."""
         return self.committed().shown_path(store)
 
-    # ------------------------------------------------------------ what is staged
+    # ------------------------------------------------------------ what is queued
 
-    def _look_at_staged(self, committed: CommittedTree, counters: Counters) -> None:
-        """Bring the overlay up to date with the staged changes. Repeated when a change comes in between."""
+    def _look_at_queued(self, committed: CommittedTree, counters: Counters) -> None:
+        """Bring the overlay up to date with the queued changes. Repeated when a change comes in between."""
         if self._has_hidden and counters.joined != self._seen_joined:
             self._rows.clear()  # the key may have come of what could not be shown
         database = self._reader.database
@@ -262,11 +262,11 @@ class JoinedTree:
                     self._lay_on(last, store, staged, since * 1_000_000)
                     self._rows[last] = store.inode_prefix
         prefixes = frozenset(self._rows.values())
-        self._has_hidden, self._staged_prefixes = NOT_SHOWN in prefixes, prefixes - {NOT_SHOWN}
+        self._has_hidden, self._queued_prefixes = NOT_SHOWN in prefixes, prefixes - {NOT_SHOWN}
         self._seen, self._seen_joined = counters.staged, counters.joined
 
     def _lay_on(self, number: int, store: DataStore, staged: submit_pb2.StagedOperation, time_ns: int) -> None:
-        """Apply a staged change to the overlay. Under a taken name it gets the name that the owner will give it; an
+        """Apply a queued change to the overlay. Under a taken name it gets the name that the owner will give it; an
         impossible change is skipped."""
         operation = staged.operation
         apply = self._overlay.apply_promised if staged.promised else self._overlay.apply

@@ -124,7 +124,7 @@ class PastTree:
             for name, node in page:
                 change = made.get(node.number)
                 if node.store_id != store.feed_id or change is None:
-                    continue  # another DataStore that stands inside, or only staged here
+                    continue  # another DataStore that stands inside, or only queued here
                 if change <= last:
                     found[name] = node
                 elif stat.S_ISREG(node.mode) and (then := self._row_then(store, node.number, last)) is not None:

@@ -18,7 +18,7 @@ from cryptography import x509
 from collective.catalog.database.connection import Database
 from collective.catalog.database.remembered import RememberingDatabase
 from collective.catalog.entries.chain_rules import Feed, FeedState
-from collective.catalog.entries.entry import open_sub_path, parse_entry
+from collective.catalog.entries.entry import decrypt_sub_path, parse_entry
 from collective.catalog.limits import limits_of
 from collective.catalog.models import DataStore, Member
 from collective.catalog.permissions import Verdict, judge, path_covers
@@ -38,7 +38,7 @@ _COUNTERS = "SELECT " + ", ".join(map(_VALUE.format, ("changes", "joined", "stag
 
 @dataclass(frozen=True, slots=True)
 class Counters:
-    """Each grows with a change of: anything; the shape of the joined tree; staged changes."""
+    """Each grows with a change of: anything; the shape of the joined tree; queued changes."""
 
     changes: int
     joined: int
@@ -76,11 +76,11 @@ class Reader:
         return Counters(*self.database.rows(_COUNTERS)[0])
 
     def change_counter(self) -> int:
-        """Grows with every applied entry and with every change that is staged here."""
+        """Grows with every applied entry and with every change that is queued here."""
         return self.counters().changes
 
     def has_change(self, id_: feed_pb2.OperationId) -> bool:
-        """Whether a change is here: staged, or in an entry that was applied."""
+        """Whether a change is here: queued, or in an entry that was applied."""
         return self.database.has(
             "SELECT 1 FROM staged WHERE (writer, random) = (?1, ?2)"
             " UNION ALL SELECT 1 FROM operations WHERE (writer, random) = (?1, ?2)",
@@ -99,7 +99,7 @@ class Reader:
     # ------------------------------------------------------------ members and DataStores
 
     def members(self) -> list[Member]:
-        """The roster in its order, including removed members."""
+        """The member list in its order, including removed members."""
         rows = self.database.rows(
             "SELECT m.domain, m.ca, m.generation, m.feed_id, m.removed, c.card, s.certificate FROM members m"
             " LEFT JOIN cards c USING (domain) LEFT JOIN signing_keys s USING (domain)"
@@ -118,7 +118,7 @@ class Reader:
             for domain, ca, generation, feed_id, removed, card, certificate in rows
         ]
 
-    def own_card(self) -> feed_pb2.Card:
+    def own_member_record(self) -> feed_pb2.Card:
         """What this home last told the others of itself; empty before it said anything."""
         return feed_pb2.Card.FromString(
             self.database.value("SELECT card FROM cards WHERE domain = ?", self.own_domain) or b""
@@ -223,7 +223,7 @@ class Reader:
         store = self.store(store_id)
         counting = [grant for grant in self.grants_of(store.owner) if path_covers(grant.path, store.path)]
         for grant in counting:
-            folder = self.open_sub_path(store_id, grant.sealed_sub_path) if grant.sealed_sub_path else None
+            folder = self.decrypt_sub_path(store_id, grant.sealed_sub_path) if grant.sealed_sub_path else None
             if folder is not None:
                 grant.path = store.path + b"/" + folder
                 grant.sealed_sub_path = b""
@@ -250,7 +250,7 @@ class Reader:
             owner=store.owner,
             store_path=store.path,
             sub_path=sub_path,
-            open_sub_path=lambda sealed: self.open_sub_path(store_id, sealed),
+            decrypt_sub_path=lambda encrypted: self.decrypt_sub_path(store_id, encrypted),
             subject=address,
             right=right,
             now=now,
@@ -271,10 +271,11 @@ class Reader:
         """Whether this home has the right to read a DataStore. `now` in seconds since 1970."""
         return self.may(FederatedAddress("coord", self.own_domain), feed_pb2.READ, store_id, now=now).allowed
 
-    def open_sub_path(self, store_id: bytes, sealed: bytes) -> bytes | None:
-        """The folder inside a DataStore that a grant names sealed; None where the key it was sealed under is not."""
+    def decrypt_sub_path(self, store_id: bytes, encrypted: bytes) -> bytes | None:
+        """The folder inside a DataStore that a grant names encrypted; None where the key it was encrypted under is
+        not."""
         for (key,) in self.database.rows("SELECT key FROM keys WHERE feed_id = ?", store_id):
-            opened = open_sub_path(key, store_id, sealed)
+            opened = decrypt_sub_path(key, store_id, encrypted)
             if opened is not None:
                 return opened
         return None
@@ -403,7 +404,7 @@ class Reader:
     # ------------------------------------------------------------ versions and holders
 
     def committed_layout(self, store_id: bytes, version_id: bytes) -> feed_pb2.Layout:
-        """The layout of a version that an entry names, never of one that is only staged. Raises: NotFound."""
+        """The layout of a version that an entry names, never of one that is only queued. Raises: NotFound."""
         row = self.database.row(
             "SELECT layout FROM versions WHERE feed_id = ? AND version_id = ?", store_id, version_id
         )
@@ -412,11 +413,11 @@ class Reader:
         return feed_pb2.Layout.FromString(row[0])
 
     def layout(self, store_id: bytes, version_id: bytes) -> feed_pb2.Layout:
-        """Also of a version that is only staged here. Raises: NotFound."""
+        """Also of a version that is only queued here. Raises: NotFound."""
         try:
             return self.committed_layout(store_id, version_id)
         except NotFound:
-            staged = self._staged_layout(store_id, version_id)
+            staged = self._queued_layout(store_id, version_id)
             if staged is None:
                 raise
             return staged
@@ -435,7 +436,7 @@ class Reader:
         )
         return {id_: (feed_pb2.Layout.FromString(layout), bool(is_placed)) for id_, layout, is_placed in rows}
 
-    def _staged_layout(self, store_id: bytes, version_id: bytes) -> feed_pb2.Layout | None:
+    def _queued_layout(self, store_id: bytes, version_id: bytes) -> feed_pb2.Layout | None:
         row = self.database.row(
             "SELECT operation FROM staged WHERE version_id = ? AND feed_id = ? LIMIT 1", version_id, store_id
         )
@@ -472,7 +473,7 @@ class Reader:
         )
 
     def holders(self, store_id: bytes, version_id: bytes) -> list[str]:
-        """Who holds a version: placed there, and stated; its writer by the entry, or by having it staged here; this
+        """Who holds a version: placed there, and stated; its writer by the entry, or by having it queued here; this
         home also where it keeps a copy that is not placed here."""
         rows = self.database.rows(
             "SELECT c.domain FROM copies c JOIN members m ON m.domain = c.domain AND NOT m.removed"
@@ -484,7 +485,7 @@ class Reader:
         kept = "SELECT 1 FROM held WHERE feed_id = ? AND version_id = ?"
         if self.own_domain not in found and self.database.has(kept, store_id, version_id):
             found.append(self.own_domain)
-        if not found and self._staged_layout(store_id, version_id) is not None:
+        if not found and self._queued_layout(store_id, version_id) is not None:
             return [self.own_domain]
         return found
 

@@ -1,4 +1,5 @@
-"""What the root feed says beside the roster: whose home signs there, until when the root counts, who may take over."""
+"""What the root feed says beside the member list: whose home signs there, until when the root counts, who may take
+over."""
 
 from __future__ import annotations
 

@@ -23,6 +23,6 @@ def pages_wanted(reader: Reader) -> bool:
 
 
 def missing_pages(reader: Reader, store_id: bytes, version_id: bytes) -> list[bytes]:
-    """Names of a version's pages, public and sealed, that are not here."""
+    """Names of a version's pages, public and encrypted, that are not here."""
     layout = reader.layout(store_id, version_id)
     return [name for name in (*layout.pages, *layout.key_pages) if reader.page(name) is None]

@@ -1,10 +1,10 @@
 """Signs the operations of superseded entries again, as the feeds' owner: in order, and once each.
 
-Operations whose ids were absorbed already are skipped. Changes of the tree are treated as staged ones: what no longer
+Operations whose ids were absorbed already are skipped. Changes of the tree are treated as queued ones: what no longer
 fits gets a conflict name, and the removal of something that has changed since is refused and reported. Of a member
-feed, what its home states again by itself is not reapplied (card, holding statements). Nor is what was decided anew
-since, in whatever order the entries are returned: else a member could bring back a grant that was withdrawn. Releases
-are never reapplied; a new epoch based before one cancels it.
+feed, what its home states again by itself is not reapplied (member record, holding statements). Nor is what was decided
+anew since, in whatever order the entries are returned: else a member could bring back a grant that was withdrawn.
+Releases are never reapplied; a new epoch based before one cancels it.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from typing import TypeVar
 from google.protobuf.message import DecodeError
 
 from collective.catalog.commit.batch import Batch, writer_and_owner
-from collective.catalog.entries.entry import ParsedEntry, open_sealed, parse_entry
+from collective.catalog.entries.entry import ParsedEntry, decrypt_part, parse_entry
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore
 from collective.catalog.state.stores import parse_body
@@ -74,17 +74,17 @@ def _replay_store(writer: FeedWriter, entry: ParsedEntry, public: feed_pb2.Store
     store = next((one for one in writer.reader.datastores() if one.feed_id == entry.header.feed_id), None)
     if store is None or not store.readable:
         return False
-    sealed = feed_pb2.StoreSealed()
-    if entry.sealed_part:
+    encrypted = feed_pb2.StoreSealed()
+    if entry.encrypted_part:
         key = writer.reader.store_key(entry.header.key_name)
         if key is None:
             return False
         try:
-            sealed.ParseFromString(open_sealed(entry, key))
+            encrypted.ParseFromString(decrypt_part(entry, key))
         except (Corrupt, DecodeError):
             return True  # it never changed anything
-    operations = [operation for operation in sealed.operations if _is_fresh(writer, operation.id)]
-    leases = [lease for lease in sealed.leases if not _is_leased(writer, store, lease)]
+    operations = [operation for operation in encrypted.operations if _is_fresh(writer, operation.id)]
+    leases = [lease for lease in encrypted.leases if not _is_leased(writer, store, lease)]
     known = set(writer.database.column("SELECT version_id FROM versions WHERE feed_id = ?", store.feed_id))
     layouts = {layout.version_id: layout for layout in public.layouts if layout.version_id not in known}
     placements = [p for p in public.placements if p.version_id in layouts]
@@ -101,7 +101,7 @@ def _replay_store(writer: FeedWriter, entry: ParsedEntry, public: feed_pb2.Store
 
 
 class _Again(Batch):
-    """Changes that were committed before: they are judged like staged ones, but their rights were checked already."""
+    """Changes that were committed before: they are judged like queued ones, but their rights were checked already."""
 
     def not_allowed(self, operation: feed_pb2.TreeOperation) -> str:
         return ""

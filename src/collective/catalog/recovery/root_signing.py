@@ -27,7 +27,7 @@ KEY_NAME = b"root"
 
 
 def deputy_for(writer: FeedWriter, domain: str) -> feed_pb2.Deputy:
-    """The root's key, wrapped for a member's card. Raises: NotFound, Refused."""
+    """The root's key, wrapped for a member's member record. Raises: NotFound, Refused."""
     member = next((one for one in writer.reader.members() if one.domain == domain and not one.removed), None)
     if member is None:
         raise NotFound(f"{domain} is no member", "`collective federation members` lists them")
@@ -60,7 +60,7 @@ def take_over(writer: FeedWriter, key: Ed25519PrivateKey) -> None:
     """Sign the root feed here from now on. Raises: Misconfigured while feeds of this home are unverified."""
     writer.check_verified(writer.root_feed_id)
     if writer.own_feed_is_unverified():
-        raise Misconfigured("this home's feeds are in doubt", "wait until `collective status` says that they are not")
+        raise Misconfigured("this home is in recovery mode", "wait until `collective status` says that they are not")
     writer.own = replace(writer.own, root_key=key)
     with writer.database.change():
         open_epoch(writer, writer.root_feed_id)

@@ -1,6 +1,6 @@
 """Turns a request by path into tree operations, checked against the tree as this home shows it.
 
-A plan is complete: it is committed (own DataStore) or staged for the owner as it is. Its last operation carries the id
+A plan is complete: it is committed (own DataStore) or queued for the owner as it is. Its last operation carries the id
 of the request, the others ids derived from it, so that the same request planned again is absorbed once. Each operation
 says what it expects to find.
 """

@@ -34,7 +34,7 @@ _PLANNERS: dict[type, Callable[..., Plan | path_changes.Steps]] = {
 def planning(
     writer: FeedWriter, id_: feed_pb2.OperationId, change: PathChange, actor: str
 ) -> Generator[None, None, Plan]:
-    """What a request by path, in any DataStore, comes down to: to be committed or staged.
+    """What a request by path, in any DataStore, comes down to: to be committed or queued.
 
     In steps of a fraction of a second, between which the catalogue may change.
     """

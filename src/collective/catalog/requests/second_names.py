@@ -9,7 +9,7 @@ from collections.abc import Generator, Iterator, Mapping, Set
 
 from google.protobuf.message import DecodeError
 
-from collective.catalog.entries.entry import open_sealed, parse_entry
+from collective.catalog.entries.entry import decrypt_part, parse_entry
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore
 from collective.catalog.requests.planner import Planner
@@ -172,10 +172,10 @@ def _operations(writer: FeedWriter, store: DataStore, seq: int) -> list[feed_pb2
     if row is None:
         return None
     entry = parse_entry(row[0])
-    key = writer.reader.store_key(entry.header.key_name) if entry.sealed_part else None
+    key = writer.reader.store_key(entry.header.key_name) if entry.encrypted_part else None
     if key is None:
         return []
     try:
-        return list(feed_pb2.StoreSealed.FromString(open_sealed(entry, key)).operations)
+        return list(feed_pb2.StoreSealed.FromString(decrypt_part(entry, key)).operations)
     except (Corrupt, DecodeError):
         return []  # it never changed anything

@@ -75,11 +75,11 @@ def _of_current(writer: FeedWriter, store: DataStore, node: Node) -> list[contro
     current = control_pb2.FileVersion(size_bytes=node.size_bytes, mtime_nanoseconds=node.mtime_ns, current=True)
     if row is not None and (row[2], row[3]) == (node.version_id, node.mtime_ns):
         current.seq, current.actor = row[0], row[1]
-    return [current]  # without a name while it is only staged here
+    return [current]  # without a name while it is only queued here
 
 
 def _inodes_at(writer: FeedWriter, store: DataStore, names: list[bytes], node: Node | None) -> list[int]:
-    """The files that stood at a path, and the one that stands there, also when it is only staged here."""
+    """The files that stood at a path, and the one that stands there, also when it is only queued here."""
     return sorted(inodes_at(writer.reader, store, names) | ({node.number} if node is not None else set()))
 
 

@@ -33,7 +33,7 @@ RELEASED_PER_ROUND = 100_000  # whose lists are in memory; the others come when 
 
 
 class Chunks(Protocol):
-    """Chunks by id, with their sealed sizes, and the sum of these."""
+    """Chunks by id, with their encrypted sizes, and the sum of these."""
 
     @property
     def total_bytes(self) -> int: ...
@@ -69,7 +69,7 @@ def find_unneeded(
     search = _Search(writer, chunks, pages, set(bases))
     search.taken_back()
     yield
-    yield from search.staged()
+    yield from search.queued()
     yield from search.versions(found, in_step)
     for number, ((store_id, version_id), layout) in enumerate(released):
         if number % VERSIONS_AT_ONCE == 0:
@@ -156,7 +156,7 @@ class _Search:
                 if not self._writer.database.has(query, feed_id, layout.version_id):
                     self._keep(layout)
 
-    def staged(self) -> Iterator[None]:
+    def queued(self) -> Iterator[None]:
         after = 0
         while rows := self._writer.database.rows(
             "SELECT number, operation FROM staged WHERE number > ? ORDER BY number LIMIT ?", after, VERSIONS_AT_ONCE

@@ -26,7 +26,7 @@ VERSIONS_PER_SLICE = 256
 
 @dataclass(frozen=True)
 class Leaving:
-    """Sealed bytes that nothing needs, and how much longer this home must run until the first of them go."""
+    """Encrypted bytes that nothing needs, and how much longer this home must run until the first of them go."""
 
     size_bytes: int
     running_seconds: int
@@ -35,7 +35,8 @@ class Leaving:
 def note_found(
     writer: FeedWriter, left: Iterable[tuple[bytes, int]], chunks: Chunks, found: Unneeded
 ) -> Iterator[None]:
-    """Keep what a search left over: (id, sealed size) in any order, and the same as `chunks`. One change each step."""
+    """Keep what a search left over: (id, encrypted size) in any order, and the same as `chunks`. One change each
+    step."""
     now = running_seconds(writer)
     after = b""
     while rows := writer.database.rows(

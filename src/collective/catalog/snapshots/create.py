@@ -22,7 +22,7 @@ _PUBLIC_KEY_CONTEXT = "collective 2026 public snapshot key 1"
 
 
 def public_snapshot_key(feed_id: bytes) -> bytes:
-    """What the public version's key pages are sealed under: no secret from the followers of the feed."""
+    """What the public version's key pages are encrypted under: no secret from the followers of the feed."""
     return blake3(feed_id, derive_key_context=_PUBLIC_KEY_CONTEXT).digest()
 
 
@@ -52,19 +52,19 @@ def fold(writer: FeedWriter, store_id: bytes) -> feed_pb2.Position:
         number, tree, epoch, epoch_id, seq, hash_, lamport = row
         keys = {"feed": number, "feed_id": store_id, "store": tree, "tree": tree}
         base = feed_pb2.Position(epoch_number=epoch, epoch_id=epoch_id, seq=seq, hash=hash_)
-        for sealed, tables in ((False, PUBLIC_TABLES), (True, TREE_TABLES)):
-            head = feed_pb2.SnapshotHead(format=1, feed_id=store_id, base=base, base_lamport=lamport, sealed=sealed)
-            keep_blocks(writer.database, store_id, seq, blocks_of(reading, keys, tables, head), sealed=sealed)
+        for encrypted, tables in ((False, PUBLIC_TABLES), (True, TREE_TABLES)):
+            head = feed_pb2.SnapshotHead(format=1, feed_id=store_id, base=base, base_lamport=lamport, sealed=encrypted)
+            keep_blocks(writer.database, store_id, seq, blocks_of(reading, keys, tables, head), encrypted=encrypted)
         return base
     finally:
         reading.close()
 
 
 def point_to(
-    writer: FeedWriter, store_id: bytes, base: feed_pb2.Position, public: feed_pb2.Layout, sealed: feed_pb2.Layout
+    writer: FeedWriter, store_id: bytes, base: feed_pb2.Position, public: feed_pb2.Layout, encrypted: feed_pb2.Layout
 ) -> None:
     """Append the entry that lays both versions out; those of the snapshot that falls out of the newest are released."""
-    pointer = feed_pb2.SnapshotPointer(base=base, public_version=public.version_id, sealed_version=sealed.version_id)
+    pointer = feed_pb2.SnapshotPointer(base=base, public_version=public.version_id, sealed_version=encrypted.version_id)
     with writer.database.change() as connection:
         stay = applying.SNAPSHOTS_KEPT - 1
         gone = connection.execute(
@@ -74,7 +74,7 @@ def point_to(
         ).fetchall()
         writer.append_store(
             store_id,
-            layouts=[public, sealed],
+            layouts=[public, encrypted],
             releases=[feed_pb2.Release(version_id=version) for versions in gone for version in versions],
             snapshots=[pointer],
         )

@@ -18,7 +18,9 @@ if TYPE_CHECKING:
     from collective.catalog.feeds.writer import FeedWriter
 
 
-def start_from(writer: FeedWriter, store_id: bytes, owner: str, base_seq: int, *, with_sealed: bool) -> Iterator[None]:
+def start_from(
+    writer: FeedWriter, store_id: bytes, owner: str, base_seq: int, *, with_encrypted: bool
+) -> Iterator[None]:
     """Make the feed here what its entries up to the base made, from the blocks that were kept; then entries follow.
 
     One slice at each step, each a change of its own; what shows changes at the last. What is here of the feed must end
@@ -27,11 +29,11 @@ def start_from(writer: FeedWriter, store_id: bytes, owner: str, base_seq: int, *
     """
     tree = shadow_tree.begin(writer.database)
     try:
-        if with_sealed:
+        if with_encrypted:
             yield from shadow_tree.load_tree(writer.database, store_id, base_seq, tree)
             yield
         with writer.database.change() as connection:
-            _start(writer, connection, store_id, owner, base_seq, tree, base_seq if with_sealed else 0)
+            _start(writer, connection, store_id, owner, base_seq, tree, base_seq if with_encrypted else 0)
     finally:
         writer.database.unfinished_trees.discard(tree)
 
@@ -48,10 +50,10 @@ def _start(
     feed = writer.reader.feed(store_id)
     if feed is not None and feed.head.seq >= base_seq:
         raise Conflict("the feed is past that snapshot already")
-    first = next(stored_blocks(connection, store_id, base_seq, sealed=False), None)
+    first = next(stored_blocks(connection, store_id, base_seq, encrypted=False), None)
     if first is None:
         raise NotFound("that snapshot is not here")
-    head = read_head(first, store_id, sealed=False)
+    head = read_head(first, store_id, encrypted=False)
     if head.base.seq != base_seq:
         raise Corrupt("a snapshot has another base than the entry that names it")
     before: list[ParsedEntry] = []

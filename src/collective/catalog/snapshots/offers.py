@@ -25,13 +25,13 @@ WORTH_ENTRIES = 1000  # behind by less, entries are as quick
 
 @dataclass(frozen=True)
 class Offer:
-    """A snapshot of a store feed to start from. `key_name` is the DataStore key of the sealed version."""
+    """A snapshot of a store feed to start from. `key_name` is the DataStore key of the encrypted version."""
 
     store_id: bytes
     owner: str
     base_seq: int
     public: feed_pb2.Layout
-    sealed: feed_pb2.Layout
+    encrypted: feed_pb2.Layout
     key_name: bytes
 
 
@@ -86,7 +86,7 @@ def _offer(
         owner=owner,
         base_seq=pointer.base.seq,
         public=layouts[pointer.public_version],
-        sealed=layouts[pointer.sealed_version],
+        encrypted=layouts[pointer.sealed_version],
         key_name=header.key_name,
     )
 
@@ -143,7 +143,7 @@ def _is_held(writer: FeedWriter, offer: Offer) -> bool:
     target = min(max(writer.reader.store(offer.store_id).replicas, 1), members)
     return all(
         len(writer.reader.holders(offer.store_id, layout.version_id)) >= target
-        for layout in (offer.public, offer.sealed)
+        for layout in (offer.public, offer.encrypted)
     )
 
 

@@ -25,10 +25,10 @@ def drop_entries(writer: FeedWriter, store_id: bytes, base_seq: int) -> None:
         feed = writer.reader.feed(store_id)
         if feed is None or feed.head.seq < base_seq:
             raise Conflict("the feed has not reached that snapshot's base here")
-        for sealed in (False, True):
-            if sealed and not feed.opened_seq:
+        for encrypted in (False, True):
+            if encrypted and not feed.opened_seq:
                 continue  # a host that never opened anything needs the public part alone
-            if next(stored_blocks(connection, store_id, base_seq, sealed=sealed), None) is None:
+            if next(stored_blocks(connection, store_id, base_seq, encrypted=encrypted), None) is None:
                 raise NotFound("the snapshot that would stand for the entries is not here")
         connection.execute("UPDATE feeds SET dropped_seq = ? WHERE id = ?", (base_seq, feed.id))
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import sqlite3
 from functools import partial
 
-from collective.catalog.entries.entry import open_sealed, parse_entry
+from collective.catalog.entries.entry import decrypt_part, parse_entry
 from collective.catalog.state.attempts import attempt
 from collective.catalog.state.key_backups import apply_key_backup, apply_recovery_notice
 from collective.catalog.state.stores import parse_member_body
@@ -38,7 +38,7 @@ def apply_later_operations(connection: sqlite3.Connection) -> None:
         key = connection.execute("SELECT key FROM keys WHERE name = ?", (entry.header.key_name,)).fetchone()
         if key is None:
             continue
-        operation = feed_pb2.StoreSealed.FromString(open_sealed(entry, key[0])).operations[number]
+        operation = feed_pb2.StoreSealed.FromString(decrypt_part(entry, key[0])).operations[number]
         if operation.HasField("forget") and not InodeTables(connection, tree, seq, 0).apply(operation, number):
             connection.execute("DELETE FROM refused WHERE tree = ? AND seq = ? AND number = ?", (tree, seq, number))
     connection.execute("UPDATE meta SET value = 0 WHERE key = 'read_later_operations'")

@@ -1,4 +1,5 @@
-"""What root and member entries change: who is a member, their keys, cards, DataStores, grants, wraps, statements."""
+"""What root and member entries change: who is a member, their keys, member records, DataStores, grants, wraps,
+statements."""
 
 from __future__ import annotations
 

@@ -64,8 +64,8 @@ def load_tree(database: Database, store_id: bytes, base_seq: int, tree: int) -> 
             if not number:
                 if not blocks:
                     raise NotFound("the tree of that snapshot is not here")
-                if read_head(blocks[0], store_id, sealed=True).base.seq != base_seq:
-                    raise Corrupt("a sealed snapshot has another base than the public one")
+                if read_head(blocks[0], store_id, encrypted=True).base.seq != base_seq:
+                    raise Corrupt("an encrypted snapshot has another base than the public one")
             load_blocks(connection, {"store": tree, "tree": tree}, TREE_TABLES, blocks[0 if number else 1 :])
         number += len(blocks)
         if len(blocks) < BLOCKS_PER_SLICE:

@@ -1,10 +1,11 @@
 """Snapshots of store feeds: everything its entries up to a base made, as a run of blocks of rows.
 
-The public snapshot holds what hosts derive (versions, placements, epochs), the sealed one what readers derive besides
-(the tree, what was, ids absorbed, numbers). Written from one read transaction, block by block; loaded the same way: of
-a store of any size a few thousand rows are in memory. Law (tested): a catalogue that starts from a snapshot equals one
-that applied every entry. A snapshot is its owner's word like the entries it stands for; what no entries could have
-made (names that lead nowhere or out of their folder, folders in a circle, versions without chunks) is refused.
+The public snapshot holds what hosts derive (versions, placements, epochs), the encrypted one what readers derive
+besides (the tree, what was, ids absorbed, numbers). Written from one read transaction, block by block; loaded the same
+way: of a store of any size a few thousand rows are in memory. Law (tested): a catalogue that starts from a snapshot
+equals one that applied every entry. A snapshot is its owner's word like the entries it stands for; what no entries
+could have made (names that lead nowhere or out of their folder, folders in a circle, versions without chunks) is
+refused.
 """
 
 from __future__ import annotations
@@ -127,12 +128,12 @@ def parse_block(raw: bytes) -> feed_pb2.SnapshotBlock:
         raise Corrupt("a snapshot block cannot be decoded") from error
 
 
-def read_head(raw: bytes, feed_id: bytes, *, sealed: bool) -> feed_pb2.SnapshotHead:
+def read_head(raw: bytes, feed_id: bytes, *, encrypted: bool) -> feed_pb2.SnapshotHead:
     """The head in a part's first block. Raises: Corrupt, Misconfigured (a form of a later version)."""
     head = parse_block(raw).head
     if head.format != FORMAT:
         raise Misconfigured(f"a snapshot has form {head.format}, this version reads form {FORMAT}", "update Collective")
-    if head.feed_id != feed_id or head.sealed != sealed or len(head.base.hash) != 32 or head.base.seq < 1:
+    if head.feed_id != feed_id or head.sealed != encrypted or len(head.base.hash) != 32 or head.base.seq < 1:
         raise Corrupt("a snapshot is of another feed than the entry that names it")
     if max(head.base.seq, head.base.epoch_number) > MAX_SEQ or head.base_lamport > MAX_LAMPORT:
         raise Corrupt("a snapshot begins where no feed can be")
@@ -249,16 +250,18 @@ def check_tree(sql: Callable[[], sqlite3.Connection], tree: int) -> Iterator[Non
 BLOCKS_PER_CHANGE = 32  # a few megabytes: the writer thread is free in between
 
 
-def keep_blocks(database: Database, store_id: bytes, base_seq: int, blocks: Iterable[bytes], *, sealed: bool) -> None:
+def keep_blocks(
+    database: Database, store_id: bytes, base_seq: int, blocks: Iterable[bytes], *, encrypted: bool
+) -> None:
     """Store the blocks of one part, a few in each change, in place of any there."""
     with database.change() as connection:
         connection.execute(
             "DELETE FROM snapshot_blocks WHERE feed_id = ? AND base_seq = ? AND sealed = ?",
-            (store_id, base_seq, sealed),
+            (store_id, base_seq, encrypted),
         )
     batch: list[tuple[bytes, int, int, int, bytes]] = []
     for number, block in enumerate(blocks):
-        batch.append((store_id, base_seq, int(sealed), number, block))
+        batch.append((store_id, base_seq, int(encrypted), number, block))
         if len(batch) == BLOCKS_PER_CHANGE:
             _insert(database, batch)
     _insert(database, batch)
@@ -270,25 +273,27 @@ def _insert(database: Database, batch: list[tuple[bytes, int, int, int, bytes]])
     batch.clear()
 
 
-def stored_blocks(connection: sqlite3.Connection, store_id: bytes, base_seq: int, *, sealed: bool) -> Iterator[bytes]:
+def stored_blocks(
+    connection: sqlite3.Connection, store_id: bytes, base_seq: int, *, encrypted: bool
+) -> Iterator[bytes]:
     """The blocks of one part, in order; none when they are not here."""
     for (block,) in connection.execute(
         "SELECT block FROM snapshot_blocks WHERE feed_id = ? AND base_seq = ? AND sealed = ? ORDER BY number",
-        (store_id, base_seq, int(sealed)),
+        (store_id, base_seq, int(encrypted)),
     ):
         yield block
 
 
-def blocks_here(database: Database, store_id: bytes, base_seq: int, *, sealed: bool) -> Iterator[bytes]:
+def blocks_here(database: Database, store_id: bytes, base_seq: int, *, encrypted: bool) -> Iterator[bytes]:
     """The same, read on a connection of their own: by any thread, for as long as it takes."""
     with closing(open_for_reading(database.path)) as reading:
-        yield from stored_blocks(reading, store_id, base_seq, sealed=sealed)
+        yield from stored_blocks(reading, store_id, base_seq, encrypted=encrypted)
 
 
 def load_public(reader: Reader, connection: sqlite3.Connection, number: int, store_id: bytes, base_seq: int) -> None:
     """What the public parts up to the base made, in place of what is there; inside a change."""
     applying.forget_public(connection, number, store_id)
-    blocks = stored_blocks(connection, store_id, base_seq, sealed=False)
+    blocks = stored_blocks(connection, store_id, base_seq, encrypted=False)
     next(blocks, None)
     load_blocks(connection, {"feed": number, "feed_id": store_id}, PUBLIC_TABLES, blocks)
     # an entry that brings a version writes its placements, and must not find any

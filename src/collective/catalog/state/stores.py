@@ -1,4 +1,4 @@
-"""What a store entry changes: layouts and placements from its public part, the tree from its sealed part."""
+"""What a store entry changes: layouts and placements from its public part, the tree from its encrypted part."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from typing import TypeVar
 from google.protobuf.message import DecodeError
 
 from collective.catalog.database.connection import Database
-from collective.catalog.entries.entry import ParsedEntry, open_sealed, parse_entry
+from collective.catalog.entries.entry import ParsedEntry, decrypt_part, parse_entry
 from collective.catalog.permissions import path_covers
 from collective.catalog.state.attempts import attempt
 from collective.catalog.state.validation import check_layout
@@ -106,14 +106,14 @@ def _placements(store_id: bytes, version_id: bytes, members: Iterable[str]) -> l
     return [(store_id, version_id, domain, rank) for rank, domain in enumerate(dict.fromkeys(members))]
 
 
-def apply_store_sealed(
+def apply_encrypted_part(
     connection: sqlite3.Connection, tree: int, entry: ParsedEntry, store_key: bytes, *, is_new: bool = False
 ) -> None:
     """Tree operations in order, each once; what readers see. A part that says nothing usable is skipped whole.
 
     `is_new`: this home is just making the entry. Then the error is raised, and nothing is signed.
     """
-    apply = partial(_apply_sealed, connection, tree, entry, store_key)
+    apply = partial(_apply_encrypted, connection, tree, entry, store_key)
     reason = apply() if is_new else attempt(connection, apply)
     if reason:
         record_refusal(connection, tree, entry.header.seq, 0, reason)
@@ -132,11 +132,11 @@ def _time_ns(entry: ParsedEntry) -> int:
     return min(entry.header.wall_milliseconds, (1 << 62) // 1_000_000) * 1_000_000
 
 
-def _apply_sealed(connection: sqlite3.Connection, tree: int, entry: ParsedEntry, store_key: bytes) -> str:
-    sealed = feed_pb2.StoreSealed.FromString(open_sealed(entry, store_key))
+def _apply_encrypted(connection: sqlite3.Connection, tree: int, entry: ParsedEntry, store_key: bytes) -> str:
+    encrypted = feed_pb2.StoreSealed.FromString(decrypt_part(entry, store_key))
     time_ns, seq = _time_ns(entry), entry.header.seq
     tables = InodeTables(connection, tree, seq, time_ns)
-    for index, operation in enumerate(sealed.operations):
+    for index, operation in enumerate(encrypted.operations):
         if not absorb(connection, operation.id, tree, seq):
             record_refusal(connection, tree, seq, index, "applied before")
             continue
@@ -144,8 +144,8 @@ def _apply_sealed(connection: sqlite3.Connection, tree: int, entry: ParsedEntry,
         if reason:
             record_refusal(connection, tree, seq, index, reason)
     tables.write()
-    next_number = sealed.next_number
-    for lease in sealed.leases:
+    next_number = encrypted.next_number
+    for lease in encrypted.leases:
         if 0 < lease.first < MAX_NUMBER and 0 < lease.count <= MAX_NUMBER - lease.first:
             connection.execute(
                 "INSERT OR IGNORE INTO number_leases VALUES (?, ?, ?, ?)",
@@ -157,8 +157,8 @@ def _apply_sealed(connection: sqlite3.Connection, tree: int, entry: ParsedEntry,
             "UPDATE store_numbers SET next_number = max(next_number, ?) WHERE store = ?",
             (min(next_number, MAX_NUMBER), tree),
         )
-    _drop_staged(connection, entry.header.feed_id, sealed.operations)
-    if any(operation.WhichOneof("change") in _MOVING for operation in sealed.operations):
+    _drop_queued(connection, entry.header.feed_id, encrypted.operations)
+    if any(operation.WhichOneof("change") in _MOVING for operation in encrypted.operations):
         _note_moved_folders(connection, entry.header.feed_id)
     return ""
 
@@ -167,8 +167,8 @@ def _apply_sealed(connection: sqlite3.Connection, tree: int, entry: ParsedEntry,
 _MOVING = frozenset({"create", "unlink", "rename"})
 
 
-def _drop_staged(connection: sqlite3.Connection, store_id: bytes, operations: Sequence[feed_pb2.TreeOperation]) -> None:
-    """What came back in an entry is not staged any more."""
+def _drop_queued(connection: sqlite3.Connection, store_id: bytes, operations: Sequence[feed_pb2.TreeOperation]) -> None:
+    """What came back in an entry is not queued any more."""
     dropped = 0
     if connection.execute("SELECT 1 FROM staged LIMIT 1").fetchone() is None:
         return
@@ -190,7 +190,7 @@ def _note_moved_folders(connection: sqlite3.Connection, store_id: bytes) -> None
 
 
 def note_joined(connection: sqlite3.Connection) -> None:
-    """What the joined tree is made of changed: definitions, keys, the roster, folders on the way."""
+    """What the joined tree is made of changed: definitions, keys, the member list, folders on the way."""
     connection.execute("UPDATE meta SET value = value + 1 WHERE key = 'joined'")
 
 
@@ -227,18 +227,18 @@ def forget_public(connection: sqlite3.Connection, feed: int, store_id: bytes) ->
 def open_entry(
     database: Database, connection: sqlite3.Connection, tree: int, raw: bytes, *, is_new: bool = False
 ) -> bool:
-    """Apply the sealed part of a store's next entry to a tree; False when its key is not here. Inside a change.
+    """Apply the encrypted part of a store's next entry to a tree; False when its key is not here. Inside a change.
 
     `is_new`: this home is just making it. Raises: Corrupt (the disk did not give the entry back as it was signed).
     """
     entry = parse_entry(raw)
-    if entry.sealed_part:
+    if entry.encrypted_part:
         row = database.row("SELECT key FROM keys WHERE name = ?", entry.header.key_name)
         if row is None:
             return False
         _check_stored(connection, entry)
         _ensure_root(connection, tree, entry)
-        apply_store_sealed(connection, tree, entry, row[0], is_new=is_new)
+        apply_encrypted_part(connection, tree, entry, row[0], is_new=is_new)
         return True
     _ensure_root(connection, tree, entry)
     public = parse_store_public(entry.public_part)

@@ -23,7 +23,7 @@ MAX_INODE_PREFIX = (1 << 24) - 1
 MAX_STATEMENT_BYTES = 256 * KIB  # of a definition or grant, with much metadata: every home reads them all, often
 MAX_TRASH_SECONDS = 100 * 366 * 86_400
 LAST_MOMENT_MILLISECONDS = 253_402_300_799_999  # the end of the year 9999: later ones are no dates
-MAX_WRAP_BYTES = 256  # an encapsulated key, a sealed one and its tag are 80
+MAX_WRAP_BYTES = 256  # an encapsulated key, an encrypted one and its tag are 80
 MAX_COUNT = (1 << 63) - 1  # what a column holds
 STRATEGIES = frozenset({feed_pb2.MEDIA, feed_pb2.BACKUP, feed_pb2.HYBRID})
 RIGHTS = frozenset({feed_pb2.READ, feed_pb2.WRITE, feed_pb2.DELETE, feed_pb2.SHARE})
@@ -82,7 +82,7 @@ def known_rights(grant: feed_pb2.Grant) -> list[int]:
 
 def check_key_wrap(wrap: feed_pb2.KeyWrap) -> None:
     """One DataStore key for one member."""
-    _check_ids("a DataStore's feed, key or card key", [wrap.feed_id, wrap.key_name, wrap.recipient_key], HASH_BYTES)
+    _check_ids("a DataStore's feed, key or wrapping key", [wrap.feed_id, wrap.key_name, wrap.recipient_key], HASH_BYTES)
     validate_domain(wrap.recipient)
     if len(wrap.wrapped) > MAX_WRAP_BYTES:
         raise Refused(f"a wrapped key of {len(wrap.wrapped)} bytes")

@@ -2,7 +2,7 @@
 
 `apply_operation` is total and deterministic: an operation that is not possible in the present tree is skipped with a
 reason, at every member alike, and then changes nothing. A tree is anything with the methods of `TreeState`: the tables
-(catalog/tree/inode_tables), where signed entries are applied, and the view of a mount or of staged changes
+(catalog/tree/inode_tables), where signed entries are applied, and the view of a mount or of queued changes
 (catalog/tree/overlay), which shows the result before the entry arrives. Laws (tested): the tree rebuilt from the feed
 equals the live one; applying a prefix again changes nothing; a view and the tables agree on every operation.
 """

@@ -1,4 +1,4 @@
-"""A tree with changes on top that its database does not have yet: journalled by a mount, or staged for another member.
+"""A tree with changes on top that its database does not have yet: journalled by a mount, or queued for another member.
 
 `Overlay` answers like its base (the catalogue's `Reader`; inos are those of the joined tree) with the changes applied.
 The changes follow the same rules by which signed entries change the tables (catalog/tree/operations), so it shows what

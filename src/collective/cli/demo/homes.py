@@ -36,7 +36,8 @@ def plain_environment() -> dict[str, str]:
 
 
 def three_free_ports() -> int:
-    """The first of three free ports in a row on loopback (gRPC, lane, the node's lane); never the same ones twice."""
+    """The first of three free ports in a row on loopback (two for a coordinator, one for its node); never the same ones
+    twice."""
     for first in random.sample(_PORTS, len(_PORTS)):
         with contextlib.ExitStack() as held:
             try:

@@ -17,11 +17,11 @@ from collective.daemon.commands.control import Control
 from collective.daemon.commands.local_tree import LocalFile
 from collective.daemon.library_client import ReadSide
 from collective.daemon.runtime import first_error
-from collective.transfer.content.node_client import NodeLane, UploadPlan
-from collective.transfer.content.upload import Uploaded, missing_bytes, seal_small_file, upload_file
+from collective.transfer.content.node_client import NodeClient, UploadPlan
+from collective.transfer.content.upload import Uploaded, encrypt_small_file, missing_bytes, upload_file
 from collective.wire import control_pb2
 
-SEAL_BYTES = 64  # what sealing adds to each file beyond what it adds to their sum
+ENCRYPTION_BYTES = 64  # what encrypting adds to each file beyond what it adds to their sum
 
 
 @dataclass(frozen=True)
@@ -29,7 +29,7 @@ class PortionUpload:
     """May send several files at once."""
 
     plan: UploadPlan
-    lane: NodeLane
+    client: NodeClient
     key_name: bytes
     reader: Reader
     owner: str
@@ -43,20 +43,20 @@ class PortionUpload:
         if put.expected_version_id:
             plan = await asyncio.to_thread(_as_before, plan, self.reader, file, self.owner)
         with _reading(file.source):
-            uploaded = await upload_file(file.source, plan, self.lane, advance)
+            uploaded = await upload_file(file.source, plan, self.client, advance)
         self._describe(put, uploaded)
         return uploaded.sent_bytes
 
-    def seal(self, file: LocalFile, put: control_pb2.PutFile) -> Mapping[bytes, memoryview] | None:
+    def encrypt(self, file: LocalFile, put: control_pb2.PutFile) -> Mapping[bytes, memoryview] | None:
         """Encrypt a small file and note in `put` what it is: its chunk by id, to be sent with others. None when it is
         to be sent by itself. Blocks. Raises: as `send`."""
         plan = _as_before(self.plan, self.reader, file, self.owner) if put.expected_version_id else self.plan
         with _reading(file.source):
-            sealed = seal_small_file(file.source, plan)
-        if sealed is None:
+            encrypted = encrypt_small_file(file.source, plan)
+        if encrypted is None:
             return None
-        self._describe(put, sealed.uploaded)
-        return sealed.chunk
+        self._describe(put, encrypted.uploaded)
+        return encrypted.chunk
 
     def _describe(self, put: control_pb2.PutFile, uploaded: Uploaded) -> None:
         put.layout.CopyFrom(uploaded.layout)
@@ -74,12 +74,12 @@ async def open_upload(
     control: Control, side: ReadSide, files: Sequence[LocalFile], owner: str
 ) -> AsyncIterator[PortionUpload]:
     """For files that all go into one DataStore. Raises: Refused, Full, Unreachable."""
-    size_bytes = sum(file.size_bytes + SEAL_BYTES for file in files)
+    size_bytes = sum(file.size_bytes + ENCRYPTION_BYTES for file in files)
     asked = control_pb2.BeginUploadRequest(path=files[0].path, owner=owner, size_bytes=size_bytes)
     begin = await _begin(control, side, files, asked)
     plan = UploadPlan.of(begin)
-    async with aclosing(NodeLane(plan, side.dial)) as lane:
-        yield PortionUpload(plan, lane, begin.key_name, side.reader, owner)
+    async with aclosing(NodeClient(plan, side.dial)) as client:
+        yield PortionUpload(plan, client, begin.key_name, side.reader, owner)
 
 
 async def _begin(
@@ -93,8 +93,8 @@ async def _begin(
         plan = UploadPlan.of(await control.call("BeginUpload", asked, control_pb2.BeginUploadReply))
         planned = [(file.source, _as_before(plan, side.reader, file, asked.owner)) for file in files]
         with _reading(files[0].source):
-            async with aclosing(NodeLane(plan, side.dial)) as lane:
-                asked.needed_bytes = await missing_bytes(planned, lane)
+            async with aclosing(NodeClient(plan, side.dial)) as client:
+                asked.needed_bytes = await missing_bytes(planned, client)
         return await control.call("BeginUpload", asked, control_pb2.BeginUploadReply)
 
 

@@ -1,6 +1,6 @@
 """`put`: stores files and folders of this machine in the library, from the process that reads the plain bytes.
 
-begin upload -> split, seal, send to the nodes -> commit -> wait for the level
+begin upload -> split, encrypt, send to the nodes -> commit -> wait for the level
 
 Small files go in portions: one upload ticket, one connection and one commit for many names.
 """
@@ -89,7 +89,7 @@ class _Ready:
 
 @dataclass(frozen=True)
 class _Small:
-    """A small file as the commit needs it, and its sealed chunk by id, if it has one."""
+    """A small file as the commit needs it, and its encrypted chunk by id, if it has one."""
 
     put: control_pb2.PutFile
     chunk: Mapping[bytes, memoryview]
@@ -203,7 +203,7 @@ class _Put:
         self._stored: list[_Stored] = []
 
     async def run(self, files: list[LocalFile], level: str | None) -> list[_Stored]:
-        """Store them, portion after portion; one is committed while the next is sealed."""
+        """Store them, portion after portion; one is committed while the next is encrypted."""
         first = control_pb2.BeginUploadRequest(path=files[0].path, owner=self._owner)
         if files[0].is_folder:
             first.path += b"/-"  # a user who may write in the folder need not be allowed to change it
@@ -215,19 +215,19 @@ class _Put:
             for portion in portions(files, lambda file: file.size_bytes):
                 if committing is not None and self._removal is not None:
                     await committing  # no more than one portion lies twice on this disk
-                ready = await self._seal(portion)
+                ready = await self._encrypt(portion)
                 if committing is not None:
                     await committing
                 committing = group.create_task(self._commit(ready))
         failed = {name for name, _ in self._result.failures.errors}
         folders = [file for file in files if file.is_folder and str(file.source) not in failed]
         for portion in portions(folders, lambda file: 0):  # again: what was made in them has changed their times
-            await self._commit(await self._seal(portion))
+            await self._commit(await self._encrypt(portion))
         return self._stored
 
     # ------------------------------------------------------------ contents
 
-    async def _seal(self, portion: list[LocalFile]) -> list[_Ready]:
+    async def _encrypt(self, portion: list[LocalFile]) -> list[_Ready]:
         """What the commit needs of each; those that cannot be stored are left to the failures."""
         large = [file for file in portion if file.size_bytes > INLINE_LIMIT_BYTES]
         async with AsyncExitStack() as stack:
@@ -236,28 +236,28 @@ class _Put:
                 upload = await stack.enter_async_context(open_upload(self._control, self._side, large, self._owner))
             async with asyncio.TaskGroup() as group:
                 by_itself = [file.size_bytes > SMALL_BYTES for file in portion]
-                tasks = [group.create_task(self._seal_one(file, upload)) for file in compress(portion, by_itself)]
+                tasks = [group.create_task(self._encrypt_one(file, upload)) for file in compress(portion, by_itself)]
                 small = [file for file, alone in zip(portion, by_itself, strict=True) if not alone]
                 parts = [small[at : at + FILES_TOGETHER] for at in range(0, len(small), FILES_TOGETHER)]
-                together = [group.create_task(self._seal_together(part, upload)) for part in parts]
+                together = [group.create_task(self._encrypt_together(part, upload)) for part in parts]
         one_by_one = iter(task.result() for task in tasks)
         of_small = iter(ready for task in together for ready in task.result())
         in_order = [next(one_by_one if alone else of_small) for alone in by_itself]
         return [ready for ready in in_order if ready is not None]
 
-    async def _seal_together(self, files: Sequence[LocalFile], upload: PortionUpload | None) -> list[_Ready | None]:
-        """As `_seal_one` for each, with one thread and one way to the node for all."""
+    async def _encrypt_together(self, files: Sequence[LocalFile], upload: PortionUpload | None) -> list[_Ready | None]:
+        """As `_encrypt_one` for each, with one thread and one way to the node for all."""
         async with self._gate:
-            made = await asyncio.to_thread(lambda: [self._seal_small(file, upload) for file in files])
-            chunks = {id_: sealed for one in made if one is not None for id_, sealed in one.chunk.items()}
+            made = await asyncio.to_thread(lambda: [self._encrypt_small(file, upload) for file in files])
+            chunks = {id_: encrypted for one in made if one is not None for id_, encrypted in one.chunk.items()}
             try:
-                sent = await upload.lane.send_many(chunks) if upload is not None and chunks else set()
+                sent = await upload.client.send_many(chunks) if upload is not None and chunks else set()
             except ABOUT_ONE_FILE:
                 made, sent = [None] * len(files), set()  # which of them it is about shows when each goes by itself
         found: list[_Ready | None] = []
         for file, one in zip(files, made, strict=True):
             if one is None:
-                found.append(await self._seal_one(file, upload))
+                found.append(await self._encrypt_one(file, upload))
                 continue
             size_bytes = one.put.content.size_bytes
             self._progress.of_file()(size_bytes)
@@ -266,20 +266,20 @@ class _Put:
             sent -= one.chunk.keys()  # the same bytes in another file were not sent again
         return found
 
-    def _seal_small(self, file: LocalFile, upload: PortionUpload | None) -> _Small | None:
+    def _encrypt_small(self, file: LocalFile, upload: PortionUpload | None) -> _Small | None:
         """What is to be sent and committed of a small file; None when it is to go by itself, which also tells what is
         wrong with it."""
         try:
             put = self._describe(file)
             chunk: Mapping[bytes, memoryview] | None = {}
             if upload is not None and file.size_bytes > INLINE_LIMIT_BYTES:
-                chunk = upload.seal(file, put)
+                chunk = upload.encrypt(file, put)
                 self._keep_version(put)
         except ABOUT_ONE_FILE:
             return None
         return None if chunk is None else _Small(put, chunk)
 
-    async def _seal_one(self, file: LocalFile, upload: PortionUpload | None) -> _Ready | None:
+    async def _encrypt_one(self, file: LocalFile, upload: PortionUpload | None) -> _Ready | None:
         advance = self._progress.of_file()
         async with self._gate:
             try:
@@ -335,7 +335,7 @@ class _Put:
                 for one in ready:
                     await self._commit([one])
             elif error.hint == SEND_AGAIN and not is_sent_again:
-                await self._commit(await self._seal([ready[0].file]), is_sent_again=True)
+                await self._commit(await self._encrypt([ready[0].file]), is_sent_again=True)
             else:
                 self._result.failures.add(ready[0].file.source, error)
             return

@@ -30,8 +30,8 @@ from collective.daemon.runtime import Writer
 from collective.health.finding import Finding
 from collective.identity import Credentials, RootAuthority, TrustStore, load_certificate, renew_all
 from collective.identity.renewal import renew_authorities, take_authorities
+from collective.net.data.guests import ask_first_as_guest
 from collective.net.endpoints import parse_host_port
-from collective.net.lane.guests import ask_first_as_guest
 from collective.transfer.feeds.gossip_view import PeerState
 from collective.transfer.peers.directory import PeerDirectory
 from collective.transfer.peers.line_paths import is_line

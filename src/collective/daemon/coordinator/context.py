@@ -23,15 +23,15 @@ from collective.daemon.home_folder import is_folder
 from collective.daemon.path_blocks import PathBlocks
 from collective.daemon.runtime import Writer
 from collective.identity import PeerIdentity, TrustStore, load_certificate
-from collective.net.lane.dial import Dialer
+from collective.net.data.dial import Dialer
 from collective.net.paths.table import Paths
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.head_backup import NodeHeads, compare_heads
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.peers.client import PeerCalls, open_peer_calls
+from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.peers.directory import PeerDirectory
-from collective.transfer.peers.lane_pool import LanePool
 from collective.transfer.peers.line_paths import without_lines
 from collective.transfer.replicas.placement import member_chooser
 from collective.wire import control_pb2, feed_pb2, lane_pb2
@@ -81,7 +81,7 @@ class HomeContext:
     trust: TrustStore
     paths: Paths
     book: PeerDirectory
-    lanes: LanePool  # to other members' coordinators, and to own nodes
+    connections: ConnectionPool  # to other members' coordinators, and to own nodes
     coordinators: PeerCalls
     dial: Dialer
     nodes: NodeDirectory
@@ -127,7 +127,7 @@ class HomeContext:
     def refresh_trust(self) -> None:
         """Update the trust store to the present members."""
         members, revoked = self.catalog.reader.members(), self.catalog.reader.revoked_keys()
-        self.trust.set_roster((member.domain, member.ca_certificate, member.removed) for member in members)
+        self.trust.set_member_list((member.domain, member.ca_certificate, member.removed) for member in members)
         self.trust.set_revoked_keys(revoked)
         self.nodes.untrusted = lane_pb2.Untrusted(
             members=[member.domain for member in members if not self.trust.is_trusted(member.domain)],
@@ -146,7 +146,7 @@ class HomeContext:
     async def ask_separate_nodes(self) -> None:
         """Ask the separate nodes, at their last addresses, for the heads that they keep; before anything is signed."""
         nodes = NodeDirectory(self.dial, self.observer)
-        for card in self.catalog.reader.own_card().nodes:
+        for card in self.catalog.reader.own_member_record().nodes:
             if card.address.partition("@")[0] != CARRIED_NODE:
                 nodes.register(
                     control_pb2.RegisterNodeRequest(federated_address=card.address, endpoints=card.endpoints)
@@ -158,7 +158,7 @@ class HomeContext:
 
     async def close(self) -> None:
         """To be closed last of all parts."""
-        await self.lanes.close()
+        await self.connections.close()
         await self.coordinators.channels.close()
         await self.paths.lines.close()
         await self.nodes.close()
@@ -186,11 +186,11 @@ def open_context(
     paths = Paths(clock, rules=config.network.path_rules())
     dial = Dialer(home_keys.coordinator, trust, paths, clock)
     nodes = NodeDirectory(dial, observer)
-    nodes.awaited = catalog.reader.own_card().nodes
+    nodes.awaited = catalog.reader.own_member_record().nodes
     nodes.draining = dict.fromkeys(home.draining(), "")
     carried = settings is not None and settings.storage_bytes and is_folder(settings.storage_path)
     heads.attach(nodes, frozenset({f"{CARRIED_NODE}@{own_domain}"} if carried else ()))
-    lanes = LanePool(dial, clock, paths)
+    connections = ConnectionPool(dial, clock, paths)
     book = PeerDirectory(catalog.reader, without_lines(home.saved_peers()), home.save_peers)
     paths.known = book.kinds
     paths.blocked = PathBlocks(home.path, clock).kinds
@@ -209,8 +209,8 @@ def open_context(
         trust=trust,
         paths=paths,
         book=book,
-        lanes=lanes,
-        coordinators=open_peer_calls(dial, book, lanes),
+        connections=connections,
+        coordinators=open_peer_calls(dial, book, connections),
         dial=dial,
         nodes=nodes,
         tickets=TicketIssuer(own_domain, home_keys.keys.signing_key, clock, catalog.reader.policy_epoch()),

@@ -12,8 +12,8 @@ from dataclasses import dataclass, field
 from collective.core.errors import Misconfigured
 from collective.daemon.coordinator.context import HomeContext
 from collective.daemon.router_ports import RouterPorts
+from collective.net.data.arrivals import Arrivals
 from collective.net.endpoints import parse_host_port
-from collective.net.lane.arrivals import Arrivals
 from collective.net.port_mapping.packets import NONCE_BYTES
 from collective.transfer.peers.line_paths import LinePaths, is_line
 from collective.transfer.peers.own_lines import OwnLines

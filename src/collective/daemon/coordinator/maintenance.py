@@ -1,4 +1,5 @@
-"""What the coordinator keeps up to date: its nodes, wrapped keys, statements, its card, the configured DataStores."""
+"""What the coordinator keeps up to date: its nodes, wrapped keys, statements, its member record, the configured
+DataStores."""
 
 from __future__ import annotations
 
@@ -13,7 +14,7 @@ from collective.catalog.datastores import MADE_AT
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.hosted import hosted_here, room_to_state
 from collective.catalog.queries.reader import Reader
-from collective.core.layout import MAX_SEALED_CHUNK_BYTES, NEWEST_CHUNK_FORMAT
+from collective.core.layout import MAX_ENCRYPTED_CHUNK_BYTES, NEWEST_CHUNK_FORMAT
 from collective.daemon.config import DataStoreConfig
 from collective.daemon.coordinator.background import at_changes, guarded
 from collective.daemon.coordinator.key_upkeep import KeyUpkeep
@@ -30,8 +31,8 @@ FURTHER_SECONDS = 10.0  # … and of those hosts for which no writer waits
 NODE_STATUS_SECONDS = 10.0
 OPENED_SECONDS = 1.0  # how often others hear of entries that are being opened
 NO_ROOM_SECONDS = 60.0  # a node that is started anew is away for a moment
-LEAST_ROOM_BYTES = 2 * MAX_SEALED_CHUNK_BYTES
-FORGET_NODES_SECONDS = 86400.0  # of running without a node that the card names
+LEAST_ROOM_BYTES = 2 * MAX_ENCRYPTED_CHUNK_BYTES
+FORGET_NODES_SECONDS = 86400.0  # of running without a node that the member record names
 
 
 @dataclass(frozen=True)
@@ -55,7 +56,7 @@ class Maintenance:
         """Work that is done once, before the rounds. While feeds are unverified nothing can be written, but reading
         works."""
         await guarded(self.catalog.observer, "datastores", lambda: self.make_datastores(configured))
-        await guarded(self.catalog.observer, "card", self.update_card)
+        await guarded(self.catalog.observer, "card", self.update_member_record)
 
     async def run(self) -> None:
         """Rounds after changes, and now and then. Ends by cancellation."""
@@ -71,7 +72,7 @@ class Maintenance:
                 keeps_absent = now - started < FORGET_NODES_SECONDS
                 await guarded(self.catalog.observer, "nodes", self.nodes.refresh)
                 await guarded(self.catalog.observer, "heads", self._compare_heads)
-                await guarded(self.catalog.observer, "card", lambda: self.update_card(keeps_absent))
+                await guarded(self.catalog.observer, "card", lambda: self.update_member_record(keeps_absent))
                 await guarded(self.catalog.observer, "keys", self.keys.tick)
             await guarded(self.catalog.observer, "tend", self._tend)
 
@@ -118,19 +119,19 @@ class Maintenance:
         if await self.placed_again.tick(self.catalog.clock.monotonic()) or changed:
             self.catalog.notifier.notify()
 
-    async def update_card(self, keeps_absent: bool = True) -> None:
+    async def update_member_record(self, keeps_absent: bool = True) -> None:
         """State in the member feed which nodes this home has and where it can be reached, when that changed.
 
-        Separate nodes that have not registered since the start stay on the card while `keeps_absent`: a coordinator
-        that was just started does not know them yet, and looks for the heads that they keep at the addresses on the
-        card.
+        Separate nodes that have not registered since the start stay on the member record while `keeps_absent`: a
+        coordinator that was just started does not know them yet, and looks for the heads that they keep at the
+        addresses on the member record.
 
         While none of them has had room for a minute, since their disks are missing or full, others may use nothing: new
         copies then go elsewhere.
         """
         if self.catalog.writer.own_feed_is_unverified():
             return  # nothing is signed now; it is said when the doubt is over
-        told, cards = self.catalog.reader.own_card(), self.nodes.cards()
+        told, cards = self.catalog.reader.own_member_record(), self.nodes.cards()
         if keeps_absent:
             known = {card.address for card in cards} | self.nodes.withdrawn
             cards += [card for card in told.nodes if card.address not in known]
@@ -156,8 +157,8 @@ class Maintenance:
         self.catalog.notifier.notify()
 
     def _free_bytes(self, card: feed_pb2.Card, pledge_bytes: int) -> int | None:
-        """What the next card is to say of the room for others; None: that is not known yet. Nodes that are started anew
-        are away for a moment: less room than stated is said when it lasts."""
+        """What the next member record is to say of the room for others; None: that is not known yet. Nodes that are
+        started anew are away for a moment: less room than stated is said when it lasts."""
         stated = card.free_bytes if card.HasField("free_bytes") else None
         room, _ = nodes_room(self.nodes.all())
         free = max(0, min(pledge_bytes - hosted_here(self.catalog.writer), room))
@@ -224,7 +225,8 @@ def _make_datastore(writer: FeedWriter, wanted: DataStoreConfig) -> None:
 
 
 def _nearly_equal(one: feed_pb2.Card, other: feed_pb2.Card) -> bool:
-    """Whether two cards say the same; a disk's capacity may differ by a twentieth, since other files lie on it too."""
+    """Whether two member records say the same; a disk's capacity may differ by a twentieth, since other files lie on it
+    too."""
     if len(one.nodes) != len(other.nodes):
         return False
     copy = feed_pb2.Card()

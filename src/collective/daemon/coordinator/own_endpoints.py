@@ -37,17 +37,17 @@ def own_endpoints(config: CoordinatorConfig, reader: Reader, settings: Listening
             )
             for endpoint in config.network.endpoints
         ]
-    if settings is None and (told := reader.own_card().endpoints):
+    if settings is None and (told := reader.own_member_record().endpoints):
         return list(told)
     host, port = parse_host_port(settings.listen if settings else config.coordinator.listen or EVERYWHERE_BY_DEFAULT)
-    lane_host, lane_port = parse_host_port(settings.lane) if settings else (host, port + 1)
-    if not port or not lane_port:
+    data_host, data_port = parse_host_port(settings.lane) if settings else (host, port + 1)
+    if not port or not data_port:
         return []  # free ones, which are not known yet
     return [
         feed_pb2.Endpoint(
             type=kind,
             grpc=join_host_port(address, port),
-            lane=join_host_port(address if lane_host in EVERYWHERE else lane_host, lane_port),
+            lane=join_host_port(address if data_host in EVERYWHERE else data_host, data_port),
         )
         for kind, address in own_addresses(host)
     ]

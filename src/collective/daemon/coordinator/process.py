@@ -13,7 +13,7 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.full_seconds import IDLE_SECONDS, sleep_about
 from collective.core.observe import Observer
-from collective.daemon.child_processes import Heirs, NodeChild
+from collective.daemon.child_processes import JournalRecoveries, NodeChild
 from collective.daemon.config import config_warnings
 from collective.daemon.coordinator.background import at_changes, periodically
 from collective.daemon.coordinator.context import CARRIED_NODE, CoordinatorSettings, HomeContext, open_context
@@ -31,9 +31,9 @@ from collective.daemon.service_manager import unit_start_line
 from collective.health.access_document import access_document
 from collective.health.shared_report import SharedReport
 from collective.identity import load_certificate
+from collective.net.data.guests import GuestService
+from collective.net.data.server import DataServer
 from collective.net.endpoints import NetworkEndpoint, parse_host_port, reached_from_here
-from collective.net.lane.guests import GuestService
-from collective.net.lane.server import LaneServer
 from collective.net.listeners import ports_named_by
 from collective.net.rpc.server import RpcServer
 from collective.web import DashboardSources, Sources
@@ -66,39 +66,39 @@ async def run_coordinator(
             observer.event("config.warning", message=warning)
         credentials = context.home_keys.coordinator
         handlers = parts.handlers()
-        server = RpcServer(handlers, context.trust, clock, observer)
+        grpc_server = RpcServer(handlers, context.trust, clock, observer)
         guests = GuestService(parts.membership.guests.answer, clock, observer)
-        lane = LaneServer(
+        server = DataServer(
             credentials,
             context.trust,
-            parts.lane_handlers(handlers),
+            parts.data_handlers(handlers),
             clock=clock,
             observer=observer,
             guests=guests,
-            calls=server.take,
+            calls=grpc_server.take,
             arrivals=parts.inbound.arrivals,
         )
         try:
             await context.ask_separate_nodes()
             parts.writing.leases.look()  # before anybody can ask for one
-            lane_host, lane_port = parse_host_port(settings.lane)
-            await server.start()
+            data_host, data_port = parse_host_port(settings.lane)
+            await grpc_server.start()
             with ports_named_by("--listen"):  # either port answers both
-                grpc_port = await lane.start(*parse_host_port(settings.listen))
-                lane_port = await lane.start(lane_host, lane_port)
+                grpc_port = await server.start(*parse_host_port(settings.listen))
+                data_port = await server.start(data_host, data_port)
             here = feed_pb2.Endpoint(
                 type="lan",
                 grpc=reached_from_here(parse_host_port(settings.listen)[0], grpc_port),
-                lane=reached_from_here(lane_host, lane_port),
+                lane=reached_from_here(data_host, data_port),
             )
             home.note_listening(here)
-            await server.start_unix(home.socket)
-            parts.inbound.adopt = lane.adopt
-            await _serve(parts, settings, here, _sources(parts, server), stop)
+            await grpc_server.start_unix(home.socket)
+            parts.inbound.adopt = server.adopt
+            await _serve(parts, settings, here, _sources(parts, grpc_server), stop)
         finally:
             await parts.storage.stop()
-            await server.stop(STOP_GRACE_SECONDS)
-            await lane.stop()
+            await grpc_server.stop(STOP_GRACE_SECONDS)
+            await server.stop()
             await parts.close()
             home.socket.unlink(missing_ok=True)
 
@@ -168,13 +168,13 @@ async def _serve(
         def begin(jobs: Jobs) -> None:
             tasks.extend(group.create_task(work(), name=name) for name, work in jobs.items())
 
-        heirs = Heirs(context.home.path, parts.writing.leases, context.clock, context.observer)
+        recoveries = JournalRecoveries(context.home.path, parts.writing.leases, context.clock, context.observer)
         begin(
             {
                 "certificates": partial(context.certificates.run, context.writer, parts.gossip.states, context.book),
                 "http": partial(parts.http.run, settings.http, context.config.coordinator.http_names, sources),
                 "home": partial(watch_home, context.home, context.catalog),
-                "heirs": heirs.run,
+                "heirs": recoveries.run,
             }
         )
         if settings.storage_bytes:
@@ -238,8 +238,8 @@ def _network_jobs(parts: CoordinatorServices, settings: CoordinatorSettings, her
         "refusals": partial(_report_refusals, parts),
     }
     if is_wanted(context.config.network.mdns, listening.host):
-        lane_port = parse_host_port(here.lane)[1]
-        jobs["mdns"] = partial(parts.local_discovery.run, listening.host, listening.port, lane_port)
+        data_port = parse_host_port(here.lane)[1]
+        jobs["mdns"] = partial(parts.local_discovery.run, listening.host, listening.port, data_port)
     return jobs
 
 

@@ -21,8 +21,8 @@ from collective.health.history import HealthHistory
 from collective.mount.journal.directory import journals_bytes, unfinished_journals
 from collective.mount.journal.segments import disk_failure
 from collective.mount.journal.space import JournalSettings
+from collective.net.data.responses import DataHandler
 from collective.net.dns import ServiceRecords
-from collective.net.lane.responses import LaneHandler
 from collective.net.processor import lacks_aes
 from collective.transfer.api.mounts import mount_handlers
 from collective.transfer.content.ticket_client import RpcTicketProvider
@@ -141,7 +141,7 @@ class Writing:
     numbers: NumberStock
     uploads: UploadService
 
-    def handlers(self, note_read: Callable[[Iterable[bytes]], None]) -> Mapping[int, LaneHandler]:
+    def handlers(self, note_read: Callable[[Iterable[bytes]], None]) -> Mapping[int, DataHandler]:
         """What mounts may call over data connections: this home's own, and those of others for their changes here.
         `note_read` takes the versions that programs read."""
         mounts = mount_handlers(
@@ -156,7 +156,7 @@ class Writing:
         return {**mounts, **lease_handlers(self.leases), **reservations}
 
     async def run(self) -> None:
-        """Send what an earlier run left staged, and keep inode numbers in stock. Ends by cancellation."""
+        """Send what an earlier run left queued, and keep inode numbers in stock. Ends by cancellation."""
 
         async def look() -> None:
             await guarded(self.submit.catalog.observer, "forwarding", self.outbox_sender.tick)

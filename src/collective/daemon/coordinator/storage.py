@@ -20,10 +20,10 @@ from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.deletion.space_service import SpaceService
 from collective.transfer.feeds.gossip_driver import GossipDriver
 from collective.transfer.feeds.page_recovery import PageRecovery
-from collective.transfer.nodes.absent_nodes import nodes_on_card
+from collective.transfer.nodes.absent_nodes import nodes_on_record
 from collective.transfer.nodes.relay import RelayService
 from collective.transfer.nodes.ticket_sessions import NodePolicy
-from collective.transfer.peers.lane_pool import LanePool
+from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.replicas.chunk_repair import ChunkRepair
 from collective.transfer.replicas.examiner import Examiner
 from collective.transfer.replicas.forwarding import Elsewhere, Forwarding
@@ -49,12 +49,12 @@ class Storage:
         clock = context.clock
         policy = NodePolicy(own_domain, context.home_keys.keys.signing_key.public_key(), tickets.policy_epoch)
         disks = disk_reader(context.home)
-        self.relay = RelayService(nodes, context.lanes, policy, clock, self._awaits_node, disks)
+        self.relay = RelayService(nodes, context.connections, policy, clock, self._awaits_node, disks)
         self.drain = NodeDrain(nodes, tickets, clock, context.observer, own_domain, context.home.note_draining)
         self.tiers = NodeTiers(catalog, nodes, self.drain)
         provider = RpcTicketProvider(coordinators)
-        holder_lanes = LanePool(context.dial, clock, context.paths)  # closed by `chunk_repair`
-        elsewhere = Elsewhere(catalog, provider, holder_lanes, clock)
+        holder_addresses = ConnectionPool(context.dial, clock, context.paths)  # closed by `chunk_repair`
+        elsewhere = Elsewhere(catalog, provider, holder_addresses, clock)
         forwarding = Forwarding(elsewhere, context.dial)
         self.copies = ReplicaSender(
             catalog, nodes, coordinators, forwarding, lambda: context.copy_rate.now(clock.wall())
@@ -67,7 +67,7 @@ class Storage:
         self.examiner = Examiner(
             catalog,
             provider,
-            holder_lanes,
+            holder_addresses,
             gossip.connected,
             tickets.may_read_now,
             context.config.coordinator.rereplicate_after,
@@ -129,7 +129,7 @@ class Storage:
 
     def _awaits_node(self) -> bool:
         registered = {str(node.address) for node in self._context.nodes.all()}
-        return bool(nodes_on_card(self._context.catalog.reader) - registered)
+        return bool(nodes_on_record(self._context.catalog.reader) - registered)
 
     def _need_room(self, needed_bytes: int) -> None:
         self.deletion.need_room()

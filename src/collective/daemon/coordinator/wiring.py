@@ -38,14 +38,14 @@ from collective.health.expected_absence import parse_machine_names
 from collective.health.report import StatusService
 from collective.health.returning_space import ReturningSpace
 from collective.identity.renewal import next_certificate
-from collective.net.lane.responses import LaneHandler
+from collective.net.data.responses import DataHandler
 from collective.net.methods import COORDINATOR_DATA, Handler, guarded
 from collective.net.processor import lacks_aes
 from collective.transfer.api.adoption import AdoptionService
 from collective.transfer.api.control import ControlService
+from collective.transfer.api.data_calls import data_calls
 from collective.transfer.api.federation import FederationService, change_handlers
 from collective.transfer.api.grants import GrantService
-from collective.transfer.api.lane_calls import lane_calls
 from collective.transfer.api.path_changes import PathChangeService
 from collective.transfer.feeds.rollback_recovery import HandBackService, RollbackRecovery, SupersededSender
 from collective.transfer.feeds.sync import EntryServer, EntryTaker
@@ -160,13 +160,13 @@ class CoordinatorServices:
         own = context.own.member_domain
         return audited(self.status.access.counted(handlers, own), self.audit, own, path_of)
 
-    def lane_handlers(self, handlers: Mapping[str, Handler]) -> Mapping[int, LaneHandler]:
+    def data_handlers(self, handlers: Mapping[str, Handler]) -> Mapping[int, DataHandler]:
         """What is answered over data connections; some of it by the same handlers as gRPC."""
         waiting, own = self.inbound.waiting.handlers(), self.context.own.member_domain
         answered = {
             **self.writing.handlers(self.storage.note_read),
             **relay_handlers(self.storage.relay),
-            **lane_calls(handlers),
+            **data_calls(handlers),
             **waiting,
         }
         return guarded(answered, COORDINATOR_DATA, own)

@@ -34,7 +34,7 @@ from collective.core.sizes import MIB
 from collective.daemon.library_client import ReadSide, dial_own_coordinator
 from collective.daemon.mount.owners_names import OwnersNames
 from collective.daemon.mount.uploads import Uploader
-from collective.mount.coordinator_interface import GiveUp, PlainContent, SealedContent, Unsent
+from collective.mount.coordinator_interface import EncryptedContent, GiveUp, PlainContent, Unsent
 from collective.mount.library_interface import Space
 from collective.net.calls import (
     AWAIT_LEVEL,
@@ -47,8 +47,8 @@ from collective.net.calls import (
     SUBMIT_TO_OWN,
     BodyMethod,
 )
-from collective.net.lane.connection import LaneConnection
-from collective.net.lane.responses import LaneCaller, LaneHandler
+from collective.net.data.connection import DataConnection
+from collective.net.data.responses import DataCaller, DataHandler
 from collective.wire import control_pb2, feed_pb2, lane_pb2, submit_pb2
 
 RENEW_SECONDS = 1.0
@@ -62,12 +62,12 @@ LEVEL_GRACE_SECONDS = 5.0
 PORTION_BYTES = 4 * MIB  # of operations in one call
 MOST_BASES = 2048  # 18 bytes each in the head of a call; with more nothing is deleted until some are sent
 CLAIMED_DIRECTORIES = 16_384  # in one call: 0.7 MB
-OPERATION_BYTES = 8 * MIB  # what the lane carries; the pages of a file of about 900 GB
+OPERATION_BYTES = 8 * MIB  # what the data connection carries; the pages of a file of about 900 GB
 _Request = TypeVar("_Request", bound=Message)
 _Reply = TypeVar("_Reply", bound=Message)
 
 
-class LaneCommitter:
+class CoordinatorClient:
     """See `mount.committing.Committer`; `run` keeps the connection. `journal` is the number of the mount's."""
 
     def __init__(self, side: ReadSide, journal: int, clock: Clock, observer: Observer) -> None:
@@ -75,7 +75,7 @@ class LaneCommitter:
         self._journal = journal
         self._clock = clock
         self._observer = observer
-        self._line: LaneConnection | None = None
+        self._line: DataConnection | None = None
         self._opened = asyncio.Event()
         self._tried = asyncio.Event()
         self._session = 0
@@ -128,11 +128,13 @@ class LaneCommitter:
     # ------------------------------------------------------------ the protocol
 
     async def submit(
-        self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation], *, exact: bool
+        self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation], *, compare_and_set: bool
     ) -> Sequence[submit_pb2.OperationOutcome]:
         outcomes: list[submit_pb2.OperationOutcome] = []
         for portion in _portions(operations):
-            request = submit_pb2.SubmitRequest(store_id=store_id, operations=portion, exact=exact, shown=exact)
+            request = submit_pb2.SubmitRequest(
+                store_id=store_id, operations=portion, exact=compare_and_set, shown=compare_and_set
+            )
             reply = await self._ask(SUBMIT_TO_OWN, request, SUBMIT_TIMEOUT_SECONDS)
             if len(reply.outcomes) != len(portion):
                 raise Unreachable(f"the coordinator answered {len(reply.outcomes)} of {len(portion)} operations")
@@ -185,7 +187,7 @@ class LaneCommitter:
         reply = await self._ask(AWAIT_LEVEL, request, patience_seconds)
         return reply.level
 
-    async def upload(self, content: PlainContent) -> SealedContent:
+    async def upload(self, content: PlainContent) -> EncryptedContent:
         try:
             return await self._uploader.upload(content)
         except CollectiveError:
@@ -233,7 +235,7 @@ class LaneCommitter:
                 # not what was asked for: a certificate that ended while this machine slept, until it is renewed
                 raise Unreachable(f"the connection to the coordinator ended: {error.message}", error.hint) from error
 
-    async def _open_line(self) -> LaneConnection:
+    async def _open_line(self) -> DataConnection:
         """The connection, waited for a moment. Raises: Unreachable."""
         if self._line is None:
             try:
@@ -247,8 +249,8 @@ class LaneCommitter:
             raise Unreachable("the connection to this home's coordinator was lost")
         return self._line
 
-    async def _connect(self, unsent: Unsent) -> LaneConnection:
-        handlers: Mapping[int, LaneHandler] = {RECALL.number: RECALL.answered_by(self._recalled)}
+    async def _connect(self, unsent: Unsent) -> DataConnection:
+        handlers: Mapping[int, DataHandler] = {RECALL.number: RECALL.answered_by(self._recalled)}
         line = await dial_own_coordinator(self._side, handlers)
         self._line = line
         self._session += 1
@@ -263,7 +265,7 @@ class LaneCommitter:
         self._opened.set()
         return line
 
-    async def _claim(self, line: LaneConnection, unsent: Sequence[tuple[bytes, int]]) -> None:
+    async def _claim(self, line: DataConnection, unsent: Sequence[tuple[bytes, int]]) -> None:
         """Say what the journal has to send; the journal counts as answered for with the last portion."""
         while True:
             portion, unsent = unsent[:CLAIMED_DIRECTORIES], unsent[CLAIMED_DIRECTORIES:]
@@ -307,7 +309,7 @@ class LaneCommitter:
             self._resting = None
             self._valid_until = min(self._valid_until, self._clock.monotonic() + self._usable_seconds)
 
-    async def _pause(self, line: LaneConnection) -> None:
+    async def _pause(self, line: DataConnection) -> None:
         """Return when the next renewal is due, or when the connection ended during a rest."""
         if self._resting is not None:
             ends = [asyncio.ensure_future(event.wait()) for event in (self._roused, line.closed)]
@@ -358,7 +360,7 @@ class LaneCommitter:
             self._valid_until = 0.0
             await line.close()
 
-    async def _recalled(self, caller: LaneCaller, request: lane_pb2.RecallRequest) -> lane_pb2.RecallReply:
+    async def _recalled(self, caller: DataCaller, request: lane_pb2.RecallRequest) -> lane_pb2.RecallReply:
         """The coordinator wants a lease back; answered when it is given up and what was changed there is submitted."""
         if caller.connection is not self._line:
             raise Refused("that lease ended with its connection")

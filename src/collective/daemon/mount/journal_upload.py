@@ -1,4 +1,5 @@
-"""Sends a journal's changes to the library: for a mount, and for the heir that sends what ended mounts left."""
+"""Sends a journal's changes to the library: for a mount, and for the recovery process that sends what ended mounts
+left."""
 
 from __future__ import annotations
 
@@ -14,7 +15,7 @@ from collective.core.clock import Clock
 from collective.core.observe import Observer
 from collective.daemon.home import Home
 from collective.daemon.library_client import ReadSide, open_read_side
-from collective.daemon.mount.coordinator_client import LaneCommitter
+from collective.daemon.mount.coordinator_client import CoordinatorClient
 from collective.daemon.runtime import LogObserver
 from collective.daemon.unsent_changes import LISTED_CHANGES, UnsentRecord
 from collective.mount.coordinator_interface import Author
@@ -34,12 +35,12 @@ BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 @contextlib.asynccontextmanager
 async def open_writer(
     home: Home, side: ReadSide, directory: Path, journal_bytes: int, clock: Clock, observer: Observer
-) -> AsyncIterator[tuple[Writer, LaneCommitter]]:
+) -> AsyncIterator[tuple[Writer, CoordinatorClient]]:
     """The writer of a mount at `directory`, and its committer, whose `run` is the caller's to keep going. Raises: Full,
     Unreachable, Conflict."""
     folder = _journals(home, JournalSettings(bound_bytes=journal_bytes), observer)
     journal = await folder.open()
-    committer = LaneCommitter(side, folder.number, clock, observer)
+    committer = CoordinatorClient(side, folder.number, clock, observer)
     writer = Writer(committer, journal, _author(side), clock, side.reader)
 
     def unsent() -> Sequence[Described]:
@@ -82,7 +83,7 @@ async def _recording_unsent(
             record.write()  # behind the journal's last record: it says what is left
 
 
-async def run_heir(home: Home, clock: Clock) -> None:
+async def recover_journals(home: Home, clock: Clock) -> None:
     """Send what mounts that are gone had not sent, and return when all of it is the library's; wait while something is
     left that is not taken.
 
@@ -96,7 +97,7 @@ async def run_heir(home: Home, clock: Clock) -> None:
     observer.event("heir.began", journal=folder.number, records=journal.unsettled_count)
     try:
         async with open_read_side(home, clock, observer) as side:
-            committer = LaneCommitter(side, folder.number, clock, observer)
+            committer = CoordinatorClient(side, folder.number, clock, observer)
             author, overlay = _author(side), Overlay(side.reader.tree)
             dirty = DirtyTable()
             write_back = WriteBack(journal, dirty, committer, side.open, author, clock, observer, overlay.settle)
@@ -116,11 +117,11 @@ async def run_heir(home: Home, clock: Clock) -> None:
     observer.event("heir.ended", journal=folder.number)
 
 
-async def _send_all(write_back: WriteBack, committer: LaneCommitter, journal: Journal, observer: Observer) -> None:
+async def _send_all(write_back: WriteBack, committer: CoordinatorClient, journal: Journal, observer: Observer) -> None:
     async with write_back, asyncio.TaskGroup() as group:
         connected = group.create_task(committer.run())
         await write_back.wait()
-        if journal.unsettled_count:  # the next start tries again; until then no mount waits for an heir
+        if journal.unsettled_count:  # the next start tries again; until then no mount waits for a recovery process
             observer.event("heir.left", records=journal.unsettled_count, reason=write_back.trouble)
             await asyncio.Event().wait()
         connected.cancel()

@@ -30,7 +30,7 @@ from collective.daemon.disk_cache import open_disk_cache
 from collective.daemon.event_loop_monitor import LoopWatch
 from collective.daemon.home import Home
 from collective.daemon.library_client import ReadSide, dial_own_coordinator, open_read_side, stay_connected
-from collective.daemon.mount.coordinator_client import LaneCommitter
+from collective.daemon.mount.coordinator_client import CoordinatorClient
 from collective.daemon.mount.journal_upload import open_writer
 from collective.daemon.mount.media_servers import MediaServers
 from collective.daemon.mount.mounting import MountOptions
@@ -45,7 +45,7 @@ from collective.mount.merged.nearest import NearestVersion
 from collective.mount.merged.tree import MergedPath, MergedTree
 from collective.mount.writer import Writer
 from collective.net.calls import EVENTS
-from collective.net.lane.connection import LaneConnection
+from collective.net.data.connection import DataConnection
 from collective.transfer.content.download import VersionSource
 from collective.wire import lane_pb2
 
@@ -71,7 +71,7 @@ class _Parts:
     clock: Clock
     observer: Observer
     writer: Writer | None = None  # None: programs can only read
-    committer: LaneCommitter | None = None
+    committer: CoordinatorClient | None = None
     pauses: Pauses = field(default_factory=Pauses)  # of background work; they end when a program reads or writes
 
 
@@ -321,23 +321,23 @@ def _write_record(record: Path, figures: dict[str, object]) -> None:
 
 
 async def _changes(side: ReadSide, changed: Callable[[], None]) -> AsyncIterator[int]:
-    """The change counter, each time it moved: reported by the coordinator's lane, else seen in the database. `changed`
-    is called then."""
+    """The change counter, each time it moved: reported by the coordinator's data connection, else seen in the database.
+    `changed` is called then."""
     counter = side.reader.change_counter()
     joined = -1
-    lane: LaneConnection | None = None
+    connection: DataConnection | None = None
     read: set[bytes] = set()
     side.fetcher.on_read = read.add
     while True:
         try:
-            if lane is None or lane.is_closed:
-                lane = await dial_own_coordinator(side)
+            if connection is None or connection.is_closed:
+                connection = await dial_own_coordinator(side)
             told = list(islice(read, MOST_TOLD))
             request = lane_pb2.EventsRequest(after=counter, read_versions=told)
             read.clear()  # a file of which the coordinator does not hear is read again
-            await EVENTS.ask(lane, request, EVENT_TIMEOUT_SECONDS)
+            await EVENTS.ask(connection, request, EVENT_TIMEOUT_SECONDS)
         except CollectiveError:
-            lane = None
+            connection = None
             await asyncio.sleep(POLL_SECONDS)
         fresh = side.reader.counters()
         if fresh.changes != counter:

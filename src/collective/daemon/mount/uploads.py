@@ -14,8 +14,8 @@ from dataclasses import dataclass
 from collective.core.clock import Clock
 from collective.core.sizes import MIB
 from collective.daemon.library_client import ReadSide
-from collective.mount.coordinator_interface import PlainContent, SealedContent
-from collective.transfer.content.node_client import NodeLane, UploadPlan
+from collective.mount.coordinator_interface import EncryptedContent, PlainContent
+from collective.transfer.content.node_client import NodeClient, UploadPlan
 from collective.transfer.content.upload import Previous, upload_content
 from collective.wire import control_pb2, feed_pb2
 
@@ -27,10 +27,10 @@ PLAN_SECONDS = 240.0  # a ticket holds for ten minutes; what begins under it mus
 
 @dataclass
 class _Plan:
-    """One plan and its lane; `users` are the uploads under way."""
+    """One plan and its data connection; `users` are the uploads under way."""
 
     reply: control_pb2.BeginUploadReply
-    lane: NodeLane
+    client: NodeClient
     plan: UploadPlan
     until: float
     left_bytes: int
@@ -62,7 +62,7 @@ class Uploader:
         self._plans: dict[bytes, _Plan] = {}
         self._gates: dict[bytes, asyncio.Lock] = {}
 
-    async def upload(self, content: PlainContent) -> SealedContent:
+    async def upload(self, content: PlainContent) -> EncryptedContent:
         """See `mount.committing.Committer.upload`."""
         async with self._plan(content.store_id, content.size_bytes) as plan:
             previous = None
@@ -70,7 +70,7 @@ class Uploader:
                 source = await self._side.fetcher.open(content.previous, for_bytes=False)
                 previous = Previous(source.layout, source.chunks)
             uploaded = await upload_content(
-                _PlainBytes(content), plan.plan, plan.lane, changed=content.changed, previous=previous
+                _PlainBytes(content), plan.plan, plan.client, changed=content.changed, previous=previous
             )
         made = feed_pb2.Content(
             size_bytes=uploaded.layout.size_bytes,
@@ -79,11 +79,11 @@ class Uploader:
             key_name=plan.reply.key_name,
             hole_bytes=uploaded.hole_bytes,
         )
-        return SealedContent(made, uploaded.layout, uploaded.pages, uploaded.key_pages, uploaded.sent_bytes)
+        return EncryptedContent(made, uploaded.layout, uploaded.pages, uploaded.key_pages, uploaded.sent_bytes)
 
     async def close(self) -> None:
         for plan in self._plans.values():
-            await plan.lane.aclose()
+            await plan.client.aclose()
         self._plans.clear()
 
     @asynccontextmanager
@@ -105,17 +105,17 @@ class Uploader:
         finally:
             plan.users -= 1
             if plan.retired and not plan.users:
-                await plan.lane.aclose()
+                await plan.client.aclose()
 
     async def _retire(self, store_id: bytes) -> None:
         plan = self._plans.pop(store_id, None)
         if plan is not None:
             plan.retired = True
             if not plan.users:
-                await plan.lane.aclose()
+                await plan.client.aclose()
 
     async def _ask(self, store_id: bytes, size_bytes: int) -> _Plan:
         limit = max(size_bytes, PLAN_BYTES)
         reply = await self._begin(store_id, limit)
         plan = UploadPlan.of(reply)
-        return _Plan(reply, NodeLane(plan, self._side.dial), plan, self._clock.monotonic() + PLAN_SECONDS, limit)
+        return _Plan(reply, NodeClient(plan, self._side.dial), plan, self._clock.monotonic() + PLAN_SECONDS, limit)

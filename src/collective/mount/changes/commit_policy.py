@@ -1,11 +1,11 @@
-"""How each change is committed: from memory, by one exact call, or journalled for its owner.
+"""How each change is committed: from memory, by one compare-and-set call, or journalled for its owner.
 
     DataStore of    change                                       goes
-    this home       names                                        under leases, else as one exact call
+    this home       names                                        under leases, else as one compare-and-set call
     this home       attributes                                   journal
     another member  create, mkdir, link, symlink, exclusively    journal, once its owner has reserved the name;
                                                                  else as the next
-    another member  no-replace, a folder into another one        exact call; its owner away: journal
+    another member  no-replace, a folder into another one        compare-and-set call; its owner away: journal
     another member  all else                                     journal
 
 A *plan* checks the tree as this mount shows it, and refuses or returns the operation. Under leases there is no `await`
@@ -60,11 +60,11 @@ class Recorder(Protocol):
         ...
 
 
-class ExactSubmit(Protocol):
+class CompareAndSet(Protocol):
     """See `mount.coordinator_interface.Committer`."""
 
     async def submit(
-        self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation], *, exact: bool
+        self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation], *, compare_and_set: bool
     ) -> Sequence[submit_pb2.OperationOutcome]: ...
 
     async def reserve_name(self, store: DataStore, operation: feed_pb2.TreeOperation) -> bool: ...
@@ -82,7 +82,7 @@ class Commits:
         overlay: Overlay,
         committed: CommittedChanges,
         leases: Leases,
-        committer: ExactSubmit,
+        committer: CompareAndSet,
         sleep: Callable[[float], Awaitable[None]],
     ) -> None:
         self._own_domain = own_domain
@@ -104,7 +104,7 @@ class Commits:
             keys = leased() if own else ()
             if not self._leases.holds(keys):
                 if not await self._acquire(keys):
-                    return await self._exact_until_reachable(store, plan())
+                    return await self._compare_and_set_until_reachable(store, plan())
                 continue  # what is seen now may ask for another one
             planned = plan()
             if planned is None:
@@ -113,9 +113,9 @@ class Commits:
                 try:
                     if exclusive and await self._record_reserved(store, planned, plan):
                         return planned[0]
-                    return await self._exact(store, planned)
+                    return await self._compare_and_set(store, planned)
                 except Unreachable:
-                    owner_away = True  # staged, and not exclusive (docs/reference/mount.md)
+                    owner_away = True  # queued, and not exclusive (docs/reference/mount.md)
                     continue
             try:
                 self._recorder.record(store, planned[0], of_directory=planned[1])
@@ -159,22 +159,24 @@ class Commits:
     async def _acquire(self, keys: Sequence[DirectoryKey]) -> bool:
         return await until_reachable(lambda: self._leases.acquire(keys), self._sleep)
 
-    async def _exact_until_reachable(self, store: DataStore, planned: Planned) -> feed_pb2.TreeOperation | None:
+    async def _compare_and_set_until_reachable(
+        self, store: DataStore, planned: Planned
+    ) -> feed_pb2.TreeOperation | None:
         async def attempt() -> bool:
-            await self._exact(store, planned)
+            await self._compare_and_set(store, planned)
             return True
 
         await until_reachable(attempt, self._sleep)
         return planned[0] if planned is not None else None
 
-    async def _exact(self, store: DataStore, planned: Planned) -> feed_pb2.TreeOperation | None:
+    async def _compare_and_set(self, store: DataStore, planned: Planned) -> feed_pb2.TreeOperation | None:
         """Have the coordinator commit it now. Raises: OSError when it no longer fits; Unreachable."""
         if planned is None:
             return None
         operation, of_directory = planned
         await self._recorder.before(store.feed_id, operation, of_directory=of_directory)
         staged = submit_pb2.StagedOperation(operation=operation)
-        (outcome,) = await self._committer.submit(store.feed_id, [staged], exact=True)
+        (outcome,) = await self._committer.submit(store.feed_id, [staged], compare_and_set=True)
         if outcome.outcome in (submit_pb2.MISSED, submit_pb2.REFUSED):
             raise OSError(outcome.errno or errno.EACCES, outcome.reason or os.strerror(outcome.errno))
         if store.owner != self._own_domain:

@@ -16,7 +16,7 @@ from collective.catalog.models import DataStore, Node
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.catalog.tree.overlay import Overlay
 from collective.core.errors import NotFound
-from collective.mount.changes.commit_policy import Commits, ExactSubmit, Planned, Recorder
+from collective.mount.changes.commit_policy import Commits, CompareAndSet, Planned, Recorder
 from collective.mount.changes.committed_changes import CommittedChanges
 from collective.mount.changes.leases import DirectoryKey, Leases
 from collective.mount.changes.operations import (
@@ -38,7 +38,7 @@ from collective.wire import feed_pb2
 MAXIMUM_NAME_BYTES = 255
 MAXIMUM_TARGET_BYTES = 4095
 SEEN_POLLS = 200
-SHOWN_POLL_SECONDS = 0.01  # between two looks whether an exact change is in the database
+SHOWN_POLL_SECONDS = 0.01  # between two looks whether a compare-and-set change is in the database
 
 
 class FilesByIno(Protocol):
@@ -68,7 +68,7 @@ class TreeChanges:
         overlay: Overlay,
         committed: CommittedChanges,
         leases: Leases,
-        committer: ExactSubmit,
+        committer: CompareAndSet,
         numbers: InodeNumbers,
         maker: OperationMaker,
         files: FilesByIno,

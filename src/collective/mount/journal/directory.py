@@ -4,9 +4,9 @@
 
 A journal belongs to the process that holds its lock (flock), which the kernel releases however that process ends.
 
-That is a mount, or the home's *heir*: a process that sends what ended mounts left and no other mount has taken over. An
-heir gives way to a mount: it writes its process into the lock file and may be ended at any moment, since the end of a
-process loses nothing.
+That is a mount, or the home's *recovery process*: a process that sends what ended mounts left and no other mount has
+taken over. An recovery process gives way to a mount: it writes its process into the lock file and may be ended at any
+moment, since the end of a process loses nothing.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ from collective.mount.journal.segments import SUFFIX, disk_failure
 from collective.mount.journal.space import JournalSettings
 
 LOOKED_AT_SECONDS = 0.02  # a process that looks at a lock has it for some microseconds
-HEIR_SECONDS = 5.0  # how long an heir that got the signal to end is waited for
+RECOVERY_SECONDS = 5.0  # how long a recovery process that got the signal to end is waited for
 POLL_SECONDS = 0.005
 PID_BYTES = 64
 
@@ -70,13 +70,13 @@ class JournalLock:
             return False
         return True
 
-    async def take(self, *, as_heir: bool) -> bool:
-        """Try to lock the journal; whether it is ours now. A mount ends an heir that has it; an heir leaves it to a
-        mount."""
-        if not await self._taken_within(LOOKED_AT_SECONDS) and (as_heir or not await self._end_heir()):
+    async def take(self, *, for_recovery: bool) -> bool:
+        """Try to lock the journal; whether it is ours now. A mount ends a recovery process that has it; a recovery
+        process leaves it to a mount."""
+        if not await self._taken_within(LOOKED_AT_SECONDS) and (for_recovery or not await self._end_recovery()):
             return False
         os.ftruncate(self._descriptor, 0)
-        if as_heir:
+        if for_recovery:
             os.pwrite(self._descriptor, f"{os.getpid()} {process_start(os.getpid())}".encode(), 0)
         return True
 
@@ -93,13 +93,13 @@ class JournalLock:
             await asyncio.sleep(POLL_SECONDS)
         return True
 
-    async def _end_heir(self) -> bool:
+    async def _end_recovery(self) -> bool:
         words = os.pread(self._descriptor, PID_BYTES, 0).split()
         if len(words) != 2 or process_start(int(words[0])) != int(words[1]):
-            return False  # a mount's; or an heir's that cannot be seen from here (another container)
+            return False  # a mount's; or a recovery process's that cannot be seen from here (another container)
         with contextlib.suppress(ProcessLookupError):
             os.kill(int(words[0]), signal.SIGTERM)
-        return await self._taken_within(HEIR_SECONDS)
+        return await self._taken_within(RECOVERY_SECONDS)
 
 
 PREFIX = "journal-"
@@ -161,18 +161,18 @@ class JournalFolder:
         Raises: Full, Unreachable, Conflict (too many mounts).
         """
         found = self._numbers()
-        locked = [taken async for taken in self._take(found, as_heir=False)]
+        locked = [taken async for taken in self._take(found, for_recovery=False)]
         if not locked:
             fresh = range(max(found, default=0) + 1, MOST_JOURNALS + 1)
-            locked = [taken async for taken in self._take(fresh, as_heir=False, most=1)]
+            locked = [taken async for taken in self._take(fresh, for_recovery=False, most=1)]
         if not locked:
             raise Conflict(f"{MOST_JOURNALS} mounts of this home are running", "unmount one")
         return await self._join(locked)
 
     async def open_left(self) -> Journal | None:
-        """As `open`, for an heir: only what ended mounts had not sent; None when nothing is left."""
+        """As `open`, for a recovery process: only what ended mounts had not sent; None when nothing is left."""
         unfinished = [number for number, taken in unfinished_journals(self._folder).items() if not taken]
-        locked = [taken async for taken in self._take(sorted(unfinished), as_heir=True)]
+        locked = [taken async for taken in self._take(sorted(unfinished), for_recovery=True)]
         return await self._join(locked) if locked else None
 
     def release(self) -> None:
@@ -184,14 +184,14 @@ class JournalFolder:
         return sorted(map(_number, self._folder.glob(PREFIX + "[0-9]*")))
 
     async def _take(
-        self, numbers: Iterable[int], *, as_heir: bool, most: int = MOST_JOURNALS
+        self, numbers: Iterable[int], *, for_recovery: bool, most: int = MOST_JOURNALS
     ) -> AsyncIterator[tuple[int, JournalLock]]:
         """Those of the journals that are free, locked, `most` of them. Raises: Full, Unreachable."""
         for number in numbers:
             if not most:
                 return
             lock = JournalLock(journal_path(self._folder, number))
-            if await lock.take(as_heir=as_heir):
+            if await lock.take(for_recovery=for_recovery):
                 most -= 1
                 yield number, lock
             else:

@@ -132,9 +132,9 @@ class BaseRecord(NamedTuple):
 
 
 class FlushRecord(NamedTuple):
-    """The exact operation that carries an inode's content up to seq `upto` (but for [keep_start, keep_end)), written
-    before it is sent. `place` is its place in the order of changes; `create_seq` the create it was merged into, or 0;
-    `last`: the file was closed, and is as long as the content."""
+    """The compare-and-set operation that carries an inode's content up to seq `upto` (but for [keep_start, keep_end)),
+    written before it is sent. `place` is its place in the order of changes; `create_seq` the create it was merged into,
+    or 0; `last`: the file was closed, and is as long as the content."""
 
     seq: int
     ino: int

@@ -6,7 +6,7 @@
 A *base* is the content that a file's extents lie on: first the one that was there when the first of them was written,
 later what the last flush made of it. It is also what the next flush expects to find. A freeze takes everything written
 so far; with `growing` (the file is still being written) it leaves out the chunk that the writer is in, so that no chunk
-is sealed twice.
+is encrypted twice.
 """
 
 from __future__ import annotations

@@ -292,15 +292,15 @@ class Contents:
                 data = bytearray(frozen.size_bytes)
                 await plain.read(0, memoryview(data))
                 return self._staged(frozen, feed_pb2.Content(size_bytes=len(data), inline=bytes(data)))
-            sealed = await self._committer.upload(
+            encrypted = await self._committer.upload(
                 PlainContent(frozen.store_id, frozen.size_bytes, plain.read, frozen.changed(), frozen.previous)
             )
         finally:
             await plain.close()
-        staged = self._staged(frozen, sealed.content)
-        staged.layout.CopyFrom(sealed.layout)
-        staged.pages.extend(sealed.pages)
-        staged.key_pages.extend(sealed.key_pages)
+        staged = self._staged(frozen, encrypted.content)
+        staged.layout.CopyFrom(encrypted.layout)
+        staged.pages.extend(encrypted.pages)
+        staged.key_pages.extend(encrypted.key_pages)
         return staged
 
     def _staged(self, frozen: Frozen, content: feed_pb2.Content) -> submit_pb2.StagedOperation:

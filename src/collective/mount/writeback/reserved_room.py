@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from collective.core.layout import INLINE_LIMIT_BYTES, MAX_CHUNK_SIZE_BYTES, sealed_size
+from collective.core.layout import INLINE_LIMIT_BYTES, MAX_CHUNK_SIZE_BYTES, encrypted_size
 
 
 @dataclass(slots=True)
@@ -92,4 +92,4 @@ def _stored_size(size_bytes: int) -> int:
     if size_bytes <= INLINE_LIMIT_BYTES:
         return 0
     chunks, rest = divmod(size_bytes, MAX_CHUNK_SIZE_BYTES)
-    return chunks * sealed_size(MAX_CHUNK_SIZE_BYTES) + (sealed_size(rest) if rest else 0)
+    return chunks * encrypted_size(MAX_CHUNK_SIZE_BYTES) + (encrypted_size(rest) if rest else 0)

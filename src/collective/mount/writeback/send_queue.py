@@ -33,7 +33,7 @@ from collective.mount.writeback.ordering import Keys, Schedule
 from collective.wire import feed_pb2, submit_pb2
 
 BATCH_OPERATIONS = 512  # what the coordinator commits in one transaction
-BATCH_BYTES = 4 << 20  # a lane's message holds 8 MiB, and the last operation may bring pages along
+BATCH_BYTES = 4 << 20  # a data connection's message holds 8 MiB, and the last operation may bring pages along
 QUIET_SECONDS = 0.02
 LONGEST_SECONDS = 1.0
 HOLD_SECONDS = 30.0  # 3 GB at 100 MB/s; others see names late by as much while large files are copied
@@ -269,7 +269,7 @@ class StoreQueue:
         while True:
             try:
                 self._write_down()
-                outcomes = await self._committer.submit(self._store_id, operations, exact=False)
+                outcomes = await self._committer.submit(self._store_id, operations, compare_and_set=False)
             except FOR_GOOD as error:
                 return error.bare()
             except CollectiveError as error:

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from math import inf
 
 from collective.core.errors import Full
-from collective.core.layout import INLINE_LIMIT_BYTES, MAX_CHUNK_SIZE_BYTES, sealed_size
+from collective.core.layout import INLINE_LIMIT_BYTES, MAX_CHUNK_SIZE_BYTES, encrypted_size
 from collective.core.sizes import format_shortfall
 from collective.mount.library_interface import Space
 from collective.mount.writeback.reserved_room import ReservedRoom
@@ -130,7 +130,7 @@ def _stored_bytes(chunks: int, with_last: bool, size_bytes: int) -> int:
     if size_bytes <= INLINE_LIMIT_BYTES:
         return 0
     rest = size_bytes % CHUNK
-    return (chunks - with_last) * sealed_size(CHUNK) + (sealed_size(rest) if with_last and rest else 0)
+    return (chunks - with_last) * encrypted_size(CHUNK) + (encrypted_size(rest) if with_last and rest else 0)
 
 
 class StorageNeed:

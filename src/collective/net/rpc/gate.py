@@ -1,6 +1,6 @@
 """Stands between other components and the gRPC library's server, and knows who calls before that server gets a byte.
 
-    caller --TLS 1.3, ALPN h2--> LaneServer --> gate --plain HTTP/2, a socket that has no name any more--> gRPC
+    caller --TLS 1.3, ALPN h2--> DataServer --> gate --plain HTTP/2, a socket that has no name any more--> gRPC
 
 The library alone would give memory to whoever shows a certificate of the federation, also to a member who was removed,
 and wait for silent callers for two minutes. The gate counts connections by member, and follows the frames of HTTP/2 to

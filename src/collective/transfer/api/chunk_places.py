@@ -10,7 +10,7 @@ from dataclasses import dataclass
 
 from collective.catalog import Catalog, Inline, VersionReference
 from collective.core.errors import Refused, Unreachable
-from collective.core.layout import decode_page, sealed_size
+from collective.core.layout import decode_page, encrypted_size
 from collective.net.methods import Caller
 from collective.transfer.api.control import domain_meant
 from collective.transfer.nodes.directory import NodeDirectory
@@ -80,7 +80,7 @@ class ChunkPlaces:
 
     async def _add_page(self, reply: control_pb2.ShowChunksReply, version: VersionReference, page: bytes) -> None:
         chunks = decode_page(page)
-        stored = [(chunk.id, sealed_size(chunk.size_bytes)) for chunk in chunks if chunk.id is not None]
+        stored = [(chunk.id, encrypted_size(chunk.size_bytes)) for chunk in chunks if chunk.id is not None]
         on_nodes: list[Set[bytes]] = []
         for node in self.nodes.all():
             try:

@@ -43,7 +43,7 @@ INLINE_SECONDS = 0.5  # for the own node; the caller can ask it itself
 BEGINNINGS_BYTES = 2 * MIB  # in one answer: the first bytes of 16 to 32 files
 BEGINNINGS_SECONDS = 2.0  # the files are not opened yet, so no program waits
 ReadChunks = Callable[[str, Sequence[tuple[ChunkReference, int]]], Awaitable[list[tuple[bytes, bytes]]]]
-"""(member that asks, chunks and how many segments of each) -> their hash lists and first sealed segments, from own
+"""(member that asks, chunks and how many segments of each) -> their hash lists and first encrypted segments, from own
 nodes; empty for what is not at hand."""
 
 
@@ -104,8 +104,8 @@ class FederationService:
             )
             reply.readers.extend(one for one in others if self.tickets.may_read_now(one, layout.layout_hash))
         if request.with_content if _is_small(layout) else request.with_beginning:
-            for _, hashes, sealed in await self._beginnings(identity.member_domain, [reply], INLINE_SECONDS):
-                reply.hashes, reply.sealed = hashes, sealed
+            for _, hashes, encrypted in await self._beginnings(identity.member_domain, [reply], INLINE_SECONDS):
+                reply.hashes, reply.sealed = hashes, encrypted
         return reply
 
     async def open_versions(
@@ -137,9 +137,9 @@ class FederationService:
             await asyncio.sleep(0)
         if request.with_beginnings and caller.attached is not None:
             given = [opened for opened in reply.versions if opened.signed_ticket]
-            for opened, hashes, sealed in await self._beginnings(identity.member_domain, given, BEGINNINGS_SECONDS):
-                opened.hashes, opened.sealed_bytes = hashes, len(sealed)
-                caller.attached.append(sealed)
+            for opened, hashes, encrypted in await self._beginnings(identity.member_domain, given, BEGINNINGS_SECONDS):
+                opened.hashes, opened.sealed_bytes = hashes, len(encrypted)
+                caller.attached.append(encrypted)
         return reply
 
     def _opened(
@@ -166,8 +166,8 @@ class FederationService:
     async def _beginnings(
         self, member: str, replies: Sequence[control_pb2.OpenVersionReply], timeout_seconds: float
     ) -> list[tuple[control_pb2.OpenVersionReply, bytes, bytes]]:
-        """(answer, the first chunk's hash list, first sealed segments), where they are at hand; of a small version all
-        segments."""
+        """(answer, the first chunk's hash list, first encrypted segments), where they are at hand; of a small version
+        all segments."""
         wanted: list[tuple[control_pb2.OpenVersionReply, ChunkReference, int]] = []
         size_bytes = 0
         for reply in replies:
@@ -187,11 +187,12 @@ class FederationService:
         return [(reply, *beginning) for (reply, _, _), beginning in zip(wanted, found, strict=True) if beginning[1]]
 
     def _locations(self) -> list[control_pb2.NodeLocation]:
-        """Our nodes, and this coordinator last: its lane passes on what a node's lane cannot be reached for."""
+        """Our nodes, and this coordinator last: its data connection passes on what a node's data connection cannot be
+        reached for."""
         nodes = self.nodes.locations_to_read()
-        lanes = [endpoint.lane for endpoint in ordered(self.endpoints) if endpoint.lane]
-        if nodes and lanes:
-            nodes.append(control_pb2.NodeLocation(address=str(self.own_address), lane_addresses=lanes))
+        addresses = [endpoint.lane for endpoint in ordered(self.endpoints) if endpoint.lane]
+        if nodes and addresses:
+            nodes.append(control_pb2.NodeLocation(address=str(self.own_address), lane_addresses=addresses))
         return nodes
 
     async def fetch_pages(self, caller: Caller, request: control_pb2.FetchPagesRequest) -> control_pb2.FetchPagesReply:

@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 from collective.catalog.change_notifier import ChangeNotifier
 from collective.net.calls import AWAIT_LEVEL, BEGIN_UPLOAD, EVENTS, LEASE_OWN_NUMBERS, SUBMIT_TO_OWN
-from collective.net.lane.responses import LaneCaller, LaneHandler
+from collective.net.data.responses import DataCaller, DataHandler
 from collective.transfer.writes.commit_service import CommitService
 from collective.transfer.writes.lease_service import LeaseService
 from collective.transfer.writes.number_stock import NumberStock
@@ -29,29 +29,29 @@ def mount_handlers(
     numbers: NumberStock,
     uploads: UploadService,
     note_read: Callable[[Iterable[bytes]], None],
-) -> Mapping[int, LaneHandler]:
+) -> Mapping[int, DataHandler]:
     """The handlers, for clients and the coordinator of this member alone (net/methods)."""
 
-    async def events(caller: LaneCaller, request: lane_pb2.EventsRequest) -> lane_pb2.EventsReply:
+    async def events(caller: DataCaller, request: lane_pb2.EventsRequest) -> lane_pb2.EventsReply:
         note_read(request.read_versions)
         return lane_pb2.EventsReply(counter=await notifier.wait_past(request.after, EVENT_WAIT_SECONDS))
 
-    async def hand_in(caller: LaneCaller, request: submit_pb2.SubmitRequest) -> submit_pb2.SubmitReply:
+    async def hand_in(caller: DataCaller, request: submit_pb2.SubmitRequest) -> submit_pb2.SubmitReply:
         session = leases.session_of(caller)
         return await submit.submit(
-            request.store_id, request.operations, exact=request.exact, session=session, shown=request.shown
+            request.store_id, request.operations, compare_and_set=request.exact, session=session, shown=request.shown
         )
 
     async def lease_numbers(
-        caller: LaneCaller, request: submit_pb2.LeaseNumbersRequest
+        caller: DataCaller, request: submit_pb2.LeaseNumbersRequest
     ) -> submit_pb2.LeaseNumbersReply:
         taken = await numbers.take(request.store_id, request.count)
         return submit_pb2.LeaseNumbersReply(first=taken.start, count=len(taken))
 
-    async def begin_upload(caller: LaneCaller, request: control_pb2.BeginUploadRequest) -> control_pb2.BeginUploadReply:
+    async def begin_upload(caller: DataCaller, request: control_pb2.BeginUploadRequest) -> control_pb2.BeginUploadReply:
         return await uploads.begin(uploads.catalog.reader.store(request.store_id), request)
 
-    async def await_level(caller: LaneCaller, request: control_pb2.AwaitLevelRequest) -> control_pb2.AwaitLevelReply:
+    async def await_level(caller: DataCaller, request: control_pb2.AwaitLevelRequest) -> control_pb2.AwaitLevelReply:
         request.timeout_milliseconds = min(request.timeout_milliseconds, int(LEVEL_WAIT_SECONDS * 1000))
         return await uploads.await_level(request)
 

@@ -1,10 +1,10 @@
 """Changes by path that a home's owner asks for, in every DataStore that the home may write to. Rows of `Control`.
 
 The catalogue plans a request into operations; they are submitted like a mount's. A person waits for the answer, so
-changes of names are made as exact ones: what no longer fits is an error that says so. Files put into another member's
-DataStore are staged at once, many on the way together, and the owner's answer is waited for. While the owner is away
-every change is staged, and the reply says that. Planning and staging is one step per DataStore, so that the next plan
-sees the last one.
+changes of names are made as compare-and-set ones: what no longer fits is an error that says so. Files put into another
+member's DataStore are queued at once, many on the way together, and the owner's answer is waited for. While the owner
+is away every change is queued, and the reply says that. Planning and queueing is one step per DataStore, so that the
+next plan sees the last one.
 """
 
 from __future__ import annotations
@@ -52,7 +52,7 @@ class PathChangeService:
     own_address: FederatedAddress
     gates: dict[bytes, asyncio.Lock] = field(
         default_factory=dict
-    )  # store id -> held while a change is planned and staged
+    )  # store id -> held while a change is planned and queued
     warnings: Callable[[], Iterable[str]] = tuple
     """What whoever stores something here has to know."""
 
@@ -179,7 +179,7 @@ class PathChangeService:
     async def _ask_owner(
         self, request: control_pb2.CommitRequest, store: DataStore, actor: str
     ) -> control_pb2.CommitReply:
-        """Ask the owner of another member's DataStore, or of an own unverified one; stage what cannot be asked now.
+        """Ask the owner of another member's DataStore, or of an own unverified one; queue what cannot be asked now.
         Wait for the owner's answer while it may come soon; what it refuses then is not kept.
 
         Raises: _NothingDone.
@@ -193,7 +193,7 @@ class PathChangeService:
             if request.WhichOneof("change") not in ("put_file", "put_many"):
                 with contextlib.suppress(Unreachable):
                     await self._ask(store, left, reply)
-            staged = [await self.submit.stage(store, part) for part in left]
+            staged = [await self.submit.enqueue(store, part) for part in left]
         answers = [await changes.reply() for changes in staged]
         try:
             for answer in answers:
@@ -210,7 +210,7 @@ class PathChangeService:
     ) -> None:
         """Have the parts done in order, and remove each from `left`. Raises: Unreachable, and as `_judge`."""
         while left:
-            answer = await self.submit.submit(store.feed_id, left[0], exact=True)
+            answer = await self.submit.submit(store.feed_id, left[0], compare_and_set=True)
             self._judge(answer, reply)
             left.popleft()
 
@@ -308,7 +308,7 @@ class PathChangeService:
         return f"collective datastore grant {path} {rights} {member_identity(self.own_address.domain)}"
 
     def _check_may_write(self, store: DataStore, path: bytes) -> None:
-        """Check the right before anything is encrypted, sent or staged in vain. Raises: Refused."""
+        """Check the right before anything is encrypted, sent or queued in vain. Raises: Refused."""
         if not self.numbers.may_write(store, path):
             shown = store.path.decode(errors="replace")
             raise Refused(

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from collective.catalog import VersionReference
-from collective.core.layout import CHUNKS_PER_PAGE, SEALED_SEGMENT_BYTES, VersionLayout
+from collective.core.layout import CHUNKS_PER_PAGE, ENCRYPTED_SEGMENT_BYTES, VersionLayout
 from collective.transfer.content.disk_cache import DiskCache, run_of
 from collective.transfer.content.version_pages import VersionPages
 
@@ -24,12 +24,12 @@ class CachedVersion:
         """Whether the disk knew nothing of it when it was opened, and nothing was taken since."""
 
     async def pages(self, index: int, *, is_last: bool = False) -> tuple[bytes, bytes] | None:
-        """The public and the sealed page of that index, not verified. `is_last`: no holder can be asked."""
+        """The public and the encrypted page of that index, not verified. `is_last`: no holder can be asked."""
         return await self._cache.pages(self._names[index], is_last=is_last)
 
-    def keep_pages(self, index: int, public: bytes, sealed: bytes) -> None:
+    def keep_pages(self, index: int, public: bytes, encrypted: bytes) -> None:
         """Take verified pages that a holder sent."""
-        self._cache.keep_pages(self._names[index], public, sealed)
+        self._cache.keep_pages(self._names[index], public, encrypted)
 
     def forget_pages(self, index: int) -> None:
         """Those that are here are damaged: the next that are taken replace them."""
@@ -58,14 +58,14 @@ class CachedVersion:
         chunk_id: bytes,
         first: int,
         hashes: bytes,
-        sealed: memoryview,
+        encrypted: memoryview,
         written: Callable[[], None] = lambda: None,
     ) -> None:
         """Take the verified segments that a holder sent, from `first` on, and the chunk's hash list. `written` is
-        called once `sealed` is not needed any more."""
+        called once `encrypted` is not needed any more."""
         self.is_empty = False
         index = chunk_index // CHUNKS_PER_PAGE
         if (page := self._pages.known(index)) is not None:
-            self._cache.keep_pages(self._names[index], page.public, page.sealed)
-        run = run_of(self._layout, chunk_index, chunk_id, first, -(-len(sealed) // SEALED_SEGMENT_BYTES))
-        self._cache.keep(run, hashes, sealed, written)
+            self._cache.keep_pages(self._names[index], page.public, page.encrypted)
+        run = run_of(self._layout, chunk_index, chunk_id, first, -(-len(encrypted) // ENCRYPTED_SEGMENT_BYTES))
+        self._cache.keep(run, hashes, encrypted, written)

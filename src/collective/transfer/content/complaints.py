@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collective.core.errors import CollectiveError
-from collective.core.layout import SEALED_SEGMENT_BYTES
+from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 from collective.core.observe import Observer
 from collective.core.tasks import Tasks
 from collective.transfer.content.holder import Holder
@@ -38,7 +38,7 @@ class Complaints:
         await self._under_way.cancel()
 
     async def _ask_to_check(self, holder: Holder, wanted: WantedRun) -> None:
-        buffer = memoryview(bytearray(SEALED_SEGMENT_BYTES))
+        buffer = memoryview(bytearray(ENCRYPTED_SEGMENT_BYTES))
         try:
             await holder.read(wanted.chunk_id, wanted.page_index, wanted.page, 0, 1, buffer, hashes=False, check=True)
         except CollectiveError as error:

@@ -26,7 +26,7 @@ from collective.core.sizes import MIB
 from collective.core.tasks import finish
 
 PATIENCE_SECONDS = 0.3
-SHUNNED_SECONDS = 10.0
+BACK_OFF_SECONDS = 10.0
 QUEUE_BYTES = 32 * MIB
 READERS = 4
 ROOM_SECONDS = 60.0  # how often it is looked whether others filled the disk
@@ -87,15 +87,15 @@ class DiskCache:
         asked, so a slow disk is waited for."""
         if self._is_closed or (self._clock.monotonic() < self._not_before and not is_last):
             return 0
-        buffer = self._memory.take(run.sealed_bytes)
+        buffer = self._memory.take(run.encrypted_bytes)
         claim = threading.Lock()  # who has it may write to `out`, or keep the other from it
 
         def read() -> int:
-            sealed = memoryview(buffer)[: run.sealed_bytes]
-            hashes = self._files.load(run, sealed)
+            encrypted = memoryview(buffer)[: run.encrypted_bytes]
+            hashes = self._files.load(run, encrypted)
             if not hashes or not claim.acquire(blocking=False):
                 return 0
-            return open_found(run, key, hashes, sealed, out)
+            return open_found(run, key, hashes, encrypted, out)
 
         reading = asyncio.get_running_loop().run_in_executor(self._readers, read)
         reading.add_done_callback(lambda _: self._memory.give_back(buffer))
@@ -103,7 +103,7 @@ class DiskCache:
             done, _ = await asyncio.wait([reading], timeout=None if is_last else PATIENCE_SECONDS)
             if not done:
                 if claim.acquire(blocking=False):
-                    self._not_before = self._clock.monotonic() + SHUNNED_SECONDS
+                    self._not_before = self._clock.monotonic() + BACK_OFF_SECONDS
                     self._observer.event("cache.slow", folder=str(self._files.folder))
                     return 0
                 await asyncio.wait([reading])
@@ -117,11 +117,11 @@ class DiskCache:
         return found
 
     def has(self, page: bytes) -> bool:
-        """Whether something of the version that has this sealed page was cached, as far as this process knows."""
+        """Whether something of the version that has this encrypted page was cached, as far as this process knows."""
         return page in self._names
 
     async def pages(self, name: bytes, *, is_last: bool = False) -> tuple[bytes, bytes] | None:
-        """The public page and the sealed one of that name, not verified. Another process may have cached them.
+        """The public page and the encrypted one of that name, not verified. Another process may have cached them.
         `is_last`: as in `fill`."""
         if self._is_closed or (self._clock.monotonic() < self._not_before and not is_last):
             return None
@@ -150,20 +150,20 @@ class DiskCache:
         if self._queued_bytes > left_bytes or not left_bytes:
             await asyncio.get_running_loop().run_in_executor(self._writer, lambda: None)
 
-    def keep(self, run: CachedRun, hashes: bytes, sealed: memoryview, written: Callable[[], None]) -> None:
-        """Write verified segments some time. `written` is called once `sealed` is not needed any more."""
-        if self._is_closed or self._queued_bytes + len(sealed) > QUEUE_BYTES:
+    def keep(self, run: CachedRun, hashes: bytes, encrypted: memoryview, written: Callable[[], None]) -> None:
+        """Write verified segments some time. `written` is called once `encrypted` is not needed any more."""
+        if self._is_closed or self._queued_bytes + len(encrypted) > QUEUE_BYTES:
             written()
             return
-        self._write(len(sealed), partial(self._files.write, run, hashes, sealed), written)
+        self._write(len(encrypted), partial(self._files.write, run, hashes, encrypted), written)
 
-    def keep_pages(self, name: bytes, public: bytes, sealed: bytes) -> None:
+    def keep_pages(self, name: bytes, public: bytes, encrypted: bytes) -> None:
         """Write a version's pages, without which its chunks are of no use while the holders are away."""
         if self._is_closed or name in self._names or self._queued_bytes > QUEUE_BYTES:
             return
         if len(self._names) < MOST_NAMES:
             self._names.add(name)
-        self._write(len(public) + len(sealed), partial(self._files.write_pages, name, public, sealed))
+        self._write(len(public) + len(encrypted), partial(self._files.write_pages, name, public, encrypted))
 
     def _write(self, size_bytes: int, write: Callable[[], int], written: Callable[[], None] = lambda: None) -> None:
         def write_in_limits() -> None:

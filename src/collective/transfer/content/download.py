@@ -25,7 +25,7 @@ from collective.core.layout import (
     SEGMENT_BYTES,
     ChunkReference,
     VersionLayout,
-    sealed_size,
+    encrypted_size,
     segment_count,
     stretches,
 )
@@ -44,11 +44,11 @@ from collective.transfer.content.segment_runs import ArrivedRun, WantedRun
 from collective.transfer.content.short_reads import KnownChunk, ShortReads
 from collective.transfer.content.version_holders import ORDER_SECONDS, VersionHolders
 from collective.transfer.content.version_pages import VersionPages
-from collective.transfer.peers.lane_pool import LanePool
+from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.wire import control_pb2
 
 AHEAD = 2  # tickets of so many holders are fetched ahead
-SHUNNED_SECONDS = 10.0  # a holder that failed or stalled is asked last for so long
+BACK_OFF_SECONDS = 10.0  # a holder that failed or stalled is asked last for so long
 HASH_LISTS_KEPT = 256  # 4 KiB each: a gigabyte or two of film
 LOST_SECONDS = 270.0  # a copy that no home reports counts as away for so long: a mount waits half a minute for it
 SPARE_BYTES = 32 * MIB
@@ -63,12 +63,12 @@ class Fetcher:
 
     reader: VersionFacts
     provider: TicketProvider
-    lanes: LanePool
+    connections: ConnectionPool
     own_domain: str
     clock: Clock
     observer: Observer
     served: Counter[str] = field(default_factory=Counter)  # plain bytes by member
-    shunned: dict[str, float] = field(default_factory=dict)  # member -> monotonic time until
+    backed_off: dict[str, float] = field(default_factory=dict)  # member -> monotonic time until
     rates: dict[str, LineRate] = field(default_factory=dict)  # by member, of those that are far
     memory: BufferPool = field(default_factory=lambda: BufferPool(SPARE_BYTES))
     disks: DiskReader | None = None  # of this home's nodes, where they are on this machine
@@ -77,16 +77,16 @@ class Fetcher:
 
     def __post_init__(self) -> None:
         self.absences, self.own_disk = Absences(self.clock), OwnDisk(self.disks, self.clock)
-        self.short_reads = ShortReads(self.clock.monotonic, self.served, partial(self.shun, reason="it is silent"))
+        self.short_reads = ShortReads(self.clock.monotonic, self.served, partial(self.back_off, reason="it is silent"))
 
-    def shun(self, holder: Holder, reason: str) -> None:
+    def back_off(self, holder: Holder, reason: str) -> None:
         """Ask this member last for a while, because of `reason`."""
-        self.shunned[holder.domain] = self.clock.monotonic() + SHUNNED_SECONDS
+        self.backed_off[holder.domain] = self.clock.monotonic() + BACK_OFF_SECONDS
         self.observer.event("fetch.holder_left", holder=holder.domain, reason=reason)
 
     def failed(self, holder: Holder, error: CollectiveError) -> None:
         self.absences.failed(holder.domain, error)
-        self.shun(holder, error.message)
+        self.back_off(holder, error.message)
 
     def rate_of(self, domain: str) -> LineRate | None:
         """What the line to this member carries, if it is far. A near one that is slow has a busy processor or disk."""
@@ -120,7 +120,7 @@ class Fetcher:
             return None
         if self.has_cached(reference):
             return VersionSource(self, reference, key)
-        if issuer is None or self.shunned.get(issuer, 0.0) > self.clock.monotonic():
+        if issuer is None or self.backed_off.get(issuer, 0.0) > self.clock.monotonic():
             return None
         source = VersionSource(self, reference, key)
         return source if source.prepare_at_once(issuer) else None
@@ -131,7 +131,7 @@ class Fetcher:
 
     async def close(self) -> None:
         self.short_reads.close()
-        await self.lanes.close()
+        await self.connections.close()
 
 
 class VersionSource:
@@ -149,8 +149,8 @@ class VersionSource:
             reference,
             fetcher.reader,
             fetcher.provider,
-            fetcher.lanes,
-            fetcher.shunned,
+            fetcher.connections,
+            fetcher.backed_off,
             fetcher.own_domain,
             fetcher.clock,
         )
@@ -196,7 +196,7 @@ class VersionSource:
         holder = self._holders.of(issuer)
         if (ahead := holder.take_ahead()) is None:
             return False
-        self._learn(holder, ahead.ticket, ahead.sealed)
+        self._learn(holder, ahead.ticket, ahead.encrypted)
         self._holders.use(holder)
         return True
 
@@ -215,11 +215,11 @@ class VersionSource:
             self._learn(holder, opened, opened.sealed)
             opened.sealed = b""
 
-    def _learn(self, holder: Holder, opened: control_pb2.OpenVersionReply, sealed: bytes) -> None:
+    def _learn(self, holder: Holder, opened: control_pb2.OpenVersionReply, encrypted: bytes) -> None:
         """Keep what came with a ticket."""
         self._pages.learn(opened)
-        if sealed:
-            self._beginning = Beginning(holder, opened.hashes, sealed)
+        if encrypted:
+            self._beginning = Beginning(holder, opened.hashes, encrypted)
 
     @property
     def is_idle(self) -> bool:
@@ -244,16 +244,16 @@ class VersionSource:
         reasons = []
         for holder in self._holders.all():
             try:
-                public, sealed = await self._fetcher.provider.fetch_pages(
+                public, encrypted = await self._fetcher.provider.fetch_pages(
                     holder.domain, self._reference.store_id, self._reference.version_id, names
                 )
-                take(public, sealed)
+                take(public, encrypted)
             except CollectiveError as error:
                 self._fetcher.failed(holder, error)
                 reasons.append(f"{holder.domain}: {error.message}")
             else:
                 if self._cached is not None:
-                    self._cached.keep_pages(index, public, sealed)
+                    self._cached.keep_pages(index, public, encrypted)
                 return
         self._check_right()
         if not await self._take_cached(index, take, is_last=True):
@@ -306,7 +306,7 @@ class VersionSource:
             return False
         self._hashes[chunk_id] = hashes
         if self._cached is not None:
-            self._cached.keep(0, chunk_id, 0, hashes, memoryview(beginning.sealed)[: sealed_size(len(out))])
+            self._cached.keep(0, chunk_id, 0, hashes, memoryview(beginning.encrypted)[: encrypted_size(len(out))])
         self._count(beginning.holder, len(out))
         return True
 
@@ -428,7 +428,7 @@ class VersionSource:
                 done, _ = await asyncio.wait(running, timeout=patience, return_when=asyncio.FIRST_COMPLETED)
                 if not done:
                     for holder in running.values():
-                        self._fetcher.shun(holder, "it is silent")
+                        self._fetcher.back_off(holder, "it is silent")
                     next_holder = waiting.pop(0)
                     running[asyncio.create_task(self._read(next_holder, wanted))] = next_holder
                 for task in done:
@@ -457,11 +457,11 @@ class VersionSource:
             raise Refused("this home may not read that DataStore any more", "its owner can grant READ again")
 
     async def _read(self, holder: Holder, wanted: WantedRun) -> ArrivedRun:
-        """Read sealed bytes from one holder into a buffer of their own, which goes with the result."""
+        """Read encrypted bytes from one holder into a buffer of their own, which goes with the result."""
         ask_hashes = wanted.chunk_id not in self._hashes
         list_bytes = HASH_BYTES * segment_count(wanted.size_bytes) if ask_hashes else 0
-        buffer = self._fetcher.memory.take(list_bytes + wanted.sealed_bytes())
-        into = memoryview(buffer)[: list_bytes + wanted.sealed_bytes()]
+        buffer = self._fetcher.memory.take(list_bytes + wanted.encrypted_bytes())
+        into = memoryview(buffer)[: list_bytes + wanted.encrypted_bytes()]
         ask = partial(holder.read, *wanted.place(), into, hashes=ask_hashes)
         if holder.domain == self._fetcher.own_domain:
             ask = partial(self._fetcher.own_disk.read, ask, self._may_read, wanted, into, hashes=ask_hashes)
@@ -472,7 +472,7 @@ class VersionSource:
         except CollectiveError:
             self._fetcher.memory.give_back(buffer)
             raise
-        if hash_bytes != list_bytes or got != list_bytes + wanted.sealed_bytes():
+        if hash_bytes != list_bytes or got != list_bytes + wanted.encrypted_bytes():
             self._fetcher.memory.give_back(buffer)
             raise Corrupt("the answer has another length than was asked for")
         if rate is not None:
@@ -486,24 +486,24 @@ class VersionSource:
             view = memoryview(arrived.buffer)
             if arrived.list_bytes:
                 hashes = bytes(view[: arrived.list_bytes])
-                verify_hashes(wanted.chunk_id, hashes, sealed_size(wanted.size_bytes))
+                verify_hashes(wanted.chunk_id, hashes, encrypted_size(wanted.size_bytes))
                 self._hashes[wanted.chunk_id] = hashes
             else:
                 hashes = self._hashes.get(wanted.chunk_id, b"")
                 if not hashes:
                     raise Unreachable("the chunk's hash list was dropped meanwhile; it is asked again")
             part = hashes[wanted.first * HASH_BYTES : (wanted.first + wanted.count) * HASH_BYTES]
-            sealed = view[arrived.list_bytes : arrived.list_bytes + wanted.sealed_bytes()]
+            encrypted = view[arrived.list_bytes : arrived.list_bytes + wanted.encrypted_bytes()]
             if wanted.count <= SMALL_SEGMENTS:
-                wanted.open(sealed, part, out)  # in less time than a thread is woken
+                wanted.open(encrypted, part, out)  # in less time than a thread is woken
             else:
-                decrypting = asyncio.get_running_loop().run_in_executor(None, wanted.open, sealed, part, out)
+                decrypting = asyncio.get_running_loop().run_in_executor(None, wanted.open, encrypted, part, out)
                 await finish(decrypting)  # both buffers are others' once this call was cancelled
             self._count(holder, len(out))
             self._fetcher.absences.answered(holder.domain)
             if self._cached is not None and holder.domain != self._fetcher.own_domain:
                 is_kept = True
-                self._cached.keep(wanted.chunk_index, wanted.chunk_id, wanted.first, hashes, sealed, give_back)
+                self._cached.keep(wanted.chunk_index, wanted.chunk_id, wanted.first, hashes, encrypted, give_back)
         finally:
             if not is_kept:
                 give_back()

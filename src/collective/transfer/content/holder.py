@@ -14,10 +14,10 @@ from typing import Protocol
 from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, NotFound, Refused, Unreachable
-from collective.net.lane.connection import LaneConnection
-from collective.transfer.content.routes import NodeRoute, Route, ShownLane, StreamRoute, WantedSegments
+from collective.net.data.connection import DataConnection
+from collective.transfer.content.routes import NodeRoute, Route, StreamRoute, TicketedConnection, WantedSegments
 from collective.transfer.content.tickets_ahead import TicketAhead
-from collective.transfer.peers.lane_pool import LanePool
+from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 SMALL_SEGMENTS = 4
@@ -76,19 +76,19 @@ class TicketProvider(Protocol):
     async def read_segments(
         self, holder_domain: str, request: control_pb2.ReadSegmentsRequest, into: memoryview
     ) -> tuple[int, int]:
-        """Where no lane can be dialled: as `Holder.read`."""
+        """Where no data connection can be dialled: as `Holder.read`."""
         ...
 
 
 @dataclass
 class Holder:
-    """Reads sealed segments of one version from one member. All calls raise CollectiveError kinds."""
+    """Reads encrypted segments of one version from one member. All calls raise CollectiveError kinds."""
 
     domain: str
     store_id: bytes
     version_id: bytes
     provider: TicketProvider
-    lanes: LanePool
+    connections: ConnectionPool
     clock: Clock
     latency_seconds: float = 0.05  # of a usual answer, smoothed
     opened: control_pb2.OpenVersionReply | None = None
@@ -104,7 +104,7 @@ class Holder:
         """After so long without an answer another holder is asked too."""
         return min(max(HEDGE_LEAST_SECONDS, HEDGE_FACTOR * self.latency_seconds), HEDGE_MOST_SECONDS)
 
-    def shown(self, chunk_id: bytes, page_index: int) -> ShownLane | None:
+    def shown(self, chunk_id: bytes, page_index: int) -> TicketedConnection | None:
         """A connection over which this chunk can be asked for at once; never one of a coordinator that relays."""
         route = self._route_of.get(chunk_id, self._route)
         left = min(self._renew_at, self._ends()) - self.clock.wall()
@@ -112,10 +112,10 @@ class Holder:
             return None
         return route.shown(page_index, self.clock.monotonic() + left)
 
-    def was_shown(self, chunk_id: bytes, page_index: int, lane: LaneConnection, handle: int) -> None:
+    def was_shown(self, chunk_id: bytes, page_index: int, connection: DataConnection, handle: int) -> None:
         """Note that a short read of that chunk has shown the node ticket and page."""
         if (route := self._route_of.get(chunk_id, self._route)) is not None:
-            route.was_shown(page_index, lane, handle)
+            route.was_shown(page_index, connection, handle)
 
     async def ready(self, *, with_content: bool = False) -> control_pb2.OpenVersionReply:
         """The ticket and what came with it, a first one `with_content`. It is renewed long before it ends; the old one
@@ -146,7 +146,7 @@ class Holder:
         del opened.nodes[NODES_PER_HOLDER:]
         self.opened = opened
         now = self.clock.monotonic
-        nodes = [NodeRoute(node, self.lanes, self.ticket, now, self.answered) for node in opened.nodes]
+        nodes = [NodeRoute(node, self.connections, self.ticket, now, self.answered) for node in opened.nodes]
         self._routes = [*nodes, StreamRoute(self._ask_coordinator, opened, now, self.answered)]
         self._route = self._routes[0]
         self._route_of.clear()
@@ -170,7 +170,7 @@ class Holder:
         hashes: bool,
         check: bool = False,
     ) -> tuple[int, int]:
-        """Sealed segments into `into`, the hash list before them when asked for: (hash bytes, all bytes)."""
+        """Encrypted segments into `into`, the hash list before them when asked for: (hash bytes, all bytes)."""
         opened = await self.ready()
         if not opened.nodes:
             self.opened = None  # they register within seconds, and the ticket would last for minutes

@@ -18,9 +18,9 @@ from collective.core.errors import CollectiveError, Full, Unreachable
 from collective.core.layout import AES_GCM, CHACHA20_POLY1305
 from collective.core.tasks import end_all
 from collective.net.calls import HAS, PRESENT
-from collective.net.lane.connection import LaneConnection
+from collective.net.data.connection import DataConnection
 from collective.transfer.content.small_chunks import Chunk, bundles, write_bundle
-from collective.transfer.peers.lanes import Dial, dial_first
+from collective.transfer.peers.dialing import Dial, dial_first
 from collective.wire import control_pb2, lane_pb2
 
 WRITE_TIMEOUT_SECONDS = 120.0  # 8 MiB at half a megabit per second
@@ -57,14 +57,14 @@ class UploadPlan:
         )
 
 
-class NodeLane:
+class NodeClient:
     """The way to this home's nodes for one plan: what any of them has is not sent again, the rest goes to the first
     with room. May serve several uploads at once. Close it when the last is over."""
 
     def __init__(self, plan: UploadPlan, dial: Dial) -> None:
         self._lines = [_NodeLine(node, plan.signed_ticket, dial) for node in plan.nodes]
 
-    async def present(self, ids: Sequence[bytes], sealed_sizes: Sequence[int]) -> list[bool]:
+    async def present(self, ids: Sequence[bytes], encrypted_sizes: Sequence[int]) -> list[bool]:
         """Which chunks are there, whole. What only a silent node has counts as missing, unless all are silent.
         Raises: Unreachable and others."""
         found = [False] * len(ids)
@@ -74,7 +74,7 @@ class NodeLane:
             missing = [index for index, there in enumerate(found) if not there]
             try:
                 there = await line.present(
-                    [ids[index] for index in missing], [sealed_sizes[index] for index in missing]
+                    [ids[index] for index in missing], [encrypted_sizes[index] for index in missing]
                 )
             except Unreachable as error:
                 failure = failure or error.bare()
@@ -86,15 +86,17 @@ class NodeLane:
             raise failure or _no_node()
         return found
 
-    async def send(self, id_: bytes, sealed: memoryview) -> bool:
+    async def send(self, id_: bytes, encrypted: memoryview) -> bool:
         """Send a chunk unless a node has it; whether it was sent. Returns when it is durable. Raises: Full (no node has
         room), Unreachable and others."""
-        return bool(await self.send_many({id_: sealed}))
+        return bool(await self.send_many({id_: encrypted}))
 
     async def send_many(self, chunks: Mapping[bytes, memoryview]) -> set[bytes]:
-        """As `send`, for sealed bytes by id; the ids of what was sent."""
-        there = await self.present(list(chunks), [len(sealed) for sealed in chunks.values()])
-        missing = [(id_, len(sealed)) for (id_, sealed), known in zip(chunks.items(), there, strict=True) if not known]
+        """As `send`, for encrypted bytes by id; the ids of what was sent."""
+        there = await self.present(list(chunks), [len(encrypted) for encrypted in chunks.values()])
+        missing = [
+            (id_, len(encrypted)) for (id_, encrypted), known in zip(chunks.items(), there, strict=True) if not known
+        ]
         gate = asyncio.Semaphore(WRITES_AT_ONCE)
 
         async def write(part: Sequence[Chunk]) -> set[bytes]:
@@ -121,7 +123,7 @@ class NodeLane:
                 is_full = isinstance(error, Full)
             if is_full and len(left) > 1:
                 with contextlib.suppress(Unreachable):
-                    there = await line.present(list(left), [len(sealed) for sealed in left.values()])
+                    there = await line.present(list(left), [len(encrypted) for encrypted in left.values()])
                     kept = {id_ for id_, known in zip(left, there, strict=True) if known}
                     left, sent = {id_: left[id_] for id_ in left if id_ not in kept}, sent | kept
         raise reasons.pop()  # a variable that refers to it would keep this frame, and so the chunks
@@ -142,26 +144,28 @@ class _NodeLine:
         self._node = node
         self._signed_ticket = signed_ticket
         self._dial = dial
-        self._lane: LaneConnection | None = None
+        self._connection: DataConnection | None = None
         self._handle = 0
         self._gate = asyncio.Lock()
         self._silent_until = 0.0
 
-    async def present(self, ids: Sequence[bytes], sealed_sizes: Sequence[int]) -> list[bool]:
+    async def present(self, ids: Sequence[bytes], encrypted_sizes: Sequence[int]) -> list[bool]:
         """Which chunks the node has, whole. Raises: Unreachable and others."""
         found: list[bool] = []
         for at in range(0, len(ids), IDS_PER_QUESTION):
-            part, sizes = ids[at : at + IDS_PER_QUESTION], sealed_sizes[at : at + IDS_PER_QUESTION]
+            part, sizes = ids[at : at + IDS_PER_QUESTION], encrypted_sizes[at : at + IDS_PER_QUESTION]
             request = lane_pb2.HasRequest(chunk_ids=part, sealed_sizes=sizes)
             found.extend((await self._call(partial(_ask_has, request))).present)
         return found
 
     async def write(self, chunks: Mapping[bytes, memoryview]) -> set[bytes]:
-        """Have the node keep what goes together, sealed bytes by id; which it had. Raises: Full (it may have kept
+        """Have the node keep what goes together, encrypted bytes by id; which it had. Raises: Full (it may have kept
         some), Unreachable and others."""
-        return await self._call(lambda lane, handle: write_bundle(lane, handle, chunks, WRITE_TIMEOUT_SECONDS))
+        return await self._call(
+            lambda connection, handle: write_bundle(connection, handle, chunks, WRITE_TIMEOUT_SECONDS)
+        )
 
-    async def _call(self, ask: Callable[[LaneConnection, int], Awaitable[_Answer]]) -> _Answer:
+    async def _call(self, ask: Callable[[DataConnection, int], Awaitable[_Answer]]) -> _Answer:
         """A call with the handle of this connection. A node that stays away is asked once in a while only."""
         now = asyncio.get_running_loop().time
         tries = DIAL_TRIES if now() >= self._silent_until else 1
@@ -179,24 +183,26 @@ class _NodeLine:
                 return answer
         raise AssertionError("the loop ends by return or raise")
 
-    async def _open(self) -> tuple[LaneConnection, int]:
+    async def _open(self) -> tuple[DataConnection, int]:
         async with self._gate:
-            if self._lane is None or self._lane.is_closed:
-                lane = await dial_first(self._dial, parse_address(self._node.address), self._node.lane_addresses)
+            if self._connection is None or self._connection.is_closed:
+                connection = await dial_first(self._dial, parse_address(self._node.address), self._node.lane_addresses)
                 shown = lane_pb2.PresentRequest(signed_ticket=self._signed_ticket)
                 try:
-                    self._handle = (await PRESENT.ask(lane, shown, 10)).handle
-                    self._lane = lane
+                    self._handle = (await PRESENT.ask(connection, shown, 10)).handle
+                    self._connection = connection
                 finally:
-                    if self._lane is not lane:  # late, or cancelled: other uploads would use it without a handle
-                        lane.abort(Unreachable("the node was not shown the ticket"))
-            return self._lane, self._handle
+                    if (
+                        self._connection is not connection
+                    ):  # late, or cancelled: other uploads would use it without a handle
+                        connection.abort(Unreachable("the node was not shown the ticket"))
+            return self._connection, self._handle
 
     async def close(self) -> None:
-        if self._lane is not None:
-            await self._lane.close()
+        if self._connection is not None:
+            await self._connection.close()
 
 
-async def _ask_has(request: lane_pb2.HasRequest, lane: LaneConnection, handle: int) -> lane_pb2.HasReply:
+async def _ask_has(request: lane_pb2.HasRequest, connection: DataConnection, handle: int) -> lane_pb2.HasReply:
     request.handle = handle
-    return await HAS.ask(lane, request, WRITE_TIMEOUT_SECONDS)
+    return await HAS.ask(connection, request, WRITE_TIMEOUT_SECONDS)

@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable
 from collective.chunks import DiskReader
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, NotFound, Unreachable
-from collective.core.layout import sealed_size
+from collective.core.layout import encrypted_size
 from collective.transfer.content.segment_runs import WantedRun
 
 NOT_ASKED_SECONDS = 1.0  # at least: to ask a node that is stopped takes longer than to read its disk
@@ -58,7 +58,7 @@ class OwnDisk:
 
     async def _read(self, wanted: WantedRun, into: memoryview, *, hashes: bool) -> tuple[int, int]:
         assert self._disks is not None
-        size = sealed_size(wanted.size_bytes)
+        size = encrypted_size(wanted.size_bytes)
         return await asyncio.to_thread(
             self._disks.read, wanted.chunk_id, size, wanted.first, wanted.count, into, hashes=hashes
         )

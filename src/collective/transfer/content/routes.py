@@ -14,8 +14,8 @@ from typing import ClassVar, Protocol
 
 from collective.core.errors import Refused, Unreachable
 from collective.net.calls import OPEN_READ, PRESENT, PRESENT_PAGE, READ
-from collective.net.lane.connection import LaneConnection
-from collective.transfer.peers.lane_pool import LanePool
+from collective.net.data.connection import DataConnection
+from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.wire import control_pb2, lane_pb2
 
 CALL_TIMEOUT_SECONDS = 10.0
@@ -34,11 +34,11 @@ class WantedSegments:
 
 
 @dataclass(frozen=True)
-class ShownLane:
+class TicketedConnection:
     """An open connection to a node, on which `handle` opens the chunks of some page until `until` (monotonic); 0: the
     ticket and the page have to be shown with the first read."""
 
-    lane: LaneConnection
+    connection: DataConnection
     handle: int
     until: float
 
@@ -50,17 +50,17 @@ class Route(Protocol):
     def stands_in(self) -> bool: ...
 
     async def read(self, wanted: WantedSegments, into: memoryview) -> tuple[int, int]:
-        """Sealed segments into `into`, the hash list before them when asked for: (hash bytes, all bytes).
+        """Encrypted segments into `into`, the hash list before them when asked for: (hash bytes, all bytes).
 
         Raises: Unreachable, NotFound (the chunk is not there), Refused (the ticket has ended).
         """
         ...
 
-    def shown(self, page_index: int, until: float) -> ShownLane | None:
+    def shown(self, page_index: int, until: float) -> TicketedConnection | None:
         """A connection over which the page's chunks can be asked for at once."""
         ...
 
-    def was_shown(self, page_index: int, lane: LaneConnection, handle: int) -> None:
+    def was_shown(self, page_index: int, connection: DataConnection, handle: int) -> None:
         """A read that began by `shown` has shown ticket and page."""
         ...
 
@@ -71,7 +71,7 @@ class NodeRoute:
     question was asked (monotonic)."""
 
     node: control_pb2.NodeLocation
-    lanes: LanePool
+    connections: ConnectionPool
     ticket: Callable[[], lane_pb2.PresentRequest]
     now: Callable[[], float]
     answered: Callable[[float], None]
@@ -85,45 +85,52 @@ class NodeRoute:
         for left in reversed(range(PATHS_TRIED)):
             began = self.now()
             try:
-                lane = await self.lanes.get(self.node, wanted.turn)
+                connection = await self.connections.get(self.node, wanted.turn)
             except Refused as error:  # somebody else is there
                 raise Unreachable(error.message, error.hint) from error
             try:
-                got = await self._ask(lane, wanted, into, stays=not left or not self.lanes.has_other_path(self.node))
+                got = await self._ask(
+                    connection, wanted, into, stays=not left or not self.connections.has_other_path(self.node)
+                )
             except Unreachable:
-                if not left or not (lane.is_silent or lane.is_closed):
+                if not left or not (connection.is_silent or connection.is_closed):
                     raise
             else:
                 self.answered(began)
                 return got
         raise AssertionError("the loop ends by return or raise")
 
-    def shown(self, page_index: int, until: float) -> ShownLane | None:
+    def shown(self, page_index: int, until: float) -> TicketedConnection | None:
         if self.stands_in:
             return None
         for shown in self._shown.values():
-            if shown.handle and page_index in shown.pages and not shown.lane.is_closed and not shown.lane.is_silent:
-                return ShownLane(shown.lane, shown.handle, until)
-        lane = self.lanes.opened(self.node.address)
-        if lane is None or not lane.answers(OPEN_READ.number) or id(lane) in self._shown:
+            if (
+                shown.handle
+                and page_index in shown.pages
+                and not shown.connection.is_closed
+                and not shown.connection.is_silent
+            ):
+                return TicketedConnection(shown.connection, shown.handle, until)
+        connection = self.connections.opened(self.node.address)
+        if connection is None or not connection.answers(OPEN_READ.number) or id(connection) in self._shown:
             return None
-        return ShownLane(lane, 0, until)
+        return TicketedConnection(connection, 0, until)
 
-    def was_shown(self, page_index: int, lane: LaneConnection, handle: int) -> None:
-        self._shown.setdefault(id(lane), _Shown(lane, handle)).pages.add(page_index)
+    def was_shown(self, page_index: int, connection: DataConnection, handle: int) -> None:
+        self._shown.setdefault(id(connection), _Shown(connection, handle)).pages.add(page_index)
 
     async def _ask(
-        self, lane: LaneConnection, wanted: WantedSegments, into: memoryview, *, stays: bool
+        self, connection: DataConnection, wanted: WantedSegments, into: memoryview, *, stays: bool
     ) -> tuple[int, int]:
         """Read over one connection. What it has to be shown first goes with the first question."""
-        shown = self._shown.get(id(lane))
-        if shown is None or shown.lane is not lane:
-            shown = self._shown[id(lane)] = _Shown(lane)
-        if not shown.handle and not shown.by_steps and lane.answers(OPEN_READ.number):
+        shown = self._shown.get(id(connection))
+        if shown is None or shown.connection is not connection:
+            shown = self._shown[id(connection)] = _Shown(connection)
+        if not shown.handle and not shown.by_steps and connection.answers(OPEN_READ.number):
             # several at once, if need be: the beginning of a film does not wait until its first part is here
             asked = lane_pb2.OpenReadRequest(present=self.ticket(), page_index=wanted.page_index, read=wanted.request)
             try:
-                reply = await lane.call(
+                reply = await connection.call(
                     OPEN_READ.number,
                     asked.SerializeToString(),
                     wanted.page,
@@ -140,7 +147,7 @@ class NodeRoute:
                 shown.pages.add(wanted.page_index)
             return opened.read.hash_bytes, len(reply.body)
         wanted.request.handle = await self._show(shown, wanted)
-        reply = await lane.call(
+        reply = await connection.call(
             READ.number,
             wanted.request.SerializeToString(),
             into=into,
@@ -153,10 +160,10 @@ class NodeRoute:
         """Show ticket and page on a connection once; returns the handle."""
         async with shown.gate:
             if shown.handle == 0:
-                shown.handle = (await PRESENT.ask(shown.lane, self.ticket(), CALL_TIMEOUT_SECONDS)).handle
+                shown.handle = (await PRESENT.ask(shown.connection, self.ticket(), CALL_TIMEOUT_SECONDS)).handle
             if wanted.page_index not in shown.pages:
                 request = lane_pb2.PresentPageRequest(handle=shown.handle, page_index=wanted.page_index)
-                await PRESENT_PAGE.ask(shown.lane, request, CALL_TIMEOUT_SECONDS, wanted.page)
+                await PRESENT_PAGE.ask(shown.connection, request, CALL_TIMEOUT_SECONDS, wanted.page)
                 shown.pages.add(wanted.page_index)
             return shown.handle
 
@@ -187,10 +194,10 @@ class StreamRoute:
         self.answered(began)
         return got
 
-    def shown(self, page_index: int, until: float) -> ShownLane | None:
+    def shown(self, page_index: int, until: float) -> TicketedConnection | None:
         return None
 
-    def was_shown(self, page_index: int, lane: LaneConnection, handle: int) -> None:
+    def was_shown(self, page_index: int, connection: DataConnection, handle: int) -> None:
         """Never: no read began by `shown`."""
 
 
@@ -198,7 +205,7 @@ class StreamRoute:
 class _Shown:
     """What one connection was shown of this version. `by_steps`: ticket, page and reads each in a call of its own."""
 
-    lane: LaneConnection
+    connection: DataConnection
     handle: int = 0
     by_steps: bool = False
     pages: set[int] = field(default_factory=set)

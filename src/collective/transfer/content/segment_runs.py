@@ -5,13 +5,13 @@ from __future__ import annotations
 import mmap
 from dataclasses import dataclass
 
-from collective.chunks import open_segments
-from collective.core.layout import SEGMENT_BYTES, sealed_size
+from collective.chunks import decrypt_segments
+from collective.core.layout import SEGMENT_BYTES, encrypted_size
 
 
 @dataclass(frozen=True)
 class ArrivedRun:
-    """The hash list, if it was asked for, and the sealed segments."""
+    """The hash list, if it was asked for, and the encrypted segments."""
 
     buffer: mmap.mmap
     list_bytes: int
@@ -37,8 +37,10 @@ class WantedRun:
     def plain_bytes(self) -> int:
         return min(self.count * SEGMENT_BYTES, self.size_bytes - self.first * SEGMENT_BYTES)
 
-    def sealed_bytes(self) -> int:
-        return sealed_size(self.plain_bytes())
+    def encrypted_bytes(self) -> int:
+        return encrypted_size(self.plain_bytes())
 
-    def open(self, sealed: memoryview, hashes: bytes, out: memoryview) -> None:
-        open_segments(self.key, sealed, hashes, first_segment=self.first, chunk_size_bytes=self.size_bytes, out=out)
+    def open(self, encrypted: memoryview, hashes: bytes, out: memoryview) -> None:
+        decrypt_segments(
+            self.key, encrypted, hashes, first_segment=self.first, chunk_size_bytes=self.size_bytes, out=out
+        )

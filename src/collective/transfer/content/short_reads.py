@@ -22,13 +22,13 @@ from dataclasses import dataclass, replace
 
 from google.protobuf.message import DecodeError
 
-from collective.chunks import HASH_BYTES, SegmentCipher, open_segments, verify_hashes
+from collective.chunks import HASH_BYTES, SegmentCipher, decrypt_segments, verify_hashes
 from collective.core.errors import CollectiveError, Corrupt
-from collective.core.layout import SEGMENT_BYTES, sealed_size
+from collective.core.layout import SEGMENT_BYTES, encrypted_size
 from collective.net.calls import OPEN_READ, READ
-from collective.net.lane.requests import ShortCall
+from collective.net.data.requests import ShortCall
 from collective.transfer.content.holder import HEDGE_MOST_SECONDS, Holder
-from collective.transfer.content.routes import ShownLane
+from collective.transfer.content.routes import TicketedConnection
 from collective.wire import lane_pb2
 
 LOOK_SECONDS = 0.1  # how often the timer looks for silent holders
@@ -44,12 +44,12 @@ class KnownChunk:
     cipher: SegmentCipher
     hashes: bytes
     holder: Holder
-    shown: ShownLane
+    shown: TicketedConnection
     until: float
     page_index: int
     page: bytes
     keep: Callable[[int, bytes, memoryview], None] | None = None
-    """For the disk cache: takes the first segment, the hash list and sealed bytes."""
+    """For the disk cache: takes the first segment, the hash list and encrypted bytes."""
 
 
 class _Read:
@@ -93,7 +93,7 @@ class _Read:
         if not self.shows:
             return lane_pb2.ReadReply.FromString(head).hash_bytes
         opened = lane_pb2.OpenReadReply.FromString(head)
-        chunk.holder.was_shown(chunk.id, chunk.page_index, chunk.shown.lane, opened.handle)
+        chunk.holder.was_shown(chunk.id, chunk.page_index, chunk.shown.connection, opened.handle)
         chunk.shown = replace(chunk.shown, handle=opened.handle)
         return opened.read.hash_bytes
 
@@ -102,11 +102,11 @@ class _Read:
         chunk = self.chunk
         if hash_bytes:
             hashes = bytes(body[:hash_bytes])
-            verify_hashes(chunk.id, hashes, sealed_size(chunk.size_bytes))
+            verify_hashes(chunk.id, hashes, encrypted_size(chunk.size_bytes))
             chunk.hashes = hashes
         count = -(-len(self.out) // SEGMENT_BYTES)
         listed = chunk.hashes[self.first * HASH_BYTES : (self.first + count) * HASH_BYTES]
-        opened = open_segments(
+        opened = decrypt_segments(
             chunk.cipher,
             body[hash_bytes:],
             listed,
@@ -159,7 +159,7 @@ class ShortReads:
             asked = OPEN_READ.number, opening.SerializeToString(), chunk.page
         else:
             asked = READ.number, request.SerializeToString(), b""
-        read.call = chunk.shown.lane.begin_short(*asked, read)
+        read.call = chunk.shown.connection.begin_short(*asked, read)
         if read.call is None:
             return None
         self._under_way.add(read)
@@ -182,7 +182,7 @@ class ShortReads:
         now, loop_now = self._now(), asyncio.get_running_loop().time()
         for read in list(self._under_way):
             waited, holder = now - read.began, read.chunk.holder
-            is_silent = min(waited, loop_now - read.chunk.shown.lane.heard_at) > holder.patience_seconds
+            is_silent = min(waited, loop_now - read.chunk.shown.connection.heard_at) > holder.patience_seconds
             if is_silent and not read.done.done():
                 self._on_silence(holder)
             if is_silent or read.done.done() or waited > HEDGE_MOST_SECONDS:
@@ -192,5 +192,5 @@ class ShortReads:
     def _give_up(self, read: _Read) -> None:
         self._under_way.discard(read)
         if read.call is not None:
-            read.chunk.shown.lane.give_up_short(read.call)
+            read.chunk.shown.connection.give_up_short(read.call)
         read.fail()

@@ -8,7 +8,7 @@ from typing_extensions import Buffer
 
 from collective.core.sizes import KIB, MIB
 from collective.net.calls import WRITE, WRITE_MANY
-from collective.net.lane.connection import LaneConnection
+from collective.net.data.connection import DataConnection
 from collective.wire import lane_pb2
 
 SMALL_BYTES = 256 * KIB  # larger ones gain nothing
@@ -16,7 +16,7 @@ BUNDLE_BYTES = 1 * MIB  # a quarter of a minute at half a megabit per second
 BUNDLE_CHUNKS = 256  # a head of 10 KB
 
 Chunk = tuple[bytes, int]
-"""(id, sealed size)."""
+"""(id, encrypted size)."""
 
 
 def bundles(chunks: Iterable[Chunk], takes_many: bool = True) -> Iterator[list[Chunk]]:
@@ -37,29 +37,29 @@ def bundles(chunks: Iterable[Chunk], takes_many: bool = True) -> Iterator[list[C
 
 
 async def write_chunks(
-    lane: LaneConnection, handle: int, chunks: Sequence[Chunk], sealed: Buffer, timeout_seconds: float
+    connection: DataConnection, handle: int, chunks: Sequence[Chunk], encrypted: Buffer, timeout_seconds: float
 ) -> list[bool]:
     """Send one of those lists, its bytes one after the other; which chunks were there. Returns when all are durable.
     Raises: Full, Corrupt, Unreachable and others."""
     if len(chunks) == 1:
         write = lane_pb2.WriteRequest(handle=handle, chunk_id=chunks[0][0])
-        return [(await WRITE.ask(lane, write, timeout_seconds, sealed)).already_there]
+        return [(await WRITE.ask(connection, write, timeout_seconds, encrypted)).already_there]
     many = lane_pb2.WriteManyRequest(
         handle=handle, chunk_ids=[id_ for id_, _ in chunks], sealed_sizes=[size for _, size in chunks]
     )
-    return list((await WRITE_MANY.ask(lane, many, timeout_seconds, sealed)).already_there)
+    return list((await WRITE_MANY.ask(connection, many, timeout_seconds, encrypted)).already_there)
 
 
 async def write_bundle(
-    lane: LaneConnection, handle: int, sealed: Mapping[bytes, memoryview], timeout_seconds: float
+    connection: DataConnection, handle: int, encrypted: Mapping[bytes, memoryview], timeout_seconds: float
 ) -> set[bytes]:
     """Send the chunks of one list, by id; which were there. To nodes of earlier releases they go one after the other.
     Returns and raises as `write_chunks`."""
     there: set[bytes] = set()
-    sizes = [(id_, len(view)) for id_, view in sealed.items()]
-    for chunks in bundles(sizes, lane.answers(WRITE_MANY.number)):
-        body = _joined([sealed[id_] for id_, _ in chunks])
-        known = await write_chunks(lane, handle, chunks, body, timeout_seconds)
+    sizes = [(id_, len(view)) for id_, view in encrypted.items()]
+    for chunks in bundles(sizes, connection.answers(WRITE_MANY.number)):
+        body = _joined([encrypted[id_] for id_, _ in chunks])
+        known = await write_chunks(connection, handle, chunks, body, timeout_seconds)
         there.update(id_ for (id_, _), was_there in zip(chunks, known, strict=True) if was_there)
     return there
 

@@ -11,7 +11,7 @@ from collective.core.buffers import BufferPool
 from collective.core.errors import Corrupt, Unreachable
 from collective.core.sizes import MIB
 from collective.net.calls import FETCH_PAGES, OPEN_VERSION, OPEN_VERSIONS
-from collective.net.lane.connection import LaneConnection
+from collective.net.data.connection import DataConnection
 from collective.transfer.content.tickets_ahead import ManyOpened, TicketAhead, TicketsAhead
 from collective.transfer.peers.client import PeerCalls
 from collective.wire import control_pb2, lane_pb2
@@ -47,7 +47,7 @@ class RpcTicketProvider:
         if with_content:
             await self.ahead.arrived(version_id)
             if (ahead := self.take_ahead(holder_domain, store_id, version_id)) is not None:
-                ahead.ticket.sealed = ahead.sealed
+                ahead.ticket.sealed = ahead.encrypted
                 return ahead.ticket
         request = control_pb2.OpenVersionRequest(
             store_id=store_id,
@@ -78,30 +78,30 @@ class RpcTicketProvider:
         busy, or its disk slow."""
         if self._answer_seconds.get(domain, FAR_SECONDS) < FAR_SECONDS:
             return False
-        lane = self._lane(domain)
-        return lane is None or (lane.round_trip_seconds or FAR_SECONDS) >= FAR_SECONDS
+        connection = self._connection(domain)
+        return connection is None or (connection.round_trip_seconds or FAR_SECONDS) >= FAR_SECONDS
 
-    def _lane(self, domain: str) -> LaneConnection | None:
+    def _connection(self, domain: str) -> DataConnection | None:
         """To its coordinator, if one is open."""
-        lanes = self._coordinators.lanes
-        return None if lanes is None else lanes.opened(str(FederatedAddress("coord", domain)))
+        connections = self._coordinators.connections
+        return None if connections is None else connections.opened(str(FederatedAddress("coord", domain)))
 
     def foresee(self, holder_domain: str, store_id: bytes, version_ids: Sequence[bytes]) -> bool:
         """Programs will probably open these: ask for their tickets and first bytes ahead. False: the home is far, where
         many at once would keep other answers waiting, or too old for it."""
-        lane = self._lane(holder_domain)
-        if lane is None or not lane.answers(OPEN_VERSIONS.number) or self.is_far(holder_domain):
+        connection = self._connection(holder_domain)
+        if connection is None or not connection.answers(OPEN_VERSIONS.number) or self.is_far(holder_domain):
             return False
         self.ahead.fetch(holder_domain, store_id, version_ids)
         return True
 
     async def _open_many(self, holder_domain: str, request: control_pb2.OpenVersionsRequest) -> ManyOpened | None:
-        lane = self._lane(holder_domain)
-        if lane is None or not lane.answers(OPEN_VERSIONS.number):
+        connection = self._connection(holder_domain)
+        if connection is None or not connection.answers(OPEN_VERSIONS.number):
             return None
         memory = self._memory.take(MOST_ANSWER_BYTES)
         try:
-            answer = await lane.call(
+            answer = await connection.call(
                 OPEN_VERSIONS.number,
                 b"",
                 request.SerializeToString(),
@@ -142,7 +142,7 @@ class RpcTicketProvider:
     async def read_segments(
         self, holder_domain: str, request: control_pb2.ReadSegmentsRequest, into: memoryview
     ) -> tuple[int, int]:
-        """Sealed segments by a stream of the control wire, the hash list before them when asked for.
+        """Encrypted segments by a stream of the control wire, the hash list before them when asked for.
 
         (hash bytes, all bytes) that stand in `into`. Raises: Unreachable, NotFound, Refused, Corrupt (too much came).
         """

@@ -26,19 +26,19 @@ AWAITED_SECONDS = 0.5  # who opens a file waits so long for its ticket that is o
 REPORT_SECONDS = 1.0
 
 ManyOpened = tuple[control_pb2.OpenVersionsReply, Sequence[bytes]]
-"""An answer, and the first sealed segments of each version in it, empty where there are none."""
+"""An answer, and the first encrypted segments of each version in it, empty where there are none."""
 
 AskVersions = Callable[[str, control_pb2.OpenVersionsRequest], Awaitable[ManyOpened | None]]
 """(member, request) -> the answer; None when it is not to be had in a quick way. Raises: CollectiveError."""
 
 
 class TicketAhead(NamedTuple):
-    """A ticket of this member with a version's first sealed segments. It ends at `until` (of the event loop)."""
+    """A ticket of this member with a version's first encrypted segments. It ends at `until` (of the event loop)."""
 
     issuer: str
     until: float
     ticket: control_pb2.OpenVersionReply
-    sealed: bytes
+    encrypted: bytes
 
 
 class TicketsAhead:
@@ -93,13 +93,13 @@ class TicketsAhead:
     def _keep(self, version_id: bytes, kept: TicketAhead) -> None:
         self._drop(version_id)
         self._tickets[version_id] = kept
-        self._kept_bytes += len(kept.sealed)
+        self._kept_bytes += len(kept.encrypted)
         while len(self._tickets) > MOST_KEPT or self._kept_bytes > MOST_KEPT_BYTES:
             self._drop(next(iter(self._tickets)))
 
     def _drop(self, version_id: bytes) -> None:
         if (kept := self._tickets.pop(version_id, None)) is not None:
-            self._kept_bytes -= len(kept.sealed)
+            self._kept_bytes -= len(kept.encrypted)
 
     def _forget(self) -> None:
         """All of them have ended."""
@@ -138,11 +138,11 @@ class TicketsAhead:
             return
         loop = asyncio.get_running_loop()
         reply, attached = answer
-        for version_id, opened, sealed in zip(version_ids, reply.versions, attached, strict=False):
+        for version_id, opened, encrypted in zip(version_ids, reply.versions, attached, strict=False):
             if opened.signed_ticket:
                 ticket = control_pb2.OpenVersionReply(nodes=reply.nodes)
                 ticket.MergeFrom(opened)  # a part of the answer would keep the memory of all of it
-                self._keep(version_id, TicketAhead(domain, loop.time() + KEPT_SECONDS, ticket, sealed))
+                self._keep(version_id, TicketAhead(domain, loop.time() + KEPT_SECONDS, ticket, encrypted))
         if self._forgetting is not None:
             self._forgetting.cancel()
         self._forgetting = loop.call_later(KEPT_SECONDS, self._forget)

@@ -1,4 +1,4 @@
-"""Turns a content's plain bytes into sealed chunks on a node: splits, encrypts, and sends those that it lacks.
+"""Turns a content's plain bytes into encrypted chunks on a node: splits, encrypts, and sends those that it lacks.
 
 One chunk at a time is encrypted (in a thread, outside the interpreter's lock) while the next is read and a few are
 being sent; at most `CHUNKS_AT_ONCE` are in memory. Chunk keys come from the content, so an upload that is repeated
@@ -20,24 +20,24 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
 
-from collective.chunks import compute_layout_hash, derive_chunk_key, page_name, seal_chunk, seal_key_page
+from collective.chunks import compute_layout_hash, derive_chunk_key, encrypt_chunk, encrypt_key_page, page_name
 from collective.core.errors import Conflict, Corrupt, Misconfigured
 from collective.core.layout import (
     CHUNKS_PER_PAGE,
-    MAX_SEALED_CHUNK_BYTES,
+    MAX_ENCRYPTED_CHUNK_BYTES,
     ChunkReference,
     VersionLayout,
     encode_page,
-    sealed_size,
+    encrypted_size,
 )
 from collective.core.tasks import end_all
-from collective.transfer.content.node_client import NodeLane, UploadPlan
+from collective.transfer.content.node_client import NodeClient, UploadPlan
 from collective.transfer.content.small_chunks import SMALL_BYTES
-from collective.transfer.peers.lanes import Dial
+from collective.transfer.peers.dialing import Dial
 from collective.wire import feed_pb2
 
 SEND_AGAIN = "store the file once more"  # the hint of a commit whose chunks were deleted meanwhile
-CHUNKS_AT_ONCE = 4  # 8 MiB plain and as much sealed each: 64 MiB
+CHUNKS_AT_ONCE = 4  # 8 MiB plain and as much encrypted each: 64 MiB
 Page = tuple[Sequence[ChunkReference], Sequence[bytes | None]]
 Advance = Callable[[int], None]
 
@@ -54,13 +54,13 @@ class PlainBytes(Protocol):
 
 
 class ChunkSink(Protocol):
-    """Where sealed chunks go; `NodeLane` is one."""
+    """Where encrypted chunks go; `NodeClient` is one."""
 
-    async def present(self, ids: Sequence[bytes], sealed_sizes: Sequence[int]) -> Sequence[bool]:
+    async def present(self, ids: Sequence[bytes], encrypted_sizes: Sequence[int]) -> Sequence[bool]:
         """Which of them are there, whole."""
         ...
 
-    async def send(self, id_: bytes, sealed: memoryview) -> bool:
+    async def send(self, id_: bytes, encrypted: memoryview) -> bool:
         """Have it there; whether it was not yet."""
         ...
 
@@ -77,8 +77,8 @@ class Uploaded:
 
 
 @dataclass(frozen=True)
-class SealedFile:
-    """A file that was read, and its sealed chunk by id, which is still to be sent; none for a hole."""
+class EncryptedFile:
+    """A file that was read, and its encrypted chunk by id, which is still to be sent; none for a hole."""
 
     uploaded: Uploaded
     chunk: Mapping[bytes, memoryview]
@@ -95,41 +95,42 @@ class Previous:
 
 async def upload(source: Path, plan: UploadPlan, dial: Dial, advance: Advance = lambda done: None) -> Uploaded:
     """Send a file. `advance` gets the plain bytes done. Raises: Conflict (it changed meanwhile), Full, Unreachable."""
-    async with contextlib.aclosing(NodeLane(plan, dial)) as lane:
-        return await upload_file(source, plan, lane, advance)
+    async with contextlib.aclosing(NodeClient(plan, dial)) as client:
+        return await upload_file(source, plan, client, advance)
 
 
-async def missing_bytes(sources: Iterable[tuple[Path, UploadPlan]], lane: ChunkSink) -> int:
-    """How many sealed bytes of files no node has: they are read and sealed, nothing is sent. Raises: as `upload`."""
-    counted = _Counted(lane)
+async def missing_bytes(sources: Iterable[tuple[Path, UploadPlan]], client: ChunkSink) -> int:
+    """How many encrypted bytes of files no node has: they are read and encrypted, nothing is sent. Raises: as
+    `upload`."""
+    counted = _Counted(client)
     for source, plan in sources:
         await upload_file(source, plan, counted, lambda done: None)
     return sum(counted.missing.values())
 
 
 class _Counted:
-    """In the place of a lane: notes what would be sent."""
+    """In the place of a data connection: notes what would be sent."""
 
-    def __init__(self, lane: ChunkSink) -> None:
-        self.present = lane.present
-        self.missing: dict[bytes, int] = {}  # sealed bytes by chunk id
+    def __init__(self, client: ChunkSink) -> None:
+        self.present = client.present
+        self.missing: dict[bytes, int] = {}  # encrypted bytes by chunk id
 
-    async def send(self, id_: bytes, sealed: memoryview) -> bool:
-        there = all(await self.present([id_], [len(sealed)]))
+    async def send(self, id_: bytes, encrypted: memoryview) -> bool:
+        there = all(await self.present([id_], [len(encrypted)]))
         if not there:
-            self.missing[id_] = len(sealed)
+            self.missing[id_] = len(encrypted)
         return not there
 
 
-async def upload_file(source: Path, plan: UploadPlan, lane: ChunkSink, advance: Advance) -> Uploaded:
-    """As `upload`, over a lane that may serve other files at the same time."""
+async def upload_file(source: Path, plan: UploadPlan, client: ChunkSink, advance: Advance) -> Uploaded:
+    """As `upload`, over a data connection that may serve other files at the same time."""
     with _opened(source) as file:
-        uploaded = await upload_content(file, plan, lane, advance=advance)
+        uploaded = await upload_content(file, plan, client, advance=advance)
         file.verify_unchanged()
         return uploaded
 
 
-def seal_small_file(source: Path, plan: UploadPlan) -> SealedFile | None:
+def encrypt_small_file(source: Path, plan: UploadPlan) -> EncryptedFile | None:
     """Read and encrypt a file of one small chunk, for a `send_many`; None when it is none any more. Blocks. Raises:
     Conflict (it changed meanwhile), Misconfigured, OSError."""
     with _opened(source) as file:
@@ -139,10 +140,10 @@ def seal_small_file(source: Path, plan: UploadPlan) -> SealedFile | None:
         plain = memoryview(bytearray(size))
         file.read_now(0, plain)
         file.verify_unchanged()
-    made = _seal(plan, None, plain, bytearray(sealed_size(size)))
+    made = _encrypt(plan, None, plain, bytearray(encrypted_size(size)))
     chunk, key = (ChunkReference(made[1] if made else None, size), made[0] if made else None)
     uploaded = _uploaded(plan, VersionLayout(size, plan.chunk_size_bytes), [chunk], [key], 0)
-    return SealedFile(uploaded, {made[1]: made[2]} if made else {})
+    return EncryptedFile(uploaded, {made[1]: made[2]} if made else {})
 
 
 @contextlib.contextmanager
@@ -194,7 +195,7 @@ class _FileBytes:
 async def upload_content(
     source: PlainBytes,
     plan: UploadPlan,
-    lane: ChunkSink,
+    client: ChunkSink,
     *,
     changed: Sequence[tuple[int, int]] | None = None,
     previous: Previous | None = None,
@@ -206,7 +207,7 @@ async def upload_content(
     there is none or it has ended; None: any byte may be anything. Raises: Full, Unreachable, Corrupt (`previous` is
     not what was read), and what `source` and `previous` raise.
     """
-    work = _Upload(source, plan, lane, advance)
+    work = _Upload(source, plan, client, advance)
     if changed is None:
         work.waiting.extend(range(work.shape.chunk_count))
     else:
@@ -218,17 +219,17 @@ async def upload_content(
 class _Upload:
     """One content on its way: what each chunk became."""
 
-    def __init__(self, source: PlainBytes, plan: UploadPlan, lane: ChunkSink, advance: Advance) -> None:
+    def __init__(self, source: PlainBytes, plan: UploadPlan, client: ChunkSink, advance: Advance) -> None:
         self._source = source
         self._plan = plan
-        self._lane = lane
+        self._connection = client
         self._advance = advance
         self.shape = VersionLayout(source.size_bytes, plan.chunk_size_bytes)
         self.waiting: deque[int] = deque()  # chunks that must be read
         self._chunks: list[ChunkReference | None] = [None] * self.shape.chunk_count
         self._keys: list[bytes | None] = [None] * self.shape.chunk_count
         self._reading = asyncio.Lock()  # one at a time: the disk is read in order …
-        self._sealing = asyncio.Lock()  # … and two cores are kept for the wire
+        self._encrypting = asyncio.Lock()  # … and two cores are kept for the wire
         self._done_bytes = self._sent_bytes = 0
 
     async def take_over(self, changed: Sequence[tuple[int, int]], previous: Previous | None) -> None:
@@ -263,13 +264,13 @@ class _Upload:
     async def _want_missing(self) -> None:
         """What is taken over and not at the node must be read after all; its key stays."""
         taken = [(index, chunk) for index, chunk in enumerate(self._chunks) if chunk is not None and chunk.id]
-        there = await self._lane.present(
-            [chunk.id or b"" for _, chunk in taken], [sealed_size(chunk.size_bytes) for _, chunk in taken]
+        there = await self._connection.present(
+            [chunk.id or b"" for _, chunk in taken], [encrypted_size(chunk.size_bytes) for _, chunk in taken]
         )
         self.waiting.extend(index for (index, _), present in zip(taken, there, strict=True) if not present)
 
     async def run(self) -> None:
-        """Read, seal and send what waits. Raises: the first failure."""
+        """Read, encrypt and send what waits. Raises: the first failure."""
         count = min(CHUNKS_AT_ONCE, len(self.waiting))
         # not a TaskGroup: before Python 3.13 a failure in one hides that its caller was cancelled (gh-116720)
         workers = [asyncio.create_task(self._work()) for _ in range(count)]
@@ -280,21 +281,21 @@ class _Upload:
 
     async def _work(self) -> None:
         size = min(self.shape.size_bytes, self.shape.chunk_size_bytes)
-        plain, sealed = bytearray(size), bytearray(min(sealed_size(size), MAX_SEALED_CHUNK_BYTES))
+        plain, encrypted = bytearray(size), bytearray(min(encrypted_size(size), MAX_ENCRYPTED_CHUNK_BYTES))
         while self.waiting:
             index = self.waiting.popleft()
             view = memoryview(plain)[: self.shape.chunk_size(index)]
             async with self._reading:
                 await self._source.read(index * self.shape.chunk_size_bytes, view)
             taken = self._chunks[index]
-            async with self._sealing:
-                made = await asyncio.to_thread(_seal, self._plan, self._keys[index], view, sealed)
+            async with self._encrypting:
+                made = await asyncio.to_thread(_encrypt, self._plan, self._keys[index], view, encrypted)
             if taken is not None and (made is None or made[1] != taken.id):
                 raise Corrupt("a chunk of the version before is not what it was")
             self._chunks[index] = ChunkReference(made[1] if made else None, len(view))
             if made is not None:
                 self._keys[index] = made[0]
-                if await self._lane.send(made[1], made[2]):
+                if await self._connection.send(made[1], made[2]):
                     self._sent_bytes += len(view)
             self._progress(len(view) if taken is None else 0)
 
@@ -318,7 +319,7 @@ def _uploaded(
 ) -> Uploaded:
     starts = range(0, len(chunks), CHUNKS_PER_PAGE)
     pages = [encode_page(chunks[at : at + CHUNKS_PER_PAGE]) for at in starts]
-    key_pages = [seal_key_page(plan.store_key, keys[at : at + CHUNKS_PER_PAGE]) for at in starts]
+    key_pages = [encrypt_key_page(plan.store_key, keys[at : at + CHUNKS_PER_PAGE]) for at in starts]
     layout = feed_pb2.Layout(
         version_id=os.urandom(16),
         size_bytes=shape.size_bytes,
@@ -332,13 +333,13 @@ def _uploaded(
     return Uploaded(layout, pages, key_pages, sent_bytes, holes)
 
 
-def _seal(
-    plan: UploadPlan, key: bytes | None, view: memoryview, sealed: bytearray
+def _encrypt(
+    plan: UploadPlan, key: bytes | None, view: memoryview, encrypted: bytearray
 ) -> tuple[bytes, bytes, memoryview] | None:
-    """(key, id, sealed bytes) of one chunk, None for a hole. A key that is given must be the one of this very content;
-    the caller sends nothing unless the id comes out as it was."""
+    """(key, id, encrypted bytes) of one chunk, None for a hole. A key that is given must be the one of this very
+    content; the caller sends nothing unless the id comes out as it was."""
     if not view[0] and not any(view[::4096]) and bytes(view).count(0) == len(view):
         return None
     key = key or derive_chunk_key(plan.store_secret, view, plan.chunk_format)
-    made = seal_chunk(key, view, sealed)
-    return key, made.id, made.sealed
+    made = encrypt_chunk(key, view, encrypted)
+    return key, made.id, made.encrypted

@@ -9,30 +9,30 @@ from collective.catalog import VersionReference
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError
 from collective.transfer.content.holder import Holder, TicketProvider, VersionFacts
-from collective.transfer.peers.lane_pool import LanePool
+from collective.transfer.peers.connection_pool import ConnectionPool
 
 ORDER_SECONDS = 5.0  # for so long short reads go where the last one went, whichever home got a copy since
 
 
 class VersionHolders:
-    """Whole copies come first; then who was not shunned lately, then this home itself. `shunned`: member -> monotonic
-    time until."""
+    """Whole copies come first; then who was not backed off from lately, then this home itself. `backed_off`: member ->
+    monotonic time until."""
 
     def __init__(
         self,
         reference: VersionReference,
         reader: VersionFacts,
         provider: TicketProvider,
-        lanes: LanePool,
-        shunned: Mapping[str, float],
+        connections: ConnectionPool,
+        backed_off: Mapping[str, float],
         own_domain: str,
         clock: Clock,
     ) -> None:
         self._reference = reference
         self._reader = reader
         self._provider = provider
-        self._lanes = lanes
-        self._shunned = shunned
+        self._connections = connections
+        self._backed_off = backed_off
         self._own_domain = own_domain
         self._clock = clock
         self._known: dict[str, Holder] = {}
@@ -46,7 +46,7 @@ class VersionHolders:
             map(self.of, (*whole, *self._reader.partial_holders(*version))),
             key=lambda holder: (
                 holder.domain not in whole,
-                self._shunned.get(holder.domain, 0.0) > now,
+                self._backed_off.get(holder.domain, 0.0) > now,
                 holder.domain != self._own_domain,
             ),
         )
@@ -66,7 +66,12 @@ class VersionHolders:
         """That member, as this reader knows it."""
         if (holder := self._known.get(domain)) is None:
             holder = self._known[domain] = Holder(
-                domain, self._reference.store_id, self._reference.version_id, self._provider, self._lanes, self._clock
+                domain,
+                self._reference.store_id,
+                self._reference.version_id,
+                self._provider,
+                self._connections,
+                self._clock,
             )
         return holder
 

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 from collective.catalog import VersionReference
-from collective.chunks import open_key_page, page_name
+from collective.chunks import decrypt_key_page, page_name
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import Corrupt
 from collective.core.layout import ChunkReference, decode_page
@@ -20,11 +20,11 @@ Fetch = Callable[[int, Callable[[bytes, bytes], None]], Awaitable[None]]
 
 
 class Page(NamedTuple):
-    """`public` is the page as a node has to be shown it, `sealed` the one with the keys; a key is None where its chunk
-    is a hole."""
+    """`public` is the page as a node has to be shown it, `encrypted` the one with the keys; a key is None where its
+    chunk is a hole."""
 
     public: bytes
-    sealed: bytes
+    encrypted: bytes
     chunks: tuple[ChunkReference, ...]
     keys: tuple[bytes | None, ...]
 
@@ -61,28 +61,28 @@ class VersionPages:
             if (found := self._pages.get(index)) is not None:
                 return found
             public = self._stored(self._layout.pages[index])
-            sealed = self._stored(self._reference.key_pages[index])
-            if public is not None and sealed is not None:
-                self._take(index, public, sealed)
+            encrypted = self._stored(self._reference.key_pages[index])
+            if public is not None and encrypted is not None:
+                self._take(index, public, encrypted)
             else:
-                await self._fetch(index, lambda public, sealed: self._take(index, public, sealed))
+                await self._fetch(index, lambda public, encrypted: self._take(index, public, encrypted))
             return self._pages[index]
 
     def learn(self, opened: control_pb2.OpenVersionReply) -> None:
         """Keep the pages that came with a ticket."""
         if opened.layout.layout_hash != self._layout.layout_hash:
             return  # a holder that names another layout teaches nothing
-        for index, (public, sealed) in enumerate(zip(opened.pages, opened.key_pages, strict=False)):
+        for index, (public, encrypted) in enumerate(zip(opened.pages, opened.key_pages, strict=False)):
             with contextlib.suppress(Corrupt):
-                self._take(index, public, sealed)
+                self._take(index, public, encrypted)
 
-    def _take(self, index: int, public: bytes, sealed: bytes) -> None:
+    def _take(self, index: int, public: bytes, encrypted: bytes) -> None:
         """Keep a page that is the one the layout names. Raises: Corrupt."""
         if index >= len(self._layout.pages) or page_name(public) != self._layout.pages[index]:
             raise Corrupt("a page is not the one the layout names")
-        if page_name(sealed) != self._reference.key_pages[index]:
-            raise Corrupt("a sealed page is not the one the tree names")
-        chunks, keys = decode_page(public), open_key_page(self._store_key, sealed)
+        if page_name(encrypted) != self._reference.key_pages[index]:
+            raise Corrupt("an encrypted page is not the one the tree names")
+        chunks, keys = decode_page(public), decrypt_key_page(self._store_key, encrypted)
         if len(chunks) != len(keys):
             raise Corrupt("a page and its keys do not match")
-        self._pages[index] = Page(public, sealed, chunks, keys)
+        self._pages[index] = Page(public, encrypted, chunks, keys)

@@ -205,7 +205,7 @@ class Deletion:
         return found
 
     async def sweep(self) -> int:
-        """Delete what may go from this home's nodes; the sealed bytes that came back.
+        """Delete what may go from this home's nodes; the encrypted bytes that came back.
 
         Raises: Unreachable, NotFound, Corrupt, Refused, Conflict: something that must be known is not; nothing more is
         deleted then.

@@ -188,11 +188,11 @@ class GossipDriver:
         now = parts.clock.monotonic()
         heads = read_heads(parts.catalog.reader)
         try:
-            effects = engine.start(parts.load(), self._roster(), heads, now)
+            effects = engine.start(parts.load(), self._member_list(), heads, now)
         except Misconfigured as error:
             # nothing is lost with it but a round of questions: others know this member's incarnation
             parts.observer.event("gossip.state_broken", reason=error.message)
-            effects = engine.start(b"", self._roster(), heads, now)
+            effects = engine.start(b"", self._member_list(), heads, now)
         self._carry_out(effects)
         self._carry_out(engine.describe(engine.statements.own.endpoints, self._view.datastores, now))
 
@@ -222,7 +222,7 @@ class GossipDriver:
             now = parts.clock.monotonic()
             if view is not None:
                 self._take_view(view)
-                self._carry_out(self._engine.set_roster(self._roster(), now))
+                self._carry_out(self._engine.set_member_list(self._member_list(), now))
                 self._carry_out(self._engine.describe(parts.own.endpoints, view.datastores, now))
             for news in moved:
                 self._seen[news.feed] = news.head
@@ -249,11 +249,11 @@ class GossipDriver:
         self._view = self._parts.keys.view = view
         self._view_due = self._parts.clock.monotonic() + RIGHTS_SECONDS
 
-    def _roster(self) -> set[str]:
+    def _member_list(self) -> set[str]:
         """The members, and homes known from earlier: a home that lost its database knows no others."""
         parts = self._parts
         earlier = parts.coordinators.book.domains(parts.own.domain)
-        known = {*self._view.roster, *parts.bootstrap, *earlier} - self._view.removed
+        known = {*self._view.member_list, *parts.bootstrap, *earlier} - self._view.removed
         return known if parts.only is None else known & (parts.only | self._engine.membership.peers.keys())
 
     async def _keep_time(self) -> None:

@@ -30,7 +30,7 @@ NEWS_ENTRIES = 256
 class View:
     """Members that are not removed with their signing certificates, who may follow what, own DataStores' paths."""
 
-    roster: frozenset[str] = frozenset()
+    member_list: frozenset[str] = frozenset()
     removed: frozenset[str] = frozenset()
     authorities: Mapping[str, bytes] = field(default_factory=dict)
     signing: Mapping[str, bytes] = field(default_factory=dict)
@@ -75,13 +75,13 @@ class PeerState:
 def read_view(reader: Reader, now: float) -> View:
     """`now` in seconds since 1970."""
     members = reader.members()
-    roster = frozenset(member.domain for member in members if not member.removed)
+    member_list = frozenset(member.domain for member in members if not member.removed)
     return View(
-        roster=roster,
+        member_list=member_list,
         removed=frozenset(member.domain for member in members if member.removed),
         authorities={member.domain: member.ca_certificate.public_bytes(Encoding.DER) for member in members},
         signing={member.domain: member.signing_certificate for member in members if member.signing_certificate},
-        rights={domain: frozenset(reader.feeds_for(domain, now)) for domain in roster},
+        rights={domain: frozenset(reader.feeds_for(domain, now)) for domain in member_list},
         datastores=tuple(sorted(store.path for store in reader.own_datastores())),
     )
 
@@ -145,10 +145,10 @@ class MemberKeys:
         known = self._keys.get((signing, authority))
         if known is None:
             known = signing_public_key(signing, authority, domain)
-            if len(self._keys) > 4 * len(self.view.roster) + 64:
+            if len(self._keys) > 4 * len(self.view.member_list) + 64:
                 self._keys.clear()
             self._keys[signing, authority] = known
-        if domain not in self.view.signing and len(self._brought) < len(self.view.roster) + 64:
+        if domain not in self.view.signing and len(self._brought) < len(self.view.member_list) + 64:
             self._brought[domain] = signing, authority
         return known
 

@@ -52,12 +52,12 @@ class RollbackRecovery:
     _not_before: dict[str, float] = field(default_factory=dict)  # member -> monotonic seconds
 
     async def run(self) -> None:
-        """When something changed and every second while in doubt. Ends by cancellation."""
+        """When something changed and every second while in recovery mode. Ends by cancellation."""
         await _rounds(self.catalog, self.tick, ASK_SECONDS)
 
     async def tick(self, now: float) -> None:
-        """Ask the members that have not answered, `now` in monotonic seconds; while the roster is unknown or has no
-        others, all known homes."""
+        """Ask the members that have not answered, `now` in monotonic seconds; while the member list is unknown or has
+        no others, all known homes."""
         if not self.catalog.writer.unverified_feeds():
             late = [domain for domain in unanswered(self.catalog.writer) if self._not_before.get(domain, 0.0) <= now]
             await asyncio.gather(*(self._ask_late(domain, now) for domain in late))

@@ -1,8 +1,8 @@
 """Snapshots between members: made by the owner, fetched by members that start from one, followed by log truncation.
 
-A snapshot travels as two ordinary versions: sealed chunks on disks, copied to the hosts like films, fetched from any
-holder and checked against the signed entry that lays them out. The public one's key pages are sealed under a key that
-every follower has.
+A snapshot travels as two ordinary versions: encrypted chunks on disks, copied to the hosts like films, fetched from any
+holder and checked against the signed entry that lays them out. The public one's key pages are encrypted under a key
+that every follower has.
 """
 
 from __future__ import annotations
@@ -34,8 +34,8 @@ from collective.transfer.feeds.page_recovery import PageRecovery
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
-from collective.transfer.peers.lane_pool import LanePool
-from collective.transfer.peers.lanes import Dial
+from collective.transfer.peers.connection_pool import ConnectionPool
+from collective.transfer.peers.dialing import Dial
 from collective.transfer.replicas.receiver import chunks_of_pages
 from collective.transfer.time_slices import in_slices
 from collective.transfer.version_stream import write_version
@@ -95,8 +95,8 @@ class SnapshotMaker:
             raise NotFound("the DataStore's key is missing here")
         base = await asyncio.to_thread(create.fold, self.catalog.writer, store_id)
         public_key = public_snapshot_key(store_id)
-        public = await self._upload(store_id, base.seq, public_key, public_key, sealed=False)
-        tree = await self._upload(store_id, base.seq, self.store_secret(store_id), store_key, sealed=True)
+        public = await self._upload(store_id, base.seq, public_key, public_key, encrypted=False)
+        tree = await self._upload(store_id, base.seq, self.store_secret(store_id), store_key, encrypted=True)
 
         def point() -> None:
             # it may hold what came after the new key
@@ -118,14 +118,14 @@ class SnapshotMaker:
             "snapshot.made", store=store_id.hex(), base=base.seq, size_bytes=tree.layout.size_bytes
         )
 
-    async def _upload(self, store_id: bytes, base: int, secret: bytes, key: bytes, *, sealed: bool) -> Uploaded:
+    async def _upload(self, store_id: bytes, base: int, secret: bytes, key: bytes, *, encrypted: bool) -> Uploaded:
         """One part onto an own node, with the members that shall hold it in its layout."""
         self.folder.mkdir(mode=0o700, exist_ok=True)
-        path = self.folder / f"{store_id.hex()[:16]}-{base}-{int(sealed)}"
+        path = self.folder / f"{store_id.hex()[:16]}-{base}-{int(encrypted)}"
         try:
-            blocks = snapshot_blocks.blocks_here(self.catalog.database, store_id, base, sealed=sealed)
+            blocks = snapshot_blocks.blocks_here(self.catalog.database, store_id, base, encrypted=encrypted)
             await asyncio.to_thread(write_blocks, path, blocks)
-            size = VersionLayout(path.stat().st_size, CHUNK_SIZE_BYTES).sealed_bytes
+            size = VersionLayout(path.stat().st_size, CHUNK_SIZE_BYTES).encrypted_bytes
             signed, upload_id = self.tickets.upload(self.catalog.own_domain, store_id, size)
             node = await self.nodes.for_writing(upload_id, size)
             plan = UploadPlan(store_id, secret, key, CHUNK_SIZE_BYTES, signed, [node.location()])
@@ -161,11 +161,13 @@ class SnapshotTaker:
                 return False
             place = offer.store_id, offer.owner, offer.base_seq
             holders = list(dict.fromkeys([peer, offer.owner, *offer.public.members]))
-            await self._fetch(offer, holders, sealed=False)
-            with_sealed = self.catalog.reader.store_key(offer.key_name) is not None
-            if with_sealed:
-                await self._fetch(offer, holders, sealed=True)
-            await in_slices(self.catalog.write, load.start_from(self.catalog.writer, *place, with_sealed=with_sealed))
+            await self._fetch(offer, holders, encrypted=False)
+            with_encrypted = self.catalog.reader.store_key(offer.key_name) is not None
+            if with_encrypted:
+                await self._fetch(offer, holders, encrypted=True)
+            await in_slices(
+                self.catalog.write, load.start_from(self.catalog.writer, *place, with_encrypted=with_encrypted)
+            )
             self.catalog.notifier.notify()
             self.catalog.observer.event(
                 "snapshot.started_from", store=offer.store_id.hex(), base=offer.base_seq, peer=peer
@@ -180,29 +182,29 @@ class SnapshotTaker:
         while await self.catalog.change(maintenance.sweep):
             continue
         for offer in offers.unopened_offers(self.catalog.writer):
-            await self._fetch(offer, [offer.owner, *offer.sealed.members], sealed=True)
+            await self._fetch(offer, [offer.owner, *offer.encrypted.members], encrypted=True)
             await in_slices(self.catalog.write, load.open_base(self.catalog.writer, offer.store_id))
             self.catalog.notifier.notify()
         for offer in offers.droppable(self.catalog.writer, wall):
             feed, place = self.catalog.reader.feed(offer.store_id), (offer.store_id, offer.base_seq)
-            for sealed in (False, True) if feed is not None and feed.opened_seq else (False,):
-                if next(snapshot_blocks.blocks_here(self.catalog.database, *place, sealed=sealed), None) is None:
-                    await self._fetch(offer, [offer.owner, *offer.public.members], sealed=sealed)
+            for encrypted in (False, True) if feed is not None and feed.opened_seq else (False,):
+                if next(snapshot_blocks.blocks_here(self.catalog.database, *place, encrypted=encrypted), None) is None:
+                    await self._fetch(offer, [offer.owner, *offer.public.members], encrypted=encrypted)
             await self.catalog.change(truncate.drop_entries, *place)
             self.catalog.observer.event("snapshot.dropped", store=offer.store_id.hex(), up_to=offer.base_seq)
 
-    async def _fetch(self, offer: Offer, holders: Sequence[str], *, sealed: bool) -> None:
+    async def _fetch(self, offer: Offer, holders: Sequence[str], *, encrypted: bool) -> None:
         """One part from its holders into the database's blocks; every byte verified against the offer's layout."""
-        layout = offer.sealed if sealed else offer.public
-        key = self.catalog.reader.store_key(offer.key_name) if sealed else public_snapshot_key(offer.store_id)
+        layout = offer.encrypted if encrypted else offer.public
+        key = self.catalog.reader.store_key(offer.key_name) if encrypted else public_snapshot_key(offer.store_id)
         if key is None:
             raise NotFound("the key of that DataStore is not here")
         others = [domain for domain in dict.fromkeys(holders) if domain != self.catalog.own_domain]
-        lanes = LanePool(self.dial, self.catalog.clock)
+        connections = ConnectionPool(self.dial, self.catalog.clock)
         fetcher = Fetcher(
             _OfferedVersion(layout, others),
             self.provider,
-            lanes,
+            connections,
             self.catalog.own_domain,
             self.catalog.clock,
             self.catalog.observer,
@@ -211,7 +213,7 @@ class SnapshotTaker:
             offer.store_id, layout.version_id, layout.size_bytes, tuple(layout.key_pages), offer.key_name
         )
         self.folder.mkdir(mode=0o700, exist_ok=True)
-        path = self.folder / f"{offer.store_id.hex()[:16]}-{offer.base_seq}-{int(sealed)}.part"
+        path = self.folder / f"{offer.store_id.hex()[:16]}-{offer.base_seq}-{int(encrypted)}.part"
         source = VersionSource(fetcher, reference, key)
         try:
             await source.prepare()
@@ -224,7 +226,7 @@ class SnapshotTaker:
                 offer.store_id,
                 offer.base_seq,
                 blocks,
-                sealed=sealed,
+                encrypted=encrypted,
             )
         finally:
             path.unlink(missing_ok=True)
@@ -255,7 +257,7 @@ class _OfferedVersion:
         return None
 
     def may_read_here(self, store_id: bytes, now: float) -> bool:
-        return True  # its sealed part stays closed
+        return True  # its encrypted part stays closed
 
 
 @dataclass(frozen=True)

@@ -9,14 +9,14 @@ from collective.core.errors import Unreachable
 from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
 
 
-def nodes_on_card(reader: Reader) -> set[str]:
-    """The addresses of the nodes that this home's card names."""
-    return {card.address for card in reader.own_card().nodes}
+def nodes_on_record(reader: Reader) -> set[str]:
+    """The addresses of the nodes that this home's member record names."""
+    return {card.address for card in reader.own_member_record().nodes}
 
 
 def absent_nodes(reader: Reader, nodes: Iterable[NodeRecord]) -> list[str]:
-    """The addresses of nodes on the card that have not registered, or do not answer."""
-    return sorted(nodes_on_card(reader) - {str(node.address) for node in nodes if node.status is not None})
+    """The addresses of nodes on the member record that have not registered, or do not answer."""
+    return sorted(nodes_on_record(reader) - {str(node.address) for node in nodes if node.status is not None})
 
 
 async def holding_lately(
@@ -29,7 +29,7 @@ async def holding_lately(
     """
     found = await nodes.holding(store_id, chunks)
     if any(id_ not in found for id_, _ in chunks):
-        unknown = nodes_on_card(reader) - {str(node.address) for node in nodes.all()}
+        unknown = nodes_on_record(reader) - {str(node.address) for node in nodes.all()}
         if unknown:
             raise Unreachable(f"{min(unknown)} has not registered since the coordinator started")
     return found

@@ -1,7 +1,7 @@
 """Prevents that a chunk is deleted while a new content begins to need it.
 
 A content may list chunks that are on a node already and were not sent again, also some that nothing needs any more and
-that are about to be deleted. So a process that commits, stages or states a content names its chunks here first, and
+that are about to be deleted. So a process that commits, queues or states a content names its chunks here first, and
 asks the nodes for them after that; what is missing is sent again. A round of deletion passes over what was named since
 it began.
 

@@ -13,7 +13,7 @@ ChunksAfter = Callable[[NodeRecord, bytes], Awaitable[list[tuple[bytes, int]]]]
 
 
 async def list_chunks(chunks_after: ChunksAfter, nodes: Iterable[NodeRecord], rest_seconds: float = 0.0) -> ChunkIndex:
-    """The chunks on these nodes, with sealed sizes. It pauses for `rest_seconds` after each portion, and raises what
+    """The chunks on these nodes, with encrypted sizes. It pauses for `rest_seconds` after each portion, and raises what
     `chunks_after` raises."""
     chunks = ChunkIndex()
 

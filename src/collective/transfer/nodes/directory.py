@@ -23,9 +23,9 @@ from collective.core.errors import CollectiveError, Full, Refused, Unreachable
 from collective.core.observe import Observer
 from collective.core.sizes import format_shortfall, format_size
 from collective.net.calls import CHUNKS, DELETE, HAS, NODE_STATUS, PRESENT, PUSH, WRITE, DataMethod
+from collective.net.data.connection import DataConnection
 from collective.net.endpoints import EVERYWHERE, parse_host_port
-from collective.net.lane.connection import LaneConnection
-from collective.transfer.peers.lanes import Dial, dial_first
+from collective.transfer.peers.dialing import Dial, dial_first
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 CALL_TIMEOUT_SECONDS = 10.0
@@ -46,7 +46,7 @@ class NodeRecord:
     labels: dict[str, str]
     endpoints: list[feed_pb2.Endpoint]
     places: list[str]
-    lane: LaneConnection | None = None
+    connection: DataConnection | None = None
     status: lane_pb2.NodeStatusReply | None = None
     missing: frozenset[bytes] = frozenset()  # ids of chunks it set aside as broken and does not have again
     reads_many_layouts: bool = False  # of one ticket
@@ -55,27 +55,29 @@ class NodeRecord:
     trouble: tuple[str, str] = ("", "")  # why it has no status though it answers, and the remedy
 
     @property
-    def lane_addresses(self) -> list[str]:
+    def data_addresses(self) -> list[str]:
         """Where other components may dial it; last the places that may be valid on this machine only."""
         return list(dict.fromkeys([*(endpoint.lane for endpoint in self.endpoints), *self.places]))
 
     def location(self) -> control_pb2.NodeLocation:
-        return control_pb2.NodeLocation(address=str(self.address), lane_addresses=self.lane_addresses)
+        return control_pb2.NodeLocation(address=str(self.address), lane_addresses=self.data_addresses)
 
 
-def reachable_lanes(theirs: Iterable[feed_pb2.Endpoint], own: Sequence[feed_pb2.Endpoint]) -> list[feed_pb2.Endpoint]:
+def reachable_addresses(
+    theirs: Iterable[feed_pb2.Endpoint], own: Sequence[feed_pb2.Endpoint]
+) -> list[feed_pb2.Endpoint]:
     """Where others dial a node: as it reported. A node that listens on all addresses (0.0.0.0) is where its coordinator
     is."""
-    lanes = []
+    addresses = []
     for endpoint in theirs:
         host, port = parse_host_port(endpoint.lane)
         if host not in EVERYWHERE or not own:
-            lanes.append(endpoint)
+            addresses.append(endpoint)
             continue
         for other in own:
             own_host = other.grpc.rpartition(":")[0]
-            lanes.append(feed_pb2.Endpoint(type=other.type, lane=f"{own_host}:{port}", preference=other.preference))
-    return lanes
+            addresses.append(feed_pb2.Endpoint(type=other.type, lane=f"{own_host}:{port}", preference=other.preference))
+    return addresses
 
 
 START_SECONDS = 20.0  # an upload waits so long for a node that is being started
@@ -95,7 +97,7 @@ class NodeDirectory:
         self.draining: dict[str, str] = {}
         """Addresses of nodes that are being emptied, and why one is not. They take nothing new."""
         self.awaited: Sequence[feed_pb2.NodeCard] = ()
-        """This home's nodes as its card lists them: some may not have registered since the start."""
+        """This home's nodes as its member record lists them: some may not have registered since the start."""
         self._registered = asyncio.Event()
         self._refreshed = -math.inf
         self._refreshing: asyncio.Task[None] | None = None
@@ -124,14 +126,14 @@ class NodeDirectory:
                 f"{address} is the storage inside the coordinator (--storage), and another node calls itself so",
                 "enrol that one under its own name, at the coordinator: collective enroll token --as node-02",
             )
-        endpoints = reachable_lanes(request.endpoints, own_endpoints)
+        endpoints = reachable_addresses(request.endpoints, own_endpoints)
         record = self._nodes.get(str(address))
         if record is None:
             record = NodeRecord(address, request.capacity, dict(request.labels), endpoints, places)
             self._nodes[str(address)] = record
             self._observer.event("nodes.registered", node=str(address), capacity_bytes=request.capacity)
         elif record.places != places:
-            record.lane = record.status = None  # it is dialled anew where it is now
+            record.connection = record.status = None  # it is dialled anew where it is now
         record.capacity_bytes, record.labels = request.capacity, dict(request.labels)
         record.endpoints, record.places = endpoints, places
         record.reads_many_layouts = request.reads_many_layouts
@@ -145,8 +147,8 @@ class NodeDirectory:
         """Stop using a node, whether it answers or not."""
         self.withdrawn.add(address)
         node = self._nodes.pop(address, None)
-        if node is not None and node.lane is not None:
-            await node.lane.close()
+        if node is not None and node.connection is not None:
+            await node.connection.close()
 
     async def wait_registered(self, timeout_seconds: float) -> bool:
         """True as soon as a node is registered, False after the timeout."""
@@ -221,7 +223,7 @@ class NodeDirectory:
         return candidates
 
     async def holding(self, store_id: bytes, chunks: Sequence[tuple[bytes, int]]) -> dict[bytes, NodeRecord]:
-        """Which of our nodes has each chunk (id, sealed size); those that no node has are left out.
+        """Which of our nodes has each chunk (id, encrypted size); those that no node has are left out.
 
         Raises: Unreachable when something is on none that answers, and one does not answer.
         """
@@ -238,7 +240,7 @@ class NodeDirectory:
         return found
 
     async def present_on(self, node: NodeRecord, store_id: bytes, chunks: Sequence[tuple[bytes, int]]) -> set[bytes]:
-        """Which of these chunks (id, sealed size) one node has. Raises: Unreachable."""
+        """Which of these chunks (id, encrypted size) one node has. Raises: Unreachable."""
         found: set[bytes] = set()
         for start in range(0, len(chunks), HAS_PER_CALL):
             ids, sizes = zip(*chunks[start : start + HAS_PER_CALL], strict=True)
@@ -281,7 +283,7 @@ class NodeDirectory:
         return is_complete and all(node.reads_many_layouts for node in self._nodes.values())
 
     def cards(self) -> list[feed_pb2.NodeCard]:
-        """The nodes as the member's card lists them."""
+        """The nodes as the member's member record lists them."""
         return [
             feed_pb2.NodeCard(
                 address=str(node.address),
@@ -347,27 +349,30 @@ class NodeDirectory:
         return await self.call(node, PUSH, request, PUSH_TIMEOUT_SECONDS)
 
     async def chunks_after(self, node: NodeRecord, after: bytes) -> list[tuple[bytes, int]]:
-        """The next chunks on a node past an id: (id, sealed size), in order; [] at the end.
+        """The next chunks on a node past an id: (id, encrypted size), in order; [] at the end.
 
         Raises: Unreachable, Refused (it is of a version that cannot tell).
         """
         request = lane_pb2.ChunksRequest(after=after, limit=CHUNKS_PER_CALL).SerializeToString()
-        reply = await (await self._lane(node)).call(CHUNKS.number, request, timeout_seconds=CALL_TIMEOUT_SECONDS)
+        reply = await (await self._connection(node)).call(CHUNKS.number, request, timeout_seconds=CALL_TIMEOUT_SECONDS)
         return list(CHUNK_ROW.iter_unpack(reply.body))
 
     async def delete_chunks(self, node: NodeRecord, chunk_ids: Sequence[bytes]) -> int:
-        """Remove chunks for good; the sealed bytes they had there. Raises: Unreachable, Refused, Misconfigured."""
+        """Remove chunks for good; the encrypted bytes they had there. Raises: Unreachable, Refused, Misconfigured."""
         request = lane_pb2.DeleteRequest(chunk_ids=chunk_ids)
         return (await self.call(node, DELETE, request, DELETE_TIMEOUT_SECONDS)).freed_bytes
 
     async def store_chunk(
-        self, node: NodeRecord, signed_ticket: bytes, chunk_id: bytes, sealed: memoryview, timeout_seconds: float
+        self, node: NodeRecord, signed_ticket: bytes, chunk_id: bytes, encrypted: memoryview, timeout_seconds: float
     ) -> None:
-        """Put a sealed chunk on a node; it is durable there when this returns. Raises: Corrupt (not the id's), Full."""
-        lane = await self._lane(node)
-        shown = await PRESENT.ask(lane, lane_pb2.PresentRequest(signed_ticket=signed_ticket), CALL_TIMEOUT_SECONDS)
+        """Put an encrypted chunk on a node; it is durable there when this returns. Raises: Corrupt (not the id's),
+        Full."""
+        connection = await self._connection(node)
+        shown = await PRESENT.ask(
+            connection, lane_pb2.PresentRequest(signed_ticket=signed_ticket), CALL_TIMEOUT_SECONDS
+        )
         request = lane_pb2.WriteRequest(handle=shown.handle, chunk_id=chunk_id)
-        await WRITE.ask(lane, request, timeout_seconds, sealed)
+        await WRITE.ask(connection, request, timeout_seconds, encrypted)
 
     async def call(
         self,
@@ -376,25 +381,25 @@ class NodeDirectory:
         request: _Request,
         timeout_seconds: float = CALL_TIMEOUT_SECONDS,
     ) -> _Reply:
-        """One call on the node's lane."""
-        lane = await self._lane(node)
+        """One call on the node's data connection."""
+        connection = await self._connection(node)
         try:
-            return await method.ask(lane, request, timeout_seconds)
+            return await method.ask(connection, request, timeout_seconds)
         except Unreachable:
-            node.lane = None
+            node.connection = None
             raise
 
-    async def _lane(self, node: NodeRecord) -> LaneConnection:
+    async def _connection(self, node: NodeRecord) -> DataConnection:
         async with node.gate:
-            if node.lane is not None and not node.lane.is_closed:
-                return node.lane
-            node.lane = await dial_first(self._dial, node.address, node.places)
-            return node.lane
+            if node.connection is not None and not node.connection.is_closed:
+                return node.connection
+            node.connection = await dial_first(self._dial, node.address, node.places)
+            return node.connection
 
     async def close(self) -> None:
         if self._refreshing is not None:
             self._refreshing.cancel()
             await asyncio.wait({self._refreshing})
         for node in self.all():
-            if node.lane is not None:
-                await node.lane.close()
+            if node.connection is not None:
+                await node.connection.close()

@@ -59,7 +59,9 @@ class NodeHeads(FolderHeadKeeper):
         connected = [
             node
             for node in self._nodes.all()
-            if node.lane is not None and not node.lane.is_closed and str(node.address) not in self._local_nodes
+            if node.connection is not None
+            and not node.connection.is_closed
+            and str(node.address) not in self._local_nodes
         ]
         if not connected:
             return None

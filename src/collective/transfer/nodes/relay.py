@@ -1,12 +1,12 @@
-"""Relays sealed ranges from this home's nodes to readers who cannot dial the nodes themselves.
+"""Relays encrypted ranges from this home's nodes to readers who cannot dial the nodes themselves.
 
-    reader --PRESENT, PRESENT_PAGE, READ--> coordinator's lane --READ without a handle--> own node
+    reader --PRESENT, PRESENT_PAGE, READ--> coordinator's data connection --READ without a handle--> own node
     reader --ReadSegments (gRPC stream)---> coordinator        --READ without a handle--> own node
 
 The caller's certificate and ticket are judged here as the node would (*ticket_sessions*); the node answers its own
-coordinator. The relayed bytes are sealed, are checked by the reader against the chunk's id, and are not kept. Memory: a
-member's callers together have `RANGES_PER_MEMBER` ranges of up to 8 MiB under way, each data connection what its window
-admits, each stream one part of 1 MiB.
+coordinator. The relayed bytes are encrypted, are checked by the reader against the chunk's id, and are not kept.
+Memory: a member's callers together have `RANGES_PER_MEMBER` ranges of up to 8 MiB under way, each data connection what
+its window admits, each stream one part of 1 MiB.
 """
 
 from __future__ import annotations
@@ -21,10 +21,10 @@ from typing_extensions import Buffer
 from collective.chunks import DiskReader
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, NotFound, Refused, Unreachable
-from collective.core.layout import ChunkReference, sealed_size
+from collective.core.layout import ChunkReference, encrypted_size
 from collective.net.calls import PRESENT, PRESENT_PAGE, READ
-from collective.net.lane.requests import LaneReply
-from collective.net.lane.responses import LaneCaller, LaneHandler
+from collective.net.data.requests import DataReply
+from collective.net.data.responses import DataCaller, DataHandler
 from collective.net.methods import Caller
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.ticket_sessions import (
@@ -34,7 +34,7 @@ from collective.transfer.nodes.ticket_sessions import (
     no_such_chunk,
     segment_run,
 )
-from collective.transfer.peers.lane_pool import LanePool
+from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.wire import control_pb2, lane_pb2
 
 RANGES_PER_MEMBER = 8
@@ -45,10 +45,10 @@ NODE_TIMEOUT_SECONDS = 10.0
 
 @dataclass
 class RelayService:
-    """Passes ranges on. `policy` holds this coordinator's own key and epoch; `lanes` lead to its own nodes."""
+    """Passes ranges on. `policy` holds this coordinator's own key and epoch; `connections` lead to its own nodes."""
 
     nodes: NodeDirectory
-    lanes: LanePool
+    connections: ConnectionPool
     policy: NodePolicy
     clock: Clock
     awaits_node: Callable[[], bool] = lambda: False
@@ -64,7 +64,7 @@ class RelayService:
     def __post_init__(self) -> None:
         self.shown = TicketSessions(self.policy, self.clock)
 
-    async def read(self, caller: LaneCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
+    async def read(self, caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
         """LANE_READ, as a node answers it."""
         request = lane_pb2.ReadRequest.FromString(head)
         size = self.shown.chunk_size(caller, request.handle, request.chunk_id)
@@ -105,15 +105,15 @@ class RelayService:
                 )
 
     async def read_chunks(self, member: str, wanted: Sequence[tuple[ChunkReference, int]]) -> list[tuple[bytes, bytes]]:
-        """The hash lists of chunks and their first sealed segments, so many of each, for a member that may read them;
-        empty for what cannot be had."""
+        """The hash lists of chunks and their first encrypted segments, so many of each, for a member that may read
+        them; empty for what cannot be had."""
         if not wanted:
             return []
         async with self._gates[member]:
             found: list[tuple[bytes, bytes] | None] = [None] * len(wanted)
             if self.disks is not None:
                 asked = [
-                    (chunk.id or b"", size := sealed_size(chunk.size_bytes), segment_run(size, 0, count)[0])
+                    (chunk.id or b"", size := encrypted_size(chunk.size_bytes), segment_run(size, 0, count)[0])
                     for chunk, count in wanted
                 ]
                 found = await asyncio.to_thread(self.disks.read_beginnings, asked)
@@ -123,7 +123,7 @@ class RelayService:
 
     async def _beginning_from_nodes(self, chunk: ChunkReference, segments: int) -> tuple[bytes, bytes]:
         assert chunk.id is not None
-        size = sealed_size(chunk.size_bytes)
+        size = encrypted_size(chunk.size_bytes)
         count, length = segment_run(size, 0, segments)
         request = lane_pb2.ReadRequest(chunk_id=chunk.id, segment_count=count, with_hashes=True)
         try:
@@ -133,7 +133,7 @@ class RelayService:
         hash_bytes = lane_pb2.ReadReply.FromString(reply.head).hash_bytes
         return bytes(reply.body[:hash_bytes]), bytes(reply.body[hash_bytes:])
 
-    async def _from_nodes(self, request: lane_pb2.ReadRequest, size: int, length: int, buffer: memoryview) -> LaneReply:
+    async def _from_nodes(self, request: lane_pb2.ReadRequest, size: int, length: int, buffer: memoryview) -> DataReply:
         """Ask own nodes in turn until one has it; into the buffer. Raises: NotFound (none has), Unreachable (one does
         not answer)."""
         asked = lane_pb2.ReadRequest()
@@ -143,8 +143,8 @@ class RelayService:
         for node in self.nodes.all():
             self._turn += 1
             try:
-                lane = await self.lanes.get(node.location(), self._turn)
-                reply = await lane.call(
+                connection = await self.connections.get(node.location(), self._turn)
+                reply = await connection.call(
                     READ.number, asked.SerializeToString(), into=buffer, timeout_seconds=NODE_TIMEOUT_SECONDS
                 )
             except NotFound:
@@ -163,12 +163,12 @@ class RelayService:
 
 
 def _answer_bytes(request: lane_pb2.ReadRequest, length: int) -> int:
-    """The most that the answer's body can hold: hashes, when they are asked for, and sealed segments."""
+    """The most that the answer's body can hold: hashes, when they are asked for, and encrypted segments."""
     return length + (HASHES_BYTES if request.with_hashes else 0)
 
 
-def relay_handlers(service: RelayService) -> Mapping[int, LaneHandler]:
-    """The lane calls of a node that its coordinator answers too."""
+def relay_handlers(service: RelayService) -> Mapping[int, DataHandler]:
+    """The data connection calls of a node that its coordinator answers too."""
     return {
         PRESENT.number: service.shown.present,
         PRESENT_PAGE.number: service.shown.present_page,

@@ -21,7 +21,7 @@ from collective.core.bounded_map import BoundedMap
 from collective.core.buffers import fresh_buffer
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, Full, Refused, Unreachable
-from collective.core.layout import SEALED_SEGMENT_BYTES
+from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 from collective.core.observe import Observer
 from collective.core.sizes import KIB
 from collective.core.tasks import end_all, finish
@@ -41,18 +41,18 @@ from collective.net.calls import (
     WRITE,
     WRITE_MANY,
 )
-from collective.net.lane.connection import LaneConnection
-from collective.net.lane.responses import LaneCaller, LaneHandler, QuickHandler, ShortReply
+from collective.net.data.connection import DataConnection
+from collective.net.data.responses import DataCaller, DataHandler, QuickHandler, ShortReply
 from collective.net.methods import NODE_DATA, guarded
 from collective.transfer.content.small_chunks import bundles, write_chunks
 from collective.transfer.nodes.limits import NodeLimits
 from collective.transfer.nodes.ticket_sessions import NodePolicy, TicketSessions, no_such_chunk, segment_run
-from collective.transfer.peers.lanes import Dial, dial_first
+from collective.transfer.peers.dialing import Dial, dial_first
 from collective.wire import feed_pb2, lane_pb2
 
 SENDERS_KEPT = 32_768  # chunks whose senders are remembered: 256 GiB of films, 7 MB
 UPLOADS_KEPT = 1024  # whose bytes are counted; older ones have ended with their tickets
-MISSING_TOLD = 1024  # ids of 32 bytes: half a lane head
+MISSING_TOLD = 1024  # ids of 32 bytes: half a data connection head
 PATHS_TRIED = 3
 CHUNKS_TOLD = 8192  # 36 bytes each: 0.3 MB, 10 ms
 PUSHES_AT_ONCE = 4  # chunks on the way to another node: 32 MiB …
@@ -77,7 +77,7 @@ class NodeService:
     shut_out: Callable[[lane_pb2.Untrusted], None] = lambda untrusted: None
     served_bytes: int = 0
     received_bytes: int = 0
-    _written: dict[bytes, int] = field(default_factory=lambda: BoundedMap(UPLOADS_KEPT))  # upload id -> sealed bytes
+    _written: dict[bytes, int] = field(default_factory=lambda: BoundedMap(UPLOADS_KEPT))  # upload id -> encrypted bytes
     _storing: dict[tuple[bytes, bytes], asyncio.Task[set[bytes]]] = field(default_factory=dict)  # by upload and chunk
     _senders: dict[bytes, tuple[str, ...]] = field(default_factory=lambda: BoundedMap(SENDERS_KEPT))  # chunk -> members
 
@@ -88,7 +88,7 @@ class NodeService:
     # ------------------------------------------------------------ bytes
 
     def read_at_once(
-        self, caller: LaneCaller, head: bytes, body: memoryview, room: memoryview
+        self, caller: DataCaller, head: bytes, body: memoryview, room: memoryview
     ) -> ShortReply | Callable[[], ShortReply] | None:
         """Answer a read of a few segments without a task; the hash list comes first when it is asked for."""
         request = lane_pb2.ReadRequest.FromString(head)
@@ -97,7 +97,7 @@ class NodeService:
         return self._read_short(caller, request, room, lambda reply: reply)
 
     def open_read_at_once(
-        self, caller: LaneCaller, head: bytes, body: memoryview, room: memoryview
+        self, caller: DataCaller, head: bytes, body: memoryview, room: memoryview
     ) -> ShortReply | Callable[[], ShortReply] | None:
         """As `open_read`, if it asks for a few segments."""
         request = lane_pb2.OpenReadRequest.FromString(head)
@@ -113,7 +113,7 @@ class NodeService:
 
     def _read_short(
         self,
-        caller: LaneCaller,
+        caller: DataCaller,
         request: lane_pb2.ReadRequest,
         room: memoryview,
         wrap: Callable[[lane_pb2.ReadReply], Message],
@@ -132,7 +132,7 @@ class NodeService:
             return reply(*found)
         return lambda: reply(*self.store.read_short_from_disk(*run, hashes=request.with_hashes))
 
-    async def read(self, caller: LaneCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
+    async def read(self, caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
         request = lane_pb2.ReadRequest.FromString(head)
         size = self._opened_size(caller, request)
         count, length = segment_run(size, request.first_segment, request.segment_count)
@@ -153,7 +153,7 @@ class NodeService:
         reply = lane_pb2.ReadReply(hash_bytes=len(hashes), sealed_size_bytes=size)
         return reply.SerializeToString(), (hashes, out)
 
-    async def open_read(self, caller: LaneCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
+    async def open_read(self, caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
         """Ticket, page and a first read in one question; each is judged as if it came alone."""
         request = lane_pb2.OpenReadRequest.FromString(head)
         request.read.handle = handle = self._open(caller, request, body)
@@ -161,13 +161,13 @@ class NodeService:
         opened = lane_pb2.OpenReadReply(handle=handle, read=lane_pb2.ReadReply.FromString(reply))
         return opened.SerializeToString(), parts
 
-    def _open(self, caller: LaneCaller, request: lane_pb2.OpenReadRequest, page: memoryview) -> int:
+    def _open(self, caller: DataCaller, request: lane_pb2.OpenReadRequest, page: memoryview) -> int:
         handle = self.shown.take_ticket(caller, request.present)
         self.shown.take_page(caller, handle, request.page_index, bytes(page))
         return handle
 
-    def _opened_size(self, caller: LaneCaller, request: lane_pb2.ReadRequest) -> int:
-        """The sealed size of a chunk that is here and that the caller may read. Raises: NotFound, Refused."""
+    def _opened_size(self, caller: DataCaller, request: lane_pb2.ReadRequest) -> int:
+        """The encrypted size of a chunk that is here and that the caller may read. Raises: NotFound, Refused."""
         if request.handle:
             size = self.shown.chunk_size(caller, request.handle, request.chunk_id)
             if not self.store.has(request.chunk_id) or self.store.size_of(request.chunk_id) != size:
@@ -176,12 +176,12 @@ class NodeService:
         self._own_coordinator(caller)
         return self.store.size_of(request.chunk_id)
 
-    async def write(self, caller: LaneCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
+    async def write(self, caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
         request = lane_pb2.WriteRequest.FromString(head)
         there = await self._keep(caller, request.handle, [(request.chunk_id, body)])
         return lane_pb2.WriteReply(already_there=there[0]).SerializeToString(), ()
 
-    async def write_many(self, caller: LaneCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
+    async def write_many(self, caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
         request = lane_pb2.WriteManyRequest.FromString(head)
         ends = list(itertools.accumulate(request.sealed_sizes))
         if len(ends) != len(request.chunk_ids) or ends[-1:] != [len(body)]:
@@ -190,20 +190,20 @@ class NodeService:
         there = await self._keep(caller, request.handle, list(zip(request.chunk_ids, parts, strict=True)))
         return lane_pb2.WriteManyReply(already_there=there).SerializeToString(), ()
 
-    async def _keep(self, caller: LaneCaller, handle: int, chunks: Sequence[tuple[bytes, memoryview]]) -> list[bool]:
+    async def _keep(self, caller: DataCaller, handle: int, chunks: Sequence[tuple[bytes, memoryview]]) -> list[bool]:
         """Store what is not here, or was not shown by this member yet; which chunks were here."""
         scope = self.shown.upload_scope(caller, handle)
         while again := {task for id_, _ in chunks if (task := self._storing.get((scope.upload_id, id_)))}:
             await asyncio.wait(again)  # sent twice, since the line broke: it counts once
         taken, member = self._written.get(scope.upload_id, 0), caller.peer.member_domain
         coming = [
-            (id_, sealed)
-            for id_, sealed in chunks
+            (id_, encrypted)
+            for id_, encrypted in chunks
             if (scope.everything and member not in self._senders.get(id_, ())) or not self.store.has(id_)
         ]
         if not coming:
             return [True] * len(chunks)
-        size_bytes = sum(len(sealed) for _, sealed in coming)
+        size_bytes = sum(len(encrypted) for _, encrypted in coming)
         if taken + size_bytes > scope.byte_limit:
             raise Full(f"the upload's limit of {scope.byte_limit} bytes is used up", "begin a new upload")
         self._written[scope.upload_id] = taken + size_bytes
@@ -227,13 +227,13 @@ class NodeService:
                     found = await asyncio.to_thread(_without_wrong, coming, found)
             kept = [chunk for chunk, one in zip(coming, found, strict=True) if not isinstance(one, CollectiveError)]
         finally:
-            kept_bytes = sum(len(sealed) for _, sealed in kept)
-            refused_bytes = sum(len(sealed) for _, sealed in coming) - kept_bytes
+            kept_bytes = sum(len(encrypted) for _, encrypted in kept)
+            refused_bytes = sum(len(encrypted) for _, encrypted in coming) - kept_bytes
             self._written[upload_id] = self._written.get(upload_id, 0) - refused_bytes
         self.received_bytes += kept_bytes
-        for id_, sealed in kept:
+        for id_, encrypted in kept:
             self._note_sender(id_, member)
-            await self._limit_cache(id_, len(sealed))
+            await self._limit_cache(id_, len(encrypted))
         return {id_ for (id_, _), there in zip(coming, were_there(found), strict=True) if not there}
 
     def _note_sender(self, chunk_id: bytes, member: str) -> None:
@@ -244,7 +244,7 @@ class NodeService:
         if leaving := self.limits.note_use(chunk_id, size_bytes):
             await asyncio.to_thread(self.store.uncache, leaving)
 
-    async def has(self, caller: LaneCaller, request: lane_pb2.HasRequest) -> lane_pb2.HasReply:
+    async def has(self, caller: DataCaller, request: lane_pb2.HasRequest) -> lane_pb2.HasReply:
         """Which chunks are here: for the own coordinator, or for a client that may upload (whose bytes they would
         be)."""
         member, only_sent = request.sender, False
@@ -269,36 +269,36 @@ class NodeService:
 
     # ------------------------------------------------------------ own coordinator
 
-    def _own_coordinator(self, caller: LaneCaller) -> None:
+    def _own_coordinator(self, caller: DataCaller) -> None:
         peer = caller.peer
         if peer.kind is not ComponentKind.COORDINATOR or peer.member_domain != self.policy.member_domain:
             raise Refused(f"{peer.address} is not this node's coordinator")
 
-    async def push(self, caller: LaneCaller, request: lane_pb2.PushRequest) -> lane_pb2.PushReply:
+    async def push(self, caller: DataCaller, request: lane_pb2.PushRequest) -> lane_pb2.PushReply:
         """Send chunks from this disk to another member's node; what is there already is left out."""
         tries = 0
         while True:
-            lane = await dial_first(self.dial, parse_address(request.node_address), request.lane_addresses)
+            connection = await dial_first(self.dial, parse_address(request.node_address), request.lane_addresses)
             try:
                 if request.bytes_per_second:
-                    lane.limit_rate(request.bytes_per_second)
-                shown = await PRESENT.ask(lane, lane_pb2.PresentRequest(signed_ticket=request.signed_ticket), 10)
+                    connection.limit_rate(request.bytes_per_second)
+                shown = await PRESENT.ask(connection, lane_pb2.PresentRequest(signed_ticket=request.signed_ticket), 10)
                 at_once = 1 if request.bytes_per_second else PUSHES_AT_ONCE
-                return await self._push_all(lane, shown.handle, list(request.chunk_ids), at_once)
+                return await self._push_all(connection, shown.handle, list(request.chunk_ids), at_once)
             except Unreachable:
                 tries += 1
-                if tries >= PATHS_TRIED or not lane.is_closed:
+                if tries >= PATHS_TRIED or not connection.is_closed:
                     raise  # else the path failed: over the next one only what is not there yet is sent
             finally:
-                await lane.close()
+                await connection.close()
 
     async def _push_all(
-        self, lane: LaneConnection, handle: int, chunk_ids: list[bytes], at_once: int
+        self, connection: DataConnection, handle: int, chunk_ids: list[bytes], at_once: int
     ) -> lane_pb2.PushReply:
         asked = lane_pb2.HasRequest(
             handle=handle, chunk_ids=chunk_ids, sealed_sizes=[self.store.size_of(id_) for id_ in chunk_ids]
         )
-        present = (await HAS.ask(lane, asked, 30)).present
+        present = (await HAS.ask(connection, asked, 30)).present
         missing = [(id_, self.store.size_of(id_)) for id_, there in zip(chunk_ids, present, strict=True) if not there]
         large, small = asyncio.Semaphore(at_once), asyncio.Semaphore(SMALL_PUSHES_AT_ONCE)
 
@@ -306,13 +306,15 @@ class NodeService:
             size_bytes = sum(size for _, size in chunks)
             async with small if size_bytes <= SMALL_PUSH_BYTES else large:
                 async with self.limits.reading:
-                    sealed = await asyncio.to_thread(self._read_whole, chunks)
+                    encrypted = await asyncio.to_thread(self._read_whole, chunks)
                 for id_, size in chunks:
                     await self._limit_cache(id_, size)
-                await write_chunks(lane, handle, chunks, sealed, PUSH_CHUNK_TIMEOUT_SECONDS)
+                await write_chunks(connection, handle, chunks, encrypted, PUSH_CHUNK_TIMEOUT_SECONDS)
                 return size_bytes
 
-        tasks = [asyncio.create_task(send(chunks)) for chunks in bundles(missing, lane.answers(WRITE_MANY.number))]
+        tasks = [
+            asyncio.create_task(send(chunks)) for chunks in bundles(missing, connection.answers(WRITE_MANY.number))
+        ]
         try:
             sizes = await asyncio.gather(*tasks)
         finally:
@@ -320,14 +322,14 @@ class NodeService:
         return lane_pb2.PushReply(pushed_bytes=sum(sizes), already_there=len(chunk_ids) - len(missing))
 
     def _read_whole(self, chunks: Sequence[tuple[bytes, int]]) -> Buffer:
-        """The sealed bytes of chunks, one after the other."""
+        """The encrypted bytes of chunks, one after the other."""
         read = []
         for id_, size in chunks:
             memory = memoryview(fresh_buffer(room_for(size)))
-            read.append(self.store.read_segments(id_, 0, -(-size // SEALED_SEGMENT_BYTES), memory))
+            read.append(self.store.read_segments(id_, 0, -(-size // ENCRYPTED_SEGMENT_BYTES), memory))
         return read[0] if len(read) == 1 else b"".join(read)
 
-    async def status(self, caller: LaneCaller, request: lane_pb2.NodeStatusRequest) -> lane_pb2.NodeStatusReply:
+    async def status(self, caller: DataCaller, request: lane_pb2.NodeStatusRequest) -> lane_pb2.NodeStatusReply:
         self.policy.policy_epoch = max(self.policy.policy_epoch, request.policy_epoch)
         if request.HasField("untrusted"):
             self.shut_out(request.untrusted)
@@ -350,18 +352,18 @@ class NodeService:
             lacks_inodes=status.lacks_inodes,
         )
 
-    async def chunks(self, caller: LaneCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
+    async def chunks(self, caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
         request = lane_pb2.ChunksRequest.FromString(head)
         limit = min(request.limit, CHUNKS_TOLD)
         found = await asyncio.to_thread(self.store.chunks_after, request.after, limit)
         return lane_pb2.ChunksReply().SerializeToString(), (found,)
 
-    async def delete(self, caller: LaneCaller, request: lane_pb2.DeleteRequest) -> lane_pb2.DeleteReply:
+    async def delete(self, caller: DataCaller, request: lane_pb2.DeleteRequest) -> lane_pb2.DeleteReply:
         freed = await asyncio.to_thread(self.store.delete, request.chunk_ids)
         self.observer.event("chunks.deleted", chunks=len(request.chunk_ids), freed_bytes=freed)
         return lane_pb2.DeleteReply(freed_bytes=freed)
 
-    async def keep_head(self, caller: LaneCaller, request: lane_pb2.KeepHeadRequest) -> lane_pb2.KeepHeadReply:
+    async def keep_head(self, caller: DataCaller, request: lane_pb2.KeepHeadRequest) -> lane_pb2.KeepHeadReply:
         if len(request.feed_id) != 32:
             raise Refused("a feed id has 32 bytes")
         position = feed_pb2.Position.FromString(request.head)
@@ -372,7 +374,7 @@ class NodeService:
                 await asyncio.to_thread(self.store.keep_head, request.feed_id, request.head)
         return lane_pb2.KeepHeadReply()
 
-    async def heads(self, caller: LaneCaller, request: lane_pb2.HeadsRequest) -> lane_pb2.HeadsReply:
+    async def heads(self, caller: DataCaller, request: lane_pb2.HeadsRequest) -> lane_pb2.HeadsReply:
         heads = await asyncio.to_thread(self.store.heads)
         rows = [
             feed_pb2.FeedHead(feed_id=feed_id, head=_position(kept)).SerializeToString()
@@ -387,8 +389,8 @@ def _without_wrong(
     """What became of chunks, with an error for each that was here and came with other bytes than its id names."""
     wrong = Corrupt("the bytes of a chunk are not the ones its id names")
     return [
-        wrong.bare() if one is True and chunk_id(hash_segments(sealed)) != id_ else one
-        for (id_, sealed), one in zip(chunks, found, strict=True)
+        wrong.bare() if one is True and chunk_id(hash_segments(encrypted)) != id_ else one
+        for (id_, encrypted), one in zip(chunks, found, strict=True)
     ]
 
 
@@ -400,9 +402,9 @@ def _position(kept: bytes) -> feed_pb2.Position:
         return feed_pb2.Position()
 
 
-def node_handlers(service: NodeService) -> Mapping[int, LaneHandler]:
-    """The lane calls that a node answers."""
-    handlers: dict[int, LaneHandler] = {
+def node_handlers(service: NodeService) -> Mapping[int, DataHandler]:
+    """The data connection calls that a node answers."""
+    handlers: dict[int, DataHandler] = {
         PRESENT.number: service.shown.present,
         PRESENT_PAGE.number: service.shown.present_page,
         READ.number: QuickHandler(service.read_at_once, service.read),

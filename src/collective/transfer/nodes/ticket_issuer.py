@@ -57,7 +57,7 @@ class TicketIssuer:
         return expires <= self.clock.wall() * 1000
 
     def upload(self, bearer: str, store_id: bytes, byte_limit: int, *, everything: bool = False) -> tuple[bytes, bytes]:
-        """A ticket to write up to `byte_limit` sealed bytes for one DataStore, and its upload id. `everything`: also
+        """A ticket to write up to `byte_limit` encrypted bytes for one DataStore, and its upload id. `everything`: also
         what is there and was not sent by the bearer."""
         upload_id = os.urandom(16)
         expires = self._expires(byte_limit / UPLOAD_BYTES_PER_SECOND)

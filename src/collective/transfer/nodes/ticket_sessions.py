@@ -20,9 +20,9 @@ from collective.chunks import compute_layout_hash, page_name
 from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
 from collective.core.errors import NotFound, Refused, Unreachable
-from collective.core.layout import SEALED_SEGMENT_BYTES, decode_page, sealed_size
+from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, decode_page, encrypted_size
 from collective.identity import check_ticket, open_ticket
-from collective.net.lane.responses import LaneCaller
+from collective.net.data.responses import DataCaller
 from collective.wire import feed_pb2, lane_pb2, ticket_pb2
 
 HANDLES_PER_CONNECTION = 1024
@@ -36,11 +36,11 @@ def no_such_chunk() -> NotFound:
 
 
 def segment_run(size_bytes: int, first: int, count: int) -> tuple[int, int]:
-    """(segments, sealed bytes) of a run, cut at the end of a chunk of this sealed size. Raises: NotFound."""
-    count = min(count, -(-size_bytes // SEALED_SEGMENT_BYTES) - first)
+    """(segments, encrypted bytes) of a run, cut at the end of a chunk of this encrypted size. Raises: NotFound."""
+    count = min(count, -(-size_bytes // ENCRYPTED_SEGMENT_BYTES) - first)
     if count <= 0:
         raise NotFound("no such segment in the chunk")
-    return count, min(count * SEALED_SEGMENT_BYTES, size_bytes - first * SEALED_SEGMENT_BYTES)
+    return count, min(count * ENCRYPTED_SEGMENT_BYTES, size_bytes - first * ENCRYPTED_SEGMENT_BYTES)
 
 
 @dataclass
@@ -82,7 +82,8 @@ class NodePolicy:
 
 @dataclass
 class _Handle:
-    """One ticket shown on one connection, for one of its layouts. `chunks`: id -> sealed size, of the pages shown."""
+    """One ticket shown on one connection, for one of its layouts. `chunks`: id -> encrypted size, of the pages
+    shown."""
 
     ticket: ticket_pb2.Ticket
     pages: list[bytes] = field(default_factory=list)
@@ -97,11 +98,11 @@ class TicketSessions:
     clock: Clock
     _layouts: dict[tuple[str, bytes], dict[bytes, int]] = field(default_factory=lambda: BoundedMap(LAYOUTS_KEPT))
 
-    async def present(self, caller: LaneCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
+    async def present(self, caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
         number = self.take_ticket(caller, lane_pb2.PresentRequest.FromString(head))
         return lane_pb2.PresentReply(handle=number).SerializeToString(), ()
 
-    def take_ticket(self, caller: LaneCaller, request: lane_pb2.PresentRequest) -> int:
+    def take_ticket(self, caller: DataCaller, request: lane_pb2.PresentRequest) -> int:
         """The handle of a ticket that counts. Raises: Refused, Unreachable."""
         member, now = caller.peer.member_domain, self.clock.wall()
         if request.pages:
@@ -123,24 +124,24 @@ class TicketSessions:
         handles[number] = handle
         return number
 
-    async def present_page(self, caller: LaneCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
+    async def present_page(self, caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
         request = lane_pb2.PresentPageRequest.FromString(head)
         self.take_page(caller, request.handle, request.page_index, bytes(body))
         return lane_pb2.PresentPageReply().SerializeToString(), ()
 
-    def take_page(self, caller: LaneCaller, number: int, page_index: int, page: bytes) -> None:
+    def take_page(self, caller: DataCaller, number: int, page_index: int, page: bytes) -> None:
         """Open the chunks that a page of the handle's layout lists. Raises: Refused."""
         handle = self._handle(caller, number, "read")
         handle.chunks.update(chunks_listed(handle.pages, page_index, page))
 
-    def chunk_size(self, caller: LaneCaller, handle: int, chunk_id: bytes) -> int:
-        """The sealed size of a chunk that a read handle opens. Raises: Refused (no such handle), NotFound."""
+    def chunk_size(self, caller: DataCaller, handle: int, chunk_id: bytes) -> int:
+        """The encrypted size of a chunk that a read handle opens. Raises: Refused (no such handle), NotFound."""
         size = self._handle(caller, handle, "read").chunks.get(chunk_id)
         if size is None:
             raise no_such_chunk()
         return size
 
-    def upload_scope(self, caller: LaneCaller, handle: int) -> ticket_pb2.UploadScope:
+    def upload_scope(self, caller: DataCaller, handle: int) -> ticket_pb2.UploadScope:
         """What an upload handle opens. Raises: Refused."""
         return self._handle(caller, handle, "upload").ticket.upload
 
@@ -150,7 +151,7 @@ class TicketSessions:
         chunks = self._layouts[key] = self._layouts.get(key, {})
         return chunks
 
-    def _handle(self, caller: LaneCaller, number: int, scope: str) -> _Handle:
+    def _handle(self, caller: DataCaller, number: int, scope: str) -> _Handle:
         """A handle that still counts, the last now to be given up for a new one. Raises: Refused."""
         handles: dict[int, _Handle] = caller.state.get("handles", {})
         handle = handles.get(number)
@@ -165,7 +166,7 @@ class TicketSessions:
 
 
 def chunks_listed(pages: Sequence[bytes], index: int, page: bytes) -> dict[bytes, int]:
-    """id -> sealed size of the chunks that a page lists. Raises: Refused when it is not the one `pages` names."""
+    """id -> encrypted size of the chunks that a page lists. Raises: Refused when it is not the one `pages` names."""
     if index >= len(pages) or page_name(page) != pages[index]:
         raise Refused("the page is not the one the layout names")
-    return {chunk.id: sealed_size(chunk.size_bytes) for chunk in decode_page(page) if chunk.id is not None}
+    return {chunk.id: encrypted_size(chunk.size_bytes) for chunk in decode_page(page) if chunk.id is not None}

@@ -20,15 +20,15 @@ from collective.core.address import FederatedAddress, parse_address
 from collective.core.errors import Unreachable
 from collective.core.sizes import KIB
 from collective.net.calls import BodyMethod, PeerMethod
+from collective.net.data.connection import DataConnection
+from collective.net.data.dial import Dialer
+from collective.net.data.frames import MAX_BODY_BYTES
 from collective.net.endpoints import EVERYWHERE, join_host_port, parse_host_port
-from collective.net.lane.connection import LaneConnection
-from collective.net.lane.dial import Dialer
-from collective.net.lane.frames import MAX_BODY_BYTES
 from collective.net.paths.lines import LOCAL_LINE, kind_of_line
 from collective.net.paths.table import Paths, host_of, kind_of_address
 from collective.net.rpc.client import Channels
+from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.peers.directory import PeerDirectory
-from collective.transfer.peers.lane_pool import LanePool
 from collective.transfer.peers.line_paths import LINE_KINDS, LINE_NODE, is_line
 from collective.wire import control_pb2, feed_pb2
 
@@ -43,12 +43,12 @@ _Reply = TypeVar("_Reply", bound=Message)
 
 @dataclass(frozen=True)
 class PeerCalls:
-    """Every call to another member's coordinator. Without `lanes` all go by gRPC."""
+    """Every call to another member's coordinator. Without `connections` all go by gRPC."""
 
     channels: Channels
     book: PeerDirectory
     paths: Paths
-    lanes: LanePool | None = None
+    connections: ConnectionPool | None = None
     _by_grpc: dict[str, str] = field(default_factory=dict)  # members that answered so last, and where
 
     async def call(
@@ -80,13 +80,13 @@ class PeerCalls:
         size_bytes = request.ByteSize()
         turn = int(size_bytes > SMALL_BYTES or (isinstance(method, PeerMethod) and method.is_large))
         for _ in range(PATHS_TRIED if size_bytes <= MAX_BODY_BYTES else 0):
-            lane = await self._lane(domain, method, turn, patience_seconds)
-            if lane is None:
+            connection = await self._connection(domain, method, turn, patience_seconds)
+            if connection is None:
                 break
             try:
-                reply = await method.ask(lane, request, deadline - now(), stays=False)
+                reply = await method.ask(connection, request, deadline - now(), stays=False)
             except Unreachable:
-                if not (lane.is_silent or lane.is_closed) or now() >= deadline:
+                if not (connection.is_silent or connection.is_closed) or now() >= deadline:
                     raise
             else:
                 self._by_grpc.pop(domain, None)
@@ -128,12 +128,12 @@ class PeerCalls:
     def heard(self, domain: str, *, answers: bool) -> None:
         """Gossip sees that a member answers, or that it does not any more."""
         self.book.heard(domain, answers=answers)
-        if answers and self.lanes is not None:
-            self.lanes.forgive(str(FederatedAddress("coord", domain)))
+        if answers and self.connections is not None:
+            self.connections.forgive(str(FederatedAddress("coord", domain)))
 
-    async def _lane(
+    async def _connection(
         self, domain: str, method: BodyMethod[_Request, _Reply], turn: int, patience_seconds: float
-    ) -> LaneConnection | None:
+    ) -> DataConnection | None:
         """A data connection over which this method is answered."""
 
         def places() -> list[str]:
@@ -141,11 +141,11 @@ class PeerCalls:
             known = self.places(domain)
             return [*known, *(end.grpc for end in known.values() if not is_line(end) and end.grpc not in known)]
 
-        if self.lanes is None:
+        if self.connections is None:
             return None
         address = str(FederatedAddress("coord", domain))
-        lane = await self.lanes.soon(address, places, patience_seconds, turn)
-        return lane if lane is not None and lane.answers(method.number) else None
+        connection = await self.connections.soon(address, places, patience_seconds, turn)
+        return connection if connection is not None and connection.answers(method.number) else None
 
     def places(self, domain: str) -> dict[str, feed_pb2.Endpoint]:
         """Where data connections to the member are opened, with its endpoints: at the data port, or, while that does
@@ -153,7 +153,7 @@ class PeerCalls:
         address = FederatedAddress("coord", domain)
         used, found = self.paths.to(address).in_use, {}
         for end in self.book.endpoints(domain):
-            rests = self.lanes is not None and self.lanes.rests(str(address), end.lane) is not None
+            rests = self.connections is not None and self.connections.rests(str(address), end.lane) is not None
             found[end.grpc if not end.lane or used == end.grpc or (rests and not is_line(end)) else end.lane] = end
         return found
 
@@ -179,18 +179,18 @@ class PeerCalls:
         over_line = kind in LINE_KINDS
         if not everywhere and not over_line and not is_coordinator:
             return node  # without taking its addresses apart, with each file that is opened
-        lanes = list(node.lane_addresses)
+        addresses = list(node.lane_addresses)
         if over_line and not is_coordinator:  # what it tells of its own network leads nowhere from here
-            reported = [lane for lane in lanes if not lane.startswith(LISTENS_EVERYWHERE)]
-            lanes = [lane for lane in reported if kind_of_address(host_of(lane)) != "lan"]
-            lanes += self._node_line(node, answered)
+            reported = [lane for lane in addresses if not lane.startswith(LISTENS_EVERYWHERE)]
+            addresses = [lane for lane in reported if kind_of_address(host_of(lane)) != "lan"]
+            addresses += self._node_line(node, answered)
         elif answered and not over_line and everywhere:
-            lanes = [_elsewhere(lane, host_of(answered).strip("[]")) for lane in lanes]
+            addresses = [_elsewhere(lane, host_of(answered).strip("[]")) for lane in addresses]
         if is_coordinator:
             if used := self.paths.to(parse_address(node.address)).in_use:
-                lanes.append(used)  # it may be the port for gRPC, where the router forwards that one alone
-            lanes += [end.lane for end in self.book.endpoints(domain) if is_line(end)]
-        return control_pb2.NodeLocation(address=node.address, lane_addresses=dict.fromkeys(lanes))
+                addresses.append(used)  # it may be the port for gRPC, where the router forwards that one alone
+            addresses += [end.lane for end in self.book.endpoints(domain) if is_line(end)]
+        return control_pb2.NodeLocation(address=node.address, lane_addresses=dict.fromkeys(addresses))
 
     def _node_line(self, node: control_pb2.NodeLocation, answered: str) -> list[str]:
         """Where a line to a member's storage node begins, for programs of this machine; others ask its coordinator."""
@@ -199,12 +199,12 @@ class PeerCalls:
         return [self.paths.lines.target(parse_address(node.address), f"{LOCAL_LINE}/node")]
 
 
-def open_peer_calls(dial: Dialer, book: PeerDirectory, lanes: LanePool) -> PeerCalls:
+def open_peer_calls(dial: Dialer, book: PeerDirectory, connections: ConnectionPool) -> PeerCalls:
     """As the component that dials."""
-    return PeerCalls(Channels(dial.credentials, dial.trust, dial.paths.lines), book, dial.paths, lanes)
+    return PeerCalls(Channels(dial.credentials, dial.trust, dial.paths.lines), book, dial.paths, connections)
 
 
 def _elsewhere(lane: str, host: str) -> str:
     """A place as others dial it: who listens everywhere is at `host`."""
-    lane_host, port = parse_host_port(lane)
-    return join_host_port(host, port) if lane_host in EVERYWHERE else lane
+    data_host, port = parse_host_port(lane)
+    return join_host_port(host, port) if data_host in EVERYWHERE else lane

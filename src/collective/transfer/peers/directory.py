@@ -1,7 +1,7 @@
 """The peer directory: the addresses of each member.
 
-Endpoints come from three sources, the freshest first: what a peer reported when it connected, its card in its member
-feed, and the bundle or the configuration. An address at which a member answered although it did not report it
+Endpoints come from three sources, the freshest first: what a peer reported when it connected, its member record in its
+member feed, and the bundle or the configuration. An address at which a member answered although it did not report it
 (transfer/peers/discovery) comes before these, until it fails. The directory is kept across restarts through `save`;
 other processes of the home read what the coordinator saved since (`saved_since`). The address of this home's own
 coordinator is known locally (`own`), and comes first.

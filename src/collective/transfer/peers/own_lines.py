@@ -26,16 +26,16 @@ from collective.core.full_seconds import up_to
 from collective.core.observe import Observer
 from collective.core.tasks import Tasks
 from collective.net.calls import CALL_BACK, MEET, MEET_BACK, OPEN_LINE, WAIT
+from collective.net.data.arrivals import greeting
+from collective.net.data.connection import DataConnection
+from collective.net.data.responses import DataCaller, DataHandler
+from collective.net.data.silence import report_of
 from collective.net.endpoints import parse_host_port
-from collective.net.lane.arrivals import greeting
-from collective.net.lane.connection import LaneConnection
-from collective.net.lane.responses import LaneCaller, LaneHandler
-from collective.net.lane.silence import report_of
-from collective.net.paths.both_dial import dial_at_once, open_from_own_port, receive_address
+from collective.net.paths.hole_punching import dial_at_once, open_from_own_port, receive_address
 from collective.net.paths.lines import join
 from collective.net.racing import first_to_succeed, open_socket
 from collective.net.tls import keep_socket_alive
-from collective.transfer.peers.lanes import Dial
+from collective.transfer.peers.dialing import Dial
 from collective.wire import lane_pb2
 
 LOOK_SECONDS = 4.0  # at members whose pause is over …
@@ -55,7 +55,7 @@ MOST_LINES = 16  # kept; beyond so many members the others are reached through t
 
 @dataclass(frozen=True)
 class _Line:
-    lane: LaneConnection
+    connection: DataConnection
     place: str  # HOST:PORT of the data port where it waits
     doubtful: asyncio.Event = field(default_factory=asyncio.Event)  # asked whether it still carries
 
@@ -86,7 +86,7 @@ class OwnLines:
     @property
     def members(self) -> list[str]:
         """The members at which this home waits now, first the one that last connected it to a third home."""
-        there = [member for member, line in self._lines.items() if not line.lane.is_closed]
+        there = [member for member, line in self._lines.items() if not line.connection.is_closed]
         return sorted(there, key=lambda member: member != self._forwarder)
 
     def look(self) -> None:
@@ -106,7 +106,7 @@ class OwnLines:
                 if (is_stalled := self._is_stalled()) and not was_stalled:
                     self.doubt()
                 was_stalled = is_stalled
-                self._lines = {member: line for member, line in self._lines.items() if not line.lane.is_closed}
+                self._lines = {member: line for member, line in self._lines.items() if not line.connection.is_closed}
                 now = self.clock.monotonic()
                 for member, places in self.places().items():
                     is_due = now >= self._pauses[member].until
@@ -179,7 +179,7 @@ class OwnLines:
         for helper in through[:MOST_HELPERS]:
             try:
                 line = self._line(helper)
-                reply = await MEET.ask(line.lane, request, OPEN_LINE_SECONDS)
+                reply = await MEET.ask(line.connection, request, OPEN_LINE_SECONDS)
                 return await _dial_met_home(await _fresh(line.place, reply.token))
             except CollectiveError as error:
                 failure = Unreachable(f"{member} and this home did not meet: {error.message}")
@@ -193,14 +193,16 @@ class OwnLines:
 
     async def _open_line(self, through: str, member: str, port: lane_pb2.LinePort.ValueType) -> socket.socket:
         line = self._line(through)
-        reply = await OPEN_LINE.ask(line.lane, lane_pb2.OpenLineRequest(member=member, port=port), OPEN_LINE_SECONDS)
+        reply = await OPEN_LINE.ask(
+            line.connection, lane_pb2.OpenLineRequest(member=member, port=port), OPEN_LINE_SECONDS
+        )
         opened = await _connect(line.place, reply.token)
         self._forwarder = through
         return opened
 
     async def _wait_at(self, member: str, places: Sequence[str]) -> None:
         """Dial a member, say that this home waits there, and go on saying it."""
-        handlers: dict[int, LaneHandler] = {
+        handlers: dict[int, DataHandler] = {
             CALL_BACK.number: CALL_BACK.answered_by(partial(self._call_back, member)),
             MEET_BACK.number: MEET_BACK.answered_by(partial(self._meet_back, member)),
         }
@@ -213,11 +215,11 @@ class OwnLines:
         try:
             line = await first_to_succeed(
                 [partial(open_at, place) for place in places],
-                lambda late: late.lane.abort(Unreachable("another one was sooner")),
+                lambda late: late.connection.abort(Unreachable("another one was sooner")),
             )
             while True:
                 patience_seconds = DOUBT_SECONDS if line.doubtful.is_set() else CALL_SECONDS
-                await WAIT.ask(line.lane, lane_pb2.WaitRequest(), patience_seconds)
+                await WAIT.ask(line.connection, lane_pb2.WaitRequest(), patience_seconds)
                 line.doubtful.clear()
                 if member not in self._lines:
                     self._lines[member] = line
@@ -229,16 +231,16 @@ class OwnLines:
                     self.observer.event("debug.line.kept", member=member, place=line.place)
                 try:
                     async with asyncio.timeout(STAY_SECONDS):
-                        await _either(line.lane.closed, line.doubtful)
+                        await _either(line.connection.closed, line.doubtful)
                 except TimeoutError:
                     continue
-                if line.lane.is_closed:
+                if line.connection.is_closed:
                     return
         except CollectiveError as error:
             self.observer.event("debug.line.none", member=member, reason=error.message)
         finally:
             if line is not None:
-                line.lane.abort(Unreachable("this home does not wait there any more"))
+                line.connection.abort(Unreachable("this home does not wait there any more"))
             now = self.clock.monotonic()
             if now > kept_at:
                 self._lost_at = now
@@ -246,7 +248,7 @@ class OwnLines:
                 self._look.set()
 
     async def _call_back(
-        self, member: str, caller: LaneCaller, request: lane_pb2.CallBackRequest
+        self, member: str, caller: DataCaller, request: lane_pb2.CallBackRequest
     ) -> lane_pb2.CallBackReply:
         """Connect to the home that asks, and join that connection to an own port."""
         line = self._checked(member, caller, request.port)
@@ -254,7 +256,7 @@ class OwnLines:
         return lane_pb2.CallBackReply()
 
     async def _meet_back(
-        self, member: str, caller: LaneCaller, request: lane_pb2.MeetBackRequest
+        self, member: str, caller: DataCaller, request: lane_pb2.MeetBackRequest
     ) -> lane_pb2.MeetBackReply:
         """Connect to the home that asks, receive the address of a third home, dial that, and join it to an own port."""
         line = self._checked(member, caller, request.port)
@@ -267,10 +269,10 @@ class OwnLines:
         self._tasks.start(meet())
         return lane_pb2.MeetBackReply()
 
-    def _checked(self, member: str, caller: LaneCaller, port: lane_pb2.LinePort.ValueType) -> _Line:
+    def _checked(self, member: str, caller: DataCaller, port: lane_pb2.LinePort.ValueType) -> _Line:
         """The waiting line over which a home asks. Raises: Refused, Full."""
         line = self._lines.get(member)
-        if line is None or line.lane is not caller.connection:
+        if line is None or line.connection is not caller.connection:
             raise Refused("this home does not wait here")
         if port not in ADOPTED and port not in self.ports:
             raise Refused("a line ends at this home's own ports alone")

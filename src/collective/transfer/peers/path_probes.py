@@ -15,7 +15,7 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError
 from collective.core.full_seconds import sleep_about
 from collective.net.paths.table import Paths
-from collective.transfer.peers.lanes import Dial
+from collective.transfer.peers.dialing import Dial
 from collective.transfer.peers.line_paths import LINE_KINDS
 
 LOOK_SECONDS = 5.0

@@ -14,7 +14,7 @@ from collective.net.methods import Caller
 from collective.net.paths.choice import PathView
 from collective.net.racing import STAGGER_SECONDS
 from collective.transfer.peers.client import PeerCalls
-from collective.transfer.peers.lanes import Dial
+from collective.transfer.peers.dialing import Dial
 from collective.wire import control_pb2, feed_pb2
 
 DIAL_SECONDS = 3.0

@@ -15,8 +15,8 @@ from collective.core.errors import CollectiveError
 from collective.net.calls import PING, REACH
 from collective.net.methods import Caller
 from collective.transfer.peers.client import PeerCalls
+from collective.transfer.peers.dialing import Dial
 from collective.transfer.peers.directory import PeerDirectory
-from collective.transfer.peers.lanes import Dial
 from collective.transfer.peers.line_paths import is_line
 from collective.wire import control_pb2, feed_pb2
 
@@ -93,10 +93,10 @@ class ReachService:
         found = control_pb2.ReachedPlace(endpoint=endpoint)
         ping = self.coordinators.call_at(domain, [endpoint.grpc], PING, control_pb2.PingRequest(), DIAL_SECONDS)
         found.calls_reason = await _reason(ping)
-        found.data_reason = await _reason(self._open_lane(domain, endpoint.lane))
+        found.data_reason = await _reason(self._open_connection(domain, endpoint.lane))
         return found
 
-    async def _open_lane(self, domain: str, place: str) -> None:
+    async def _open_connection(self, domain: str, place: str) -> None:
         await (await self.dial(FederatedAddress("coord", domain), place)).close()
 
 

@@ -9,7 +9,7 @@
     carol --new connection, token first--> alice    which carries bytes between the two, at the rate its owner set
 
     carol --LANE_MEET(bob, port)--> alice           the same, but alice only sends each the address of the other;
-                                                    both dial at once (net/paths/both_dial)
+                                                    both dial at once (net/paths/hole_punching)
 
 Only coordinators of members wait and ask, and a line ends at the ports that the waiting home itself names as its own.
 """
@@ -28,10 +28,10 @@ from collective.core.errors import CollectiveError, Full, NotFound, Refused, Unr
 from collective.core.observe import Observer
 from collective.core.tasks import Tasks
 from collective.net.calls import CALL_BACK, MEET, MEET_BACK, OPEN_LINE, WAIT, DataMethod
-from collective.net.lane.arrivals import Arrival, Arrivals
-from collective.net.lane.requests import Asker
-from collective.net.lane.responses import LaneCaller, LaneHandler
-from collective.net.paths.both_dial import send_address
+from collective.net.data.arrivals import Arrival, Arrivals
+from collective.net.data.requests import Asker
+from collective.net.data.responses import DataCaller, DataHandler
+from collective.net.paths.hole_punching import send_address
 from collective.net.paths.lines import join
 from collective.net.tls import keep_socket_alive
 from collective.wire import lane_pb2
@@ -47,7 +47,7 @@ _BackRequest = TypeVar("_BackRequest", lane_pb2.CallBackRequest, lane_pb2.MeetBa
 class _Waiting:
     """A connection over which a member waits here. `over` is set when it waits on another one instead."""
 
-    lane: Asker
+    connection: Asker
     over: asyncio.Event = field(default_factory=asyncio.Event)
 
 
@@ -81,7 +81,7 @@ class WaitingLines:
     _joined: Counter[str] = field(default_factory=Counter)
     _tasks: Tasks = field(default_factory=Tasks)
 
-    def handlers(self) -> dict[int, LaneHandler]:
+    def handlers(self) -> dict[int, DataHandler]:
         """What other members' coordinators ask on the data port."""
         return {
             WAIT.number: WAIT.answered_by(self.wait),
@@ -92,7 +92,7 @@ class WaitingLines:
     def has(self, member: str) -> bool:
         """Whether the member waits here."""
         line = self._waiting.get(member)
-        return line is not None and not line.lane.closed.is_set()
+        return line is not None and not line.connection.closed.is_set()
 
     async def open(self, member: str, port: lane_pb2.LinePort.ValueType) -> socket.socket:
         """A connection to a port of a member that waits here. Raises: Unreachable, and what it refused with."""
@@ -119,7 +119,7 @@ class WaitingLines:
 
     async def _was_asked(self, line: _Waiting, method: DataMethod[_BackRequest, Any], request: _BackRequest) -> bool:
         """Call the member over its line. False when it now waits on another one: its router had forgotten this one."""
-        asking = asyncio.create_task(method.ask(line.lane, request, CALL_BACK_SECONDS))
+        asking = asyncio.create_task(method.ask(line.connection, request, CALL_BACK_SECONDS))
         leaving = asyncio.create_task(line.over.wait())
         try:
             await asyncio.wait({asking, leaving}, return_when=asyncio.FIRST_COMPLETED)
@@ -131,18 +131,18 @@ class WaitingLines:
                 task.cancel()
             await asyncio.gather(asking, leaving, return_exceptions=True)
 
-    async def wait(self, caller: LaneCaller, request: lane_pb2.WaitRequest) -> lane_pb2.WaitReply:
+    async def wait(self, caller: DataCaller, request: lane_pb2.WaitRequest) -> lane_pb2.WaitReply:
         """The caller's connection stays, and it can be called back over it."""
         member = caller.peer.member_domain
         before = self._waiting.get(member)
-        if before is None or before.lane is not caller.connection:
+        if before is None or before.connection is not caller.connection:
             self._waiting[member] = _Waiting(caller.connection)
             if before is not None:
                 before.over.set()
             self.observer.event("debug.line.waiting", member=member)
         return lane_pb2.WaitReply(seen_address=caller.seen_address)
 
-    async def meet(self, caller: LaneCaller, request: lane_pb2.MeetRequest) -> lane_pb2.MeetReply:
+    async def meet(self, caller: DataCaller, request: lane_pb2.MeetRequest) -> lane_pb2.MeetReply:
         """Have the caller and a member that waits here dial each other at once. Costs this home some packets."""
         asker = caller.peer.member_domain
         if not self.has(request.member):
@@ -159,7 +159,7 @@ class WaitingLines:
         self._tasks.start(self._introduce(asker, arrival, other))
         return lane_pb2.MeetReply(token=arrival.token)
 
-    async def open_line(self, caller: LaneCaller, request: lane_pb2.OpenLineRequest) -> lane_pb2.OpenLineReply:
+    async def open_line(self, caller: DataCaller, request: lane_pb2.OpenLineRequest) -> lane_pb2.OpenLineReply:
         """Join the caller to a member that waits here."""
         asker = caller.peer.member_domain
         if not self.pace.bytes_per_second:

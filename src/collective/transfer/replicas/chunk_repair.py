@@ -2,7 +2,7 @@
 
     node sets a chunk aside --status--> versions that list it are stated as exceptions ("not whole here")
         placed here: the home that sent them offers them again (*repair*), what is there is not sent twice
-        written here: pulled from a member that holds them, chunk by chunk, sealed, then stated as whole again
+        written here: pulled from a member that holds them, chunk by chunk, encrypted, then stated as whole again
 
 A node reports a state, not an event: a coordinator that was away or restarted learns it all the same. A node does not
 know what was on a disk that was replaced. So after the start and once a day everything that this home states to hold is
@@ -217,7 +217,7 @@ class ChunkRepair:
         return any(self.catalog.reader.page(name) is None for name in self.catalog.reader.layout(*version).pages[:1])
 
     async def _lacking(self, version: Version) -> list[tuple[bytes, int]]:
-        """(id, sealed size) of the version's chunks that none of our nodes has."""
+        """(id, encrypted size) of the version's chunks that none of our nodes has."""
         chunks = chunks_of_pages(self._pages(self.catalog.reader.layout(*version).pages))
         there = await self.nodes.holding(version[0], chunks)
         return [chunk for chunk in chunks if chunk[0] not in there]
@@ -251,8 +251,8 @@ class ChunkRepair:
         pages = self._pages(self.catalog.reader.layout(*version).pages)
         signed, _ = self.tickets.upload(self.catalog.own_domain, version[0], sum(size for _, size in lacking))
 
-        async def store(id_: bytes, sealed: memoryview) -> None:
-            await self.nodes.store_chunk(node, signed, id_, sealed, WRITE_TIMEOUT_SECONDS)
+        async def store(id_: bytes, encrypted: memoryview) -> None:
+            await self.nodes.store_chunk(node, signed, id_, encrypted, WRITE_TIMEOUT_SECONDS)
 
         async for _ in self.elsewhere.bring(version, pages, lacking, store):
             pass
@@ -264,4 +264,4 @@ class ChunkRepair:
         return [page for page in pages if page is not None]
 
     async def close(self) -> None:
-        await self.elsewhere.lanes.close()
+        await self.elsewhere.connections.close()

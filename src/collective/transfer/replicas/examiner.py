@@ -24,15 +24,15 @@ from collective.chunks import chunk_id, hash_segments
 from collective.core.errors import CollectiveError, Corrupt, NotFound
 from collective.core.layout import (
     CHUNKS_PER_PAGE,
-    MAX_SEALED_CHUNK_BYTES,
-    SEALED_SEGMENT_BYTES,
+    ENCRYPTED_SEGMENT_BYTES,
+    MAX_ENCRYPTED_CHUNK_BYTES,
     VersionLayout,
     decode_page,
     segment_count,
 )
 from collective.transfer.content.holder import Holder, TicketProvider
 from collective.transfer.nodes.ticket_issuer import TICKET_SECONDS
-from collective.transfer.peers.lane_pool import LanePool
+from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.replicas.questions import (
     DAY_SECONDS,
     LEAST_BORROWED,
@@ -86,7 +86,7 @@ class Examiner:
 
     catalog: Catalog
     provider: TicketProvider
-    lanes: LanePool
+    connections: ConnectionPool
     present: Callable[[], Iterable[str]]
     has_ticket_here: Callable[[str, bytes], bool]  # whether a member may read a layout at this home now
     gone_after_seconds: float | None = None  # for so long a home may be away before its copies are made anew
@@ -331,7 +331,7 @@ class Examiner:
         return not await self._may_have_borrowed(domain, version)
 
     def _holder(self, domain: str, version: Version) -> Holder:
-        return Holder(domain, *version, self.provider, self.lanes, self.catalog.clock)
+        return Holder(domain, *version, self.provider, self.connections, self.catalog.clock)
 
     async def _ask(self, domain: str, question: Question) -> Answer:
         return await self._read(self._holder(domain, question.version), question)
@@ -343,7 +343,7 @@ class Examiner:
             if found is None:
                 return Answer.SHOWN  # there is nothing to show: a hole
             page_index, page, id_, segment = found
-            buffer = memoryview(bytearray(SEALED_SEGMENT_BYTES + HASHES_BYTES))
+            buffer = memoryview(bytearray(ENCRYPTED_SEGMENT_BYTES + HASHES_BYTES))
             hash_bytes, got = await holder.read(id_, page_index, page, segment, 1, buffer, hashes=True)
             hashes = bytes(buffer[:hash_bytes])
             wanted = hashes[segment * HASH_BYTES : (segment + 1) * HASH_BYTES]
@@ -370,4 +370,4 @@ class Examiner:
         return None
 
 
-HASHES_BYTES = MAX_SEALED_CHUNK_BYTES // SEALED_SEGMENT_BYTES * HASH_BYTES
+HASHES_BYTES = MAX_ENCRYPTED_CHUNK_BYTES // ENCRYPTED_SEGMENT_BYTES * HASH_BYTES

@@ -1,4 +1,4 @@
-"""Sealed chunks that none of this home's nodes has: read from the homes that hold them, one at a time in memory.
+"""Encrypted chunks that none of this home's nodes has: read from the homes that hold them, one at a time in memory.
 
 `ChunkRepair` puts them on an own node. `Forwarding` sends them on to a home that is to hold them too, where this home
 gave its own copy up (`--overflow`) and may have no room for it.
@@ -13,13 +13,13 @@ from collective.catalog import Catalog
 from collective.core.address import FederatedAddress
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, Full, Unreachable
-from collective.core.layout import MAX_SEALED_CHUNK_BYTES, SEALED_SEGMENT_BYTES, ids_in_page
-from collective.net.lane.connection import LaneConnection
-from collective.net.lane.responses import LaneHandler
+from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, MAX_ENCRYPTED_CHUNK_BYTES, ids_in_page
+from collective.net.data.connection import DataConnection
+from collective.net.data.responses import DataHandler
 from collective.transfer.content.holder import Holder, TicketProvider
-from collective.transfer.content.node_client import NodeLane, UploadPlan
-from collective.transfer.peers.lane_pool import LanePool
-from collective.transfer.peers.lanes import Dial
+from collective.transfer.content.node_client import NodeClient, UploadPlan
+from collective.transfer.peers.connection_pool import ConnectionPool
+from collective.transfer.peers.dialing import Dial
 from collective.wire import control_pb2
 
 Version = tuple[bytes, bytes]  # (store, version)
@@ -31,7 +31,7 @@ class Elsewhere:
 
     catalog: Catalog
     provider: TicketProvider
-    lanes: LanePool
+    connections: ConnectionPool
     clock: Clock
 
     def holders(self, version: Version, *, partial_too: bool = False) -> list[str]:
@@ -47,19 +47,20 @@ class Elsewhere:
         chunks: Sequence[tuple[bytes, int]],
         store: Callable[[bytes, memoryview], Awaitable[object]],
     ) -> AsyncIterator[int]:
-        """Hand (id, sealed bytes) of each of these chunks to `store`, by the version's public pages; yields each size.
+        """Hand (id, encrypted bytes) of each of these chunks to `store`, by the version's public pages; yields each
+        size.
         Raises: Unreachable with each holder's reason, Full (from `store`)."""
         holders = [
-            Holder(domain, *version, self.provider, self.lanes, self.clock)
+            Holder(domain, *version, self.provider, self.connections, self.clock)
             for domain in self.holders(version, partial_too=True)
         ]
         page_of = {id_: index for index, page in enumerate(pages) for id_ in ids_in_page(page)}
-        buffer = memoryview(bytearray(MAX_SEALED_CHUNK_BYTES))
+        buffer = memoryview(bytearray(MAX_ENCRYPTED_CHUNK_BYTES))
         for id_, size in chunks:
             reasons, index = [], page_of[id_]
             for holder in holders:
                 try:
-                    segments = -(-size // SEALED_SEGMENT_BYTES)
+                    segments = -(-size // ENCRYPTED_SEGMENT_BYTES)
                     _, got = await holder.read(id_, index, pages[index], 0, segments, buffer[:size], hashes=False)
                     if got != size:
                         raise Corrupt("the answer has another length than was asked for")
@@ -100,18 +101,18 @@ class Forwarding:
         """
 
         async def dial(
-            address: FederatedAddress, place: str, handlers: Mapping[int, LaneHandler] | None = None
-        ) -> LaneConnection:
-            lane = await self.dial(address, place, handlers)
+            address: FederatedAddress, place: str, handlers: Mapping[int, DataHandler] | None = None
+        ) -> DataConnection:
+            connection = await self.dial(address, place, handlers)
             if bytes_per_second:
-                lane.limit_rate(bytes_per_second)
-            return lane
+                connection.limit_rate(bytes_per_second)
+            return connection
 
-        lane = NodeLane(UploadPlan(version[0], b"", b"", 0, offer.signed_ticket, [offer.node]), dial)
+        client = NodeClient(UploadPlan(version[0], b"", b"", 0, offer.signed_ticket, [offer.node]), dial)
         try:
-            there = await lane.present([id_ for id_, _ in chunks], [size for _, size in chunks])
+            there = await client.present([id_ for id_, _ in chunks], [size for _, size in chunks])
             missing = [chunk for chunk, is_there in zip(chunks, there, strict=True) if not is_there]
-            async for size_bytes in self.elsewhere.bring(version, pages, missing, lane.send):
+            async for size_bytes in self.elsewhere.bring(version, pages, missing, client.send):
                 yield size_bytes
         finally:
-            await lane.aclose()
+            await client.aclose()

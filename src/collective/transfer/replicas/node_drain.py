@@ -22,7 +22,7 @@ from collective.wire import control_pb2, lane_pb2
 
 ROUND_SECONDS = 60.0
 CHUNKS_AT_ONCE = 32  # 256 MiB of films
-Chunks = Sequence[tuple[bytes, int]]  # (id, sealed size)
+Chunks = Sequence[tuple[bytes, int]]  # (id, encrypted size)
 
 
 @dataclass
@@ -132,7 +132,7 @@ class NodeDrain:
         signed, _ = self.tickets.upload(self.own_domain, b"", size_bytes, everything=True)
         request = lane_pb2.PushRequest(
             node_address=str(target.address),
-            lane_addresses=target.lane_addresses,
+            lane_addresses=target.data_addresses,
             signed_ticket=signed,
             chunk_ids=[id_ for id_, _ in chunks],
         )

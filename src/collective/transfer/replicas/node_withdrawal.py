@@ -10,7 +10,7 @@ from collective.catalog import Catalog
 from collective.catalog.holdings import versions_stated_here
 from collective.chunks.index import ChunkIndex
 from collective.core.errors import CollectiveError, Unreachable
-from collective.transfer.nodes.absent_nodes import absent_nodes, nodes_on_card
+from collective.transfer.nodes.absent_nodes import absent_nodes, nodes_on_record
 from collective.transfer.nodes.chunk_listing import list_chunks
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.replicas.chunk_repair import ChunkRepair
@@ -32,7 +32,7 @@ class NodeWithdrawal:
     def is_node(self, address: str) -> bool:
         """Whether a machine is, or was, a storage node of this home."""
         registered = {str(node.address) for node in self.nodes.all()}
-        return address in registered | nodes_on_card(self.catalog.reader)
+        return address in registered | nodes_on_record(self.catalog.reader)
 
     async def consequences(self, address: str) -> control_pb2.RevokeMachineReply:
         """What this home lacks without the node. It need not answer; the others must, or nothing is known."""

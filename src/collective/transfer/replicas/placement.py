@@ -28,7 +28,7 @@ LOOK_SECONDS = (
 LEAST_SECONDS = 1.0  # … and at most
 SURPLUS_SECONDS = 3600.0  # the same for copies beyond those asked for: they wait for members that may be away for long
 FETCHED_AT_MOST = 8192  # versions of a DataStore that come back here: a statement names all that are not there yet
-HOSTS_AT_MOST = 9  # other members that follow a store feed sealed: among ten homes copies go wherever there is room
+HOSTS_AT_MOST = 9  # other members that follow a store feed encrypted: among ten homes copies go wherever there is room
 
 
 def choose_hosts(store_id: bytes, replicas: int, others: Sequence[str]) -> list[str]:
@@ -61,7 +61,7 @@ def member_chooser(
     def choose(
         store: DataStore,
         version_id: bytes,
-        sealed_bytes: int,
+        encrypted_bytes: int,
         writer: str,
         /,
         earlier: Mapping[str, int] = NO_MEMBERS,
@@ -79,7 +79,7 @@ def member_chooser(
             strategy=store.strategy,
             copies=store.replicas,
             writer=writer,
-            needed_bytes=sealed_bytes,
+            needed_bytes=encrypted_bytes,
             members=[one for one in candidates if one.domain in able or one.domain in (own_domain, writer)],
         )
         staying = [
@@ -99,7 +99,7 @@ def member_chooser(
             chosen = (*chosen, *(domain for domain in later if domain not in chosen))[: store.replicas]
         for domain in chosen:  # those placed together must not all count on the same room
             if there := known.get(domain):
-                taken_bytes = earlier.get(domain, sealed_bytes)
+                taken_bytes = earlier.get(domain, encrypted_bytes)
                 known[domain] = replace(there, free_bytes=max(0, there.free_bytes - taken_bytes))
                 offered[domain] = offered.get(domain, 0) - taken_bytes
         if writer == own_domain:
@@ -218,7 +218,7 @@ def members_without_room(reader: Reader) -> frozenset[str]:
 
 
 def _candidate(reader: Reader, member: Member, nodes: NodeDirectory) -> CandidateMember:
-    """What is known of a member: pledge, nodes and room from its card."""
+    """What is known of a member: pledge, nodes and room from its member record."""
     card = member.card
     capacity = sum(node.capacity_bytes for node in card.nodes) if card else 0
     pledge = card.pledge_bytes if card else 0

@@ -1,6 +1,6 @@
 """Accepts copies: answers an owner, or a version's writer, that offers versions to this home.
 
-The host follows the store feed sealed. It takes only what a verified entry places on it, only from the DataStore's
+The host follows the store feed encrypted. It takes only what a verified entry places on it, only from the DataStore's
 owner (the owner itself from the version's writer), and only while its pledge and its disks have room. When the bytes
 are there it states so in its own member feed, in one entry for all that arrived together. Only that statement makes a
 copy count, not what the sender believes.
@@ -21,7 +21,7 @@ from collective.catalog.chunk_origins import ChunkOrigins
 from collective.catalog.hosted import hosted_here, note_arrived
 from collective.chunks import compute_layout_hash, page_name
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, NotFound, Refused
-from collective.core.layout import decode_page, sealed_size
+from collective.core.layout import decode_page, encrypted_size
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
@@ -34,9 +34,12 @@ Chunks = list[tuple[bytes, int]]
 
 
 def chunks_of_pages(pages: Iterable[bytes]) -> Chunks:
-    """(chunk id, sealed size) of every chunk that has bytes, each id once."""
+    """(chunk id, encrypted size) of every chunk that has bytes, each id once."""
     chunks = {
-        chunk.id: sealed_size(chunk.size_bytes) for page in pages for chunk in decode_page(page) if chunk.id is not None
+        chunk.id: encrypted_size(chunk.size_bytes)
+        for page in pages
+        for chunk in decode_page(page)
+        if chunk.id is not None
     }
     return list(chunks.items())
 
@@ -289,6 +292,6 @@ def _check_pages(layout: feed_pb2.Layout, copy: control_pb2.CompletedCopy) -> No
     if [page_name(page) for page in copy.pages] != list(layout.pages):
         raise Corrupt("the pages are not the ones the layout names")
     if [page_name(page) for page in copy.key_pages] != list(layout.key_pages):
-        raise Corrupt("the sealed pages are not the ones the layout names")
+        raise Corrupt("the encrypted pages are not the ones the layout names")
     if compute_layout_hash(layout) != layout.layout_hash:
         raise Corrupt("the layout is not the one its hash names")

@@ -58,7 +58,7 @@ class _Copy:
     lacking_bytes: int  # what the member lacks of them: of a large file that was edited, little
 
     @property
-    def sealed_bytes(self) -> int:
+    def encrypted_bytes(self) -> int:
         return sum(size for _, size in self.chunks)
 
 
@@ -220,7 +220,7 @@ class ReplicaSender:
                 self._put_off(member, progress, missing, error.message)
 
     def _lacking_bytes(self, member: str, missing: MissingCopy, layout: feed_pb2.Layout, pages: Sequence[bytes]) -> int:
-        """The sealed bytes that a member lacks which holds another content of the same file."""
+        """The encrypted bytes that a member lacks which holds another content of the same file."""
         held = holdings.earlier_held(self.catalog.writer, missing.store_id, missing.version_id, member)
         earlier = self.catalog.reader.layout(missing.store_id, held).pages if held is not None else ()
         new = [page for name, page in zip(layout.pages, pages, strict=True) if name not in earlier]
@@ -350,11 +350,11 @@ def _together(copies: Iterable[_Copy]) -> Iterator[list[_Copy]]:
     size_bytes = 0
     for copy in copies:
         other_store = run and run[0].missing.store_id != copy.missing.store_id
-        if other_store or (run and size_bytes + copy.sealed_bytes > TOGETHER_BYTES):
+        if other_store or (run and size_bytes + copy.encrypted_bytes > TOGETHER_BYTES):
             yield run
             run, size_bytes = [], 0
         run.append(copy)
-        size_bytes += copy.sealed_bytes
+        size_bytes += copy.encrypted_bytes
     if run:
         yield run
 

@@ -18,7 +18,7 @@ class Batch:
 
     operations: Sequence[submit_pb2.StagedOperation]
     actor_domain: str
-    exact: bool
+    compare_and_set: bool
     done: asyncio.Future[tuple[list[submit_pb2.OperationOutcome], feed_pb2.Position | None]]
 
 
@@ -28,7 +28,7 @@ def take_group(waiting: deque[Batch]) -> list[Batch]:
     count = len(group[0].operations)
     while (
         waiting
-        and (waiting[0].actor_domain, waiting[0].exact) == (group[0].actor_domain, group[0].exact)
+        and (waiting[0].actor_domain, waiting[0].compare_and_set) == (group[0].actor_domain, group[0].compare_and_set)
         and count + len(waiting[0].operations) <= OPERATIONS_PER_COMMIT
     ):
         count += len(waiting[0].operations)

@@ -1,8 +1,8 @@
-"""Takes changes from mounts, commands and other members, and commits them, or stages them for another owner.
+"""Takes changes from mounts, commands and other members, and commits them, or queues them for another owner.
 
     own DataStore:      recall leases -> commit with whatever else waits, one entry -> outcomes
-    another member's:   stage (durable here, visible at once) -> outbox -> outcomes, or STAGED when the owner is away
-    ... when exact:     behind what is queued -> owner, nothing is staged -> outcomes, or Unreachable
+    another member's:   queue (durable here, visible at once) -> outbox -> outcomes, or STAGED when the owner is away
+    ... compare-and-set:     behind what is queued -> owner, nothing is queued -> outcomes, or Unreachable
     own, unverified:    as another member's, whose owner is away until the feed is verified
 
 Submitting the same operation twice changes nothing: its id is absorbed once, by the owner.
@@ -54,12 +54,13 @@ FOR_GOOD = (Refused, NotFound, Conflict, ValueError, TypeError, LookupError, Ari
 """What is about a change itself: it will be met again. All else (a full disk, doubt, an end) may pass, and is
 reported."""
 Present = Callable[[bytes, Sequence[tuple[bytes, int]]], Awaitable[Container[bytes]]]
-"""(store id, chunks as (id, sealed size)) -> the ids that own nodes have. Raises: Unreachable (one may have more)."""
+"""(store id, chunks as (id, encrypted size)) -> the ids that own nodes have. Raises: Unreachable (one may have
+more)."""
 
 
 @dataclass(frozen=True)
-class StagedChanges:
-    """Changes that were staged for another owner. The caller may wait for the owner's answer."""
+class QueuedChanges:
+    """Changes that were queued for another owner. The caller may wait for the owner's answer."""
 
     malformed: dict[int, Outcome]
     receipt: PendingResult
@@ -90,7 +91,7 @@ class CommitService:
         self.outbox_sender.commit_own = self._commit_own
 
     def commits(self, store: DataStore) -> bool:
-        """Whether changes are committed here now: in an own, verified DataStore without staged changes before them."""
+        """Whether changes are committed here now: in an own, verified DataStore without queued changes before them."""
         if store.owner != self.catalog.own_domain or self.catalog.writer.is_unverified(store.feed_id):
             return False
         return not outbox.has_work(self.catalog.writer, store.feed_id)
@@ -100,32 +101,34 @@ class CommitService:
         store_id: bytes,
         operations: Sequence[Staged],
         *,
-        exact: bool,
+        compare_and_set: bool,
         session: int | None = None,
         shown: bool = False,
     ) -> submit_pb2.SubmitReply:
-        """Commit or stage changes of this home's own mounts and commands. `session`: the mount's, whose leases stay.
-        `shown`: the caller shows exact changes until the database does.
+        """Commit or queue changes of this home's own mounts and commands. `session`: the mount's, whose leases stay.
+        `shown`: the caller shows compare-and-set changes until the database does.
 
-        Raises: NotFound (no such DataStore), Refused (too many), Unreachable (exact: owner or a lease's holder away),
-        Conflict (chunks of a content are gone).
+        Raises: NotFound (no such DataStore), Refused (too many), Unreachable (compare-and-set: owner or a lease's
+        holder away), Conflict (chunks of a content are gone).
         """
         store = self.catalog.reader.store(store_id)
         here = self.commits(store)
-        if not here and not exact:
-            return await (await self.stage(store, operations, session=session)).reply()
+        if not here and not compare_and_set:
+            return await (await self.enqueue(store, operations, session=session)).reply()
         sound, malformed = self._sort_out(operations, self.catalog.own_domain)
         async with (
             self._with_chunks(store_id, sound) as chunk_ids,
-            self._changing(session, store_id, sound, exact=exact),
+            self._changing(session, store_id, sound, compare_and_set=compare_and_set),
         ):
             if here:
-                made, position = await self._commit(store_id, sound, self.catalog.own_domain, exact=exact)
-                if not exact:
+                made, position = await self._commit(
+                    store_id, sound, self.catalog.own_domain, compare_and_set=compare_and_set
+                )
+                if not compare_and_set:
                     await self._keep_refused(store_id, sound, made)
             else:
                 try:
-                    made, position = await self.outbox_sender.send_exact(store, sound, shown=shown)
+                    made, position = await self.outbox_sender.send_compare_and_set(store, sound, shown=shown)
                 except BaseException:
                     self.guard.keep_on(chunk_ids)  # the owner may have committed it all the same
                     raise
@@ -157,9 +160,9 @@ class CommitService:
         if refused:
             await self.catalog.change(outbox.keep_refused, store_id, refused, now=self.catalog.clock.wall())
 
-    async def stage(
+    async def enqueue(
         self, store: DataStore, operations: Sequence[Staged], *, session: int | None = None
-    ) -> StagedChanges:
+    ) -> QueuedChanges:
         """Keep changes that cannot be committed now: they are durable and visible here when this returns.
 
         Raises: Refused, Full, Conflict (chunks of a content are gone).
@@ -167,19 +170,19 @@ class CommitService:
         sound, malformed = self._sort_out(operations, self.catalog.own_domain)
         async with (
             self._with_chunks(store.feed_id, sound),
-            self._changing(session, store.feed_id, sound, exact=False),
+            self._changing(session, store.feed_id, sound, compare_and_set=False),
         ):
-            return StagedChanges(malformed, await self.outbox_sender.stage(store, sound))
+            return QueuedChanges(malformed, await self.outbox_sender.enqueue(store, sound))
 
     @asynccontextmanager
     async def _changing(
-        self, session: int | None, store_id: bytes, operations: Sequence[Staged], *, exact: bool
+        self, session: int | None, store_id: bytes, operations: Sequence[Staged], *, compare_and_set: bool
     ) -> AsyncIterator[None]:
         """Prevent that other sessions change the same directories from memory."""
         directories = touched_directories(store_id, operations)
         if session is None:
             directories |= ordering_directories(store_id, operations)
-        async with self.leases.changing(session, directories, exact=exact):
+        async with self.leases.changing(session, directories, compare_and_set=compare_and_set):
             if session is not None:
                 for parent, directory in made_directories(store_id, operations):
                     self.leases.created(session, parent, directory)
@@ -196,17 +199,23 @@ class CommitService:
         sound, malformed = self._sort_out(request.operations, member)
         # no mount's lease is recalled for changes that will be refused, wherever they are meant for
         touching = within_rights(self.catalog.writer, store, sound, member, self.catalog.clock.wall())
-        async with self._changing(None, store.feed_id, touching, exact=request.exact):
-            made, position = await self._commit(store.feed_id, sound, member, exact=request.exact)
+        async with self._changing(None, store.feed_id, touching, compare_and_set=request.exact):
+            made, position = await self._commit(store.feed_id, sound, member, compare_and_set=request.exact)
         return _reply(malformed, made, position)
 
-    async def _commit_own(self, store: DataStore, operations: Sequence[Staged], exact: bool) -> submit_pb2.SubmitReply:
-        """Commit what was staged while the own DataStore was unverified. `submit` holds the directories of exact
+    async def _commit_own(
+        self, store: DataStore, operations: Sequence[Staged], compare_and_set: bool
+    ) -> submit_pb2.SubmitReply:
+        """Commit what was queued while the own DataStore was unverified. `submit` holds the directories of exact
         changes."""
-        if exact:
-            return _reply({}, *await self._commit(store.feed_id, operations, self.catalog.own_domain, exact=True))
-        async with self._changing(None, store.feed_id, operations, exact=False):
-            return _reply({}, *await self._commit(store.feed_id, operations, self.catalog.own_domain, exact=False))
+        if compare_and_set:
+            return _reply(
+                {}, *await self._commit(store.feed_id, operations, self.catalog.own_domain, compare_and_set=True)
+            )
+        async with self._changing(None, store.feed_id, operations, compare_and_set=False):
+            return _reply(
+                {}, *await self._commit(store.feed_id, operations, self.catalog.own_domain, compare_and_set=False)
+            )
 
     def _sort_out(self, operations: Sequence[Staged], writer: str) -> tuple[list[Staged], dict[int, Outcome]]:
         """The well-formed operations, and by index the outcomes of the others."""
@@ -227,7 +236,7 @@ class CommitService:
     # ------------------------------------------------------------ committing
 
     async def _commit(
-        self, store_id: bytes, operations: Sequence[Staged], actor_domain: str, *, exact: bool
+        self, store_id: bytes, operations: Sequence[Staged], actor_domain: str, *, compare_and_set: bool
     ) -> tuple[Outcomes, feed_pb2.Position | None]:
         """Commit to the own feed, with other waiting changes; returns the outcomes and the last entry's position."""
         waiting = self._waiting.get(store_id)
@@ -235,7 +244,7 @@ class CommitService:
             waiting = self._waiting[store_id] = deque()
             self._tasks.start(self._drain(store_id, waiting))
         loop = asyncio.get_running_loop()
-        batches = [Batch(piece, actor_domain, exact, loop.create_future()) for piece in pieces(operations)]
+        batches = [Batch(piece, actor_domain, compare_and_set, loop.create_future()) for piece in pieces(operations)]
         waiting.extend(batches)
         if len(batches) == 1:
             return await batches[0].done  # at once: `gather` wakes its caller after those whom the commit wakes
@@ -287,7 +296,7 @@ class CommitService:
                     operations,
                     actor_domain=like.actor_domain,
                     now=self.catalog.clock.wall(),
-                    exact=like.exact,
+                    compare_and_set=like.compare_and_set,
                     choose_members=self.choose_members,
                     reserved=reserved,
                 )
@@ -324,11 +333,11 @@ class CommitService:
                 batch.done.set_exception(error)
 
     async def _commit_apart(self, store_id: bytes, group: Sequence[Batch], error: Exception) -> None:
-        """The group has a change that can never be committed: refuse that one alone. Who asked for an exact change gets
-        the error."""
+        """The group has a change that can never be committed: refuse that one alone. Who asked for a compare-and-set
+        change gets the error."""
         for batch in group:
             try:
-                if batch.exact:
+                if batch.compare_and_set:
                     raise self._known(error, batch)
                 outcomes: Outcomes = []
                 position: feed_pb2.Position | None = None

@@ -25,7 +25,7 @@ from collective.catalog.permissions import path_covers
 from collective.catalog.requests.path_changes import copy_node
 from collective.catalog.requests.planner import Planner
 from collective.catalog.tree.operations import ROOT_NUMBER
-from collective.chunks import open_key_page, page_name, seal_key_page
+from collective.chunks import decrypt_key_page, encrypt_key_page, page_name
 from collective.core.errors import Conflict, Misconfigured, NotFound, Refused
 from collective.core.sizes import format_count
 from collective.transfer.writes.lease_service import LeaseService
@@ -60,7 +60,7 @@ class FolderToDataStore:
                 if found <= quiet:
                     break
                 directories = {(store.feed_id, number) for number in found - quiet}
-                await changing.enter_async_context(self.leases.changing(None, directories, exact=True))
+                await changing.enter_async_context(self.leases.changing(None, directories, compare_and_set=True))
                 quiet |= found  # but for what mounts made there, and have handed in for this
             else:
                 raise Conflict("files are being written in this folder", "try again when that is done")
@@ -222,9 +222,9 @@ class _Splitting:
             page = reader.page(name)
             if page is None:
                 raise Conflict("a list of chunks is not here yet", "it is being fetched: try again in a moment")
-            sealed = seal_key_page(new_key, open_key_page(old_key, page))
-            self._key_pages[page_name(sealed)] = sealed
-            made.key_pages.append(page_name(sealed))
+            encrypted = encrypt_key_page(new_key, decrypt_key_page(old_key, page))
+            self._key_pages[page_name(encrypted)] = encrypted
+            made.key_pages.append(page_name(encrypted))
         content = reference.to_content()
         content.version_id, content.key_name = made.version_id, new.key_name
         content.key_pages[:] = made.key_pages

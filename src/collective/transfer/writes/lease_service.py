@@ -4,10 +4,12 @@ A mount asks LANE_LEASE_DIRECTORY. When another session holds the directory, its
 connection (LANE_RECALL); it answers when everything that it did there is submitted. Changes without a lease (of a
 command, another member, or a mount's single call) are wrapped in `changing`, which recalls the lease first.
 
-An `exact` change waits for the holder and fails when that does not answer. A change that was acknowledged already (one
-that is sent again) waits one term at most and is then made all the same: what does not fit gets a conflict name.
+An `compare_and_set` change waits for the holder and fails when that does not answer. A change that was acknowledged
+already (one that is sent again) waits one term at most and is then made all the same: what does not fit gets a conflict
+name.
 
-While the journal of an ended mount is not claimed (`orphaned_journals`), leases and exact changes wait for its heir.
+While the journal of an ended mount is not claimed (`orphaned_journals`), leases and compare-and-set changes wait for
+its recovery process.
 """
 
 from __future__ import annotations
@@ -22,8 +24,8 @@ from collective.core.errors import CollectiveError, Unreachable
 from collective.core.observe import Observer
 from collective.core.tasks import Tasks
 from collective.net.calls import CLAIM, LEASE_DIRECTORY, RECALL, RENEW
-from collective.net.lane.requests import Asker
-from collective.net.lane.responses import LaneCaller, LaneHandler
+from collective.net.data.requests import Asker
+from collective.net.data.responses import DataCaller, DataHandler
 from collective.transfer.nodes.free_space import StorageSpace
 from collective.transfer.writes.lease_table import REST_TERM_SECONDS, TERM_SECONDS, Directory, LeaseTable
 from collective.transfer.writes.orphaned_journals import OrphanedJournals
@@ -32,7 +34,7 @@ from collective.wire import lane_pb2
 OLDEST_SECONDS = 3600.0  # the free space is as good as unknown then, as it is before a node was asked
 WAIT_SECONDS = 2.0  # a request for a lease is answered after this long, granted or not
 RETRY_MILLISECONDS = 20
-EXACT_WAIT_SECONDS = 10.0
+COMPARE_AND_SET_WAIT_SECONDS = 10.0
 RECALL_SECONDS = 15.0  # a holder that renews and does not answer for so long has its connection cut
 STOP_SECONDS = 2.0
 _SESSION = "lease session"
@@ -78,7 +80,7 @@ class LeaseService:
     # ------------------------------------------------------------ what mounts ask
 
     async def lease_directory(
-        self, caller: LaneCaller, request: lane_pb2.LeaseDirectoryRequest
+        self, caller: DataCaller, request: lane_pb2.LeaseDirectoryRequest
     ) -> lane_pb2.LeaseDirectoryReply:
         """Grant the lease, after recalling it from another session; after a while answer "not now". Raises: Unreachable
         (lapsed)."""
@@ -109,7 +111,7 @@ class LeaseService:
                 await self._wait_moved(min(answer.retry_seconds, deadline - now))
         return lane_pb2.LeaseDirectoryReply(retry_milliseconds=RETRY_MILLISECONDS)
 
-    def claim(self, caller: LaneCaller, request: lane_pb2.ClaimRequest) -> None:
+    def claim(self, caller: DataCaller, request: lane_pb2.ClaimRequest) -> None:
         """The caller's mount takes responsibility for a journal; directories in which it has unsent names are leased to
         it first."""
         session, now = self.session_of(caller), self._clock.monotonic()
@@ -154,7 +156,7 @@ class LeaseService:
             return None
         return set().union(*(bases or () for bases in self._bases.values()))
 
-    async def renew(self, caller: LaneCaller, request: lane_pb2.RenewRequest) -> lane_pb2.RenewReply:
+    async def renew(self, caller: DataCaller, request: lane_pb2.RenewRequest) -> lane_pb2.RenewReply:
         """Renew all leases of the connection for another term, or take them back, and report the free space. Raises:
         Unreachable when they lapsed."""
         session, now = self.session_of(caller), self._clock.monotonic()
@@ -175,7 +177,7 @@ class LeaseService:
             may_rest=True,
         )
 
-    def session_of(self, caller: LaneCaller) -> int:
+    def session_of(self, caller: DataCaller) -> int:
         """The session of this connection."""
         session: int | None = caller.state.get(_SESSION)
         if session is None:
@@ -189,21 +191,21 @@ class LeaseService:
 
     @asynccontextmanager
     async def changing(
-        self, session: int | None, directories: Iterable[Directory], *, exact: bool
+        self, session: int | None, directories: Iterable[Directory], *, compare_and_set: bool
     ) -> AsyncIterator[None]:
-        """No other mount changes these directories from memory meanwhile. Raises: Unreachable (exact, holder
+        """No other mount changes these directories from memory meanwhile. Raises: Unreachable (compare-and-set, holder
         silent)."""
         touched = set(directories)
         self.table.begin(touched)
         try:
-            if exact and self._closing:
+            if compare_and_set and self._closing:
                 raise Unreachable("this home's coordinator is stopping", "try again when it is back")
-            if exact and (quiet := self.table.quiet_until - self._clock.monotonic()) > 0:
+            if compare_and_set and (quiet := self.table.quiet_until - self._clock.monotonic()) > 0:
                 await asyncio.sleep(quiet)
-            await self._clear(session, touched, exact=exact)
-            while exact and self.orphaned_journals.open:
+            await self._clear(session, touched, compare_and_set=compare_and_set)
+            while compare_and_set and self.orphaned_journals.open:
                 await self._until_inherited()
-                await self._clear(session, touched, exact=exact)
+                await self._clear(session, touched, compare_and_set=compare_and_set)
             yield
         finally:
             self.table.finish(touched)
@@ -221,7 +223,7 @@ class LeaseService:
 
     async def _until_inherited(self) -> None:
         """Return when every journal belongs to a process. Raises: Unreachable."""
-        deadline = self._clock.monotonic() + EXACT_WAIT_SECONDS
+        deadline = self._clock.monotonic() + COMPARE_AND_SET_WAIT_SECONDS
         while self.orphaned_journals.open:
             left = deadline - self._clock.monotonic()
             if left <= 0:
@@ -231,16 +233,16 @@ class LeaseService:
                 )
             await self._wait_moved(left)
 
-    async def _clear(self, session: int | None, touched: set[Directory], *, exact: bool) -> None:
-        deadline = self._clock.monotonic() + (EXACT_WAIT_SECONDS if exact else TERM_SECONDS)
+    async def _clear(self, session: int | None, touched: set[Directory], *, compare_and_set: bool) -> None:
+        deadline = self._clock.monotonic() + (COMPARE_AND_SET_WAIT_SECONDS if compare_and_set else TERM_SECONDS)
         while True:
             now = self._clock.monotonic()
             held = self.table.in_the_way(session, touched, now)
             if not held:
                 return
             if now >= deadline:
-                self._observer.event("leases.not_given_up", directories=len(held), exact=exact)
-                if exact:
+                self._observer.event("leases.not_given_up", directories=len(held), exact=compare_and_set)
+                if compare_and_set:
                     raise Unreachable(
                         "another mount of this home holds the folder and does not answer", "try again in a moment"
                     )
@@ -354,14 +356,14 @@ def _lapsed() -> Unreachable:
     return Unreachable("the leases of this connection have lapsed", "connect anew")
 
 
-def lease_handlers(service: LeaseService) -> Mapping[int, LaneHandler]:
+def lease_handlers(service: LeaseService) -> Mapping[int, DataHandler]:
     """What this home's mounts ask about leases."""
 
-    async def claim(caller: LaneCaller, request: lane_pb2.ClaimRequest) -> lane_pb2.ClaimReply:
+    async def claim(caller: DataCaller, request: lane_pb2.ClaimRequest) -> lane_pb2.ClaimReply:
         service.claim(caller, request)
         return lane_pb2.ClaimReply()
 
-    async def lease(caller: LaneCaller, request: lane_pb2.LeaseDirectoryRequest) -> lane_pb2.LeaseDirectoryReply:
+    async def lease(caller: DataCaller, request: lane_pb2.LeaseDirectoryRequest) -> lane_pb2.LeaseDirectoryReply:
         with service.table.wanting((request.store_id, request.inode)):
             return await service.lease_directory(caller, request)
 

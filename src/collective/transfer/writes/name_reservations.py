@@ -24,7 +24,7 @@ RESERVED_SECONDS = 15.0
 """An operation takes well under a second to arrive. Longer would keep mounts of this home from the directory's lease
 when the other home is gone."""
 
-NAMES_PER_MEMBER = 1024  # a member whose line takes longer for so many creates the next ones by exact changes
+NAMES_PER_MEMBER = 1024  # a member whose line takes longer for so many creates the next ones by compare-and-set changes
 
 
 @dataclass(frozen=True)

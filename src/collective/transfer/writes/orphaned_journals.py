@@ -2,13 +2,14 @@
 
 A mount tells a program that it created a name before the coordinator knows of it. When the mount dies the name is in
 its journal alone, and its lease is free: another mount that got it now would create the name again. So while any
-journal is *open* no lease is granted and no exact change is made. A process that takes a journal over *claims* it,
-together with the directories that it still has to change (`lease_table.LeaseTable.claim`), and everything goes on.
+journal is *open* no lease is granted and no compare-and-set change is made. A process that takes a journal over
+*claims* it, together with the directories that it still has to change (`lease_table.LeaseTable.claim`), and everything
+goes on.
 
     journal     its lock      its mount                                  is open
     claimed     held          is connected and said what is unsent       no
     unclaimed   held          hangs, or is about to connect              for one term, as leases are
-    orphaned    free          is gone                                    until an heir claims it, or nothing is in it
+    orphaned    free          is gone                                    until it is claimed, or nothing is in it
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ class OrphanedJournals:
         self._claimed: dict[int, int] = {}  # session -> journal
         self._unclaimed: dict[int, float] = {}  # journal -> since when
         self.orphaned = False
-        """Whether an heir is needed."""
+        """Whether a recovery process is needed."""
         self.open = False
         """Whether names may be taken that are not known."""
         self.all_claimed = True

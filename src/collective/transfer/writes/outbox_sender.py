@@ -1,7 +1,7 @@
-"""Sends staged changes to the owners of their DataStores: in order, and retried until they are answered.
+"""Sends queued changes to the owners of their DataStores: in order, and retried until they are answered.
 
 One task per DataStore of another member that has rows waiting. It sends the oldest, at most 256 operations and 4 MiB
-a call, stores the owner's answer, and goes on; what is staged later queues behind. The rows stay, and are shown at this
+a call, stores the owner's answer, and goes on; what is queued later queues behind. The rows stay, and are shown at this
 home, until the entries that carry them have arrived by the feed.
 
     waiting --sent, APPLIED or CONFLICT--> done --its entry applied here--> gone
@@ -23,7 +23,7 @@ from functools import partial
 
 from collective.catalog import Catalog, DataStore, holdings
 from collective.catalog.commit import outbox
-from collective.catalog.commit.outbox import StagedRow, needless_changes
+from collective.catalog.commit.outbox import QueuedRow, needless_changes
 from collective.catalog.feeds import rollback_check
 from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Full, Misconfigured, Unreachable
@@ -42,7 +42,7 @@ Done = tuple[Staged, Outcome]  # in the owner's feed
 CommitOwn = Callable[[DataStore, Sequence[Staged], bool], Awaitable[submit_pb2.SubmitReply]]
 OPERATIONS_PER_CALL = 256
 CALL_TIMEOUT_SECONDS = 15.0
-EXACT_SECONDS = 10.0  # for what is queued before an exact change
+COMPARE_AND_SET_SECONDS = 10.0  # for what is queued before a compare-and-set change
 ANSWER_SECONDS = 3.0  # a caller waits this long for an owner who answered last time
 LOOK_SECONDS = 0.25  # how often a pause looks whether the owner was met again
 
@@ -59,7 +59,7 @@ class _Queue:
 
 @dataclass(frozen=True)
 class PendingResult:
-    """The pending result of staged operations. Call `outcomes` once, or `forget`."""
+    """The pending result of queued operations. Call `outcomes` once, or `forget`."""
 
     outbox_sender: OutboxSender
     store: DataStore
@@ -89,9 +89,9 @@ class PendingResult:
 
 @dataclass
 class OutboxSender:
-    """Sends staged changes. `reachable` returns 0 for a member that cannot be reached, else a number that differs after
+    """Sends queued changes. `reachable` returns 0 for a member that cannot be reached, else a number that differs after
     each absence: after one, changes whose entry never arrived are sent again. `commit_own`, set by the caller, takes
-    changes to an own DataStore (exact or not)."""
+    changes to an own DataStore (compare-and-set or not)."""
 
     catalog: Catalog
     coordinators: PeerCalls
@@ -121,7 +121,7 @@ class OutboxSender:
         outbox.discard(self.catalog.writer, numbers)
 
     async def close(self) -> None:
-        """Stop sending; waiting changes stay staged."""
+        """Stop sending; waiting changes stay queued."""
         tasks = [queue.task for queue in self._queues.values() if queue.task is not None]
         for task in tasks:
             task.cancel()
@@ -138,15 +138,15 @@ class OutboxSender:
 
     # ------------------------------------------------------------ handing in
 
-    async def stage(self, store: DataStore, operations: Sequence[Staged]) -> PendingResult:
-        """Stage operations: durable and visible here when this returns. The result waits for the owner's answer."""
+    async def enqueue(self, store: DataStore, operations: Sequence[Staged]) -> PendingResult:
+        """Queue operations: durable and visible here when this returns. The result waits for the owner's answer."""
         queue = self._queue(store.feed_id)
         loop = asyncio.get_running_loop()
         futures = {staged.operation.id.random: loop.create_future() for staged in operations}
         queue.waiters.update(futures)
         receipt = PendingResult(self, store, queue, [staged.operation.id.random for staged in operations], futures)
         try:
-            receipt.numbers.extend(await self._stage(store, operations))
+            receipt.numbers.extend(await self._enqueue(store, operations))
             for staged, number in zip(operations, receipt.numbers, strict=True):
                 if not number:  # its entry is here already
                     futures[staged.operation.id.random].set_result((Outcome(outcome=submit_pb2.APPLIED), None))
@@ -155,7 +155,7 @@ class OutboxSender:
             raise
         return receipt
 
-    async def send_exact(
+    async def send_compare_and_set(
         self, store: DataStore, operations: Sequence[Staged], *, shown: bool = False
     ) -> tuple[list[Outcome], feed_pb2.Position | None]:
         """Send operations to the owner directly, after the queued ones. With `shown` the caller shows those without
@@ -163,13 +163,13 @@ class OutboxSender:
         raises."""
         queue = self._queue(store.feed_id)
         try:
-            async with asyncio.timeout(EXACT_SECONDS):
+            async with asyncio.timeout(COMPARE_AND_SET_SECONDS):
                 await self._behind_the_queue(store, queue)
         except TimeoutError:
             raise self._away(store) from None
         try:
             await self._keep_pages(operations)
-            reply = await self._send(store, operations, exact=True)
+            reply = await self._send(store, operations, compare_and_set=True)
         finally:
             queue.gate.release()
         done = [
@@ -187,9 +187,7 @@ class OutboxSender:
         """Show what the owner committed: waiting for the entry would cost its way through the owner's gossip."""
         if not self._has(store, position):
             changes, outcomes = zip(*done, strict=True)
-            await self.catalog.change(
-                outbox.stage_done, store.feed_id, changes, outcomes, now=self.catalog.clock.wall()
-            )
+            await self.catalog.change(outbox.dequeue, store.feed_id, changes, outcomes, now=self.catalog.clock.wall())
 
     async def _note_later(self, store: DataStore, done: Sequence[Done], position: feed_pb2.Position) -> None:
         """As `_note_done`; where that fails the entry shows it."""
@@ -204,7 +202,7 @@ class OutboxSender:
             if not queue.answered and not self.life(store):
                 raise self._away(store)
             await queue.gate.acquire()
-            if not outbox.staged_batch(self.catalog.writer, store.feed_id, 1):
+            if not outbox.queued_batch(self.catalog.writer, store.feed_id, 1):
                 return
             queue.gate.release()
             await self.catalog.notifier.wait_past(self.catalog.reader.change_counter(), LOOK_SECONDS)
@@ -218,8 +216,8 @@ class OutboxSender:
         if pages:
             await self.catalog.change(holdings.put_pages, pages)
 
-    async def _stage(self, store: DataStore, operations: Sequence[Staged]) -> list[int]:
-        numbers = await self.catalog.change(outbox.stage, store.feed_id, operations, now=self.catalog.clock.wall())
+    async def _enqueue(self, store: DataStore, operations: Sequence[Staged]) -> list[int]:
+        numbers = await self.catalog.change(outbox.enqueue, store.feed_id, operations, now=self.catalog.clock.wall())
         self._wake(store.feed_id)
         return numbers
 
@@ -269,7 +267,7 @@ class OutboxSender:
     async def _forward_once(self, store_id: bytes, queue: _Queue) -> bool:
         """Send one call's worth; False when nothing waits. Raises: Unreachable and others that may pass."""
         async with queue.gate:
-            rows = outbox.staged_batch(self.catalog.writer, store_id, OPERATIONS_PER_CALL)
+            rows = outbox.queued_batch(self.catalog.writer, store_id, OPERATIONS_PER_CALL)
             if not rows:
                 return False
             store = self.catalog.reader.store(store_id)
@@ -279,18 +277,20 @@ class OutboxSender:
                 await self._write_down(store, part, reply, queue)
             return True
 
-    async def _send_rows(self, store: DataStore, rows: Sequence[StagedRow]) -> submit_pb2.SubmitReply | CollectiveError:
+    async def _send_rows(self, store: DataStore, rows: Sequence[QueuedRow]) -> submit_pb2.SubmitReply | CollectiveError:
         try:
-            return await self._send(store, [row.staged for row in rows], exact=False)
+            return await self._send(store, [row.staged for row in rows], compare_and_set=False)
         except (Unreachable, Full, Misconfigured):
             raise  # the owner is away, or cannot write just now
         except CollectiveError as error:
             return error
 
-    async def _send(self, store: DataStore, operations: Sequence[Staged], *, exact: bool) -> submit_pb2.SubmitReply:
+    async def _send(
+        self, store: DataStore, operations: Sequence[Staged], *, compare_and_set: bool
+    ) -> submit_pb2.SubmitReply:
         queue = self._queue(store.feed_id)
         try:
-            reply = await self._ask_owner(store, operations, exact=exact)
+            reply = await self._ask_owner(store, operations, compare_and_set=compare_and_set)
         except Unreachable:
             queue.answered = False
             raise
@@ -300,21 +300,21 @@ class OutboxSender:
         return reply
 
     async def _ask_owner(
-        self, store: DataStore, operations: Sequence[Staged], *, exact: bool
+        self, store: DataStore, operations: Sequence[Staged], *, compare_and_set: bool
     ) -> submit_pb2.SubmitReply:
         if store.owner == self.catalog.own_domain:
             if not self.life(store):
                 raise self._away(store)
             assert self.commit_own is not None
-            return await self.commit_own(store, operations, exact)
+            return await self.commit_own(store, operations, compare_and_set)
         self.catalog.observer.event("debug.change.sent", owner=store.owner, changes=short_ids(operations))
-        request = submit_pb2.SubmitRequest(store_id=store.feed_id, operations=operations, exact=exact)
+        request = submit_pb2.SubmitRequest(store_id=store.feed_id, operations=operations, exact=compare_and_set)
         return await self.coordinators.call(store.owner, SUBMIT, request, CALL_TIMEOUT_SECONDS)
 
     async def _write_down(
         self,
         store: DataStore,
-        rows: Sequence[StagedRow],
+        rows: Sequence[QueuedRow],
         reply: submit_pb2.SubmitReply,
         queue: _Queue,
     ) -> None:

@@ -1,7 +1,7 @@
 """Answers mounts of other members that have a name reserved for what they are about to submit (`name_reservations`).
 
 It is the one answer that an exclusive creation waits for, so it is made in the step in which the question arrives:
-nothing is written or signed. Whoever is refused submits the creation as an exact change, and gets the reason.
+nothing is written or signed. Whoever is refused submits the creation as a compare-and-set change, and gets the reason.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from collective.core.clock import Clock
 from collective.core.errors import Refused
 from collective.core.sizes import KIB
 from collective.net.calls import RESERVE_NAME
-from collective.net.lane.responses import LaneCaller, LaneHandler, QuickHandler, ShortReply
+from collective.net.data.responses import DataCaller, DataHandler, QuickHandler, ShortReply
 from collective.transfer.writes.commit_service import CommitService
 from collective.transfer.writes.validation import verify_operation
 from collective.wire import feed_pb2, submit_pb2
@@ -73,19 +73,19 @@ class ReservationService:
         return obstacle is None
 
 
-def reservation_handlers(service: ReservationService) -> Mapping[int, LaneHandler]:
+def reservation_handlers(service: ReservationService) -> Mapping[int, DataHandler]:
     """Reserving names, for programs of all members."""
 
-    def reserve(caller: LaneCaller, body: memoryview) -> bytes:
+    def reserve(caller: DataCaller, body: memoryview) -> bytes:
         if len(body) > REQUEST_BYTES:
             raise Refused(f"a question of {len(body)} bytes for a name")
         request = submit_pb2.ReserveNameRequest.FromString(bytes(body))
         return service.reserve(caller.peer.member_domain, request).SerializeToString()
 
-    def at_once(caller: LaneCaller, head: bytes, body: memoryview, room: memoryview) -> ShortReply:
+    def at_once(caller: DataCaller, head: bytes, body: memoryview, room: memoryview) -> ShortReply:
         return reserve(caller, body), 0
 
-    async def otherwise(caller: LaneCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[bytes]]:
+    async def otherwise(caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[bytes]]:
         return reserve(caller, body), ()
 
     return {RESERVE_NAME.number: QuickHandler(at_once, otherwise)}

@@ -38,7 +38,7 @@ class UploadService:
     lacks_aes: bool = False
 
     async def begin(self, store: DataStore, request: control_pb2.BeginUploadRequest) -> control_pb2.BeginUploadReply:
-        """Everything the process that holds the plain bytes needs to seal and send them.
+        """Everything the process that holds the plain bytes needs to encrypt and send them.
 
         There must be room for what no node has yet, as the request says; when that is nothing, chunks are taken for as
         long as there is room. Raises: Refused, Full, Unreachable.
@@ -59,12 +59,12 @@ class UploadService:
             default_level=LEVEL_TWO if store.asks_for_two_homes else LEVEL_LOCAL,
         )
         if size_bytes > INLINE_LIMIT_BYTES:
-            sealed = VersionLayout(size_bytes, chunk_size).sealed_bytes
-            signed, upload_id = self.tickets.upload(self.catalog.own_domain, store.feed_id, sealed)
+            encrypted = VersionLayout(size_bytes, chunk_size).encrypted_bytes
+            signed, upload_id = self.tickets.upload(self.catalog.own_domain, store.feed_id, encrypted)
             reply.signed_ticket, reply.upload_id = signed, upload_id
             if self.lacks_aes and self.catalog.reader.chunk_format_of_all() >= CHACHA20_POLY1305:
                 reply.chunk_format = CHACHA20_POLY1305
-            needed = request.needed_bytes if request.HasField("needed_bytes") else sealed
+            needed = request.needed_bytes if request.HasField("needed_bytes") else encrypted
             nodes = await self.nodes.all_for_writing(upload_id, needed, store.strategy)
             reply.nodes.extend(node.location() for node in nodes)
         return reply
@@ -83,7 +83,7 @@ class UploadService:
             elif request.position.seq:
                 holders = self._holders_of_entry(request.store_id, request.position)
             else:
-                holders = [self.catalog.own_domain]  # staged here, and in no entry yet
+                holders = [self.catalog.own_domain]  # queued here, and in no entry yet
             level = LEVEL_TWO if len(holders) >= 2 else LEVEL_LOCAL
             left = deadline - self.catalog.clock.monotonic()
             reason = "" if level == request.level else "no second member has said yet that it holds it"

@@ -60,11 +60,11 @@ def _verify_layout(content: feed_pb2.Content, staged: submit_pb2.StagedOperation
     if content.inline or (content.version_id, content.size_bytes) != (layout.version_id, layout.size_bytes):
         raise Corrupt("the content names another version than the layout beside it")
     if list(content.key_pages) != list(layout.key_pages):
-        raise Corrupt("the content names other sealed pages than the layout beside it")
+        raise Corrupt("the content names other encrypted pages than the layout beside it")
     if [page_name(page) for page in staged.pages] != list(layout.pages):
         raise Corrupt("the pages sent are not the ones the layout names")
     if [page_name(page) for page in staged.key_pages] != list(layout.key_pages):
-        raise Corrupt("the sealed pages sent are not the ones the layout names")
+        raise Corrupt("the encrypted pages sent are not the ones the layout names")
     chunks = [chunk for page in staged.pages for chunk in decode_page(page)]
     if not 0 < layout.chunk_size_bytes <= MAX_CHUNK_SIZE_BYTES:
         raise Corrupt(f"chunks of {layout.chunk_size_bytes} bytes are none")

@@ -1,4 +1,4 @@
-"""What a lane does about those who are not what they should be, or do what they should not."""
+"""What a data connection does about those who are not what they should be, or do what they should not."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from typing_extensions import Buffer
 
 from collective.core.errors import Full, Refused, Unreachable
 from collective.core.sizes import MIB
-from collective.net.lane.frames import HEADER, HEADER_BYTES, MAX_BODY_BYTES, FrameHeader, FrameKind, pack_header
-from collective.net.lane.responses import LaneCaller
-from collective.net.lane.server import LaneLimits
+from collective.net.data.frames import HEADER, HEADER_BYTES, MAX_BODY_BYTES, FrameHeader, FrameKind, pack_header
+from collective.net.data.responses import DataCaller
+from collective.net.data.server import ConnectionLimits
 from collective.net.request_memory import RequestMemory
 from collective.net.tls import client_context, server_context
 from collective.wire import lane_pb2
@@ -27,16 +27,16 @@ ECHO, WAIT, BYTES = 1, 2, 3
 Answer = tuple[bytes, Sequence[Buffer]]
 
 
-async def echo(caller: LaneCaller, head: bytes, body: memoryview) -> Answer:
+async def echo(caller: DataCaller, head: bytes, body: memoryview) -> Answer:
     return head, [body]
 
 
-async def wait(caller: LaneCaller, head: bytes, body: memoryview) -> Answer:
+async def wait(caller: DataCaller, head: bytes, body: memoryview) -> Answer:
     await asyncio.Event().wait()
     return b"", []
 
 
-async def many_bytes(caller: LaneCaller, head: bytes, body: memoryview) -> Answer:
+async def many_bytes(caller: DataCaller, head: bytes, body: memoryview) -> Answer:
     return b"", [bytes(int(head))]
 
 
@@ -105,8 +105,8 @@ async def raw(park):
 
 async def still_answers(park, port: int) -> None:
     """A good peer is served as before."""
-    lane = await park.connect(port)
-    assert (await lane.call(ECHO, b"good", b"bytes", timeout_seconds=5)).body == b"bytes"
+    connection = await park.connect(port)
+    assert (await connection.call(ECHO, b"good", b"bytes", timeout_seconds=5)).body == b"bytes"
 
 
 # ---------------------------------------------------------------- who it is
@@ -151,9 +151,9 @@ async def test_revoked_while_connected(park, federation):
     for trust_of_server in (True, False):
         _, port = await park.serve(HANDLERS)
         credentials = federation.make("bob", "client")
-        lane = await park.connect(port, credentials=credentials)
-        call = asyncio.create_task(lane.call(WAIT, b"", timeout_seconds=30))
-        await lane.call(ECHO, b"", timeout_seconds=5)
+        connection = await park.connect(port, credentials=credentials)
+        call = asyncio.create_task(connection.call(WAIT, b"", timeout_seconds=30))
+        await connection.call(ECHO, b"", timeout_seconds=5)
         if trust_of_server:
             revoke(park.server_trust, credentials)
         else:
@@ -161,7 +161,7 @@ async def test_revoked_while_connected(park, federation):
         with pytest.raises(Refused, match="revoked"):
             await call
         with pytest.raises(Refused):
-            await lane.call(ECHO, b"", timeout_seconds=5)
+            await connection.call(ECHO, b"", timeout_seconds=5)
     with pytest.raises(Refused, match="revoked"):
         await park.connect(port)
 
@@ -182,11 +182,11 @@ async def test_a_removed_member_is_cut_and_others_are_not(park, federation):
 
 async def test_a_certificate_that_expires_while_connected(park, federation):
     """It is looked at now and then: when its time is over, so is the connection."""
-    _, port = await park.serve(HANDLERS, limits=LaneLimits(stall_seconds=0.2, greeting_seconds=0.2))
-    lane = await park.connect(port)
+    _, port = await park.serve(HANDLERS, limits=ConnectionLimits(stall_seconds=0.2, greeting_seconds=0.2))
+    connection = await park.connect(port)
     park.clock.ahead_seconds = 7 * 86400.0
     async with asyncio.timeout(5):
-        await lane.closed.wait()
+        await connection.closed.wait()
     with pytest.raises(Refused):
         await park.connect(port)
 
@@ -277,7 +277,7 @@ async def test_a_server_that_says_nothing_or_nonsense(park):
     """Given up after the time allowed; nonsense at once."""
     with pytest.raises(Unreachable, match="in time"):
         await park.connect(await answer_with(park, b""), timeout_seconds=0.3)
-    with pytest.raises(Exception, match="not the lane's protocol"):
+    with pytest.raises(Exception, match="not the protocol of data connections"):
         await park.connect(await answer_with(park, b"HTTP/1.1 400 Bad Request\r\n\r\n"))
 
 
@@ -292,16 +292,16 @@ async def test_releases_that_do_not_say_what_they_answer(park, to_ping):
             pass
         peer.send(frame(to_ping, asked.call_id, asked.method))
 
-    lane = await park.connect(await listen(park, arrived))
-    assert lane.answers(lane_pb2.LANE_READ)
-    assert lane.answers(lane_pb2.LANE_OPEN_READ) == (to_ping == FrameKind.REPLY)
-    assert not lane.answers(lane_pb2.LANE_OPEN_VERSION), "which is for coordinators"
+    connection = await park.connect(await listen(park, arrived))
+    assert connection.answers(lane_pb2.LANE_READ)
+    assert connection.answers(lane_pb2.LANE_OPEN_READ) == (to_ping == FrameKind.REPLY)
+    assert not connection.answers(lane_pb2.LANE_OPEN_VERSION), "which is for coordinators"
 
 
 async def test_a_home_says_what_it_answers(park):
     _, port = await park.serve(HANDLERS)
-    lane = await park.connect(port)
-    assert [number for number in range(100) if lane.answers(number)] == [*HANDLERS, lane_pb2.LANE_PING]
+    connection = await park.connect(port)
+    assert [number for number in range(100) if connection.answers(number)] == [*HANDLERS, lane_pb2.LANE_PING]
 
 
 REQUEST = frame(FrameKind.REQUEST, 1, WAIT)
@@ -358,7 +358,7 @@ async def test_cancelling_what_is_not_there(park, raw):
 # ---------------------------------------------------------------- what it does not do
 
 
-QUICK = LaneLimits(greeting_seconds=0.2, stall_seconds=0.2, idle_seconds=0.2)
+QUICK = ConnectionLimits(greeting_seconds=0.2, stall_seconds=0.2, idle_seconds=0.2)
 
 
 @pytest.mark.parametrize("said", ["nothing", "handshake", "part of a greeting", "greeting", "part of a call"])
@@ -378,7 +378,7 @@ async def test_half_open_peers_are_closed(park, raw, said):
 
 async def test_a_caller_that_takes_nothing_is_cut(park, raw, recorder):
     """Answers that are not taken do not stay in memory."""
-    _, port = await park.serve(HANDLERS, limits=LaneLimits(stall_seconds=0.3), observer=recorder)
+    _, port = await park.serve(HANDLERS, limits=ConnectionLimits(stall_seconds=0.3), observer=recorder)
     peer = await raw(port)
     peer.writer.transport.pause_reading()
     peer.send(hello(), *(frame(FrameKind.REQUEST, i, BYTES, str(8 * MIB).encode()) for i in range(1, 9)))
@@ -390,7 +390,7 @@ async def test_large_answers_take_memory_only_while_there_is_room(park, raw):
     made = []
     slow = asyncio.Event()
 
-    async def large(caller: LaneCaller, head: bytes, body: memoryview) -> Answer:
+    async def large(caller: DataCaller, head: bytes, body: memoryview) -> Answer:
         memory = await caller.memory(8 * MIB)
         memory[:] = head[:1] * len(memory)
         made.append(head)
@@ -424,20 +424,22 @@ async def test_large_answers_take_memory_only_while_there_is_room(park, raw):
 async def test_a_working_connection_is_not_idle(park):
     """A long question keeps its connection, however quiet it is."""
     _, port = await park.serve(HANDLERS, limits=QUICK)
-    lane = await park.connect(port)
+    connection = await park.connect(port)
     with pytest.raises(Unreachable, match="within 1 s"):
-        await lane.call(WAIT, b"", timeout_seconds=1.0)
-    assert not lane.is_closed
+        await connection.call(WAIT, b"", timeout_seconds=1.0)
+    assert not connection.is_closed
 
 
-@pytest.mark.parametrize("limits", [LaneLimits(max_connections_per_member=2), LaneLimits(max_connections=2)])
+@pytest.mark.parametrize(
+    "limits", [ConnectionLimits(max_connections_per_member=2), ConnectionLimits(max_connections=2)]
+)
 async def test_connections_are_counted(park, limits):
     """Per member and in all; one too many is told so, and who leaves makes room."""
     _, port = await park.serve(HANDLERS, limits=limits)
-    lanes = [await park.connect(port) for _ in range(2)]
+    connections = [await park.connect(port) for _ in range(2)]
     with pytest.raises(Full, match="too many connections"):
         await park.connect(port)
-    await lanes[0].close()
+    await connections[0].close()
     async with asyncio.timeout(5):
         while True:
             with contextlib.suppress(Full):
@@ -448,12 +450,12 @@ async def test_connections_are_counted(park, limits):
 async def test_large_requests_wait_for_memory(park, monkeypatch):
     """A member's requests take turns where together they are too large; none is lost, and small ones pass."""
     monkeypatch.setattr(
-        "collective.net.lane.server.RequestMemory",
+        "collective.net.data.server.RequestMemory",
         lambda: RequestMemory(own_bytes=MIB, member_bytes=5 * MIB, shared_bytes=5 * MIB),
     )
     together, most = 0, 0
 
-    async def take(caller: LaneCaller, head: bytes, body: memoryview) -> Answer:
+    async def take(caller: DataCaller, head: bytes, body: memoryview) -> Answer:
         nonlocal together, most
         together += len(body)
         most = max(most, together)
@@ -462,8 +464,11 @@ async def test_large_requests_wait_for_memory(park, monkeypatch):
         return bytes([body[0]]), []
 
     _, port = await park.serve({**HANDLERS, ECHO: take})
-    lanes = [await park.connect(port) for _ in range(4)]
-    calls = [lane.call(ECHO, b"", bytes([i]) * (3 * MIB), timeout_seconds=20) for i, lane in enumerate(lanes * 3)]
+    connections = [await park.connect(port) for _ in range(4)]
+    calls = [
+        connection.call(ECHO, b"", bytes([i]) * (3 * MIB), timeout_seconds=20)
+        for i, connection in enumerate(connections * 3)
+    ]
     assert [reply.head[0] for reply in await asyncio.gather(*calls)] == list(range(12))
     assert 0 < most <= 5 * MIB
 
@@ -473,9 +478,9 @@ async def test_idle_connections_do_not_slow_a_good_peer(park, raw):
     _, port = await park.serve(HANDLERS)
     for _ in range(200):
         await raw(port, tls=False)
-    lane = await park.connect(port)
+    connection = await park.connect(port)
     for i in range(200):
-        assert (await lane.call(ECHO, str(i).encode(), timeout_seconds=1)).head == str(i).encode()
+        assert (await connection.call(ECHO, str(i).encode(), timeout_seconds=1)).head == str(i).encode()
 
 
 async def test_a_dialled_place_that_is_empty(park):

@@ -1,4 +1,4 @@
-"""One data connection (lane): calls over TLS, and either side may ask.
+"""One data connection: calls over TLS, and either side may ask.
 
     connecting --TLS done--> greeting --peer judged, HELLO received--> open --close, error, lost trust--> closed
 
@@ -27,7 +27,7 @@ from collective.core.observe import Observer
 from collective.core.sizes import KIB
 from collective.identity import PeerIdentity
 from collective.net.calls import PING_CONNECTION
-from collective.net.lane.frames import (
+from collective.net.data.frames import (
     MAX_BODY_BYTES,
     MAX_HEAD_BYTES,
     Destination,
@@ -36,11 +36,11 @@ from collective.net.lane.frames import (
     FrameReader,
     pack_header,
 )
-from collective.net.lane.limits import LaneLimits
-from collective.net.lane.requests import AskingHalf, LaneReply, ShortAnswer, ShortCall, remote_error
-from collective.net.lane.responses import AnsweringHalf, LaneCaller, LaneHandler, error_head
-from collective.net.lane.send_queue import Outbox, OutgoingFrame, as_views
-from collective.net.lane.silence import LineWatch, report_of
+from collective.net.data.limits import ConnectionLimits
+from collective.net.data.requests import AskingHalf, DataReply, ShortAnswer, ShortCall, remote_error
+from collective.net.data.responses import AnsweringHalf, DataCaller, DataHandler, error_head
+from collective.net.data.send_queue import Outbox, OutgoingFrame, as_views
+from collective.net.data.silence import LineWatch, report_of
 from collective.net.methods import answered_by_release
 from collective.net.request_memory import ConnectionShare
 from collective.net.tls import keep_alive, limit_rate, peer_chain, peer_place
@@ -53,22 +53,23 @@ GOODBYE_SECONDS = 1.0  # for a peer to take in why it is cut
 Judge = Callable[[x509.Certificate, Sequence[x509.Certificate]], PeerIdentity]
 
 
-class LaneConnection(asyncio.BufferedProtocol):
-    """One open data connection, made by `connect_lane` or by a `LaneServer`. `closed` is set when it has ended."""
+class DataConnection(asyncio.BufferedProtocol):
+    """One open data connection, made by `open_data_connection` or by a `DataServer`. `closed` is set when it has
+    ended."""
 
     def __init__(
         self,
         judge: Judge,
-        handlers: Mapping[int, LaneHandler],
-        limits: LaneLimits,
+        handlers: Mapping[int, DataHandler],
+        limits: ConnectionLimits,
         observer: Observer,
-        on_closed: Callable[[LaneConnection], None],
+        on_closed: Callable[[DataConnection], None],
         *,
         memory: BufferPool,
         closes_when_idle: bool,
         others: Callable[[ssl.SSLObject], Callable[[asyncio.Transport], None] | None] = lambda tls: None,
         notices_silence: bool = False,
-        admit: Callable[[LaneConnection, PeerIdentity], ConnectionShare | None] = lambda connection, peer: None,
+        admit: Callable[[DataConnection, PeerIdentity], ConnectionShare | None] = lambda connection, peer: None,
     ) -> None:
         """`others`: who takes over a connection with another protocol. `notices_silence`: see `silence`. `admit` lets a
         trusted peer in, and says what its requests may take (None: all that the window allows), or raises."""
@@ -95,7 +96,7 @@ class LaneConnection(asyncio.BufferedProtocol):
         self._methods: frozenset[int] = frozenset()  # that the other side answers
         self._reason: CollectiveError | None = None
         self._chain: tuple[x509.Certificate, Sequence[x509.Certificate]] | None = None
-        self._caller: LaneCaller | None = None
+        self._caller: DataCaller | None = None
         self.heard_at = self._last_written = self._loop.time()  # when bytes came, or went, last
         self._seen_slices = 0
         self._timer: asyncio.TimerHandle | None = None
@@ -151,13 +152,13 @@ class LaneConnection(asyncio.BufferedProtocol):
         into: memoryview | None = None,
         timeout_seconds: float,
         stays: bool = True,
-    ) -> LaneReply:
+    ) -> DataReply:
         """Call the other side and wait for its answer. With `into` the reply's body is written there; it must be large
         enough. `stays=False`: fail as soon as the connection is silent. Afterwards neither `into` nor `body` is
         touched. Raises: what the other side raised, Unreachable (closed, silent, late), Corrupt (answer too large)."""
         views = as_views(body)
         if len(head) > MAX_HEAD_BYTES or sum(map(len, views)) > MAX_BODY_BYTES:
-            raise ValueError(f"a call of {len(head)} + {sum(map(len, views))} bytes is over the lane's limits")
+            raise ValueError(f"a call of {len(head)} + {sum(map(len, views))} bytes is over the connection's limits")
         self._watch.begin()
         return await self._asking.call(method, head, views, into, timeout_seconds, stays=stays)
 
@@ -260,7 +261,7 @@ class LaneConnection(asyncio.BufferedProtocol):
                 raise Refused("no certificate was shown")
             peer = self._judge(*self._chain)
             self._share = self._answering.share = self._admit(self, peer)
-            self._caller = LaneCaller(peer, self, self._answering.memory, peer_place(transport))
+            self._caller = DataCaller(peer, self, self._answering.memory, peer_place(transport))
         except CollectiveError as error:
             self._observer.event("lane.refused", reason=error.message)
             self.refuse(error)

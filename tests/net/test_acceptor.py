@@ -12,8 +12,8 @@ import uvloop
 from support.clocks import ManualClock
 
 from collective.core.rare_events import RareEvents
-from collective.net import door
-from collective.net.door import Door, network_of
+from collective.net import acceptor
+from collective.net.acceptor import Acceptor, network_of
 from collective.net.racing import open_socket
 from collective.net.request_memory import RequestMemory
 from collective.net.rpc.http2_frames import Frame, FrameFinder
@@ -27,7 +27,7 @@ async def test_silent_callers_make_room(recorder, clock) -> None:
         greeted.set()
         arrived.close()
 
-    entrance = Door(greet, 30.0, clock, recorder)
+    entrance = Acceptor(greet, 30.0, clock, recorder)
     port = await entrance.open("127.0.0.1", 0)
     loop = asyncio.get_running_loop()
     with contextlib.ExitStack() as stack:
@@ -42,7 +42,7 @@ async def test_silent_callers_make_room(recorder, clock) -> None:
                 await loop.sock_sendall(honest, b"hello")
         async with asyncio.timeout(5):
             await greeted.wait()
-        assert entrance.greeting_count <= door.GREETINGS_OF_ONE_NETWORK
+        assert entrance.greeting_count <= acceptor.GREETINGS_OF_ONE_NETWORK
     assert len([name for name, _ in recorder.events if name == "greeting.cut"]) == 1, "told once, not for each"
     await entrance.close()
 
@@ -62,7 +62,7 @@ def test_a_connection_whose_descriptor_was_closed_holds_up_nobody_else(recorder,
             greeted.set()
             arrived.close()
 
-        entrance = Door(greet, 30.0, clock, recorder)
+        entrance = Acceptor(greet, 30.0, clock, recorder)
         port = await entrance.open("127.0.0.1", 0)
         callers = [socket.socket() for _ in range(2)]
         lost = [await lose_one(port)]

@@ -1,8 +1,8 @@
-"""Opens data connections (`connect_lane`) and accepts them (`LaneServer`).
+"""Opens data connections (`open_data_connection`) and accepts them (`DataServer`).
 
 A server judges the caller's certificate after the handshake, and counts connections by member; before that they are in
-the bounds of `net/door`. Both ends judge again whenever the trust store changes, and periodically because certificates
-expire.
+the bounds of `net/acceptor`. Both ends judge again whenever the trust store changes, and periodically because
+certificates expire.
 """
 
 from __future__ import annotations
@@ -24,18 +24,18 @@ from collective.core.observe import SILENT, Observer
 from collective.core.rare_events import RareEvents
 from collective.core.sizes import MIB
 from collective.identity import Credentials, PeerIdentity, TrustStore
-from collective.net.door import Door
-from collective.net.lane.arrivals import Arrivals
-from collective.net.lane.connection import LaneConnection
-from collective.net.lane.guests import GuestService
-from collective.net.lane.limits import LaneLimits
-from collective.net.lane.responses import LaneHandler
+from collective.net.acceptor import Acceptor
+from collective.net.data.arrivals import Arrivals
+from collective.net.data.connection import DataConnection
+from collective.net.data.guests import GuestService
+from collective.net.data.limits import ConnectionLimits
+from collective.net.data.responses import DataHandler
 from collective.net.racing import open_socket
 from collective.net.request_memory import ConnectionShare, RequestMemory
 from collective.net.tls import client_context, handshake_error, server_context
 
 CONNECT_SECONDS = 5.0
-DEFAULT_LIMITS = LaneLimits()
+DEFAULT_LIMITS = ConnectionLimits()
 SPARE_BYTES = 32 * MIB  # memory of answers, kept by a server for all its connections while it is used
 SHUTDOWN_SECONDS = 1.0  # for the closing words of TLS
 GRPC = "h2"  # in the ALPN of TLS: who calls by HTTP/2 names it, and who opens a data connection names nothing
@@ -48,7 +48,7 @@ def _context_of(credentials: Credentials, chain_pem: bytes) -> ssl.SSLContext:
     return client_context(credentials)
 
 
-async def connect_lane(
+async def open_data_connection(
     host: str,
     port: int,
     *,
@@ -56,17 +56,18 @@ async def connect_lane(
     trust: TrustStore,
     clock: Clock,
     expected: FederatedAddress,
-    handlers: Mapping[int, LaneHandler] | None = None,
-    limits: LaneLimits = DEFAULT_LIMITS,
+    handlers: Mapping[int, DataHandler] | None = None,
+    limits: ConnectionLimits = DEFAULT_LIMITS,
     observer: Observer = SILENT,
     timeout_seconds: float = CONNECT_SECONDS,
     open_line: Callable[[], Awaitable[socket.socket]] | None = None,
     notices_silence: bool = False,
-    on_ended: Callable[[LaneConnection], None] = lambda lane: None,
-) -> LaneConnection:
-    """Open a lane to the component `expected`. Raises: Unreachable, Refused (it is another component, or not trusted).
+    on_ended: Callable[[DataConnection], None] = lambda connection: None,
+) -> DataConnection:
+    """Open a data connection to the component `expected`. Raises: Unreachable, Refused (it is another component, or not
+    trusted).
 
-    `open_line` yields the connection to use; without it the host is dialled. `notices_silence`: as LaneConnection.
+    `open_line` yields the connection to use; without it the host is dialled. `notices_silence`: as DataConnection.
     """
 
     def judge(leaf: x509.Certificate, intermediates: Sequence[x509.Certificate]) -> PeerIdentity:
@@ -81,13 +82,13 @@ async def connect_lane(
         if not loop.is_closed():
             loop.call_soon_threadsafe(connection.rejudge)
 
-    def ended(connection: LaneConnection) -> None:
+    def ended(connection: DataConnection) -> None:
         trust.unsubscribe(trust_changed)
         memory.clear()
         on_ended(connection)
 
     memory = BufferPool(SPARE_BYTES)
-    connection = LaneConnection(
+    connection = DataConnection(
         judge,
         handlers or {},
         limits,
@@ -120,17 +121,17 @@ async def connect_lane(
     return connection
 
 
-class LaneServer:
+class DataServer:
     """Listens, judges who calls by certificate, and answers with the handlers."""
 
     def __init__(
         self,
         credentials: Credentials,
         trust: TrustStore,
-        handlers: Mapping[int, LaneHandler],
+        handlers: Mapping[int, DataHandler],
         *,
         clock: Clock,
-        limits: LaneLimits = DEFAULT_LIMITS,
+        limits: ConnectionLimits = DEFAULT_LIMITS,
         observer: Observer = SILENT,
         guests: GuestService | None = None,
         calls: Callable[[asyncio.Transport, str], Awaitable[None]] | None = None,
@@ -148,8 +149,8 @@ class LaneServer:
         self._clock = clock
         self._limits = limits
         self._observer = RareEvents(observer, clock)
-        self._door = Door(self._greet, limits.greeting_seconds, clock, observer)
-        self._open: dict[LaneConnection, str] = {}  # -> the member that was let in, "" before
+        self._acceptor = Acceptor(self._greet, limits.greeting_seconds, clock, observer)
+        self._open: dict[DataConnection, str] = {}  # -> the member that was let in, "" before
         self._of_member: Counter[str] = Counter()
         self._requests = RequestMemory()
         self._memory = BufferPool(SPARE_BYTES)
@@ -158,11 +159,11 @@ class LaneServer:
     @property
     def connection_count(self) -> int:
         """Connections now, those in the middle of their handshake included."""
-        return self._of_member.total() + self._door.greeting_count
+        return self._of_member.total() + self._acceptor.greeting_count
 
     async def start(self, host: str, port: int) -> int:
         """Listen, at a further port if called again; the port bound. Raises: Misconfigured (in use, not ours)."""
-        bound = await self._door.open(host, port)
+        bound = await self._acceptor.open(host, port)
         if self._loop is None:
             self._loop = asyncio.get_running_loop()
             self._trust.subscribe(self._trust_changed)
@@ -170,12 +171,12 @@ class LaneServer:
 
     def adopt(self, opened: socket.socket, whose: str) -> None:
         """Answer on a connection that was opened from here, as if it had been accepted from `whose` address."""
-        self._door.take(opened, whose)
+        self._acceptor.take(opened, whose)
 
     async def stop(self) -> None:
         """Stop listening, cut every connection, end every handler. Doing so twice is fine."""
         self._trust.unsubscribe(self._trust_changed)
-        await self._door.close()
+        await self._acceptor.close()
         if self._guests is not None:
             await self._guests.close()
         connections = list(self._open)
@@ -190,7 +191,7 @@ class LaneServer:
             return
         if self._chain_pem is not self._credentials.chain_pem:  # renewed
             self._context, self._chain_pem = self._tls(self._credentials), self._credentials.chain_pem
-        connection = LaneConnection(
+        connection = DataConnection(
             self._judge,
             self._handlers,
             self._limits,
@@ -224,7 +225,7 @@ class LaneServer:
             return lambda transport: transport.pause_reading()
         return self._guests.take if self._guests is not None and tls.getpeercert(binary_form=True) is None else None
 
-    def _admit(self, connection: LaneConnection, peer: PeerIdentity) -> ConnectionShare | None:
+    def _admit(self, connection: DataConnection, peer: PeerIdentity) -> ConnectionShare | None:
         """Count a connection whose peer is known. Raises: Full."""
         member = peer.member_domain
         if self._of_member[member] >= self._limits.max_connections_per_member:
@@ -235,7 +236,7 @@ class LaneServer:
         self._of_member[member] += 1
         return self._requests.share(member) if member != self._trust.own_domain else None
 
-    def _left(self, connection: LaneConnection) -> None:
+    def _left(self, connection: DataConnection) -> None:
         if member := self._open.pop(connection, ""):
             self._of_member[member] -= 1
             if not self._of_member[member]:

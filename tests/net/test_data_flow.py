@@ -1,4 +1,4 @@
-"""The window and the outbox: what limits a lane, without a socket."""
+"""The window and the outbox: what limits a data connection, without a socket."""
 
 from __future__ import annotations
 
@@ -7,8 +7,8 @@ import asyncio
 from hypothesis import given
 from hypothesis import strategies as st
 
-from collective.net.lane.flow_control import Window
-from collective.net.lane.send_queue import JOINED_BYTES, SLICE_BYTES, Outbox, OutgoingFrame, as_views
+from collective.net.data.flow_control import Window
+from collective.net.data.send_queue import JOINED_BYTES, SLICE_BYTES, Outbox, OutgoingFrame, as_views
 
 
 class Pipe:

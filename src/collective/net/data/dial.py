@@ -10,10 +10,10 @@ from collective.core.address import FederatedAddress
 from collective.core.clock import Clock
 from collective.core.errors import Refused, Unreachable
 from collective.identity import Credentials, TrustStore
+from collective.net.data.connection import DataConnection
+from collective.net.data.responses import DataHandler
+from collective.net.data.server import CONNECT_SECONDS, open_data_connection
 from collective.net.endpoints import parse_host_port
-from collective.net.lane.connection import LaneConnection
-from collective.net.lane.responses import LaneHandler
-from collective.net.lane.server import CONNECT_SECONDS, connect_lane
 from collective.net.paths.lines import kind_of_line
 from collective.net.paths.table import Paths
 
@@ -32,21 +32,21 @@ class Dialer:
     timeout_seconds: float = CONNECT_SECONDS
 
     async def __call__(
-        self, address: FederatedAddress, place: str, handlers: Mapping[int, LaneHandler] | None = None
-    ) -> LaneConnection:
+        self, address: FederatedAddress, place: str, handlers: Mapping[int, DataHandler] | None = None
+    ) -> DataConnection:
         """Connect to a component at one of its places; `handlers` answer what it asks. Raises: Unreachable, Refused."""
         ways = self.paths.to(address)
 
-        def ended(lane: LaneConnection) -> None:
-            if lane.is_silent:
+        def ended(connection: DataConnection) -> None:
+            if connection.is_silent:
                 ways.failed(place)
-            elif lane.was_closed_by_peer and address.local_part == "coord":  # as when that process ends
+            elif connection.was_closed_by_peer and address.local_part == "coord":  # as when that process ends
                 self.paths.lost(address.domain)
 
         is_line = ways.is_line(place)
         host, port = (place, 0) if kind_of_line(place) else parse_host_port(place)
         try:
-            lane = await connect_lane(
+            connection = await open_data_connection(
                 host,
                 port,
                 credentials=self.credentials,
@@ -62,5 +62,5 @@ class Dialer:
         except (Unreachable, Refused):  # no answer, or another component
             ways.failed(place)
             raise
-        ways.answered(place, lane.round_trip_seconds)
-        return lane
+        ways.answered(place, connection.round_trip_seconds)
+        return connection

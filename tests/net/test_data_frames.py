@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from collective.core.errors import Corrupt
-from collective.net.lane.frames import (
+from collective.net.data.frames import (
     HEADER_BYTES,
     MAX_BODY_BYTES,
     MAX_GREETING_BYTES,

@@ -46,9 +46,9 @@ class Away:
         return self.federation.clock.wall()
 
     def ask(self, change: object) -> list[int]:
-        """bob asks by path; what was planned is staged."""
+        """bob asks by path; what was planned is queued."""
         plan = plan_path(self.bob.writer, operation_id(BOB), change, ACTOR)  # type: ignore[arg-type]
-        return outbox.stage(self.bob.writer, plan.store.feed_id, plan.staged, now=self.now())
+        return outbox.enqueue(self.bob.writer, plan.store.feed_id, plan.staged, now=self.now())
 
     def put(self, path: bytes, data: bytes) -> list[int]:
         standing = self.bob.reader.tree.find(path)
@@ -63,14 +63,14 @@ class Away:
 
     def deliver(self, *, limit: int = 256, lose_answer: bool = False) -> list[str]:
         """One batch to alice, her answers noted; what she answered."""
-        batch = outbox.staged_batch(self.bob.writer, self.store.feed_id, limit)
+        batch = outbox.queued_batch(self.bob.writer, self.store.feed_id, limit)
         outcomes, _ = commit_operations(
             self.alice.writer,
             self.store.feed_id,
             [row.staged for row in batch],
             actor_domain=BOB,
             now=self.now(),
-            exact=False,
+            compare_and_set=False,
         )
         if not lose_answer:
             outbox.note_outcomes(self.bob.writer, [row.number for row in batch], outcomes)
@@ -123,7 +123,7 @@ def test_staged_changes_show_at_once_and_stay_the_same(away: Away, tmp_path: Pat
     assert sorted(tree_of(away.alice)) == [b"/media", b"/media/hers", b"/media/hers/film"]
     beside.close()
     beside = Reader.open(away.bob.database.path, BOB)  # a mount that starts in between
-    while outbox.staged_batch(away.bob.writer, away.store.feed_id):
+    while outbox.queued_batch(away.bob.writer, away.store.feed_id):
         assert set(away.deliver(limit=3)) == {"APPLIED"}
         assert tree_of(away.bob) == shown
         away.federation.sync()
@@ -136,20 +136,20 @@ def test_staged_changes_show_at_once_and_stay_the_same(away: Away, tmp_path: Pat
 
 
 def test_an_answer_that_got_lost_does_no_harm(away: Away) -> None:
-    """The same batch is sent again and is absorbed; what is in the feed here is not even staged again."""
+    """The same batch is sent again and is absorbed; what is in the feed here is not even queued again."""
     numbers = away.put(b"/media/file", b"1")
-    row = outbox.staged_batch(away.bob.writer, away.store.feed_id)[0]
+    row = outbox.queued_batch(away.bob.writer, away.store.feed_id)[0]
     assert away.deliver(lose_answer=True) == ["APPLIED"]
     after = state_of(away.alice)
-    assert [waiting.number for waiting in outbox.staged_batch(away.bob.writer, away.store.feed_id)] == numbers
+    assert [waiting.number for waiting in outbox.queued_batch(away.bob.writer, away.store.feed_id)] == numbers
     assert away.deliver() == ["APPLIED"]
     assert state_of(away.alice) == after
-    assert outbox.staged_batch(away.bob.writer, away.store.feed_id) == []
+    assert outbox.queued_batch(away.bob.writer, away.store.feed_id) == []
     assert outbox.send_again(away.bob.writer, away.store.feed_id) == 1
     assert away.deliver() == ["APPLIED"]
-    assert outbox.stage(away.bob.writer, away.store.feed_id, [row.staged], now=away.now()) == numbers
+    assert outbox.enqueue(away.bob.writer, away.store.feed_id, [row.staged], now=away.now()) == numbers
     away.federation.sync()
-    assert outbox.stage(away.bob.writer, away.store.feed_id, [row.staged], now=away.now()) == [0]
+    assert outbox.enqueue(away.bob.writer, away.store.feed_id, [row.staged], now=away.now()) == [0]
     assert away.read(b"/media/file") == b"1"
 
 
@@ -174,7 +174,7 @@ def test_refused_work_stays_readable_until_it_is_discarded(away: Away) -> None:
     )
     assert "granted" in kept.reason
     assert removal.change == "remove"
-    assert outbox.staged_batch(away.bob.writer, away.store.feed_id) == []
+    assert outbox.queued_batch(away.bob.writer, away.store.feed_id) == []
     waiting = away.put(b"/media/waits", b"")
     assert outbox.discard(away.bob.writer, [kept.number, removal.number, *waiting]) == 2
     assert away.bob.reader.tree.find(b"/media/kept") is None
@@ -230,7 +230,7 @@ def test_a_conflict_at_the_owner_is_seen_here_under_its_name(away: Away) -> None
 
 
 def test_a_staged_version_is_held_here(away: Away) -> None:
-    """Layout, pages and holder of a version that is only staged are found, and travel complete."""
+    """Layout, pages and holder of a version that is only queued are found, and travel complete."""
     layout = feed_pb2.Layout(
         version_id=b"v" * 16, size_bytes=9 << 20, chunk_size_bytes=8 << 20, pages=[b"p" * 32], key_pages=[b"k" * 32]
     )
@@ -244,7 +244,7 @@ def test_a_staged_version_is_held_here(away: Away) -> None:
     assert away.bob.reader.page(b"k" * 32) == b"keys"
     with pytest.raises(NotFound):
         away.alice.reader.layout(store, b"v" * 16)
-    (row,) = outbox.staged_batch(away.bob.writer, store)
+    (row,) = outbox.queued_batch(away.bob.writer, store)
     assert (list(row.staged.pages), list(row.staged.key_pages)) == ([b"page"], [b"keys"])
     away.deliver()
     away.federation.sync()
@@ -265,7 +265,7 @@ def test_without_numbers_or_id_nothing_is_staged(away: Away) -> None:
         away.put(b"/media/x", b"")
     foreign = feed_pb2.TreeOperation(id=feed_pb2.OperationId(writer="x.y", random=os.urandom(16)))
     with pytest.raises(Refused):
-        outbox.stage(
+        outbox.enqueue(
             away.bob.writer, away.store.feed_id, [submit_pb2.StagedOperation(operation=foreign)], now=away.now()
         )
 
@@ -296,7 +296,7 @@ def test_versions_and_restore(away: Away) -> None:
     ]
     away.federation.sync()
     plan = plan_path(away.bob.writer, operation_id(BOB), control_pb2.RestoreVersion(path=b"/media/d/notes"), ACTOR)
-    outbox.stage(away.bob.writer, plan.store.feed_id, plan.staged, now=away.now())
+    outbox.enqueue(away.bob.writer, plan.store.feed_id, plan.staged, now=away.now())
     assert away.read(b"/media/d/notes") == b"22"
     assert set(away.deliver()) == {"APPLIED"}
     assert away.read(b"/media/d/notes", alice.reader) == b"22"
@@ -326,7 +326,7 @@ def test_provisional_contents_leave_no_version(away: Away) -> None:
 
 
 def test_what_was_rolled_back_was_never_seen(away: Away) -> None:
-    """A change that fails leaves nothing in what is remembered between looks: DataStores, names, staged work."""
+    """A change that fails leaves nothing in what is remembered between looks: DataStores, names, queued work."""
     before = tree_of(away.bob)
     stores = away.bob.reader.datastores()
 
@@ -348,7 +348,7 @@ def test_what_was_rolled_back_was_never_seen(away: Away) -> None:
 
 
 def test_readers_see_whole_changes_while_others_write(away: Away) -> None:
-    """Threads that list while changes are staged and applied see each file with its content, never an error."""
+    """Threads that list while changes are queued and applied see each file with its content, never an error."""
     stop = threading.Event()
 
     def look() -> int:
@@ -373,14 +373,14 @@ def test_readers_see_whole_changes_while_others_write(away: Away) -> None:
         finally:
             stop.set()
         assert all(looked.result(timeout=60) for looked in looking)
-    while outbox.staged_batch(away.bob.writer, away.store.feed_id):
+    while outbox.queued_batch(away.bob.writer, away.store.feed_id):
         away.deliver()
     away.federation.sync()
     assert tree_of(away.bob) == tree_of(away.alice)
 
 
 def test_what_was_staged_blindly_shows_when_the_key_comes(federation: TestFederation) -> None:
-    """bob may write and not read: what he staged shows as soon as he may read too."""
+    """bob may write and not read: what he queued shows as soon as he may read too."""
     alice, bob = federation.catalogs["alice"], federation.add("bob")
     store = datastores.create_datastore(alice.writer, b"/box", 0, 0, {})
     datastores.grant(alice.writer, b"/box", [feed_pb2.WRITE], "bob@media.collective")
@@ -388,10 +388,10 @@ def test_what_was_staged_blindly_shows_when_the_key_comes(federation: TestFedera
     (number, *_) = inode_numbers.lease_numbers(alice.writer, store.feed_id, BOB, 1)
     create = feed_pb2.Create(parent=1, name=b"gift", inode=number, mode=0o100644)
     staged = submit_pb2.StagedOperation(operation=feed_pb2.TreeOperation(id=operation_id(BOB), create=create))
-    (row,) = outbox.stage(bob.writer, store.feed_id, [staged], now=1e9)
+    (row,) = outbox.enqueue(bob.writer, store.feed_id, [staged], now=1e9)
     with pytest.raises(Refused):
         bob.reader.tree.list(bob.reader.tree.resolve(b"/box").ino)
     datastores.grant(alice.writer, b"/box", [feed_pb2.READ], "bob@media.collective")
     federation.sync()
     assert [name for name, _ in bob.reader.tree.list(bob.reader.tree.resolve(b"/box").ino)] == [b"gift"]
-    assert [one.number for one in outbox.staged_batch(bob.writer, store.feed_id)] == [row]
+    assert [one.number for one in outbox.queued_batch(bob.writer, store.feed_id)] == [row]

@@ -18,13 +18,13 @@ from collective.core.address import FederatedAddress, parse_address
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.tasks import Tasks
-from collective.net.lane.connection import LaneConnection
+from collective.net.data.connection import DataConnection
 from collective.net.paths.table import Paths, Ways
 from collective.net.racing import first_to_succeed
-from collective.transfer.peers.lanes import Dial
+from collective.transfer.peers.dialing import Dial
 from collective.wire import control_pb2
 
-LANES_PER_NODE = 2  # one connection tops out at a core's TLS
+CONNECTIONS_PER_NODE = 2  # one connection tops out at a core's TLS
 # A holder tells where its nodes are: no more than this is believed, dialled and remembered. A member may publish 16
 # places, and the lines through other homes stand last.
 PLACES_PER_NODE = 20
@@ -32,15 +32,15 @@ FAILURES_KEPT = 256
 REST_AFTER_FAILED_DIAL = 10.0  # times as long as the dial took: a black hole costs at most a tenth of the time
 LINE_REST_SECONDS = 1.0  # at most, where other homes help: they may have been away for a moment
 RENEW_LINE_SECONDS = 60.0  # a line that a third home forwards may be a direct one the next time; doubled each time
-LAST_CALL_SECONDS = 10.0  # after which no call is under way on a lane that is not given out any more
-REVIVAL_SECONDS = 0.1  # how often a silent lane is looked at while another path is dialled
+LAST_CALL_SECONDS = 10.0  # after which no call is under way on a data connection that is not given out any more
+REVIVAL_SECONDS = 0.1  # how often a silent data connection is looked at while another path is dialled
 
 Key = tuple[str, int]
 
 
 @dataclass(eq=False, slots=True)
 class _Line:
-    lane: LaneConnection
+    connection: DataConnection
     place: str
     connect_seconds: float
     renew_at: float = math.inf
@@ -48,11 +48,11 @@ class _Line:
 
     @property
     def carries(self) -> bool:
-        return not self.lane.is_closed and not self.lane.is_silent
+        return not self.connection.is_closed and not self.connection.is_silent
 
 
-class LanePool:
-    """Lanes by node, dialled when needed. A place that could not be dialled rests for a while."""
+class ConnectionPool:
+    """Data connections by node, dialled when needed. A place that could not be dialled rests for a while."""
 
     def __init__(self, dial: Dial, clock: Clock, paths: Paths | None = None) -> None:
         self._dial = dial
@@ -64,48 +64,48 @@ class LanePool:
         self._failed: dict[tuple[str, str], tuple[float, CollectiveError]] = {}  # (node, place) -> until, why
         self._known_ways: dict[str, Ways] = {}  # reading an address takes longer than all else that a read needs here
         self._improving: dict[str, asyncio.Task[None]] = {}  # by node
-        self._opening: dict[Key, asyncio.Task[LaneConnection | None]] = {}  # in the background
-        self._tasks = Tasks()  # that close lanes
+        self._opening: dict[Key, asyncio.Task[DataConnection | None]] = {}  # in the background
+        self._tasks = Tasks()  # that close data connections
 
-    async def get(self, node: control_pb2.NodeLocation, turn: int) -> LaneConnection:
-        """A lane to the node; `turn` picks which of the few. Raises: Unreachable, Refused."""
-        key = (node.address, turn % LANES_PER_NODE)
+    async def get(self, node: control_pb2.NodeLocation, turn: int) -> DataConnection:
+        """A data connection to the node; `turn` picks which of the few. Raises: Unreachable, Refused."""
+        key = (node.address, turn % CONNECTIONS_PER_NODE)
         line = self._lines.get(key)
         if line is not None and self._ways(node.address).is_blocked(line.place):
-            line.lane.abort(Unreachable("this path is out of use for a test"))
+            line.connection.abort(Unreachable("this path is out of use for a test"))
         if line is not None and line.carries:
             self._improve(key, line)
-            return line.lane
+            return line.connection
         async with self._gates.setdefault(key, asyncio.Lock()):
             line, spare = self._lines.get(key), self._spares.get(key)
             if line is not None and line.carries:
-                return line.lane
+                return line.connection
             if spare is not None and not spare.carries:
                 self._retire(self._spares.pop(key))
                 spare = None
-            if line is not None and not line.lane.is_closed:
-                return spare.lane if spare is not None else await self._beside(key, node, line)
+            if line is not None and not line.connection.is_closed:
+                return spare.connection if spare is not None else await self._beside(key, node, line)
             if spare is not None:
                 del self._spares[key]
                 self._ways(node.address).answered(spare.place)
             self._lines[key] = line = spare or await self._dial_first(node)
-            return line.lane
+            return line.connection
 
-    def opened(self, address: str) -> LaneConnection | None:
-        """A lane to that component if one is open and speaks; nothing is dialled."""
+    def opened(self, address: str) -> DataConnection | None:
+        """A data connection to that component if one is open and speaks; nothing is dialled."""
         line = self._lines.get((address, 0))
-        return line.lane if line is not None and line.carries else None
+        return line.connection if line is not None and line.carries else None
 
     async def soon(
         self, address: str, places: Callable[[], Sequence[str]], patience_seconds: float, turn: int = 0
-    ) -> LaneConnection | None:
-        """As `get`, if a lane is open and speaks, or is opened in so long at one of `places()`. Dialling goes on in the
-        background."""
-        key = (address, turn % LANES_PER_NODE)
+    ) -> DataConnection | None:
+        """As `get`, if a data connection is open and speaks, or is opened in so long at one of `places()`. Dialling
+        goes on in the background."""
+        key = (address, turn % CONNECTIONS_PER_NODE)
         line = self._lines.get(key)
         if line is not None and line.carries and not self._ways(address).is_blocked(line.place):
             self._improve(key, line)
-            return line.lane
+            return line.connection
         opening = self._opening.get(key)
         if opening is None:
             node = control_pb2.NodeLocation(address=address, lane_addresses=places())
@@ -114,7 +114,7 @@ class LanePool:
         await asyncio.wait({opening}, timeout=patience_seconds)
         return opening.result() if opening.done() and not opening.cancelled() else None
 
-    async def _open(self, node: control_pb2.NodeLocation, turn: int) -> LaneConnection | None:
+    async def _open(self, node: control_pb2.NodeLocation, turn: int) -> DataConnection | None:
         try:
             return await self.get(node, turn)
         except CollectiveError:
@@ -136,7 +136,7 @@ class LanePool:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         await self._tasks.cancel()
-        await asyncio.gather(*(line.lane.close() for line in (*self._lines.values(), *self._spares.values())))
+        await asyncio.gather(*(line.connection.close() for line in (*self._lines.values(), *self._spares.values())))
         self._lines.clear()
         self._spares.clear()
 
@@ -153,30 +153,30 @@ class LanePool:
             if reason is not None:
                 raise reason
         if not due:
-            raise Unreachable(f"{address} reported no{' other' if but else ''} lane address")
+            raise Unreachable(f"{address} reported no{' other' if but else ''} address for data connections")
 
         def let_go(line: _Line) -> None:
-            line.lane.abort(Unreachable(f"{address} answered elsewhere sooner"))
+            line.connection.abort(Unreachable(f"{address} answered elsewhere sooner"))
 
         return await first_to_succeed([partial(self._dial_noting, address, place) for place in due], let_go)
 
-    async def _beside(self, key: Key, node: control_pb2.NodeLocation, line: _Line) -> LaneConnection:
-        """A lane on another path while `line` is silent; that one when it speaks first, or no answer comes from
-        elsewhere."""
+    async def _beside(self, key: Key, node: control_pb2.NodeLocation, line: _Line) -> DataConnection:
+        """A data connection on another path while `line` is silent; that one when it speaks first, or no answer comes
+        from elsewhere."""
         dialling = asyncio.create_task(self._dial_first(node, but=line.place))
         try:
-            while not dialling.done() and line.lane.is_silent and not line.lane.is_closed:
+            while not dialling.done() and line.connection.is_silent and not line.connection.is_closed:
                 await asyncio.wait({dialling}, timeout=REVIVAL_SECONDS)
-            if not dialling.done() and not line.lane.is_closed:
-                return line.lane
+            if not dialling.done() and not line.connection.is_closed:
+                return line.connection
             self._spares[key] = spare = await dialling
         except CollectiveError:
-            if line.lane.is_closed:
+            if line.connection.is_closed:
                 raise
-            return line.lane
+            return line.connection
         finally:
             dialling.cancel()
-        return spare.lane
+        return spare.connection
 
     def _ways(self, node: str) -> Ways:
         if node not in self._known_ways:
@@ -191,7 +191,7 @@ class LanePool:
     async def _dial_noting(self, address: FederatedAddress, place: str) -> _Line:
         key, began = (str(address), place), self._clock.monotonic()
         try:
-            lane = await self._dial(address, place)
+            connection = await self._dial(address, place)
         except CollectiveError as error:
             now = self._clock.monotonic()
             if len(self._failed) >= FAILURES_KEPT:
@@ -204,7 +204,7 @@ class LanePool:
         self._failed.pop(key, None)
         now = self._clock.monotonic()
         renew_at = now + RENEW_LINE_SECONDS if self._ways(key[0]).is_local_line(place) else math.inf
-        return _Line(lane, place, now - began, renew_at)
+        return _Line(connection, place, now - began, renew_at)
 
     # ------------------------------------------------------------ back to an earlier path
 
@@ -251,7 +251,7 @@ class LanePool:
         except CollectiveError:
             ways.tried(place, None)
         else:
-            if ways.tried(place, line.lane.round_trip_seconds or line.connect_seconds):
+            if ways.tried(place, line.connection.round_trip_seconds or line.connect_seconds):
                 self._replace(key, line)
             else:
                 self._retire(line, at_once=True)
@@ -285,4 +285,4 @@ class LanePool:
         try:
             await asyncio.sleep(wait_seconds)
         finally:
-            line.lane.abort(Unreachable("another path is used"))
+            line.connection.abort(Unreachable("another path is used"))

@@ -10,20 +10,20 @@ from google.protobuf.message import Message
 from typing_extensions import Buffer
 
 from collective.net.calls import PEER_METHODS, PeerMethod
-from collective.net.lane.responses import LaneCaller, LaneHandler
+from collective.net.data.responses import DataCaller, DataHandler
 from collective.net.methods import Caller, Handler
 from collective.wire import lane_pb2
 
 
-def lane_calls(handlers: Mapping[str, Handler]) -> Mapping[int, LaneHandler]:
+def data_calls(handlers: Mapping[str, Handler]) -> Mapping[int, DataHandler]:
     """By the handlers that answer the same calls over gRPC, their audit included."""
     return {
         method.number: _answering(handlers[name], method) for name, method in PEER_METHODS.items() if name in handlers
     }
 
 
-def _answering(handler: Handler, method: PeerMethod[Any, Any]) -> LaneHandler:
-    async def answer(caller: LaneCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
+def _answering(handler: Handler, method: PeerMethod[Any, Any]) -> DataHandler:
+    async def answer(caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
         attached: list[bytes] = []
         request = method.request.FromString(bytes(body))
         seen_address = caller.seen_address.rpartition(":")[0].strip("[]")

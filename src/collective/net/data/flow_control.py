@@ -1,4 +1,4 @@
-"""Flow control: how many calls and request bytes may be under way on a lane, the same at both ends.
+"""Flow control: how many calls and request bytes may be under way on a data connection, the same at both ends.
 
 The calling side waits here before it sends; the answering side counts the same and disconnects a peer that exceeds the
 limit. A slot is free again when the answer has arrived, not when the caller gives up, so both ends count alike.
@@ -9,10 +9,10 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 
-from collective.net.lane.frames import MAX_BODY_BYTES
+from collective.net.data.frames import MAX_BODY_BYTES
 
 CALLS_IN_FLIGHT = 64  # per connection and direction; enough to fill 1 Gbit/s at 100 ms with ranges of 256 KiB
-REQUEST_BYTES_IN_FLIGHT = 4 * MAX_BODY_BYTES  # 32 MiB of sealed chunks that the answering side must hold at once
+REQUEST_BYTES_IN_FLIGHT = 4 * MAX_BODY_BYTES  # 32 MiB of encrypted chunks that the answering side must hold at once
 
 
 class Window:

@@ -26,7 +26,7 @@ from collective.core.errors import CollectiveError, Corrupt, Unreachable
 from collective.core.observe import Observer
 from collective.core.rare_events import RareEvents
 from collective.core.tasks import Tasks
-from collective.net.door import network_of
+from collective.net.acceptor import network_of
 from collective.net.racing import first_to_succeed, open_socket
 from collective.net.tls import handshake_error, peer_chain
 

@@ -1,4 +1,5 @@
-"""Calls over a real lane on loopback: answers, bodies in the caller's memory, either side, errors, cancellation."""
+"""Calls over a real data connection on loopback: answers, bodies in the caller's memory, either side, errors,
+cancellation."""
 
 from __future__ import annotations
 
@@ -21,10 +22,10 @@ from collective.core.errors import (
     Unreachable,
 )
 from collective.core.sizes import KIB, MIB
-from collective.net.lane.dial import Dialer
-from collective.net.lane.frames import MAX_BODY_BYTES, MAX_HEAD_BYTES
-from collective.net.lane.responses import LaneCaller
-from collective.net.lane.server import LaneServer
+from collective.net.data.dial import Dialer
+from collective.net.data.frames import MAX_BODY_BYTES, MAX_HEAD_BYTES
+from collective.net.data.responses import DataCaller
+from collective.net.data.server import DataServer
 from collective.net.paths.table import Paths
 from collective.net.tls import server_context
 
@@ -42,11 +43,11 @@ async def until(condition: Callable[[], object]) -> None:
             await turn
 
 
-async def echo(caller: LaneCaller, head: bytes, body: memoryview) -> Answer:
+async def echo(caller: DataCaller, head: bytes, body: memoryview) -> Answer:
     return head, [body]
 
 
-async def send_bytes(caller: LaneCaller, head: bytes, body: memoryview) -> Answer:
+async def send_bytes(caller: DataCaller, head: bytes, body: memoryview) -> Answer:
     """As many bytes as the head says, in two parts, of a pattern."""
     size = int(head)
     pattern = bytes(range(251)) * (size // 251 + 1)
@@ -57,9 +58,9 @@ async def send_bytes(caller: LaneCaller, head: bytes, body: memoryview) -> Answe
 async def test_echo(park, size):
     """What goes there comes back, of every size a body may have."""
     _, port = await park.serve({ECHO: echo})
-    lane = await park.connect(port)
+    connection = await park.connect(port)
     body = os.urandom(size)
-    reply = await lane.call(ECHO, b"head" * 3, body, timeout_seconds=10)
+    reply = await connection.call(ECHO, b"head" * 3, body, timeout_seconds=10)
     assert reply.head == b"head" * 3
     assert reply.body == body
 
@@ -67,9 +68,11 @@ async def test_echo(park, size):
 async def test_a_body_lands_in_the_callers_memory(park):
     """With `into` the reply is the caller's own memory, and nothing beside it is touched."""
     _, port = await park.serve({BYTES: send_bytes})
-    lane = await park.connect(port)
+    connection = await park.connect(port)
     memory = bytearray(b"\xee" * (3 * MIB))
-    reply = await lane.call(BYTES, str(MIB).encode(), into=memoryview(memory)[MIB : 2 * MIB + 10], timeout_seconds=10)
+    reply = await connection.call(
+        BYTES, str(MIB).encode(), into=memoryview(memory)[MIB : 2 * MIB + 10], timeout_seconds=10
+    )
     assert len(reply.body) == MIB
     assert reply.body.obj is memory
     assert memory[MIB : 2 * MIB] == (bytes(range(251)) * 4200)[:MIB]
@@ -78,21 +81,21 @@ async def test_a_body_lands_in_the_callers_memory(park):
 
 
 async def test_an_answer_larger_than_the_callers_memory_is_corrupt(park):
-    """More than was asked for goes nowhere, and the lane goes on."""
+    """More than was asked for goes nowhere, and the data connection goes on."""
     _, port = await park.serve({BYTES: send_bytes, ECHO: echo})
-    lane = await park.connect(port)
+    connection = await park.connect(port)
     memory = bytearray(100)
     with pytest.raises(Corrupt):
-        await lane.call(BYTES, b"101", into=memoryview(memory), timeout_seconds=10)
+        await connection.call(BYTES, b"101", into=memoryview(memory), timeout_seconds=10)
     assert memory == bytes(100)
-    assert (await lane.call(ECHO, b"still", timeout_seconds=10)).head == b"still"
+    assert (await connection.call(ECHO, b"still", timeout_seconds=10)).head == b"still"
 
 
 async def test_a_thousand_calls_at_once(park):
     """All are answered, each with its own answer, though only 64 are on the way at a time."""
     running = most = 0
 
-    async def count(caller: LaneCaller, head: bytes, body: memoryview) -> Answer:
+    async def count(caller: DataCaller, head: bytes, body: memoryview) -> Answer:
         nonlocal running, most
         running += 1
         most = max(most, running)
@@ -101,9 +104,9 @@ async def test_a_thousand_calls_at_once(park):
         return head, [body]
 
     _, port = await park.serve({COUNT: count})
-    lane = await park.connect(port)
+    connection = await park.connect(port)
     replies = await asyncio.gather(
-        *(lane.call(COUNT, str(i).encode(), os.urandom(i % 50), timeout_seconds=30) for i in range(1000))
+        *(connection.call(COUNT, str(i).encode(), os.urandom(i % 50), timeout_seconds=30) for i in range(1000))
     )
     assert [reply.head for reply in replies] == [str(i).encode() for i in range(1000)]
     assert 1 < most <= 64
@@ -112,25 +115,25 @@ async def test_a_thousand_calls_at_once(park):
 async def test_large_requests_wait_for_each_other(park):
     """32 MiB of requests may be on the way; more wait, and all arrive."""
     _, port = await park.serve({ECHO: echo})
-    lane = await park.connect(port)
+    connection = await park.connect(port)
     body = os.urandom(8 * MIB)
-    replies = await asyncio.gather(*(lane.call(ECHO, b"", body, timeout_seconds=60) for _ in range(12)))
+    replies = await asyncio.gather(*(connection.call(ECHO, b"", body, timeout_seconds=60) for _ in range(12)))
     assert all(reply.body == body for reply in replies)
 
 
 async def test_either_side_asks(park):
     """A handler asks back over the caller's own connection while the caller waits."""
 
-    async def ask_back(caller: LaneCaller, head: bytes, body: memoryview) -> Answer:
+    async def ask_back(caller: DataCaller, head: bytes, body: memoryview) -> Answer:
         reply = await caller.connection.call(ECHO, b"back", b"ask", timeout_seconds=5)
         return reply.head, [reply.body]
 
-    async def answer(caller: LaneCaller, head: bytes, body: memoryview) -> Answer:
+    async def answer(caller: DataCaller, head: bytes, body: memoryview) -> Answer:
         return head + str(caller.peer.address).encode(), [bytes(body) * 2]
 
     _, port = await park.serve({ASK_BACK: ask_back})
-    lane = await park.connect(port, handlers={ECHO: answer})
-    reply = await lane.call(ASK_BACK, b"", timeout_seconds=5)
+    connection = await park.connect(port, handlers={ECHO: answer})
+    reply = await connection.call(ASK_BACK, b"", timeout_seconds=5)
     assert reply.head == b"back" + str(park.federation.address("alice", "node-01")).encode()
     assert reply.body == b"askask"
 
@@ -138,13 +141,13 @@ async def test_either_side_asks(park):
 async def test_state_belongs_to_the_connection(park):
     """What a handler remembers of one connection no other one sees."""
 
-    async def count(caller: LaneCaller, head: bytes, body: memoryview) -> Answer:
+    async def count(caller: DataCaller, head: bytes, body: memoryview) -> Answer:
         caller.state["calls"] = caller.state.get("calls", 0) + 1
         return str(caller.state["calls"]).encode(), []
 
     _, port = await park.serve({COUNT: count})
     first, second = await park.connect(port), await park.connect(port)
-    assert [(await lane.call(COUNT, b"", timeout_seconds=5)).head for lane in (first, first, second)] == [
+    assert [(await connection.call(COUNT, b"", timeout_seconds=5)).head for connection in (first, first, second)] == [
         b"1",
         b"2",
         b"1",
@@ -156,13 +159,13 @@ async def test_state_belongs_to_the_connection(park):
 async def test_errors_keep_their_kind(park, kind):
     """A handler's error is raised again at the caller: same kind, same words, same hint."""
 
-    async def fail(caller: LaneCaller, head: bytes, body: memoryview) -> Answer:
+    async def fail(caller: DataCaller, head: bytes, body: memoryview) -> Answer:
         raise kind("it is broken: ä", "mend it")
 
     _, port = await park.serve({FAIL: fail})
-    lane = await park.connect(port)
+    connection = await park.connect(port)
     with pytest.raises(kind) as raised:
-        await lane.call(FAIL, b"", timeout_seconds=5)
+        await connection.call(FAIL, b"", timeout_seconds=5)
     assert type(raised.value) is kind
     assert (raised.value.message, raised.value.hint) == ("it is broken: ä", "mend it")
 
@@ -172,10 +175,10 @@ async def test_only_the_own_member_learns_where_a_disk_fails(park, federation, n
     """Also when a coordinator passes on what its node said."""
     place = "/srv/alice/disk-2"
 
-    async def fail(caller: LaneCaller, head: bytes, body: memoryview) -> Answer:
+    async def fail(caller: DataCaller, head: bytes, body: memoryview) -> Answer:
         raise disk_error(OSError(number, ""), f"chunks could not be made durable in {place}")
 
-    async def pass_on(caller: LaneCaller, head: bytes, body: memoryview) -> Answer:
+    async def pass_on(caller: DataCaller, head: bytes, body: memoryview) -> Answer:
         await own.call(FAIL, b"", timeout_seconds=5)
         raise AssertionError("the node did not fail")
 
@@ -185,9 +188,9 @@ async def test_only_the_own_member_learns_where_a_disk_fails(park, federation, n
     with pytest.raises(CollectiveError, match=place) as known:
         await own.call(FAIL, b"", timeout_seconds=5)
     for one in (port, coordinator):
-        lane = await park.connect(one)
+        connection = await park.connect(one)
         with pytest.raises(type(known.value)) as told:
-            await lane.call(FAIL, b"", timeout_seconds=5)
+            await connection.call(FAIL, b"", timeout_seconds=5)
         assert place not in str(told.value)
         assert "disk" in told.value.message
 
@@ -195,48 +198,48 @@ async def test_only_the_own_member_learns_where_a_disk_fails(park, federation, n
 async def test_an_unexpected_exception_tells_the_caller_nothing(park, recorder):
     """The caller learns that something broke inside; what, only the observer does."""
 
-    async def fail(caller: LaneCaller, head: bytes, body: memoryview) -> Answer:
+    async def fail(caller: DataCaller, head: bytes, body: memoryview) -> Answer:
         raise ZeroDivisionError("secret detail")
 
-    async def too_much(caller: LaneCaller, head: bytes, body: memoryview) -> Answer:
+    async def too_much(caller: DataCaller, head: bytes, body: memoryview) -> Answer:
         return bytes(MAX_HEAD_BYTES + 1), []
 
     _, port = await park.serve({FAIL: fail, TOO_MUCH: too_much, ECHO: echo}, observer=recorder)
-    lane = await park.connect(port)
+    connection = await park.connect(port)
     for method in (FAIL, TOO_MUCH):
         with pytest.raises(CollectiveError) as raised:
-            await lane.call(method, b"", timeout_seconds=5)
+            await connection.call(method, b"", timeout_seconds=5)
         assert type(raised.value) is CollectiveError
         assert "internal error" in raised.value.message
         assert "secret" not in str(raised.value)
     assert "secret detail" in (await recorder.seen("lane.handler_failed"))["error"]
-    assert (await lane.call(ECHO, b"on", timeout_seconds=5)).head == b"on"
+    assert (await connection.call(ECHO, b"on", timeout_seconds=5)).head == b"on"
 
 
 async def test_unknown_methods_are_refused(park):
     """A method without a handler is refused, on either side."""
     _, port = await park.serve({})
-    lane = await park.connect(port)
+    connection = await park.connect(port)
     with pytest.raises(Refused):
-        await lane.call(999, b"", timeout_seconds=5)
+        await connection.call(999, b"", timeout_seconds=5)
 
 
 async def test_oversized_calls_do_not_leave(park):
     """A caller that asks for too much is a bug at home, told as such."""
     _, port = await park.serve({ECHO: echo})
-    lane = await park.connect(port)
+    connection = await park.connect(port)
     with pytest.raises(ValueError, match="limits"):
-        await lane.call(ECHO, bytes(MAX_HEAD_BYTES + 1), timeout_seconds=5)
+        await connection.call(ECHO, bytes(MAX_HEAD_BYTES + 1), timeout_seconds=5)
     with pytest.raises(ValueError, match="limits"):
-        await lane.call(ECHO, b"", bytes(MAX_BODY_BYTES + 1), timeout_seconds=5)
-    assert (await lane.call(ECHO, bytes(MAX_HEAD_BYTES), timeout_seconds=5)).head == bytes(MAX_HEAD_BYTES)
+        await connection.call(ECHO, b"", bytes(MAX_BODY_BYTES + 1), timeout_seconds=5)
+    assert (await connection.call(ECHO, bytes(MAX_HEAD_BYTES), timeout_seconds=5)).head == bytes(MAX_HEAD_BYTES)
 
 
 async def test_a_timeout_cancels_the_other_side(park):
-    """The handler of a call that was given up is cancelled, and the lane goes on."""
+    """The handler of a call that was given up is cancelled, and the data connection goes on."""
     begun, cancelled = asyncio.Event(), asyncio.Event()
 
-    async def wait(caller: LaneCaller, head: bytes, body: memoryview) -> Answer:
+    async def wait(caller: DataCaller, head: bytes, body: memoryview) -> Answer:
         begun.set()
         try:
             await asyncio.Event().wait()
@@ -245,46 +248,48 @@ async def test_a_timeout_cancels_the_other_side(park):
         return b"", []
 
     _, port = await park.serve({WAIT: wait, ECHO: echo})
-    lane = await park.connect(port)
+    connection = await park.connect(port)
     with pytest.raises(Unreachable, match="did not answer within"):
-        await lane.call(WAIT, b"", timeout_seconds=0.05)
+        await connection.call(WAIT, b"", timeout_seconds=0.05)
     await begun.wait()
     async with asyncio.timeout(5):
         await cancelled.wait()
-    assert (await lane.call(ECHO, b"on", timeout_seconds=5)).head == b"on"
+    assert (await connection.call(ECHO, b"on", timeout_seconds=5)).head == b"on"
 
 
 async def test_given_up_calls_free_their_slots(park):
     """A thousand calls that are given up leave room for the next ones: both ends count alike."""
 
-    async def wait(caller: LaneCaller, head: bytes, body: memoryview) -> Answer:
+    async def wait(caller: DataCaller, head: bytes, body: memoryview) -> Answer:
         await asyncio.Event().wait()
         return b"", []
 
     _, port = await park.serve({WAIT: wait, ECHO: echo})
-    lane = await park.connect(port)
+    connection = await park.connect(port)
     for _ in range(10):
         outcomes = await asyncio.gather(
-            *(lane.call(WAIT, b"", bytes(100), timeout_seconds=0.02) for _ in range(100)), return_exceptions=True
+            *(connection.call(WAIT, b"", bytes(100), timeout_seconds=0.02) for _ in range(100)), return_exceptions=True
         )
         assert {type(outcome) for outcome in outcomes} == {Unreachable}
-    replies = await asyncio.gather(*(lane.call(ECHO, b"x", timeout_seconds=5) for _ in range(100)))
+    replies = await asyncio.gather(*(connection.call(ECHO, b"x", timeout_seconds=5) for _ in range(100)))
     assert len(replies) == 100
 
 
 async def test_a_call_given_up_in_the_middle_of_its_body_touches_nothing_more(park):
-    """After a cancellation mid-body the caller's memory stays as it is, and the lane stays in step."""
+    """After a cancellation mid-body the caller's memory stays as it is, and the data connection stays in step."""
     _, port = await park.serve({BYTES: send_bytes, ECHO: echo})
-    lane = await park.connect(port)
+    connection = await park.connect(port)
     for _ in range(20):
         memory = bytearray(8 * MIB)
-        call = asyncio.create_task(lane.call(BYTES, str(8 * MIB).encode(), into=memoryview(memory), timeout_seconds=10))
+        call = asyncio.create_task(
+            connection.call(BYTES, str(8 * MIB).encode(), into=memoryview(memory), timeout_seconds=10)
+        )
         await until(lambda memory=memory: memory[100])
         call.cancel()
         with pytest.raises(asyncio.CancelledError):
             await call
         kept = bytes(memory)
-        reply = await lane.call(ECHO, b"next", b"body", timeout_seconds=10)
+        reply = await connection.call(ECHO, b"next", b"body", timeout_seconds=10)
         assert (reply.head, reply.body) == (b"next", b"body")
         assert memory == kept
 
@@ -293,21 +298,21 @@ async def test_a_request_given_up_in_the_middle_of_its_body_stays_in_step(park):
     """A request that had begun is completed from a copy; the caller may use its memory at once."""
     received: list[bool] = []
 
-    async def check(caller: LaneCaller, head: bytes, body: memoryview) -> Answer:
+    async def check(caller: DataCaller, head: bytes, body: memoryview) -> Answer:
         received.append(bytes(body) == b"\x11" * len(body))
         return b"", []
 
     _, port = await park.serve({COUNT: check, ECHO: echo})
-    lane = await park.connect(port)
+    connection = await park.connect(port)
     for _ in range(5):
         body = bytearray(b"\x11" * (8 * MIB))
-        calls = [asyncio.create_task(lane.call(COUNT, b"", body, timeout_seconds=10)) for _ in range(3)]
+        calls = [asyncio.create_task(connection.call(COUNT, b"", body, timeout_seconds=10)) for _ in range(3)]
         await asyncio.sleep(0)
         for call in calls:
             call.cancel()
         await asyncio.gather(*calls, return_exceptions=True)
         body[:] = b"\x22" * len(body)
-        assert (await lane.call(ECHO, b"next", timeout_seconds=10)).head == b"next"
+        assert (await connection.call(ECHO, b"next", timeout_seconds=10)).head == b"next"
     assert all(received)
 
 
@@ -315,7 +320,7 @@ async def test_closing_fails_pending_calls_at_once(park):
     """Whoever waits for an answer hears of the end, on both sides; handlers are cancelled."""
     ended = asyncio.Event()
 
-    async def wait(caller: LaneCaller, head: bytes, body: memoryview) -> Answer:
+    async def wait(caller: DataCaller, head: bytes, body: memoryview) -> Answer:
         try:
             await asyncio.Event().wait()
         finally:
@@ -323,29 +328,29 @@ async def test_closing_fails_pending_calls_at_once(park):
         return b"", []
 
     _, port = await park.serve({WAIT: wait})
-    lane = await park.connect(port)
-    calls = [asyncio.create_task(lane.call(WAIT, b"", timeout_seconds=60)) for _ in range(100)]
+    connection = await park.connect(port)
+    calls = [asyncio.create_task(connection.call(WAIT, b"", timeout_seconds=60)) for _ in range(100)]
     await asyncio.sleep(0)
-    await lane.close()
+    await connection.close()
     outcomes = await asyncio.gather(*calls, return_exceptions=True)
     assert all(isinstance(outcome, Unreachable) for outcome in outcomes)
     async with asyncio.timeout(5):
         await ended.wait()
     with pytest.raises(Unreachable):
-        await lane.call(WAIT, b"", timeout_seconds=5)
-    assert lane.is_closed
+        await connection.call(WAIT, b"", timeout_seconds=5)
+    assert connection.is_closed
 
 
 async def test_a_stopped_server_is_unreachable(park):
     """Stopping ends handlers and connections; nothing listens afterwards; the port can be used again."""
 
-    async def wait(caller: LaneCaller, head: bytes, body: memoryview) -> Answer:
+    async def wait(caller: DataCaller, head: bytes, body: memoryview) -> Answer:
         await asyncio.Event().wait()
         raise NotFound("never")
 
     server, port = await park.serve({WAIT: wait})
-    lane = await park.connect(port)
-    call = asyncio.create_task(lane.call(WAIT, b"", timeout_seconds=60))
+    connection = await park.connect(port)
+    call = asyncio.create_task(connection.call(WAIT, b"", timeout_seconds=60))
     await asyncio.sleep(0.01)
     await server.stop()
     with pytest.raises(Unreachable):
@@ -377,10 +382,10 @@ async def test_a_lane_that_has_ended_weighs_little(park):
     try:
         before = tracemalloc.get_traced_memory()[0]
         for _ in range(20):
-            lane = await park.connect(port)
-            await lane.call(BYTES, b"100000", timeout_seconds=5)
-            await lane.close()
-            kept.append(lane)
+            connection = await park.connect(port)
+            await connection.call(BYTES, b"100000", timeout_seconds=5)
+            await connection.close()
+            kept.append(connection)
         await until(lambda: server.connection_count == 1)
         each = (tracemalloc.get_traced_memory()[0] - before) / 20
     finally:
@@ -393,7 +398,7 @@ async def test_a_coordinator_that_ends_is_reported(federation, clock):
     lost: list[str] = []
     paths = Paths(clock, on_lost=[lost.append])
     dial = Dialer(federation.credentials("bob", "coord"), federation.trust("bob"), paths, clock)
-    server = LaneServer(federation.credentials("alice", "coord"), federation.trust("alice"), {}, clock=clock)
+    server = DataServer(federation.credentials("alice", "coord"), federation.trust("alice"), {}, clock=clock)
     address, place = federation.address("alice", "coord"), f"127.0.0.1:{await server.start('127.0.0.1', 0)}"
     await (await dial(address, place)).close()
     assert not lost

@@ -1,4 +1,4 @@
-"""The calling half of a lane: this side's calls, which wait for their answers.
+"""The calling half of a data connection: this side's calls, which wait for their answers.
 
 waiting for the window --slot--> asked --answer--> over
                                    +--timeout, cancellation--> given up --answer (discarded)--> over
@@ -19,20 +19,20 @@ from google.protobuf.message import DecodeError
 from typing_extensions import Buffer
 
 from collective.core.errors import CollectiveError, Corrupt, Unreachable, error_named
-from collective.core.layout import SEALED_SEGMENT_BYTES
+from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 from collective.core.sizes import KIB
 from collective.net.calls import PING_CONNECTION
-from collective.net.lane.flow_control import CALLS_IN_FLIGHT, Window
-from collective.net.lane.frames import Destination, FrameHeader, FrameKind, pack_header
-from collective.net.lane.send_queue import Outbox, OutgoingFrame, as_views
+from collective.net.data.flow_control import CALLS_IN_FLIGHT, Window
+from collective.net.data.frames import Destination, FrameHeader, FrameKind, pack_header
+from collective.net.data.send_queue import Outbox, OutgoingFrame, as_views
 from collective.net.versions import LANE
 from collective.wire import lane_pb2
 
-SHORT_ANSWER_BYTES = 2 * SEALED_SEGMENT_BYTES + 4 * KIB  # 64 KiB read at any place lie in two segments; a hash list
+SHORT_ANSWER_BYTES = 2 * ENCRYPTED_SEGMENT_BYTES + 4 * KIB  # 64 KiB read at any place lie in two segments; a hash list
 
 
 class Asker(Protocol):
-    """What a handler needs of a connection, to call back and to know when it ends; see LaneConnection."""
+    """What a handler needs of a connection, to call back and to know when it ends; see DataConnection."""
 
     async def call(
         self,
@@ -43,7 +43,7 @@ class Asker(Protocol):
         into: memoryview | None = None,
         timeout_seconds: float,
         stays: bool = True,
-    ) -> LaneReply: ...
+    ) -> DataReply: ...
 
     def refuse(self, reason: CollectiveError) -> None: ...
 
@@ -69,7 +69,7 @@ class Send(Protocol):
 
 
 @dataclass(frozen=True)
-class LaneReply:
+class DataReply:
     """The answer's head and body; the body is the caller's own memory when it gave some."""
 
     head: bytes
@@ -82,7 +82,7 @@ class _Call:
     __slots__ = ("destination", "future", "into", "size_bytes", "stays")
 
     def __init__(
-        self, future: asyncio.Future[LaneReply], into: memoryview | None, size_bytes: int, *, stays: bool
+        self, future: asyncio.Future[DataReply], into: memoryview | None, size_bytes: int, *, stays: bool
     ) -> None:
         self.future = future
         self.into = into
@@ -96,7 +96,7 @@ class _Call:
 
     def finish(self, head: bytes, body: memoryview) -> None:
         if not self.future.done():
-            self.future.set_result(LaneReply(head, body))
+            self.future.set_result(DataReply(head, body))
 
     def fail(self, error: CollectiveError) -> None:
         if not self.future.done():
@@ -187,8 +187,8 @@ class AskingHalf:
         timeout_seconds: float,
         *,
         stays: bool = True,
-    ) -> LaneReply:
-        """See LaneConnection.call."""
+    ) -> DataReply:
+        """See DataConnection.call."""
         size = sum(map(len, views))
         deadline = self._loop.time() + timeout_seconds
         if not self._window.try_enter(size):
@@ -214,7 +214,7 @@ class AskingHalf:
                 self._give_up(call_id, call, frame)
 
     def begin_short(self, method: int, head: bytes, body: bytes, answer: ShortAnswer) -> ShortCall | None:
-        """See LaneConnection.begin_short."""
+        """See DataConnection.begin_short."""
         if self._failure() is not None or not self._window.try_enter(len(body)):
             return None
         if not self._short_memory:  # one for all: bodies arrive one after the other
@@ -230,7 +230,7 @@ class AskingHalf:
         return call
 
     def give_up_short(self, call: ShortCall) -> None:
-        """See LaneConnection.give_up_short."""
+        """See DataConnection.give_up_short."""
         call.let_go()
         if self._asked.pop(call.call_id, None) is not None:
             self._give_up(call.call_id, call, call.frame)

@@ -1,4 +1,5 @@
-"""Writing to one's own DataStores in doubt: staged and shown at once, signed in order when the doubt is over."""
+"""Writing to one's own DataStores in recovery mode: queued and shown at once, signed in order when the doubt is
+over."""
 
 from __future__ import annotations
 
@@ -59,7 +60,7 @@ def words(reply: submit_pb2.SubmitReply) -> list[str]:
 
 
 async def settled(member: WritingMember, store_id: bytes) -> None:
-    """Until nothing staged waits; the outbox sender goes on by itself."""
+    """Until nothing queued waits; the outbox sender goes on by itself."""
     async with asyncio.timeout(PATIENCE_SECONDS):
         while outbox.has_work(member.catalog.writer, store_id):
             await member.notifier.wait_past(member.catalog.reader.change_counter(), 0.05)
@@ -77,7 +78,7 @@ async def test_changes_in_doubt_are_kept_shown_and_signed_in_order(
     )
     heads = alice.catalog.reader.heads()
     for batch in ([folder], files, [rename]):
-        reply = await alice.submit.submit(media, batch, exact=False)
+        reply = await alice.submit.submit(media, batch, compare_and_set=False)
         assert set(words(reply)) == {"STAGED"}
         assert "--without bob.media.collective" in reply.outcomes[0].reason
     assert alice.names(b"/media") == [b"shows"]
@@ -95,36 +96,36 @@ async def test_changes_in_doubt_are_kept_shown_and_signed_in_order(
 
 
 async def test_who_waits_for_the_answer_is_told_of_the_doubt(alice: WritingMember, media: bytes) -> None:
-    """An exact change is done or not: in doubt it is not, whatever was staged before it."""
+    """An compare-and-set change is done or not: in recovery mode it is not, whatever was queued before it."""
     film = await alice.make(media, b"film", b"x")
     with pytest.raises(Unreachable, match="being recovered") as caught:
-        await alice.submit.submit(media, [film], exact=True)
+        await alice.submit.submit(media, [film], compare_and_set=True)
     assert "--without" in str(caught.value.hint)
     assert outbox.pending(alice.catalog.writer) == []
-    await alice.submit.submit(media, [film], exact=False)
+    await alice.submit.submit(media, [film], compare_and_set=False)
     with pytest.raises(Unreachable, match="being recovered"):
-        await alice.submit.submit(media, [await alice.make(media, b"other")], exact=True)
+        await alice.submit.submit(media, [await alice.make(media, b"other")], compare_and_set=True)
     assert alice.names(b"/media") == [b"film"]
 
 
 async def test_later_changes_queue_behind_what_waits(members: World, alice: WritingMember, media: bytes) -> None:
-    """When the doubt is over and the staged file is not signed yet, its removal goes behind it, never before."""
+    """When the doubt is over and the queued file is not signed yet, its removal goes behind it, never before."""
     film = await alice.make(media, b"film", b"x")
-    await alice.submit.submit(media, [film], exact=False)
+    await alice.submit.submit(media, [film], compare_and_set=False)
     members.federation.exchange("alice", "bob", "carol")
     assert alice.catalog.writer.unverified_feeds() == {}
     remove = alice.change(unlink=feed_pb2.Unlink(parent=1, name=b"film", inode=film.operation.create.inode))
-    assert words(await alice.submit.submit(media, [remove], exact=True)) == ["APPLIED"]
+    assert words(await alice.submit.submit(media, [remove], compare_and_set=True)) == ["APPLIED"]
     await settled(alice, media)
     assert alice.names(b"/media") == [b"told"]
     later = await alice.make(media, b"later", b"x")
-    assert words(await alice.submit.submit(media, [later], exact=False)) == ["APPLIED"]
+    assert words(await alice.submit.submit(media, [later], compare_and_set=False)) == ["APPLIED"]
 
 
 async def test_a_name_that_came_back_keeps_both(members: World, alice: WritingMember, media: bytes) -> None:
     """In doubt alice puts a name anew that the lost entries have: hers gets a conflict name, nothing is overwritten."""
     again = await alice.make(media, b"told", b"anew")
-    await alice.submit.submit(media, [again], exact=False)
+    await alice.submit.submit(media, [again], compare_and_set=False)
     members.federation.exchange("alice", "bob", "carol")
     await settled(alice, media)
     names = alice.names(b"/media")
@@ -134,9 +135,9 @@ async def test_a_name_that_came_back_keeps_both(members: World, alice: WritingMe
 
 
 async def test_what_waits_survives_another_start(members: World, alice: WritingMember, media: bytes) -> None:
-    """Staged is durable: the process that took it dies, the next one signs it."""
+    """Queued is durable: the process that took it dies, the next one signs it."""
     film = await alice.make(media, b"film", b"x")
-    await alice.submit.submit(media, [film], exact=False)
+    await alice.submit.submit(media, [film], compare_and_set=False)
     await alice.close()
     members.federation.restart("alice")
     again = members.add("alice")
@@ -153,7 +154,7 @@ async def test_numbers_of_a_doubt_are_nobody_elses(members: World, alice: Writin
     first = await alice.numbers.take(media, 10)
     film = await alice.make(media, b"film", b"x")
     assert film.operation.create.inode not in first
-    await alice.submit.submit(media, [film], exact=False)
+    await alice.submit.submit(media, [film], compare_and_set=False)
     members.federation.exchange("alice", "bob", "carol")
     await settled(alice, media)
     leases = [
@@ -161,8 +162,10 @@ async def test_numbers_of_a_doubt_are_nobody_elses(members: World, alice: Writin
     ]  # type: ignore[operator, call-overload]
     assert any(film.operation.create.inode in lease for lease in leases)
     late = alice.change(create=feed_pb2.Create(parent=1, name=b"late", inode=first[0], mode=FOLDER))
-    assert words(await alice.submit.submit(media, [late], exact=False)) == ["APPLIED"], "a mount that had it in hand"
+    assert words(await alice.submit.submit(media, [late], compare_and_set=False)) == ["APPLIED"], (
+        "a mount that had it in hand"
+    )
     fresh = inode_numbers.lease_numbers(catalog.writer, media, "bob.media.collective", 1)
     assert all(fresh.start >= lease.stop for lease in leases)
     stolen = alice.change(create=feed_pb2.Create(parent=1, name=b"stolen", inode=fresh[0], mode=FOLDER))
-    assert words(await alice.submit.submit(media, [stolen], exact=False)) == ["REFUSED"]
+    assert words(await alice.submit.submit(media, [stolen], compare_and_set=False)) == ["REFUSED"]

@@ -3,14 +3,14 @@
     key      = BLAKE3 keyed by the writer's store secret, over (format byte, plain bytes)
     segment  = cipher(key, nonce = 7 zero bytes, u32 segment number, u8 last mark; 65,536 plain bytes)
     cipher   = AES-256-GCM in format 1, ChaCha20-Poly1305 in format 2
-    hashes   = BLAKE3 of each sealed segment, joined
+    hashes   = BLAKE3 of each encrypted segment, joined
     chunk id = BLAKE3, in its own context, of the hashes
 
 A key says its format: one of format 1 has 32 bytes, others have the format byte before them.
 
 Equal content of one writer gives equal chunks, in each format; without the secret no member can confirm a guess. A node
-checks sealed bytes against the id without the key; a reader checks before decrypting, so that a host that has the key
-cannot forge. The last mark makes truncation at a segment boundary visible (as in STREAM, Hoang et al. 2015).
+checks encrypted bytes against the id without the key; a reader checks before decrypting, so that a host that has the
+key cannot forge. The last mark makes truncation at a segment boundary visible (as in STREAM, Hoang et al. 2015).
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ from collective.core.errors import Corrupt, NotFound
 from collective.core.layout import (
     AES_GCM,
     CHACHA20_POLY1305,
+    ENCRYPTED_SEGMENT_BYTES,
     MAX_CHUNK_SIZE_BYTES,
-    SEALED_SEGMENT_BYTES,
     SEGMENT_BYTES,
-    sealed_size,
+    encrypted_size,
     segment_count,
 )
 
@@ -44,11 +44,11 @@ _NONCE = struct.Struct(">7xIB")
 
 
 @dataclass(frozen=True)
-class SealedChunk:
-    """`sealed` without trailer, `hashes` 32 bytes per segment, `id` of 32 bytes."""
+class EncryptedChunk:
+    """`encrypted` without trailer, `hashes` 32 bytes per segment, `id` of 32 bytes."""
 
     id: bytes
-    sealed: memoryview
+    encrypted: memoryview
     hashes: bytes
 
 
@@ -74,37 +74,37 @@ def cipher_of(key: bytes) -> SegmentCipher:
     return ChaCha20Poly1305(key[1:])
 
 
-def seal_chunk(key: bytes, plain: Buffer, into: bytearray | memoryview | None = None) -> SealedChunk:
-    """Seal 1 byte to a whole chunk. `into` is a buffer of at least `sealed_size(len(plain))` to write to.
+def encrypt_chunk(key: bytes, plain: Buffer, into: bytearray | memoryview | None = None) -> EncryptedChunk:
+    """Encrypt 1 byte to a whole chunk. `into` is a buffer of at least `encrypted_size(len(plain))` to write to.
 
-    A key must never seal two different contents: take it from `derive_chunk_key`. Raises: ValueError (sizes).
+    A key must never encrypt two different contents: take it from `derive_chunk_key`. Raises: ValueError (sizes).
     """
     source = memoryview(plain).cast("B")
     if not 0 < len(source) <= MAX_CHUNK_SIZE_BYTES:
         raise ValueError(f"a chunk has 1 to {MAX_CHUNK_SIZE_BYTES} bytes, not {len(source)}")
     count = segment_count(len(source))
-    size = sealed_size(len(source))
+    size = encrypted_size(len(source))
     target = memoryview(bytearray(size) if into is None else into)[:size]
     if len(target) < size:
-        raise ValueError(f"{len(target)} bytes of room for {size} sealed")
+        raise ValueError(f"{len(target)} bytes of room for {size} encrypted")
     cipher = cipher_of(key)
     hashes = []
     for number in range(count):
         segment = source[number * SEGMENT_BYTES : (number + 1) * SEGMENT_BYTES]
-        start = number * SEALED_SEGMENT_BYTES
-        sealed = target[start : start + SEALED_SEGMENT_BYTES]
-        cipher.encrypt_into(_NONCE.pack(number, number == count - 1), segment, None, sealed)
-        hashes.append(blake3(sealed).digest())
+        start = number * ENCRYPTED_SEGMENT_BYTES
+        encrypted = target[start : start + ENCRYPTED_SEGMENT_BYTES]
+        cipher.encrypt_into(_NONCE.pack(number, number == count - 1), segment, None, encrypted)
+        hashes.append(blake3(encrypted).digest())
     joined = b"".join(hashes)
-    return SealedChunk(chunk_id(joined), target, joined)
+    return EncryptedChunk(chunk_id(joined), target, joined)
 
 
-def hash_segments(sealed: Buffer) -> bytes:
-    """The hash list of sealed bytes that begin at a segment's start."""
-    view = memoryview(sealed).cast("B")
+def hash_segments(encrypted: Buffer) -> bytes:
+    """The hash list of encrypted bytes that begin at a segment's start."""
+    view = memoryview(encrypted).cast("B")
     return b"".join(
-        blake3(view[start : start + SEALED_SEGMENT_BYTES]).digest()
-        for start in range(0, len(view), SEALED_SEGMENT_BYTES)
+        blake3(view[start : start + ENCRYPTED_SEGMENT_BYTES]).digest()
+        for start in range(0, len(view), ENCRYPTED_SEGMENT_BYTES)
     )
 
 
@@ -113,15 +113,15 @@ def chunk_id(hashes: bytes) -> bytes:
     return blake3(hashes, derive_key_context=_ID_CONTEXT).digest()
 
 
-def verify_hashes(id_: bytes, hashes: bytes, sealed_size_bytes: int) -> None:
+def verify_hashes(id_: bytes, hashes: bytes, encrypted_size_bytes: int) -> None:
     """That a hash list is the one of this chunk, with a hash per segment. Raises: Corrupt."""
-    if len(hashes) != HASH_BYTES * -(-sealed_size_bytes // SEALED_SEGMENT_BYTES) or chunk_id(hashes) != id_:
+    if len(hashes) != HASH_BYTES * -(-encrypted_size_bytes // ENCRYPTED_SEGMENT_BYTES) or chunk_id(hashes) != id_:
         raise Corrupt("a chunk's hash list is not the one its id names")
 
 
-def open_segments(
+def decrypt_segments(
     key: bytes | SegmentCipher,
-    sealed: Buffer,
+    encrypted: Buffer,
     hashes_of_these: bytes,
     *,
     first_segment: int,
@@ -135,25 +135,25 @@ def open_segments(
     `hashes_of_these` is the verified list's part for this run, `chunk_size_bytes` the chunk's plain size. The segments
     before a broken one are in `out` and good; nothing of the broken one is. Raises: Corrupt, ValueError (no room).
     """
-    source = memoryview(sealed).cast("B")
+    source = memoryview(encrypted).cast("B")
     last = segment_count(chunk_size_bytes) - 1
     count = len(hashes_of_these) // HASH_BYTES
     if not 0 < count <= last + 1 - first_segment or first_segment < 0 or len(hashes_of_these) % HASH_BYTES:
         raise Corrupt(f"{count} segments from {first_segment} are not in a chunk of {last + 1}")
     plain_bytes = min(count * SEGMENT_BYTES, chunk_size_bytes - first_segment * SEGMENT_BYTES)
-    if len(source) != sealed_size(plain_bytes):
-        raise Corrupt(f"{len(source)} sealed bytes where {sealed_size(plain_bytes)} are due")
+    if len(source) != encrypted_size(plain_bytes):
+        raise Corrupt(f"{len(source)} encrypted bytes where {encrypted_size(plain_bytes)} are due")
     if len(out) < plain_bytes:
         raise ValueError(f"{len(out)} bytes of room for {plain_bytes}")
     cipher = cipher_of(key) if isinstance(key, bytes) else key
     for index in range(count):
         number = first_segment + index
-        sealed_segment = source[index * SEALED_SEGMENT_BYTES : (index + 1) * SEALED_SEGMENT_BYTES]
+        encrypted_segment = source[index * ENCRYPTED_SEGMENT_BYTES : (index + 1) * ENCRYPTED_SEGMENT_BYTES]
         target = out[index * SEGMENT_BYTES : min((index + 1) * SEGMENT_BYTES, plain_bytes)]
-        if blake3(sealed_segment).digest() != hashes_of_these[index * HASH_BYTES : (index + 1) * HASH_BYTES]:
-            raise Corrupt(f"segment {number} is not the one that was sealed")
+        if blake3(encrypted_segment).digest() != hashes_of_these[index * HASH_BYTES : (index + 1) * HASH_BYTES]:
+            raise Corrupt(f"segment {number} is not the one that was encrypted")
         try:
-            cipher.decrypt_into(_NONCE.pack(number, number == last), sealed_segment, None, target)
+            cipher.decrypt_into(_NONCE.pack(number, number == last), encrypted_segment, None, target)
         except InvalidTag as error:
             target[:] = bytes(len(target))
             raise Corrupt(f"segment {number} does not open with its key") from error
@@ -161,9 +161,10 @@ def open_segments(
 
 
 def range_of(size_bytes: int, first: int, count: int, memory: memoryview) -> tuple[int, int]:
-    """(offset, bytes) of segments in a chunk of this sealed size. Raises: NotFound, ValueError (too little memory)."""
-    start = first * SEALED_SEGMENT_BYTES
-    wanted = min(count * SEALED_SEGMENT_BYTES, size_bytes - start)
+    """(offset, bytes) of segments in a chunk of this encrypted size. Raises: NotFound, ValueError (too little
+    memory)."""
+    start = first * ENCRYPTED_SEGMENT_BYTES
+    wanted = min(count * ENCRYPTED_SEGMENT_BYTES, size_bytes - start)
     if first < 0 or wanted <= 0:
         raise NotFound("no such segment in the chunk")
     if len(memory) < wanted:

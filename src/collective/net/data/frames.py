@@ -1,4 +1,4 @@
-"""Frames of a lane, without a socket: splits arriving bytes into frames, and puts bodies where they belong.
+"""Frames of a data connection, without a socket: splits arriving bytes into frames, and puts bodies where they belong.
 
     header (16 bytes, big-endian):  u32 head length | u32 body length | u8 version | u8 kind | u16 method | u32 call id
     head                            a protobuf message of at most MAX_HEAD_BYTES
@@ -19,13 +19,13 @@ from enum import IntEnum
 from typing import NamedTuple, Protocol
 
 from collective.core.errors import Corrupt
-from collective.core.layout import MAX_SEALED_CHUNK_BYTES
+from collective.core.layout import MAX_ENCRYPTED_CHUNK_BYTES
 from collective.core.sizes import KIB
 
 HEADER = struct.Struct(">IIBBHI")
 HEADER_BYTES = HEADER.size
 MAX_HEAD_BYTES = 64 * KIB  # the largest head, a PushRequest, names 512 chunks of 34 bytes: 18 KiB, with room to grow
-MAX_BODY_BYTES = MAX_SEALED_CHUNK_BYTES + 64 * KIB  # one whole sealed chunk and its hash list (4 KiB)
+MAX_BODY_BYTES = MAX_ENCRYPTED_CHUNK_BYTES + 64 * KIB  # one whole encrypted chunk and its hash list (4 KiB)
 MAX_GREETING_BYTES = 4 * KIB  # a head before the peer has said hello
 READ_AHEAD_BYTES = 16 * KIB  # one TLS record: what may be read past a header, and so must be copied into its body
 _BUFFER_BYTES = HEADER_BYTES + MAX_HEAD_BYTES + READ_AHEAD_BYTES
@@ -87,9 +87,9 @@ _EMPTY = memoryview(b"")
 class FrameReader:
     """Bytes in by `get_buffer` and `buffer_updated`, frames out to the receiver, in order.
 
-    Starts in greeting mode (small heads, no bodies); `open_wide` lifts that to the lane's limits. After an exception
-    the reader must not be used again. Its memory is there from the first bytes until `let_go`: what refers to a
-    connection that has ended, or never came about, refers to little.
+    Starts in greeting mode (small heads, no bodies); `open_wide` lifts that to the data connection's limits. After an
+    exception the reader must not be used again. Its memory is there from the first bytes until `let_go`: what refers to
+    a connection that has ended, or never came about, refers to little.
     """
 
     def __init__(self, receiver: FrameReceiver) -> None:
@@ -105,7 +105,7 @@ class FrameReader:
         self._filled_bytes = 0
 
     def open_wide(self) -> None:
-        """From the next header on the lane's full limits count."""
+        """From the next header on the data connection's full limits count."""
         self._max_head_bytes = MAX_HEAD_BYTES
         self._max_body_bytes = MAX_BODY_BYTES
 
@@ -138,7 +138,7 @@ class FrameReader:
         self._destination = None
 
     def buffer_updated(self, count: int) -> None:
-        """`count` bytes were written into the memory given last. Raises: Corrupt (no frame of this lane)."""
+        """`count` bytes were written into the memory given last. Raises: Corrupt (no frame of this data connection)."""
         if self._destination is not None and self._header is not None:
             self._filled_bytes += count
             if self._filled_bytes == self._header.body_bytes:
@@ -196,7 +196,7 @@ class FrameReader:
 
     def _checked(self, header: FrameHeader) -> FrameHeader:
         if header.kind not in _KINDS or not header.version:
-            raise Corrupt("this is not the lane's protocol")
+            raise Corrupt("this is not the protocol of data connections")
         if header.head_bytes > self._max_head_bytes:
             raise Corrupt(f"a head of {header.head_bytes} bytes is over the limit of {self._max_head_bytes}")
         if header.body_bytes > self._max_body_bytes:

@@ -1,4 +1,4 @@
-"""The answering half of a lane: the peer's calls, each with exactly one answer.
+"""The answering half of a data connection: the peer's calls, each with exactly one answer.
 
     admitted (window counted) --body here--> handler runs --> answer queued --written--> over
                                                +--CANCEL--> answered with an error --written--> over
@@ -25,10 +25,10 @@ from collective.core.observe import Observer
 from collective.core.sizes import MIB
 from collective.identity import PeerIdentity
 from collective.net.calls import PING_CONNECTION
-from collective.net.lane.flow_control import CALLS_IN_FLIGHT, REQUEST_BYTES_IN_FLIGHT
-from collective.net.lane.frames import MAX_BODY_BYTES, MAX_HEAD_BYTES, FrameHeader, FrameKind, pack_header
-from collective.net.lane.requests import SHORT_ANSWER_BYTES, Asker, Send
-from collective.net.lane.send_queue import Outbox, as_views
+from collective.net.data.flow_control import CALLS_IN_FLIGHT, REQUEST_BYTES_IN_FLIGHT
+from collective.net.data.frames import MAX_BODY_BYTES, MAX_HEAD_BYTES, FrameHeader, FrameKind, pack_header
+from collective.net.data.requests import SHORT_ANSWER_BYTES, Asker, Send
+from collective.net.data.send_queue import Outbox, as_views
 from collective.net.request_memory import ConnectionShare
 from collective.net.versions import LANE
 from collective.wire import lane_pb2
@@ -39,7 +39,7 @@ FRONT_BYTES = 256  # before the body of an answer given at once: the frame's hea
 
 
 @dataclass
-class LaneCaller:
+class DataCaller:
     """Who asks, what handlers remember of this connection, and the connection itself, to ask back.
 
     `memory`: a handler awaits so many bytes for a large answer, once, and answers with them or a part of them; they
@@ -54,7 +54,7 @@ class LaneCaller:
 
 
 # The body is the handler's own; what it returns (head, body parts) must not change any more.
-LaneHandler = Callable[[LaneCaller, bytes, memoryview], Awaitable[tuple[bytes, Sequence[Buffer]]]]
+DataHandler = Callable[[DataCaller, bytes, memoryview], Awaitable[tuple[bytes, Sequence[Buffer]]]]
 
 
 ShortReply = tuple[bytes, int]  # the head, and how much of the room is the body
@@ -65,10 +65,10 @@ class QuickHandler:
     """A handler with a short way. `at_once` gets (caller, head, body, room for SHORT_ANSWER_BYTES), never waits, and
     returns the answer, or a function that makes it in a thread; None leaves the call to `otherwise`."""
 
-    at_once: Callable[[LaneCaller, bytes, memoryview, memoryview], ShortReply | Callable[[], ShortReply] | None]
-    otherwise: LaneHandler
+    at_once: Callable[[DataCaller, bytes, memoryview, memoryview], ShortReply | Callable[[], ShortReply] | None]
+    otherwise: DataHandler
 
-    def __call__(self, caller: LaneCaller, head: bytes, body: memoryview) -> Awaitable[tuple[bytes, Sequence[Buffer]]]:
+    def __call__(self, caller: DataCaller, head: bytes, body: memoryview) -> Awaitable[tuple[bytes, Sequence[Buffer]]]:
         return self.otherwise(caller, head, body)
 
 
@@ -83,11 +83,11 @@ class _Question:
 
 
 class AnsweringHalf:
-    """The peer's calls by id, counted against the lane's window."""
+    """The peer's calls by id, counted against the data connection's window."""
 
     def __init__(
         self,
-        handlers: Mapping[int, LaneHandler],
+        handlers: Mapping[int, DataHandler],
         send: Send,
         outbox: Outbox,
         memory: BufferPool,
@@ -117,13 +117,13 @@ class AnsweringHalf:
         if not header.call_id or header.call_id in self._questions:
             raise Corrupt("a call id is used twice")
         if self._question_bytes + header.body_bytes > REQUEST_BYTES_IN_FLIGHT:
-            raise Corrupt("more bytes are on the way than the lane allows")
+            raise Corrupt("more bytes are on the way than the connection allows")
         if len(self._questions) >= CALLS_IN_FLIGHT:
-            raise Corrupt("more calls are on the way than the lane allows")
+            raise Corrupt("more calls are on the way than the connection allows")
         self._questions[header.call_id] = _Question(header.body_bytes)
         self._question_bytes += header.body_bytes
 
-    def serve(self, caller: LaneCaller, header: FrameHeader, head: bytes, body: memoryview) -> None:
+    def serve(self, caller: DataCaller, header: FrameHeader, head: bytes, body: memoryview) -> None:
         """Start the handler of an admitted question that is here whole."""
         handler = self._handlers.get(header.method)
         if isinstance(handler, QuickHandler) and self._outbox.is_free:
@@ -131,7 +131,7 @@ class AnsweringHalf:
         else:
             self._serve_by_task(caller, header, head, body)
 
-    def _serve_by_task(self, caller: LaneCaller, header: FrameHeader, head: bytes, body: memoryview) -> None:
+    def _serve_by_task(self, caller: DataCaller, header: FrameHeader, head: bytes, body: memoryview) -> None:
         question = self._questions[header.call_id]
         task = asyncio.get_running_loop().create_task(self._answer(caller, header, head, body))
         question.task = task
@@ -139,7 +139,7 @@ class AnsweringHalf:
         task.add_done_callback(lambda done: self._handler_ended(done, header))
 
     def _serve_at_once(
-        self, handler: QuickHandler, caller: LaneCaller, header: FrameHeader, head: bytes, body: memoryview
+        self, handler: QuickHandler, caller: DataCaller, header: FrameHeader, head: bytes, body: memoryview
     ) -> None:
         buffer = self._memory.take(FRONT_BYTES + SHORT_ANSWER_BYTES)
         room = memoryview(buffer)[FRONT_BYTES : FRONT_BYTES + SHORT_ANSWER_BYTES]
@@ -149,7 +149,7 @@ class AnsweringHalf:
 
     def _finish(
         self,
-        call: tuple[LaneCaller, FrameHeader, bytes, memoryview],
+        call: tuple[DataCaller, FrameHeader, bytes, memoryview],
         buffer: mmap.mmap,
         made: Callable[[], ShortReply | Callable[[], ShortReply] | None],
     ) -> None:
@@ -173,7 +173,7 @@ class AnsweringHalf:
 
     def _thread_ended(
         self,
-        call: tuple[LaneCaller, FrameHeader, bytes, memoryview],
+        call: tuple[DataCaller, FrameHeader, bytes, memoryview],
         buffer: mmap.mmap,
         done: asyncio.Future[ShortReply],
     ) -> None:
@@ -226,7 +226,7 @@ class AnsweringHalf:
         if others := [task for task in self._tasks if task is not asyncio.current_task()]:
             await asyncio.wait(others)
 
-    async def _answer(self, caller: LaneCaller, header: FrameHeader, head: bytes, body: memoryview) -> None:
+    async def _answer(self, caller: DataCaller, header: FrameHeader, head: bytes, body: memoryview) -> None:
         try:
             reply_head, views = await self._handle(caller, header, head, body)
         except CollectiveError as error:
@@ -241,7 +241,7 @@ class AnsweringHalf:
             self._reply(FrameKind.REPLY, header, reply_head, views, self._lent.get(task) if task else None)
 
     async def _handle(
-        self, caller: LaneCaller, header: FrameHeader, head: bytes, body: memoryview
+        self, caller: DataCaller, header: FrameHeader, head: bytes, body: memoryview
     ) -> tuple[bytes, list[memoryview]]:
         if header.method == PING_CONNECTION:
             return b"", []
@@ -254,7 +254,7 @@ class AnsweringHalf:
         reply_head, bodies = await handler(caller, head, body)
         views = as_views(bodies)
         if len(reply_head) > MAX_HEAD_BYTES or sum(map(len, views)) > MAX_BODY_BYTES:
-            raise ValueError(f"the answer to method {header.method} is over the lane's limits")
+            raise ValueError(f"the answer to method {header.method} is over the connection's limits")
         return reply_head, views
 
     def _handler_ended(self, task: asyncio.Task[None], header: FrameHeader) -> None:

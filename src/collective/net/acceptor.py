@@ -33,7 +33,7 @@ May raise CollectiveError, OSError and SSLError, and is cancelled when it takes 
 """
 
 
-class Door:
+class Acceptor:
     """The listening sockets of some ports, and the greetings there. Belongs to one event loop."""
 
     def __init__(self, greet: Greet, greeting_seconds: float, clock: Clock, observer: Observer) -> None:

@@ -1,4 +1,4 @@
-"""Limits for the peer of a lane: what it may use, and how long it may be silent."""
+"""Limits for the peer of a data connection: what it may use, and how long it may be silent."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from dataclasses import dataclass
 
 
 @dataclass(frozen=True)
-class LaneLimits:
+class ConnectionLimits:
     """What a peer may use up, and for how long it may be silent (the windows are the protocol's, see lane_window).
 
-    max_connections: of one server; an idle one costs about 130 KiB. Greetings have limits of their own (`net/door`).
-    max_connections_per_member: of one server; a home has a few tens of processes.
+    max_connections: of one server; an idle one costs about 130 KiB. Greetings have limits of their own
+    (`net/acceptor`). max_connections_per_member: of one server; a home has a few tens of processes.
     greeting_seconds: from the first packet until the handshake is done, and again for the hello. It takes four round
         trips, with lost packets sent again after 1 and 3 s.
     stall_seconds: a frame begun, either way, must get on within this time.

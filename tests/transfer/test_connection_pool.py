@@ -11,14 +11,14 @@ from support.clocks import ManualClock
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Unreachable
 from collective.net.paths.table import Paths
-from collective.transfer.peers.lane_pool import LanePool
+from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.wire import control_pb2
 
 LAN, VPN = "192.168.1.10:8003", "100.64.0.7:8003"
 NODE = control_pb2.NodeLocation(address="node-01@bob.media.collective", lane_addresses=[VPN, LAN])
 
 
-class Lane:
+class Connection:
     """As much of a data connection as a pool needs."""
 
     round_trip_seconds = 0.01
@@ -42,59 +42,59 @@ class World:
         self.paths = Paths(self.clock)
         self.cut: set[str] = set()
         dial: Any = self.dial
-        self.pool = LanePool(dial, self.clock, self.paths)
+        self.pool = ConnectionPool(dial, self.clock, self.paths)
 
-    async def dial(self, address: FederatedAddress, place: str) -> Lane:
+    async def dial(self, address: FederatedAddress, place: str) -> Connection:
         ways = self.paths.to(address)
         if place in self.cut:
             ways.failed(place)
             raise Unreachable(f"{place} does not answer")
         ways.answered(place)
-        return Lane(place)
+        return Connection(place)
 
-    async def lane(self) -> Lane:
-        lane: Any = await self.pool.get(NODE, 0)
-        return lane  # type: ignore[no-any-return]
+    async def connection(self) -> Connection:
+        connection: Any = await self.pool.get(NODE, 0)
+        return connection  # type: ignore[no-any-return]
 
-    async def until(self, condition: Callable[[Lane], bool]) -> Lane:
-        """The first lane that is as wanted, while data flow."""
+    async def until(self, condition: Callable[[Connection], bool]) -> Connection:
+        """The first data connection that is as wanted, while data flow."""
         async with asyncio.timeout(5):
-            while not condition(lane := await self.lane()):
+            while not condition(connection := await self.connection()):
                 await asyncio.sleep(0)
-        return lane
+        return connection
 
 
 async def test_a_silent_path_is_overtaken_and_used_again_when_it_speaks() -> None:
     world = World()
-    first = await world.lane()
+    first = await world.connection()
     assert first.place == LAN
     first.is_silent = True
-    assert (await world.lane()).place == VPN
+    assert (await world.connection()).place == VPN
     first.is_silent = False
-    assert await world.lane() is first
+    assert await world.connection() is first
     first.is_silent = True
     world.cut = {VPN}
-    assert await world.lane() is first, "nobody answers elsewhere: it is waited for"
+    assert await world.connection() is first, "nobody answers elsewhere: it is waited for"
     await world.pool.close()
 
 
 async def test_a_lost_path_is_replaced_and_returns_after_two_answers() -> None:
     """Nobody waits for it: the old connection serves until the new one stands."""
     world = World()
-    first = await world.lane()
+    first = await world.connection()
     first.is_silent = True
-    spare = await world.lane()
+    spare = await world.connection()
     world.cut = {LAN}
     world.paths.to(FederatedAddress("node-01", "bob.media.collective")).failed(LAN)
     first.abort(Unreachable("nothing came any more"))
-    assert await world.lane() is spare
+    assert await world.connection() is spare
     world.cut = set()
     for _ in range(2):
-        assert (await world.lane()).place == VPN
+        assert (await world.connection()).place == VPN
         world.clock.advance(17.0)
-        await world.lane()
+        await world.connection()
         await asyncio.sleep(0.01)
-    assert (await world.until(lambda lane: lane.place == LAN)).place == LAN
+    assert (await world.until(lambda connection: connection.place == LAN)).place == LAN
     assert not spare.is_closed, "what is asked on it comes to its end"
     await world.pool.close()
 
@@ -122,8 +122,8 @@ async def test_a_silent_line_is_made_anew() -> None:
 
 async def test_a_path_put_out_of_use_is_left_at_once() -> None:
     world = World()
-    first = await world.lane()
+    first = await world.connection()
     world.paths.blocked = lambda domain: ["lan"]
-    assert (await world.lane()).place == VPN
+    assert (await world.connection()).place == VPN
     assert first.is_closed
     await world.pool.close()

@@ -1,0 +1,38 @@
+"""Opens a data connection to a component that can be reached at several places."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Mapping, Sequence
+from functools import partial
+from typing import Protocol
+
+from collective.core.address import FederatedAddress
+from collective.core.errors import Unreachable
+from collective.net.data.connection import DataConnection
+from collective.net.data.responses import DataHandler
+from collective.net.racing import first_to_succeed
+
+
+class Dial(Protocol):
+    """Opens a data connection to a component at one of its places; `handlers` answer what it asks.
+
+    Raises: Unreachable, Refused.
+    """
+
+    def __call__(
+        self, address: FederatedAddress, place: str, handlers: Mapping[int, DataHandler] | None = None
+    ) -> Awaitable[DataConnection]: ...
+
+
+async def dial_first(dial: Dial, address: FederatedAddress, places: Sequence[str]) -> DataConnection:
+    """A data connection to a component, at whichever of its places answers first. Raises: Unreachable, Refused."""
+    if not places:
+        raise Unreachable(f"{address} reported no address for data connections")
+
+    async def open_connection(place: str) -> DataConnection:
+        return await dial(address, place)
+
+    def let_go(connection: DataConnection) -> None:
+        connection.abort(Unreachable(f"{address} answered elsewhere sooner"))
+
+    return await first_to_succeed([partial(open_connection, place) for place in places], let_go)
