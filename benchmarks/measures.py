@@ -41,15 +41,14 @@ class CostMeter:
 
     def __init__(self, contender: Contender) -> None:
         self._contender = contender
-        self._before = self._now()
+        self._before = self._others() | {"reader": own_cpu_seconds()}  # in this order: without the cost of looking
 
     def stop(self) -> Cost:
-        after = self._now()
+        after = {"reader": own_cpu_seconds()} | self._others()
         return Cost({role: round(after[role] - self._before.get(role, 0.0), 3) for role in after})
 
-    def _now(self) -> dict[str, float]:
-        spent = {role: cpu_seconds(tree([pid])) for role, pid in self._contender.roots().items()}
-        return spent | {"reader": own_cpu_seconds()}
+    def _others(self) -> dict[str, float]:
+        return {role: cpu_seconds(tree([pid])) for role, pid in self._contender.roots().items()}
 
 
 def make_source(part: str, folder: Path, big_bytes: int) -> None:
@@ -196,12 +195,15 @@ def small_once(contender: Contender, root: Path, number: int) -> dict[str, objec
     created = time.perf_counter() - began
     cost = meter.stop()
     drop_caches()
+    meter = CostMeter(contender)
     began = time.perf_counter()
     found = sum(os.lstat(os.path.join(path, name)).st_size for path, _, names in os.walk(top) for name in names)
     listed = time.perf_counter() - began
+    list_cost = meter.stop()
     if found != SMALL_FOLDERS * SMALL_FILES * SMALL_BYTES:
         raise SystemExit(f"{contender.name} lists {found} bytes")
     drop_caches()
+    meter = CostMeter(contender)
     began = time.perf_counter()
     for path, _, names in os.walk(top):
         for name in names:
@@ -209,11 +211,14 @@ def small_once(contender: Contender, root: Path, number: int) -> dict[str, objec
                 if small.read(SMALL_BYTES + 1) != content:
                     raise SystemExit(f"{contender.name} gives other bytes than were written")
     read = time.perf_counter() - began
+    read_cost = meter.stop()
     return {
         "create_seconds": round(created, 3),
         "list_seconds": round(listed, 3),
         "read_seconds": round(read, 3),
         "create_cpu_seconds": round(cost.total, 2),
+        "list_cpu_seconds": round(list_cost.total, 2),
+        "read_cpu_seconds": round(read_cost.total, 2),
         "cpu_by_role": cost.seconds,
     }
 

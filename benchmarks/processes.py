@@ -2,14 +2,17 @@
 
 from __future__ import annotations
 
+import ctypes
 import os
 import threading
 import time
 from collections.abc import Callable, Iterable
+from contextlib import suppress
 from pathlib import Path
 
 TICKS = os.sysconf("SC_CLK_TCK")
 SAMPLE_SECONDS = 0.05
+_LIBC = ctypes.CDLL(None)
 
 
 def drop_caches() -> bool:
@@ -39,18 +42,18 @@ def tree(roots: Iterable[int]) -> list[int]:
 
 
 def cpu_seconds(pids: Iterable[int]) -> float:
-    """User and system time of these processes and of their children that ended."""
-    total = 0
+    """User and system time of these processes, by their own clocks, and of their children that ended, in ticks."""
+    total, clock = 0.0, ctypes.c_int()
     for pid in pids:
-        if fields := _stat(pid):
-            total += sum(int(field) for field in fields[11:15])
-    return total / TICKS
+        if (fields := _stat(pid)) and not _LIBC.clock_getcpuclockid(pid, ctypes.byref(clock)):
+            with suppress(OSError):  # it has just ended
+                total += time.clock_gettime(clock.value) + (int(fields[13]) + int(fields[14])) / TICKS
+    return total
 
 
 def own_cpu_seconds() -> float:
     """User and system time of this process: the reader's share, copying out of FUSE included."""
-    spent = os.times()
-    return spent.user + spent.system
+    return time.process_time()
 
 
 def peak_bytes(pid: int) -> int:

@@ -57,13 +57,13 @@ PARTS = {
 WRITING = ("small", "write")  # into an empty folder that the contender lets us write to
 NAMES = ("collective", "sshfs", "sshfs aes-gcm", "rclone off", "rclone full", "glusterfs")
 PROCESSOR = {  # what a turn cost, of all processes involved
-    "read": "cpu_seconds_per_gb",
-    "random": "cpu_ms_per_read",
-    "list": "cpu_seconds",
-    "first-byte": "cpu_ms_per_file_with_seek",
-    "streams": "cpu_seconds_per_gb_10",
-    "small": "create_cpu_seconds",
-    "write": "cpu_seconds_per_gb",
+    "read": ("cpu_seconds_per_gb",),
+    "random": ("cpu_ms_per_read",),
+    "list": ("cpu_seconds",),
+    "first-byte": ("cpu_ms_per_file", "cpu_ms_per_file_with_seek"),
+    "streams": ("cpu_seconds_per_gb_10",),
+    "small": ("create_cpu_seconds", "list_cpu_seconds", "read_cpu_seconds"),
+    "write": ("cpu_seconds_per_gb",),
 }
 HEADLINES = {
     "read": ("mb_per_s",),
@@ -221,8 +221,8 @@ def summary(what: str, rows: Rows) -> dict[str, Any]:
     """Medians per contender, every round's figures, and the ratio to Collective in each round."""
     out: dict[str, Any] = {name: {"median": medians(found), "rounds": found} for name, found in rows.items()}
     for name in rows.keys() - {"collective"} if "collective" in rows else ():
-        for key in (PROCESSOR[what], *HEADLINES[what]):
-            less = what in LESS_IS_BETTER or key == PROCESSOR[what]
+        for key in (*PROCESSOR[what], *HEADLINES[what]):
+            less = what in LESS_IS_BETTER or key in PROCESSOR[what]
             pairs = zip(rows["collective"], rows[name], strict=True)
             ratios = [ratio(float(mine[key]), float(theirs[key]), less) for mine, theirs in pairs]
             out[name].setdefault("collective_is_times_better", {})[key] = {
