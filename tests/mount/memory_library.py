@@ -64,13 +64,13 @@ def pattern_bytes(seed: int, size_bytes: int) -> bytes:
 
 
 class MemoryNames:
-    """Directories, files and links; `seal` makes a directory one whose key has not arrived."""
+    """Directories, files and links; `make_unreadable` makes a directory one whose key has not arrived."""
 
     def __init__(self) -> None:
         self._nodes: dict[int, MemoryNode] = {ROOT_INO: MemoryNode(ROOT_INO, stat.S_IFDIR | 0o755, link_count=2)}
         self._children: dict[int, dict[bytes, int]] = {ROOT_INO: {}}
         self._contents: dict[int, MemoryInline | MemoryReference] = {}
-        self._encrypted: set[int] = set()
+        self._unreadable: set[int] = set()
         self._last_ino = ROOT_INO
         self._counter = 1
         self.bytes_of: dict[bytes, bytes] = {}
@@ -140,7 +140,7 @@ class MemoryNames:
         self._counter += 1
 
     def make_unreadable(self, ino: int) -> None:
-        self._encrypted.add(ino)
+        self._unreadable.add(ino)
         self._counter += 1
 
     def _set_content(self, ino: int, data: bytes, version: int) -> None:
@@ -166,7 +166,7 @@ class MemoryNames:
     def _check_readable(self, ino: int) -> None:
         if self.broken is not None:
             raise self.broken
-        if ino in self._encrypted:
+        if ino in self._unreadable:
             raise Refused("the key has not arrived")
 
 

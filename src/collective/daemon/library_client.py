@@ -77,7 +77,7 @@ class ReadSide:
         """As `open`, where that needs no call."""
         return self.fetcher.open_at_once(reference)
 
-    def foresee(self, references: Sequence[VersionReference]) -> list[VersionReference]:
+    def prefetch(self, references: Sequence[VersionReference]) -> list[VersionReference]:
         """Programs will probably open these files of one folder soon: ask for their tickets and first bytes, many with
         one question. Returns those that lie where that is not possible."""
         references = [reference for reference in references if not self.fetcher.has_cached(reference)]
@@ -88,7 +88,7 @@ class ReadSide:
         by_holder: dict[str, list[bytes]] = defaultdict(list)
         for version_id, holder in holders.items():
             by_holder[holder].append(version_id)
-        asked = {holder for holder, versions in by_holder.items() if self.provider.foresee(holder, store_id, versions)}
+        asked = {holder for holder, versions in by_holder.items() if self.provider.prefetch(holder, store_id, versions)}
         return [reference for reference in references if holders.get(reference.version_id) not in asked]
 
 

@@ -172,7 +172,7 @@ OpenAtOnce = Callable[[Any], Source | None]
 """The same without waiting, if all that it needs was fetched ahead."""
 MayRead = Callable[[Any], bool]
 """Takes such a reference: whether this home may read it now."""
-Foresee = Callable[[Sequence[Any]], Sequence[Any]]
+Prefetch = Callable[[Sequence[Any]], Sequence[Any]]
 """Takes such references: programs will probably open these soon. All that `OpenAtOnce` needs, and their first bytes,
 are fetched ahead, but for those that are returned."""
 

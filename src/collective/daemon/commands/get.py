@@ -165,7 +165,7 @@ class _Copy:
                         by_store[content.store_id].append(content)
         for references in by_store.values():
             if len(references) > 1:
-                self._side.foresee(references)
+                self._side.prefetch(references)
 
     async def _fetch(self, node: Node, target: Path, progress: Progress) -> None:
         async with self._gate:

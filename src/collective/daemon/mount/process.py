@@ -173,7 +173,7 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
                 changes=_changes(side, media_servers.changed),
                 writer=writer,
                 space=writer.space if writer is not None else lambda: _space(side),
-                foresee=side.foresee,
+                prefetch=side.prefetch,
                 open_at_once=open_at_once,
                 preparation=preparation,
                 may_read=lambda reference: _may_read(side, reference, parts.clock.wall()),

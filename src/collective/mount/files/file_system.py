@@ -21,9 +21,8 @@ from collective.mount.changes.tree_changes import TreeChanges
 from collective.mount.files.handles import DirectoryHandle, HandleTable, OpenInode
 from collective.mount.files.kernel_cache import MAXIMUM_CACHED, Entry, KernelCache, Stale
 from collective.mount.files.looked_up_again import LookedUpAgain
-from collective.mount.files.next_files import NextFiles, next_episode
 from collective.mount.files.open_files import OpenedFile, OpenFiles
-from collective.mount.files.visited_folders import VisitedFolders
+from collective.mount.files.prefetch import Prefetcher, has_chunks
 from collective.mount.library_interface import ListedNode, Names, Node, Preparation, Space, is_directory
 
 LISTING_BATCH = 1000
@@ -45,7 +44,7 @@ LOCK_LOOK_SECONDS, LONGEST_LOCK_LOOK_SECONDS = 0.02, 1.0
 XATTR_FAMILIES = (b"user.", b"trusted.")
 """Attributes that programs keep; `security.` and `system.` (ACLs) mean something to one machine's kernel only."""
 AnyNode = TypeVar("AnyNode", bound=ListedNode)
-READS_AFTER_SECONDS = 0.0003  # a program reads so soon after it opened a file: the next files are prepared after that
+READS_AFTER_SECONDS = 0.0003  # a program reads so soon after it opened a file: the next files are fetched after that
 
 
 async def _nothing_cached(stale: Stale) -> None:
@@ -78,12 +77,11 @@ class FileSystem:
         self._take_back = take_back
         self._preparation = preparation
         self.root_ino = view.root().ino
-        self._next_files = NextFiles(view, files.prepare)
-        self._visited_folders = VisitedFolders(view, files.foresee, files.prepare, now)
+        self._prefetcher = Prefetcher(view, files.unread, files.reader, now)
         self.again = LookedUpAgain(view, files, self.release)
         self._dropping: set[asyncio.Future[None]] = set()
         files.is_locked, files.on_kept = is_locked, self._renew_later
-        files.on_nearly_played = self._fetch_next_episode
+        files.on_nearly_played = self._prefetcher.nearly_played
         self._stood = (0, 0)  # an inode that was there, and the library's change counter then
         self._logs_made_here: set[int] = set()
         self._directories: HandleTable[DirectoryHandle] = HandleTable()
@@ -410,8 +408,8 @@ class FileSystem:
             node = await self._with_present_size(found or self._view.get(ino))
             opened = self._files.open(node, flags, kernel_size=self._kernel_cache.size_of(ino))
             entry = self._kernel_cache.name_of(ino)
-            if entry is not None and not opened.keep_cache:
-                asyncio.get_running_loop().call_later(READS_AFTER_SECONDS, self._look_ahead, *entry, ino)
+            if entry is not None and not opened.keep_cache and has_chunks(node):
+                asyncio.get_running_loop().call_later(READS_AFTER_SECONDS, self._prefetcher.opened, *entry, node)
             return opened
         node = self._changing().writable(ino)
         if flags & os.O_TRUNC and not is_directory(node):
@@ -431,16 +429,6 @@ class FileSystem:
             with suppress(NotFound):
                 return self._view.get(node.ino)
         return node
-
-    def _look_ahead(self, parent_ino: int, name: bytes, ino: int) -> None:
-        """A program opened a file to read it: prepare for those that it will open."""
-        in_order = self._next_files.opened(parent_ino, name, ino)
-        self._visited_folders.opened(parent_ino, name, in_order=in_order)
-
-    def _fetch_next_episode(self, ino: int) -> None:
-        """A player is in the last quarter of this file."""
-        if (node := next_episode(self._view, ino)) is not None:
-            self._files.fetch_edge(node)
 
     async def check_name(self, ino: int, *, to_write: bool) -> Node | None:
         """The kernel names an inode alone. If the name it knows that by stands for another one since (another mount or

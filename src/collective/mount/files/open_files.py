@@ -34,7 +34,6 @@ from collective.mount.writeback.dirty_files import DirtyFile
 from collective.mount.writeback.extents import BASE
 
 PAGE_BYTES = 4096
-FETCHED_AHEAD = 8  # first bytes of files that are to be opened, where each takes a question of its own
 SET_IDS = stat.S_ISUID | stat.S_ISGID
 WRITING_FLAGS = (os.O_WRONLY, os.O_RDWR)
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 0x01, 0x02, 0x10
@@ -70,7 +69,7 @@ class OpenFiles:
         wall_ns: Callable[[], int] = lambda: 0,
     ) -> None:
         self._view = view
-        self._reader = reader
+        self.reader = reader
         self._written = written
         self._wall_ns = wall_ns
         self._handles: HandleTable[FileHandle] = HandleTable()
@@ -115,7 +114,7 @@ class OpenFiles:
         opened = handle.opened
         if opened.content is not None and not flags & os.O_TRUNC:  # else it was cut off already, and nobody reads it
             try:
-                self._reader.check_right(opened.content.reference)
+                self.reader.check_right(opened.content.reference)
             except CollectiveError:
                 self.release(number)
                 raise
@@ -124,7 +123,7 @@ class OpenFiles:
             self._ends.opened(node.ino, node.size_bytes if kernel_size is None else kernel_size)
         keeps_cache = self._last_opened.opened(node.ino, opened.key)
         if opened.content is not None and not handle.writes and not keeps_cache:
-            self._reader.prepare(opened.content)
+            self.reader.prepare(opened.content)
         return OpenedFile(number, keeps_cache)
 
     def hold(self, node: Node, flags: int = os.O_RDONLY, *, by_root: bool = True) -> int:
@@ -159,29 +158,7 @@ class OpenFiles:
             self._leave(handle)
             raise
 
-    def prepare(self, nodes: Sequence[Node], ahead: int = 0) -> int:
-        """A program will probably open these files next: fetch their first bytes, unless the kernel may have them. How
-        many were taken: all, where that is one question, else a few beyond those that are `ahead` already."""
-        references = [self._unread(node) for node in nodes]
-        wanted = [reference for reference in references if reference is not None]
-        left = self._reader.foresee(wanted) if wanted else ()
-        room = max(0, FETCHED_AHEAD - ahead)
-        for reference in left[:room]:
-            self._reader.fetch_beginning(reference)
-        return len(nodes) if len(left) <= room else references.index(left[room])
-
-    def fetch_edge(self, node: Node) -> None:
-        """A player will open this file soon."""
-        if (reference := self._unread(node)) is not None:
-            self._reader.fetch_edge(reference)
-
-    def foresee(self, nodes: Sequence[Node]) -> None:
-        """A program will probably open many of these files, in whatever order."""
-        references = [reference for node in nodes if (reference := self._unread(node)) is not None]
-        if references:
-            self._reader.foresee(references)
-
-    def _unread(self, node: Node) -> ContentReference | None:
+    def unread(self, node: Node) -> ContentReference | None:
         """The library's content of a file that was not read here lately, if it lies in chunks."""
         if not stat.S_ISREG(node.mode) or node.ino in self._open:
             return None
@@ -203,7 +180,7 @@ class OpenFiles:
         if opened.handles:
             return
         if opened.content is not None:
-            self._reader.close(opened.content)
+            self.reader.close(opened.content)
         self._closing.pop(opened.ino, None)
         self._kept.discard(opened.ino)
         del self._open[opened.ino]
@@ -308,7 +285,7 @@ class OpenFiles:
         if is_inline(contents):
             opened.inline = contents.data
         else:
-            opened.content = self._reader.open(contents)
+            opened.content = self.reader.open(contents)
         if opened.key is None:
             pass  # `open` looks whether the kernel's pages are of this one
         elif opened.seen == CHANGED_HERE:
@@ -317,7 +294,7 @@ class OpenFiles:
             self._last_opened.replaced(opened.ino)
         opened.key = key
         if before is not None:
-            self._reader.close(before)
+            self.reader.close(before)
 
     # ------------------------------------------------------------------ reading
 
@@ -339,9 +316,9 @@ class OpenFiles:
     async def _read_base(self, opened: OpenInode, offset: int, length: int) -> bytes | memoryview:
         if opened.content is None:
             return opened.inline[offset : offset + length]
-        if offset >= opened.content.last_quarter and self._reader.is_nearly_played(opened.content):
+        if offset >= opened.content.last_quarter and self.reader.is_nearly_played(opened.content):
             self.on_nearly_played(opened.ino)
-        return await self._reader.read(opened.content, offset, length)
+        return await self.reader.read(opened.content, offset, length)
 
     async def _read_dirty(self, opened: OpenInode, dirty: DirtyFile, offset: int, length: int) -> bytes | memoryview:
         assert self._written is not None
@@ -364,7 +341,7 @@ class OpenFiles:
             if content is None:
                 data: bytes | memoryview = inline[piece.start : piece.end]
             else:
-                data = await self._reader.read(content, piece.start, piece.end - piece.start)
+                data = await self.reader.read(content, piece.start, piece.end - piece.start)
             whole[piece.start - offset : piece.end - offset] = data
         return memoryview(whole)
 

@@ -44,7 +44,7 @@ from collective.mount.kernel.mount_point import (
 )
 from collective.mount.kernel.preallocation import Preallocation
 from collective.mount.kernel.request_loop import DeviceWatch, Turns
-from collective.mount.library_interface import Foresee, MayRead, Names, OpenAtOnce, OpenSource, Preparation, Space
+from collective.mount.library_interface import MayRead, Names, OpenAtOnce, OpenSource, Prefetch, Preparation, Space
 from collective.mount.read.reader import ContentReader
 from collective.mount.settings import MountSettings
 from collective.mount.writer import Writer
@@ -64,7 +64,7 @@ async def run_mount(
     changes: AsyncIterator[object] | None = None,
     space: Callable[[], Space] = Space,
     writer: Writer | None = None,
-    foresee: Foresee = lambda references: references,
+    prefetch: Prefetch = lambda references: references,
     open_at_once: OpenAtOnce = lambda reference: None,
     preparation: Preparation | None = None,
     may_read: MayRead = lambda reference: True,
@@ -82,7 +82,7 @@ async def run_mount(
     now = asyncio.get_running_loop().time
     with await asyncio.to_thread(Mountpoint, settings.mountpoint, allow_other=settings.allow_other) as mountpoint:
         async with (
-            ContentReader(open_source, settings, observer, foresee, open_at_once, may_read) as reader,
+            ContentReader(open_source, settings, observer, prefetch, open_at_once, may_read) as reader,
             AsyncExitStack() as stack,
         ):
             note = partial(_note, names.root().ino, observer)

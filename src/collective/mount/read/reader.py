@@ -19,7 +19,7 @@ from collective.core.errors import CollectiveError, Refused, Unreachable
 from collective.core.layout import SEGMENT_BYTES
 from collective.core.observe import Observer
 from collective.core.sizes import MIB
-from collective.mount.library_interface import ContentReference, Foresee, MayRead, OpenAtOnce, OpenSource, Source
+from collective.mount.library_interface import ContentReference, MayRead, OpenAtOnce, OpenSource, Prefetch, Source
 from collective.mount.read.blocks import Blocks
 from collective.mount.read.cache import Slot, SlotCache, segment_mask
 from collective.mount.read.contents import Content, ContentTable
@@ -44,11 +44,11 @@ class ContentReader:
         open_source: OpenSource,
         settings: MountSettings,
         observer: Observer,
-        foresee: Foresee = lambda references: references,
+        prefetch: Prefetch = lambda references: references,
         open_at_once: OpenAtOnce = lambda reference: None,
         may_read: MayRead = lambda reference: True,
     ) -> None:
-        self.foresee = foresee
+        self.prefetch = prefetch
         self._open_source = open_source
         self._open_at_once = open_at_once
         self._may_read = may_read

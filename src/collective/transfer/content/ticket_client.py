@@ -86,7 +86,7 @@ class RpcTicketProvider:
         connections = self._coordinators.connections
         return None if connections is None else connections.opened(str(FederatedAddress("coord", domain)))
 
-    def foresee(self, holder_domain: str, store_id: bytes, version_ids: Sequence[bytes]) -> bool:
+    def prefetch(self, holder_domain: str, store_id: bytes, version_ids: Sequence[bytes]) -> bool:
         """Programs will probably open these: ask for their tickets and first bytes ahead. False: the home is far, where
         many at once would keep other answers waiting, or too old for it."""
         connection = self._connection(holder_domain)

@@ -15,14 +15,14 @@ def test_each_file_is_asked_for_where_it_lies() -> None:
     files = [VersionReference(b"store", b"%d" % number, 1, (), b"key") for number in range(1, 6)]
     asked: dict[str, list[bytes]] = {}
 
-    def foresee(holder: str, store_id: bytes, versions: list[bytes]) -> bool:
+    def prefetch(holder: str, store_id: bytes, versions: list[bytes]) -> bool:
         asked[holder] = versions
         return holder != "far"
 
     side: Any = SimpleNamespace(
         reader=SimpleNamespace(first_holders=lambda store_id, versions: lies_at),
-        provider=SimpleNamespace(foresee=foresee),
+        provider=SimpleNamespace(prefetch=prefetch),
         fetcher=SimpleNamespace(has_cached=lambda reference: False),
     )
-    assert ReadSide.foresee(side, files) == [files[0], files[2], files[3]]
+    assert ReadSide.prefetch(side, files) == [files[0], files[2], files[3]]
     assert asked == {"far": [b"1", b"3"], "near": [b"2"], "beside": [b"5"]}

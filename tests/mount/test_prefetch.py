@@ -1,0 +1,320 @@
+"""Which files are fetched ahead while a program looks through a folder, from a home that is near or distant."""
+
+from __future__ import annotations
+
+import asyncio
+import os
+import random
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager
+from pathlib import Path
+from typing import Any, cast
+
+import pytest
+from memory_library import ROOT_INO, MemoryNames, MemorySources, pattern_bytes, until
+
+from collective.core.observe import Observer
+from collective.core.sizes import KIB, MIB
+from collective.mount.files import prefetch
+from collective.mount.files.open_files import OpenFiles
+from collective.mount.files.prefetch import (
+    DISTANT_IN_ORDER,
+    DISTANT_LAST,
+    DISTANT_STEP,
+    FIRST_WITHOUT_ORDER,
+    MOST_IN_ORDER,
+    MOST_LOOKED_AT,
+    MOST_WITHOUT_ORDER,
+    PAGE,
+    Prefetcher,
+)
+from collective.mount.read.reader import EDGE_BYTES, ContentReader
+from collective.mount.settings import MountSettings
+
+COUNT = 40
+CONTENT = bytes(5 * KIB)
+BOTH_HOMES = pytest.mark.parametrize("distant", [False, True], ids=["near", "distant"])
+
+
+class Folder:
+    """Files by number. It stands for the reader too: `fetched` has the numbers that were asked for, each once and in
+    that order, `calls` how many new ones each call named; `listed` how many entries each listing could have."""
+
+    def __init__(
+        self, names: MemoryNames, made: Iterable[int] = range(COUNT), *, distant: bool = False, name: str = "{:05}"
+    ) -> None:
+        self.names, self.pattern = names, name
+        self.ino_of = {number: names.make_file(self.name(number), CONTENT) for number in made}
+        self.numbers = {self.version(ino): number for number, ino in self.ino_of.items()}
+        self.distant = set(self.ino_of) if distant else set()
+        self.opened: set[int] = set()
+        self.fetched: list[int] = []
+        self.calls: list[int] = []
+        self.listed: list[int] = []
+        self.time = 0.0
+        self.prefetcher = Prefetcher(cast(Any, self), self.unread, cast(Any, self), lambda: self.time)
+
+    def name(self, number: int) -> bytes:
+        return self.pattern.format(number).encode()
+
+    def version(self, ino: int) -> bytes:
+        return self.names.content(self.names.get(ino)).version_id
+
+    def list(self, ino: int, after: bytes, limit: int) -> Any:
+        self.listed.append(limit)
+        return self.names.list(ino, after, limit)
+
+    def unread(self, node: Any) -> Any:
+        return None if node.ino in self.opened else self.names.content(node)
+
+    def prefetch(self, contents: Sequence[Any]) -> Sequence[Any]:
+        numbers = [self.numbers[content.version_id] for content in contents]
+        self.note([number for number in numbers if number not in self.distant])
+        return [content for content, number in zip(contents, numbers, strict=True) if number in self.distant]
+
+    def fetch_beginning(self, content: Any) -> None:
+        self.note([self.numbers[content.version_id]])
+
+    def note(self, numbers: Sequence[int]) -> None:
+        assert not self.opened & {self.ino_of[number] for number in numbers}
+        if new := [number for number in numbers if number not in self.fetched]:
+            self.fetched += new
+            self.calls.append(len(new))
+
+    def open(self, number: int) -> bool:
+        """Whether it was fetched before."""
+        was_fetched, ino = number in self.fetched, self.ino_of[number]
+        self.opened.add(ino)
+        self.prefetcher.opened(ROOT_INO, self.name(number), self.names.get(ino))
+        return was_fetched
+
+    def misses(self, numbers: Iterable[int]) -> int:
+        return sum(not self.open(number) for number in numbers)
+
+
+def shuffled(count: int, seed: int) -> list[int]:
+    return random.Random(seed).sample(range(count), count)
+
+
+# ------------------------------------------------------------ in an order
+
+
+@BOTH_HOMES
+@pytest.mark.parametrize("step", [1, 2, 3])
+def test_a_folder_looked_through_by_name(names: MemoryNames, step: int, distant: bool) -> None:
+    """All but the first few files are fetched before they are opened, and never many ahead."""
+    folder = Folder(names, distant=distant)
+    for number in range(0, COUNT, step):
+        assert folder.open(number) or number < 2 * step + (step > 2) * step
+        assert max(folder.fetched, default=0) <= number + (DISTANT_IN_ORDER if distant else MOST_IN_ORDER)
+    assert folder.fetched == sorted(folder.fetched)
+    assert folder.fetched[-1] == COUNT - 1
+
+
+def test_more_with_each_file_then_many_together(names: MemoryNames) -> None:
+    folder = Folder(names, range(200))
+    folder.misses(range(150))
+    assert sum(folder.calls[:4]) < MOST_IN_ORDER
+    assert set(folder.calls[5:]) == {MOST_IN_ORDER // 3 + 1}
+
+
+def test_a_large_folder_by_name(names: MemoryNames) -> None:
+    """Each page of it is listed once."""
+    folder = Folder(names, range(2000))
+    assert folder.misses(range(2000)) == 2
+    assert len(folder.listed) == 2000 // PAGE + 1
+
+
+@BOTH_HOMES
+def test_threads_that_overtake_each_other(names: MemoryNames, distant: bool) -> None:
+    """Media servers look into several files at a time, nearly by name."""
+    folder, draw = Folder(names, range(400), distant=distant), random.Random(1)
+    assert folder.misses(sorted(range(400), key=lambda number: number + 4 * draw.random())) <= 20
+
+
+@BOTH_HOMES
+@pytest.mark.parametrize("order", [range(30), shuffled(30, 2)], ids=["by name", "in no order"])
+def test_files_of_other_kinds_are_left_out(names: MemoryNames, order: Sequence[int], distant: bool) -> None:
+    """A media server that opens the films alone gets no poster fetched: `Folder` would not know its number."""
+    folder = Folder(names, range(30), distant=distant, name="{:02}.MKV")
+    for number in range(30):
+        for kind in (b"-poster.jpg", b".nfo", b".srt"):
+            names.make_file(b"%02d%s" % (number, kind), CONTENT)
+    assert folder.misses(order) <= (2 if order == range(30) else 18)
+
+
+@BOTH_HOMES
+@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("backwards", [False, True])
+def test_a_folder_looked_through_as_its_files_were_made(
+    names: MemoryNames, backwards: bool, seed: int, distant: bool
+) -> None:
+    """`cp -r` goes by inode numbers; programs that show what is new begin with the last."""
+    made = shuffled(COUNT, seed)
+    assert Folder(names, made, distant=distant).misses(made[::-1] if backwards else made) <= 8
+
+
+@BOTH_HOMES
+def test_a_folder_looked_through_from_its_last_name(names: MemoryNames, distant: bool) -> None:
+    assert Folder(names, shuffled(COUNT, 2), distant=distant).misses(reversed(range(COUNT))) <= 8
+
+
+@pytest.mark.parametrize(("most", "step", "times"), [(200, 1, 1), (199, 1, 6), (200, 9, 3)])
+def test_a_folder_is_seldom_sorted(
+    names: MemoryNames, monkeypatch: pytest.MonkeyPatch, most: int, step: int, times: int
+) -> None:
+    """Once; where it is too large, or a program opens a file here and there, again when twice as many followed."""
+    monkeypatch.setattr(prefetch, "MOST_SORTED", most)
+    made = shuffled(200, 1)
+    folder = Folder(names, made, distant=True)
+    folder.misses(made[::step])
+    assert 1 <= folder.listed.count(most + 1) <= times + 2  # three names in a row may descend by chance
+
+
+def test_near_and_distant_homes_in_one_folder(names: MemoryNames) -> None:
+    """The files of the one come together, those of the other when they are among the next few."""
+    folder = Folder(names, range(100))
+    folder.distant = set(range(0, 100, 2))
+    assert folder.misses(range(50)) == 2
+    ahead = {number for number in folder.fetched if number >= 50}
+    assert ahead & folder.distant == set(range(50, 50 + DISTANT_IN_ORDER, 2))
+    assert max(ahead) > 50 + DISTANT_IN_ORDER
+
+
+# ------------------------------------------------------------ in no order
+
+
+@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("count", [1, 5, 40, 300])
+def test_a_folder_looked_through_in_no_order(names: MemoryNames, seed: int, count: int) -> None:
+    """Most files are fetched before they are opened."""
+    assert Folder(names, range(count)).misses(shuffled(count, seed)) <= count * 0.2 + 20
+
+
+def test_files_here_and_there_in_a_large_folder(names: MemoryNames) -> None:
+    """Few are fetched in vain, and the folder is seldom listed; again once files follow each other."""
+    folder, draw = Folder(names, range(5000)), random.Random(1)
+    folder.misses(draw.randrange(5000) for _ in range(400))
+    assert len(folder.fetched) < MOST_WITHOUT_ORDER + FIRST_WITHOUT_ORDER
+    assert len(folder.listed) < 25
+    assert folder.misses(number for number in range(3000, 3100) if folder.ino_of[number] not in folder.opened) <= 12
+
+
+def test_a_few_files_fetch_nothing(names: MemoryNames) -> None:
+    """Nor does the same file again and again, or the same folder a while later."""
+    folder = Folder(names, range(100))
+    folder.misses((3, 3, 3, 3, 50, 7))
+    folder.time = 1000.0
+    folder.open(29)
+    assert folder.fetched == []
+
+
+@pytest.mark.parametrize("seed", range(10))
+def test_the_last_files_of_a_distant_home_come_ahead(names: MemoryNames, seed: int) -> None:
+    """A few with each file that is opened."""
+    folder, hits = Folder(names, range(80), distant=True), 0
+    for number in shuffled(80, seed):
+        before = len(folder.fetched)
+        hits += folder.open(number)
+        assert len(folder.fetched) - before <= max(DISTANT_STEP, DISTANT_IN_ORDER)  # some follow each other by chance
+    assert hits >= 30
+
+
+def test_a_distant_home_is_not_asked_for_many_in_no_order(names: MemoryNames) -> None:
+    """Most would leave the cache before they are read."""
+    folder = Folder(names, range(1000), distant=True)
+    folder.misses(shuffled(1000, 1)[: 1000 - 2 * DISTANT_LAST])
+    assert len(folder.fetched) <= DISTANT_IN_ORDER
+
+
+def test_another_kind_of_file_joins_in(names: MemoryNames) -> None:
+    """Those that the plan had passed are fetched too."""
+    folder = Folder(names, range(60), name="{:02}.jpg")
+    for number in range(1, 60, 2):
+        names.remove(folder.name(number))
+        folder.ino_of[number] = names.make_file(b"%02d.raw" % number, CONTENT)
+        folder.numbers[folder.version(folder.ino_of[number])] = number
+    folder.misses(2 * number for number in shuffled(30, 3))
+    folder.pattern = "{:02}.raw"
+    assert folder.misses(2 * number + 1 for number in shuffled(30, 4)) <= 12
+
+
+# ------------------------------------------------------------ what gets in the way
+
+
+def test_an_open_looks_at_few_entries(names: MemoryNames) -> None:
+    """Two films among thousands of small files."""
+    folder = Folder(names, (0, 1))
+    for number in range(2, 5000):
+        names.make_file(folder.name(number), b"small")
+    folder.misses((0, 1))
+    assert sum(folder.listed) <= MOST_LOOKED_AT + PAGE
+
+
+@BOTH_HOMES
+@pytest.mark.parametrize("seed", range(10))
+def test_any_order_and_files_that_go(names: MemoryNames, seed: int, distant: bool) -> None:
+    """The plan may name files that were removed since."""
+    folder, draw = Folder(names, distant=distant), random.Random(seed)
+    there, number = set(range(COUNT)), 0
+    for _ in range(200):
+        if draw.random() < 0.1 and number in there:
+            there.discard(number)
+            names.remove(folder.name(number))
+        number = draw.choice([number + 1, number + 1, number + 2, draw.randrange(COUNT)]) % COUNT
+        if number in there:
+            folder.open(number)
+    assert folder.fetched
+
+
+def test_a_folder_that_cannot_be_read_any_more(names: MemoryNames) -> None:
+    folder = Folder(names)
+    nodes = [names.get(folder.ino_of[number]) for number in range(20)]
+    names.make_unreadable(ROOT_INO)
+    for number, node in enumerate(nodes):
+        folder.prefetcher.opened(ROOT_INO, folder.name(number), node)
+    assert folder.fetched == []
+
+
+# ------------------------------------------------------------ with a reader
+
+
+async def test_copying_a_folder_through_the_kernel(
+    mounted: Callable[..., AbstractAsyncContextManager[Path]], names: MemoryNames, sources: MemorySources
+) -> None:
+    """The files after those that were read are asked for, once, and nothing when they are read again."""
+    for number in range(COUNT):
+        names.make_file(b"%04d" % number, pattern_bytes(number, 20 * KIB))
+
+    def read(first: int, last: int) -> None:
+        for number in range(first, last):
+            assert (directory / os.fsdecode(b"%04d" % number)).read_bytes() == pattern_bytes(number, 20 * KIB)
+
+    async with mounted() as directory:
+        await asyncio.to_thread(read, 0, 10)
+        await until(lambda: 10 + DISTANT_IN_ORDER // 2 <= sources.opened <= 10 + DISTANT_IN_ORDER)
+        await asyncio.to_thread(read, 10, COUNT)
+        await asyncio.to_thread(read, 0, COUNT)
+        assert sources.opened == COUNT
+
+
+async def test_the_next_episode_comes_in_the_last_quarter(
+    names: MemoryNames, sources: MemorySources, observer: Observer, tmp_path: Path
+) -> None:
+    """Its beginning alone, once, and whatever else lies between the two."""
+    size = 40 * MIB
+    first = names.make_file(b"S01E01.mkv", pattern_bytes(1, size))
+    names.make_file(b"S01E01.srt", pattern_bytes(2, MIB))
+    names.make_file(b"S01E02.mkv", pattern_bytes(3, size))
+    settings = MountSettings(tmp_path, has_disk_cache=True)
+    async with ContentReader(sources.open, settings, observer) as reader:
+        files = OpenFiles(names, reader)
+        files.on_nearly_played = Prefetcher(names, files.unread, reader, lambda: 0.0).nearly_played
+        handle = files.open(names.get(first), os.O_RDONLY).handle
+        for offset in range(0, size * 3 // 4, MIB):
+            await files.read(handle, offset, MIB)
+        assert sources.opened == 1
+        for offset in range(size * 3 // 4, size, MIB):
+            await files.read(handle, offset, MIB)
+        await until(lambda: sources.filled_bytes == size + EDGE_BYTES)
+        assert sources.opened == 2
