@@ -384,7 +384,7 @@ async def test_whoever_changes_a_directory_recalls_it_first(coordinator: Coordin
 async def test_a_promised_change_is_made_all_the_same(
     coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """An compare-and-set change gives up on a holder that does not answer, a replay goes on after a term."""
+    """A compare-and-set change gives up on a holder that does not answer, a replay goes on after a term."""
     monkeypatch.setattr(serve_leases, "COMPARE_AND_SET_WAIT_SECONDS", 0.5)
     await coordinator.start()
     first, _, _ = await coordinator.mount()

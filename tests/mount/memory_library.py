@@ -6,9 +6,9 @@ import asyncio
 import stat
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
-from dataclasses import dataclass, replace
 from hashlib import blake2b
 
+from collective.catalog.models import Inline, Node, VersionReference
 from collective.core.errors import CollectiveError, NotFound, Refused
 from collective.core.layout import CHUNK_SIZE_BYTES, INLINE_LIMIT_BYTES, SEGMENT_BYTES, VersionLayout
 
@@ -16,35 +16,8 @@ ROOT_INO = 7 << 40 | 1
 MTIME = 1_700_000_000_123_456_789
 
 
-@dataclass(frozen=True)
-class MemoryNode:
-    ino: int
-    mode: int
-    size_bytes: int = 0
-    link_count: int = 1
-    uid: int = 0
-    gid: int = 0
-    rdev: int = 0
-    mtime_ns: int = MTIME
-    ctime_ns: int = MTIME
-    atime_ns: int = MTIME
-    symlink_target: bytes = b""
-    hole_bytes: int = 0
-
-    def without_name(self) -> MemoryNode:
-        return replace(self, link_count=0)
-
-
-@dataclass(frozen=True)
-class MemoryInline:
-    data: bytes
-
-
-@dataclass(frozen=True)
-class MemoryReference:
-    store_id: bytes
-    version_id: bytes
-    size_bytes: int
+def memory_node(ino: int, mode: int, size_bytes: int = 0, link_count: int = 1, symlink_target: bytes = b"") -> Node:
+    return Node(ino, mode, 0, 0, size_bytes, MTIME, MTIME, MTIME, link_count, symlink_target, None, ino, "")
 
 
 async def until(condition: Callable[[], object]) -> None:
@@ -67,9 +40,9 @@ class MemoryNames:
     """Directories, files and links; `make_unreadable` makes a directory one whose key has not arrived."""
 
     def __init__(self) -> None:
-        self._nodes: dict[int, MemoryNode] = {ROOT_INO: MemoryNode(ROOT_INO, stat.S_IFDIR | 0o755, link_count=2)}
+        self._nodes: dict[int, Node] = {ROOT_INO: memory_node(ROOT_INO, stat.S_IFDIR | 0o755, link_count=2)}
         self._children: dict[int, dict[bytes, int]] = {ROOT_INO: {}}
-        self._contents: dict[int, MemoryInline | MemoryReference] = {}
+        self._contents: dict[int, Inline | VersionReference] = {}
         self._unreadable: set[int] = set()
         self._last_ino = ROOT_INO
         self._counter = 1
@@ -78,10 +51,10 @@ class MemoryNames:
 
     # what the mount asks
 
-    def root(self) -> MemoryNode:
+    def root(self) -> Node:
         return self._nodes[ROOT_INO]
 
-    def get(self, ino: int) -> MemoryNode:
+    def get(self, ino: int) -> Node:
         if self.broken is not None:
             raise self.broken
         try:
@@ -89,7 +62,7 @@ class MemoryNames:
         except KeyError:
             raise NotFound(f"no inode {ino}") from None
 
-    def lookup(self, parent_ino: int, name: bytes) -> MemoryNode:
+    def lookup(self, parent_ino: int, name: bytes) -> Node:
         self._check_readable(parent_ino)
         try:
             return self.get(self._children[parent_ino][name])
@@ -99,13 +72,13 @@ class MemoryNames:
     def parent(self, ino: int) -> int:
         return next(parent for parent, children in self._children.items() if ino in children.values())
 
-    def list(self, ino: int, after: bytes = b"", limit: int = 1000) -> Sequence[tuple[bytes, MemoryNode]]:
+    def list(self, ino: int, after: bytes = b"", limit: int = 1000) -> Sequence[tuple[bytes, Node]]:
         self._check_readable(ino)
         names = sorted(self._children[ino])
         start = bisect_right(names, after) if after else 0
         return [(name, self._nodes[self._children[ino][name]]) for name in names[start : start + limit]]
 
-    def content(self, node: MemoryNode) -> MemoryInline | MemoryReference:
+    def content(self, node: Node) -> Inline | VersionReference:
         return self._contents[node.ino]
 
     def xattrs(self, ino: int) -> dict[bytes, bytes]:
@@ -118,21 +91,21 @@ class MemoryNames:
     # what tests do
 
     def make_directory(self, name: bytes, parent: int = ROOT_INO) -> int:
-        return self._add(name, parent, MemoryNode(self._next_ino(), stat.S_IFDIR | 0o755, link_count=2))
+        return self._add(name, parent, memory_node(self._next_ino(), stat.S_IFDIR | 0o755, link_count=2))
 
     def make_link(self, name: bytes, target: bytes, parent: int = ROOT_INO) -> int:
-        node = MemoryNode(self._next_ino(), stat.S_IFLNK | 0o777, len(target), symlink_target=target)
+        node = memory_node(self._next_ino(), stat.S_IFLNK | 0o777, len(target), symlink_target=target)
         return self._add(name, parent, node)
 
     def make_file(self, name: bytes, data: bytes, parent: int = ROOT_INO) -> int:
-        node = MemoryNode(self._next_ino(), stat.S_IFREG | 0o644, len(data))
+        node = memory_node(self._next_ino(), stat.S_IFREG | 0o644, len(data))
         self._set_content(node.ino, data, version=1)
         return self._add(name, parent, node)
 
     def replace_content(self, ino: int, data: bytes, version: int) -> None:
         self._set_content(ino, data, version)
         node = self._nodes[ino]
-        self._nodes[ino] = replace(node, size_bytes=len(data), mtime_ns=node.mtime_ns + version)
+        self._nodes[ino] = node._replace(size_bytes=len(data), mtime_ns=node.mtime_ns + version)
         self._counter += 1
 
     def remove(self, name: bytes, parent: int = ROOT_INO) -> None:
@@ -145,13 +118,13 @@ class MemoryNames:
 
     def _set_content(self, ino: int, data: bytes, version: int) -> None:
         if len(data) <= INLINE_LIMIT_BYTES:
-            self._contents[ino] = MemoryInline(data)
+            self._contents[ino] = Inline(data)
             return
         version_id = ino.to_bytes(8, "big") + version.to_bytes(8, "big")
         self.bytes_of[version_id] = data
-        self._contents[ino] = MemoryReference(b"store", version_id, len(data))
+        self._contents[ino] = VersionReference(b"store", version_id, len(data), (), b"key")
 
-    def _add(self, name: bytes, parent: int, node: MemoryNode) -> int:
+    def _add(self, name: bytes, parent: int, node: Node) -> int:
         self._nodes[node.ino] = node
         self._children[parent][name] = node.ino
         if stat.S_ISDIR(node.mode):
@@ -184,10 +157,10 @@ class MemorySources:
         self.latency_seconds = 0.0
         self.opened = self.closed = 0
 
-    async def open(self, reference: MemoryReference) -> MemorySource:
+    async def open(self, reference: VersionReference) -> MemorySource:
         return self.open_now(reference)
 
-    def open_now(self, reference: MemoryReference) -> MemorySource:
+    def open_now(self, reference: VersionReference) -> MemorySource:
         self.opened += 1
         data = self._names.bytes_of[reference.version_id]
         return MemorySource(self, data, VersionLayout(len(data), self._chunk_size_bytes))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from dataclasses import replace
 from math import inf
 
 import pytest
@@ -159,7 +158,7 @@ def test_a_name_that_became_another_files_is_doubted_while_it_is_known(names: Me
 def test_files_that_are_replaced_for_ever_take_no_memory(names: MemoryNames) -> None:
     cache, node = KernelCache(names, 5.0), names.get(names.make_file(b"poster", b"1"))
     for number in range(2 * MOST_REPLACED):
-        cache.add(replace(node, ino=10_000 + number), 0.0, ROOT_INO, b"poster")
+        cache.add(node._replace(ino=10_000 + number), 0.0, ROOT_INO, b"poster")
     assert stale(cache, 10.0) == []
     assert sum(cache.name_of(10_000 + number) is not None for number in range(2 * MOST_REPLACED)) == 0
 

@@ -29,9 +29,9 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 from support.laws import some_of
 
+from collective.catalog.models import Node
 from collective.core.errors import CollectiveError, codes_of
 from collective.mount.changes.operations import AttributeChange, NewInode
-from collective.mount.library_interface import Node
 
 OPERATIONS = int(os.environ.get("COLLECTIVE_MODEL_OPERATIONS", some_of(2000)))
 STEPS = 100

@@ -7,8 +7,9 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
-from memory_library import MemoryNames, MemoryReference, MemorySource, MemorySources, pattern_bytes, until
+from memory_library import MemoryNames, MemorySource, MemorySources, pattern_bytes, until
 
+from collective.catalog.models import VersionReference
 from collective.core.errors import Corrupt, Unreachable
 from collective.core.sizes import KIB, MIB
 from collective.mount.read.reader import ContentReader
@@ -18,14 +19,14 @@ SIZE = 40 * MIB + 12_345
 
 
 @pytest.fixture
-def film(names: MemoryNames) -> MemoryReference:
+def film(names: MemoryNames) -> VersionReference:
     reference = names.content(names.get(names.make_file(b"film", pattern_bytes(1, SIZE))))
-    assert isinstance(reference, MemoryReference)
+    assert isinstance(reference, VersionReference)
     return reference
 
 
 @pytest.fixture
-def data(names: MemoryNames, film: MemoryReference) -> bytes:
+def data(names: MemoryNames, film: VersionReference) -> bytes:
     return names.bytes_of[film.version_id]
 
 
@@ -51,7 +52,7 @@ def short_way(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 async def test_a_sequential_read_is_whole_and_fetches_nothing_twice(
-    reader: ContentReader, film: MemoryReference, data: bytes, sources: MemorySources
+    reader: ContentReader, film: VersionReference, data: bytes, sources: MemorySources
 ) -> None:
     content = reader.open(film)
     got = b"".join([bytes(await reader.read(content, offset, 100_000)) for offset in range(0, SIZE, 100_000)])
@@ -62,7 +63,7 @@ async def test_a_sequential_read_is_whole_and_fetches_nothing_twice(
 
 @pytest.mark.parametrize("length", [32 * KIB, 128 * KIB, 200_000, MIB])
 async def test_a_beginning_that_was_fetched_before_is_not_fetched_again(
-    reader: ContentReader, film: MemoryReference, data: bytes, sources: MemorySources, short_way: None, length: int
+    reader: ContentReader, film: VersionReference, data: bytes, sources: MemorySources, short_way: None, length: int
 ) -> None:
     """Whether the program then looks at the beginning alone, as media servers do, or copies the file."""
 
@@ -90,7 +91,7 @@ async def quick_reader(
 
 @pytest.mark.parametrize("length", [16 * KIB, 128 * KIB, MIB])
 async def test_the_first_bytes_are_asked_for_when_a_file_is_opened(
-    quick_reader: ContentReader, film: MemoryReference, data: bytes, sources: MemorySources, length: int
+    quick_reader: ContentReader, film: VersionReference, data: bytes, sources: MemorySources, length: int
 ) -> None:
     """Once: what is read meanwhile waits for them."""
     sources.gate.clear()
@@ -127,7 +128,7 @@ async def test_as_much_is_fetched_before_as_the_last_program_read(
 
 
 async def test_an_unmount_does_not_wait_for_first_bytes(
-    film: MemoryReference, sources: MemorySources, observer: object, tmp_path: Path, short_way: None
+    film: VersionReference, sources: MemorySources, observer: object, tmp_path: Path, short_way: None
 ) -> None:
     sources.gate.clear()
     settings = MountSettings(tmp_path)
@@ -144,7 +145,7 @@ async def test_a_dozen_folders_can_be_copied_at_once(
 ) -> None:
     """What was fetched ahead in one is still there when its turn comes."""
     files = [names.get(names.make_file(b"%d" % number, pattern_bytes(number, 130 * KIB))) for number in range(12 * 8)]
-    references = [reference for file in files if isinstance(reference := names.content(file), MemoryReference)]
+    references = [reference for file in files if isinstance(reference := names.content(file), VersionReference)]
     async with ContentReader(sources.open, MountSettings(tmp_path), observer) as reader:  # type: ignore[arg-type]
         for reference in references:
             reader.fetch_beginning(reference)
@@ -155,7 +156,7 @@ async def test_a_dozen_folders_can_be_copied_at_once(
 
 
 async def test_a_random_read_fetches_its_segments_only(
-    reader: ContentReader, film: MemoryReference, data: bytes, sources: MemorySources
+    reader: ContentReader, film: VersionReference, data: bytes, sources: MemorySources
 ) -> None:
     content = reader.open(film)
     offset = 17 * MIB + 70_000
@@ -163,13 +164,13 @@ async def test_a_random_read_fetches_its_segments_only(
     assert sources.filled_bytes == 64 * KIB
 
 
-async def test_a_read_across_chunks_is_whole(reader: ContentReader, film: MemoryReference, data: bytes) -> None:
+async def test_a_read_across_chunks_is_whole(reader: ContentReader, film: VersionReference, data: bytes) -> None:
     content = reader.open(film)
     offset = 8 * MIB - 300_000
     assert bytes(await reader.read(content, offset, MIB)) == data[offset : offset + MIB]
 
 
-async def test_reads_at_and_beyond_the_end(reader: ContentReader, film: MemoryReference, data: bytes) -> None:
+async def test_reads_at_and_beyond_the_end(reader: ContentReader, film: VersionReference, data: bytes) -> None:
     content = reader.open(film)
     assert bytes(await reader.read(content, SIZE - 10, 4096)) == data[-10:]
     assert await reader.read(content, SIZE, 4096) == b""
@@ -177,7 +178,7 @@ async def test_reads_at_and_beyond_the_end(reader: ContentReader, film: MemoryRe
 
 
 async def test_many_waiters_share_one_fetch(
-    reader: ContentReader, film: MemoryReference, sources: MemorySources, data: bytes
+    reader: ContentReader, film: VersionReference, sources: MemorySources, data: bytes
 ) -> None:
     content = reader.open(film)
     sources.gate.clear()
@@ -191,7 +192,7 @@ async def test_many_waiters_share_one_fetch(
 
 
 async def test_a_read_waits_for_its_segments_and_not_for_its_chunk(
-    reader: ContentReader, film: MemoryReference, sources: MemorySources, data: bytes
+    reader: ContentReader, film: VersionReference, sources: MemorySources, data: bytes
 ) -> None:
     """While one reader's fetch hangs, another part of the same chunk is read."""
     content = reader.open(film)
@@ -206,7 +207,7 @@ async def test_a_read_waits_for_its_segments_and_not_for_its_chunk(
 
 
 async def test_an_error_reaches_its_readers_and_is_not_remembered(
-    reader: ContentReader, film: MemoryReference, sources: MemorySources, data: bytes
+    reader: ContentReader, film: VersionReference, sources: MemorySources, data: bytes
 ) -> None:
     content = reader.open(film)
     sources.failure = Corrupt("a segment is not what its hash says")
@@ -217,7 +218,7 @@ async def test_an_error_reaches_its_readers_and_is_not_remembered(
 
 
 async def test_a_failed_fetch_ahead_is_tried_again_by_its_reader(
-    reader: ContentReader, film: MemoryReference, sources: MemorySources, data: bytes
+    reader: ContentReader, film: VersionReference, sources: MemorySources, data: bytes
 ) -> None:
     content = reader.open(film)
     await reader.read(content, 0, MIB)
@@ -229,7 +230,7 @@ async def test_a_failed_fetch_ahead_is_tried_again_by_its_reader(
 
 
 async def test_a_surprise_in_the_source_becomes_an_error_of_ours(
-    reader: ContentReader, film: MemoryReference, sources: MemorySources
+    reader: ContentReader, film: VersionReference, sources: MemorySources
 ) -> None:
     content = reader.open(film)
     sources.failure = ZeroDivisionError("surprise")
@@ -239,7 +240,7 @@ async def test_a_surprise_in_the_source_becomes_an_error_of_ours(
 
 @pytest.mark.parametrize("has_disk_cache", [False, True])
 async def test_a_surprise_ahead_of_readers_does_not_end_the_mount(
-    film: MemoryReference,
+    film: VersionReference,
     data: bytes,
     sources: MemorySources,
     observer: object,
@@ -263,10 +264,10 @@ async def test_a_cache_smaller_than_its_readers_serves_them_all(
     files = {}
     for seed in range(12):
         reference = names.content(names.get(names.make_file(b"%d" % seed, pattern_bytes(seed, 9 * MIB))))
-        assert isinstance(reference, MemoryReference)
+        assert isinstance(reference, VersionReference)
         files[seed] = reference
 
-    async def play(reference: MemoryReference) -> bytes:
+    async def play(reference: VersionReference) -> bytes:
         content = reader.open(reference)
         parts = [bytes(await reader.read(content, offset, MIB)) for offset in range(0, 9 * MIB, MIB)]
         reader.close(content)
@@ -279,7 +280,7 @@ async def test_a_cache_smaller_than_its_readers_serves_them_all(
 
 
 async def test_reading_ahead_ends_with_the_reader(
-    reader: ContentReader, film: MemoryReference, sources: MemorySources
+    reader: ContentReader, film: VersionReference, sources: MemorySources
 ) -> None:
     """Two MiB read in order: what is fetched beyond is no more than was read."""
     content = reader.open(film)
@@ -291,7 +292,7 @@ async def test_reading_ahead_ends_with_the_reader(
 
 
 async def test_on_a_thin_line_little_is_on_its_way(
-    reader: ContentReader, film: MemoryReference, sources: MemorySources, monkeypatch: pytest.MonkeyPatch
+    reader: ContentReader, film: VersionReference, sources: MemorySources, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A player that jumps waits for all of it."""
     monkeypatch.setattr(MemorySource, "ahead_bytes", MIB)
@@ -311,7 +312,7 @@ async def test_on_a_thin_line_little_is_on_its_way(
 
 
 async def test_what_is_known_of_a_content_outlives_its_last_close(
-    reader: ContentReader, film: MemoryReference, sources: MemorySources
+    reader: ContentReader, film: VersionReference, sources: MemorySources
 ) -> None:
     for offset in range(0, 4 * MIB, 256 * KIB):
         content = reader.open(film)
@@ -338,7 +339,7 @@ async def test_idle_contents_are_forgotten_and_their_sources_closed(
 
 
 async def test_the_deadline_ends_a_read_that_nobody_answers(
-    film: MemoryReference, sources: MemorySources, observer: object, tmp_path: object
+    film: VersionReference, sources: MemorySources, observer: object, tmp_path: object
 ) -> None:
     settings = MountSettings(tmp_path, cache_size_bytes=16 * MIB, deadline_seconds=0.05)  # type: ignore[arg-type]
     sources.gate.clear()
@@ -352,7 +353,7 @@ async def test_the_deadline_ends_a_read_that_nobody_answers(
 
 
 async def test_leaving_breaks_off_what_is_under_way(
-    film: MemoryReference, sources: MemorySources, observer: object, tmp_path: object
+    film: VersionReference, sources: MemorySources, observer: object, tmp_path: object
 ) -> None:
     settings = MountSettings(tmp_path, cache_size_bytes=16 * MIB)  # type: ignore[arg-type]
     sources.gate.clear()
@@ -365,7 +366,7 @@ async def test_leaving_breaks_off_what_is_under_way(
 
 
 async def test_a_holder_that_is_back_in_a_moment_costs_a_pause(
-    reader: ContentReader, film: MemoryReference, sources: MemorySources, data: bytes
+    reader: ContentReader, film: VersionReference, sources: MemorySources, data: bytes
 ) -> None:
     """The read meets nobody, waits, and gets its bytes; nothing of that is told."""
     sources.failure = Unreachable("the node is starting")
@@ -377,7 +378,7 @@ async def test_a_holder_that_is_back_in_a_moment_costs_a_pause(
 
 
 async def test_what_is_gone_for_long_is_told_once_and_then_answers_at_once(
-    film: MemoryReference, sources: MemorySources, observer: object, tmp_path: Path
+    film: VersionReference, sources: MemorySources, observer: object, tmp_path: Path
 ) -> None:
     """A read ends when its time to wait is over, with a line that says what and why; the next does not wait again; when
     the holder is there all is well."""
@@ -399,7 +400,7 @@ async def test_what_is_gone_for_long_is_told_once_and_then_answers_at_once(
 
 
 async def test_all_who_watch_a_film_wait_for_its_home(
-    reader: ContentReader, film: MemoryReference, sources: MemorySources, data: bytes
+    reader: ContentReader, film: VersionReference, sources: MemorySources, data: bytes
 ) -> None:
     """Each at another place, and the kernel reads ahead of each."""
     content = reader.open(film)
@@ -415,12 +416,12 @@ async def test_all_who_watch_a_film_wait_for_its_home(
 
 
 async def test_few_reads_wait_and_those_of_other_files_go_on(
-    reader: ContentReader, names: MemoryNames, film: MemoryReference, sources: MemorySources
+    reader: ContentReader, names: MemoryNames, film: VersionReference, sources: MemorySources
 ) -> None:
     """Of many reads of one program two wait, the others are told now; another file is read meanwhile; leaving ends
     those that wait."""
     small = names.content(names.get(names.make_file(b"other", pattern_bytes(9, MIB))))
-    assert isinstance(small, MemoryReference)
+    assert isinstance(small, VersionReference)
     sources.failure = Unreachable("the node is starting")
     content = reader.open(film)
     reads = [asyncio.create_task(reader.read(content, 4096 * place, 4096)) for place in range(10)]

@@ -138,7 +138,7 @@ def test_a_directory_goes_after_what_was_taken_out_of_it() -> None:
 
 
 def test_what_concerns_a_name_is_known_until_it_is_finished() -> None:
-    """An compare-and-set call waits for what is queued about its names and inodes, taken or not."""
+    """A compare-and-set call waits for what is queued about its names and inodes, taken or not."""
     schedule = Schedule()
     first = schedule.add(keys_of(create(1, b"a", 10), of_directory=True))
     inside = schedule.add(keys_of(create(10, b"b", 11), of_directory=False))

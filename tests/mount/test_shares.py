@@ -9,8 +9,9 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
-from memory_library import MemoryNames, MemoryReference, MemorySources, pattern_bytes
+from memory_library import MemoryNames, MemorySources, pattern_bytes
 
+from collective.catalog.models import VersionReference
 from collective.core.layout import SEGMENT_BYTES, VersionLayout
 from collective.core.observe import SILENT
 from collective.core.sizes import KIB, MIB
@@ -74,7 +75,7 @@ async def test_ten_films_at_once_are_fetched_once(
         films = []
         for number in range(10):
             reference = names.content(names.get(names.make_file(b"%d" % number, pattern_bytes(number, size))))
-            assert isinstance(reference, MemoryReference)
+            assert isinstance(reference, VersionReference)
             films.append((reader.open(reference), names.bytes_of[reference.version_id]))
         places = [0] * len(films)
         while unfinished := [number for number, place in enumerate(places) if place < size]:

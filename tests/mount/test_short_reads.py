@@ -10,7 +10,7 @@ import pytest
 
 from collective.core.sizes import MIB
 from collective.mount.read import short_reads
-from collective.mount.read.short_reads import FRESH_BYTES, MOST_SHORT_BYTES, ShortReads
+from collective.mount.read.short_reads import FRESH_BYTES, MOST_SHORT_BYTES, ShortReadCache
 
 
 async def test_reads_that_fail_leave_no_memory_behind(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -35,7 +35,7 @@ async def test_reads_that_fail_leave_no_memory_behind(monkeypatch: pytest.Monkey
                 arriving.set_result(False)
         return arriving
 
-    reads = ShortReads(cache_size_bytes=32 * MIB)
+    reads = ShortReadCache(cache_size_bytes=32 * MIB)
     source = cast(Any, SimpleNamespace(layout=SimpleNamespace(chunk_size_bytes=8 * MIB), read_short=read_short))
     for number in range(2000):
         content = cast(Any, SimpleNamespace(key=number, size_bytes=100_000))
@@ -52,7 +52,7 @@ async def test_a_beginning_is_fetched_once() -> None:
         asked.append(asyncio.get_running_loop().create_future())
         return asked[-1]
 
-    reads = ShortReads(cache_size_bytes=32 * MIB)
+    reads = ShortReadCache(cache_size_bytes=32 * MIB)
     source = cast(Any, SimpleNamespace(layout=SimpleNamespace(chunk_size_bytes=8 * MIB), read_short=read_short))
     content = cast(Any, SimpleNamespace(key=1, size_bytes=100_000))
     for _ in range(2):

@@ -23,11 +23,12 @@ from collective.catalog import DataStore, Reader, datastores
 from collective.catalog.commit.batch import commit_operations
 from collective.catalog.commit.inode_numbers import lease_numbers
 from collective.catalog.deleted_datastores import delete_datastore
+from collective.catalog.models import Node
 from collective.catalog.tree.namespace import located
 from collective.core.errors import CollectiveError, Full, NotFound, Refused, Unreachable
 from collective.mount.changes.operations import AttributeChange, NewInode
 from collective.mount.files.kernel_cache import Stale
-from collective.mount.library_interface import Node, Space
+from collective.mount.library_interface import Space
 from collective.transfer.writes.validation import ordering_directories, touched_directories
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
@@ -445,7 +446,7 @@ async def test_who_may_only_write_replaces_a_content_whole(
     mount, _ = bob
     node = await create(mount, top(mount), b"film", b"old" * 10_000)
     await mount.settled()
-    monkeypatch.setattr(mount.files._files._reader, "_may_read", lambda reference: False)
+    monkeypatch.setattr(mount.files._files.reader, "_may_read", lambda reference: False)
     with pytest.raises(Refused):
         await mount.files.open(node.ino, os.O_WRONLY)
     opened = await mount.files.open(node.ino, os.O_WRONLY | os.O_TRUNC)

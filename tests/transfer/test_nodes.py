@@ -238,7 +238,7 @@ async def test_a_chunk_goes_to_the_first_node_with_room(two_nodes: dict[str, Mem
         await client.send(b"c", memoryview(bytes(50)))
     second.silent = True
     client = NodeClient(UploadPlan(b"", b"", b"", 8, b"", locations[::-1]), dial_to(two_nodes))
-    client._lines[0]._silent_until = math.inf
+    client._nodes[0]._silent_until = math.inf
     assert await client.send(b"d", memoryview(bytes(20)))
     assert list(first.chunks) == [b"a", b"d"]
     await client.aclose()
@@ -277,7 +277,7 @@ async def test_an_upload_that_is_given_up_while_it_connects_spoils_no_other(
     await asyncio.wait([first])
     monkeypatch.setattr(node, "call", answer)
     assert await client.send(b"b", memoryview(bytes(10)))
-    assert client._lines[0]._handle == 1, "the ticket was shown"
+    assert client._nodes[0]._handle == 1, "the ticket was shown"
 
 
 def test_what_journals_take_of_a_node_s_disk_counts_as_free() -> None:

@@ -96,7 +96,7 @@ async def test_changes_in_doubt_are_kept_shown_and_signed_in_order(
 
 
 async def test_who_waits_for_the_answer_is_told_of_the_doubt(alice: WritingMember, media: bytes) -> None:
-    """An compare-and-set change is done or not: in recovery mode it is not, whatever was queued before it."""
+    """A compare-and-set change is done or not: in recovery mode it is not, whatever was queued before it."""
     film = await alice.make(media, b"film", b"x")
     with pytest.raises(Unreachable, match="being recovered") as caught:
         await alice.submit.submit(media, [film], compare_and_set=True)

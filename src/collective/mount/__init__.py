@@ -22,17 +22,10 @@ from collective.mount.kernel.mount_point import (
     real_directory,
     unmount,
 )
-from collective.mount.library_interface import ContentReference, InlineContent, Names, Node, OpenSource, Source
 from collective.mount.settings import MountSettings
 
 __all__ = [
-    "ContentReference",
-    "InlineContent",
     "MountSettings",
-    "Names",
-    "Node",
-    "OpenSource",
-    "Source",
     "check_cache_folder",
     "clean_stale",
     "find_mount",

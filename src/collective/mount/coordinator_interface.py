@@ -95,8 +95,8 @@ class Committer(Protocol):
 
     async def reserve_name(self, store: DataStore, operation: feed_pb2.TreeOperation) -> bool:
         """Have the owner of another member's DataStore keep a name free for a creation or link that is submitted next,
-        without compare-and-set. False: not to be had now; submit it exactly. Raises: FileExistsError alone (another
-        program is making the name)."""
+        without compare-and-set. False: not to be had now; submit it as compare-and-set. Raises: FileExistsError alone
+        (another program is making the name)."""
         ...
 
     async def give_up_name(self, store: DataStore, operation: feed_pb2.TreeOperation) -> None:

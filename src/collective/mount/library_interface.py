@@ -1,19 +1,17 @@
 """What the mount needs of the library: names and attributes (local, without a call) and bytes (verified).
 
-`Names` has the shape of the catalogue's reader, `Source` that of `transfer/content`'s fetcher. The mount uses nothing
-else of either, so tests can replace both with a library in memory.
+`Names` has the shape of the catalogue's reader, `Source` that of `transfer/content`'s fetcher. Tests replace both with
+a library in memory.
 """
 
 from __future__ import annotations
 
-import stat
 from asyncio import Future
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
-from typing import Any, Protocol
+from typing import Protocol
 
-from typing_extensions import TypeIs
-
+from collective.catalog.models import Inline, Node, VersionReference
 from collective.core.layout import VersionLayout
 
 
@@ -28,42 +26,6 @@ class Space:
     reserve_bytes: int = 0
 
 
-class Node(Protocol):
-    """One inode. `mode` carries the type bits; times are nanoseconds since 1970; `symlink_target` is empty or
-    None unless it is a symbolic link. Two nodes are equal when nothing about the inode changed."""
-
-    @property
-    def ino(self) -> int: ...
-    @property
-    def mode(self) -> int: ...
-    @property
-    def link_count(self) -> int: ...
-    @property
-    def uid(self) -> int: ...
-    @property
-    def gid(self) -> int: ...
-    @property
-    def rdev(self) -> int: ...
-    @property
-    def size_bytes(self) -> int: ...
-    @property
-    def hole_bytes(self) -> int:
-        """Of its size, zeros that are stored nowhere."""
-        ...
-
-    @property
-    def mtime_ns(self) -> int: ...
-    @property
-    def ctime_ns(self) -> int: ...
-    @property
-    def atime_ns(self) -> int: ...
-    @property
-    def symlink_target(self) -> bytes | None: ...
-    def without_name(self) -> Node:
-        """As it is when its last name is gone."""
-        ...
-
-
 class ListedNode(Protocol):
     """What a listing tells of an inode without its attributes; of the mode only the type bits count."""
 
@@ -71,24 +33,6 @@ class ListedNode(Protocol):
     def ino(self) -> int: ...
     @property
     def mode(self) -> int: ...
-
-
-class InlineContent(Protocol):
-    """A content so small (4 KiB at most) that it lives beside the name."""
-
-    @property
-    def data(self) -> bytes: ...
-
-
-class ContentReference(Protocol):
-    """A content that lives in chunks: immutable, named by store and version."""
-
-    @property
-    def store_id(self) -> bytes: ...
-    @property
-    def version_id(self) -> bytes: ...
-    @property
-    def size_bytes(self) -> int: ...
 
 
 class Names(Protocol):
@@ -112,7 +56,7 @@ class Names(Protocol):
         """The next `limit` children by name, after the name `after`; fewer than `limit` means the end."""
         ...
 
-    def content(self, node: Any) -> InlineContent | ContentReference:
+    def content(self, node: Node) -> Inline | VersionReference:
         """The content of a file; `node` is one that these names gave out."""
         ...
 
@@ -167,14 +111,14 @@ class Source(Protocol):
     async def close(self) -> None: ...
 
 
-OpenSource = Callable[[Any], Awaitable[Source]]  # takes a reference that the names gave out
-OpenAtOnce = Callable[[Any], Source | None]
-"""The same without waiting, if all that it needs was fetched ahead."""
-MayRead = Callable[[Any], bool]
-"""Takes such a reference: whether this home may read it now."""
-Prefetch = Callable[[Sequence[Any]], Sequence[Any]]
-"""Takes such references: programs will probably open these soon. All that `OpenAtOnce` needs, and their first bytes,
-are fetched ahead, but for those that are returned."""
+OpenSource = Callable[[VersionReference], Awaitable[Source]]
+OpenAtOnce = Callable[[VersionReference], Source | None]
+"""The same without waiting, if all that it needs was prefetched."""
+MayRead = Callable[[VersionReference], bool]
+"""Whether this home may read it now."""
+Prefetch = Callable[[Sequence[VersionReference]], Sequence[VersionReference]]
+"""Programs will probably open these soon: fetches their first bytes and all that `OpenAtOnce` needs, many with one
+call. Returns those for which that is not possible."""
 
 
 @dataclass(frozen=True)
@@ -185,12 +129,3 @@ class Preparation:
     folder: Callable[[int], Awaitable[None]]
     file: Callable[[int], Awaitable[None]]
     list_names: Callable[[int, bytes, int], Sequence[tuple[bytes, ListedNode]]]
-
-
-def is_directory(node: Node) -> bool:
-    return stat.S_ISDIR(node.mode)
-
-
-def is_inline(content: InlineContent | ContentReference) -> TypeIs[InlineContent]:
-    """Whether a content lives beside the name, and not in chunks."""
-    return hasattr(content, "data")  # an isinstance of a protocol costs 8 us, and this is asked per open

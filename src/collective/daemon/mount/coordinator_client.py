@@ -56,7 +56,7 @@ RENEW_TIMEOUT_SECONDS = 2.0
 REST_AFTER_SECONDS = 10.0  # without a call; programs that write now and then keep their leases
 USABLE_PART = 2 / 3  # of the term; the rest is for clocks that drift and a process that was not scheduled
 OPEN_SECONDS = 2.0  # a call waits this long for a connection that is being dialled
-SUBMIT_TIMEOUT_SECONDS = 60.0  # recalls, two syncs, and an owner at the other end of a thin line
+SUBMIT_TIMEOUT_SECONDS = 60.0  # recalls, two syncs, and an owner at the other end of a thin connection
 CALL_TIMEOUT_SECONDS = 10.0
 LEVEL_GRACE_SECONDS = 5.0
 PORTION_BYTES = 4 * MIB  # of operations in one call
@@ -68,14 +68,14 @@ _Reply = TypeVar("_Reply", bound=Message)
 
 
 class CoordinatorClient:
-    """See `mount.committing.Committer`; `run` keeps the connection. `journal` is the number of the mount's."""
+    """See `mount.coordinator_interface.Committer`; `run` keeps the connection. `journal`: the mount's number."""
 
     def __init__(self, side: ReadSide, journal: int, clock: Clock, observer: Observer) -> None:
         self._side = side
         self._journal = journal
         self._clock = clock
         self._observer = observer
-        self._line: DataConnection | None = None
+        self._connection: DataConnection | None = None
         self._opened = asyncio.Event()
         self._tried = asyncio.Event()
         self._session = 0
@@ -101,11 +101,11 @@ class CoordinatorClient:
         try:
             while True:
                 try:
-                    line = await self._connect(unsent)
+                    connection = await self._connect(unsent)
                     self._tried.set()
                     pause.reset()
                     while True:
-                        await self._pause(line)
+                        await self._pause(connection)
                         await self._renew()
                 except CollectiveError as error:
                     self._observer.event("debug.committing.broken", reason=error.message)
@@ -157,10 +157,10 @@ class CoordinatorClient:
             if self._resting is not None:  # else the coordinator might take this lease back with the others
                 await asyncio.wait([self._resting])
                 self._end_rest()
-            line = await self._open_line()
+            connection = await self._open_connection()
             request = lane_pb2.LeaseDirectoryRequest(store_id=store_id, inode=inode)
-            reply = await LEASE_DIRECTORY.ask(line, request, CALL_TIMEOUT_SECONDS)
-        return reply.term_milliseconds / 1000 if reply.granted and line is self._line else None
+            reply = await LEASE_DIRECTORY.ask(connection, request, CALL_TIMEOUT_SECONDS)
+        return reply.term_milliseconds / 1000 if reply.granted and connection is self._connection else None
 
     def on_connect(self, unsent: Unsent) -> None:
         self._unsent.set_result(unsent)
@@ -226,18 +226,18 @@ class CoordinatorClient:
         self, method: BodyMethod[_Request, _Reply], request: _Request, timeout_seconds: float = CALL_TIMEOUT_SECONDS
     ) -> _Reply:
         with self._calling():
-            line = await self._open_line()
+            connection = await self._open_connection()
             try:
-                return await method.ask(line, request, timeout_seconds)
+                return await method.ask(connection, request, timeout_seconds)
             except Refused as error:
-                if not line.is_closed:
+                if not connection.is_closed:
                     raise
                 # not what was asked for: a certificate that ended while this machine slept, until it is renewed
                 raise Unreachable(f"the connection to the coordinator ended: {error.message}", error.hint) from error
 
-    async def _open_line(self) -> DataConnection:
+    async def _open_connection(self) -> DataConnection:
         """The connection, waited for a moment. Raises: Unreachable."""
-        if self._line is None:
+        if self._connection is None:
             try:
                 async with asyncio.timeout(OPEN_SECONDS):
                     await self._opened.wait()
@@ -245,27 +245,27 @@ class CoordinatorClient:
                 raise Unreachable(
                     "this home's coordinator does not answer", "`collective status` shows the line that starts it"
                 ) from None
-        if self._line is None:
+        if self._connection is None:
             raise Unreachable("the connection to this home's coordinator was lost")
-        return self._line
+        return self._connection
 
     async def _connect(self, unsent: Unsent) -> DataConnection:
         handlers: Mapping[int, DataHandler] = {RECALL.number: RECALL.answered_by(self._recalled)}
-        line = await dial_own_coordinator(self._side, handlers)
-        self._line = line
+        connection = await dial_own_coordinator(self._side, handlers)
+        self._connection = connection
         self._session += 1
         self._valid_until = 0.0
         try:
-            await self._claim(line, list(unsent()))
+            await self._claim(connection, list(unsent()))
             await self._renew(first=True)
         except BaseException:
-            self._line = None
-            await line.close()
+            self._connection = None
+            await connection.close()
             raise
         self._opened.set()
-        return line
+        return connection
 
-    async def _claim(self, line: DataConnection, unsent: Sequence[tuple[bytes, int]]) -> None:
+    async def _claim(self, connection: DataConnection, unsent: Sequence[tuple[bytes, int]]) -> None:
         """Say what the journal has to send; the journal counts as answered for with the last portion."""
         while True:
             portion, unsent = unsent[:CLAIMED_DIRECTORIES], unsent[CLAIMED_DIRECTORIES:]
@@ -273,7 +273,7 @@ class CoordinatorClient:
                 journal=0 if unsent else self._journal,
                 directories=[lane_pb2.LeaseDirectoryRequest(store_id=store, inode=inode) for store, inode in portion],
             )
-            await CLAIM.ask(line, request, RENEW_TIMEOUT_SECONDS)
+            await CLAIM.ask(connection, request, RENEW_TIMEOUT_SECONDS)
             if not unsent:
                 return
 
@@ -309,23 +309,23 @@ class CoordinatorClient:
             self._resting = None
             self._valid_until = min(self._valid_until, self._clock.monotonic() + self._usable_seconds)
 
-    async def _pause(self, line: DataConnection) -> None:
+    async def _pause(self, connection: DataConnection) -> None:
         """Return when the next renewal is due, or when the connection ended during a rest."""
         if self._resting is not None:
-            ends = [asyncio.ensure_future(event.wait()) for event in (self._roused, line.closed)]
+            ends = [asyncio.ensure_future(event.wait()) for event in (self._roused, connection.closed)]
             try:
                 await asyncio.wait(ends, timeout=up_to(IDLE_SECONDS), return_when=asyncio.FIRST_COMPLETED)
             finally:
                 for end in ends:
                     end.cancel()
-            if line.is_closed or not self._roused.is_set():
+            if connection.is_closed or not self._roused.is_set():
                 return
         await sleep_about(RENEW_SECONDS)
 
     async def _renew(self, *, first: bool = False) -> None:
         """Another term. Raises: Unreachable when it comes too late, or the coordinator does not answer."""
-        line = self._line
-        if line is None or line.is_closed:
+        connection = self._connection
+        if connection is None or connection.is_closed:
             raise Unreachable("the connection to this home's coordinator was lost")
         sent = self._clock.monotonic()
         if not first and sent >= self._valid_until:
@@ -339,7 +339,7 @@ class CoordinatorClient:
         if len(bases) <= MOST_BASES:
             request.base_versions.extend(bases)
             request.names_bases = True
-        reply = await RENEW.ask(line, request, RENEW_TIMEOUT_SECONDS)
+        reply = await RENEW.ask(connection, request, RENEW_TIMEOUT_SECONDS)
         usable_seconds = reply.term_milliseconds / 1000 * USABLE_PART
         self._valid_until, self._may_rest = sent + usable_seconds, reply.may_rest
         if self._resting is None:
@@ -354,15 +354,15 @@ class CoordinatorClient:
         if self._resting is not None and not self._resting.done():
             self._resting.set_result(None)
         self._resting, self._may_rest = None, False
-        line, self._line = self._line, None
-        if line is not None:
+        connection, self._connection = self._connection, None
+        if connection is not None:
             self._session += 1
             self._valid_until = 0.0
-            await line.close()
+            await connection.close()
 
     async def _recalled(self, caller: DataCaller, request: lane_pb2.RecallRequest) -> lane_pb2.RecallReply:
         """The coordinator wants a lease back; answered when it is given up and what was changed there is submitted."""
-        if caller.connection is not self._line:
+        if caller.connection is not self._connection:
             raise Refused("that lease ended with its connection")
         if self._give_up is not None:
             await self._give_up(request.store_id, request.inode)

@@ -38,20 +38,6 @@ class _Plan:
     retired: bool = False
 
 
-class _PlainBytes:
-    """A mount's content, as an upload reads it."""
-
-    def __init__(self, content: PlainContent) -> None:
-        self._content = content
-
-    @property
-    def size_bytes(self) -> int:
-        return self._content.size_bytes
-
-    async def read(self, offset: int, into: memoryview) -> None:
-        await self._content.read(offset, into)
-
-
 class Uploader:
     """Uploads of one process. Close it when the last is over."""
 
@@ -63,15 +49,13 @@ class Uploader:
         self._gates: dict[bytes, asyncio.Lock] = {}
 
     async def upload(self, content: PlainContent) -> EncryptedContent:
-        """See `mount.committing.Committer.upload`."""
+        """See `mount.coordinator_interface.Committer.upload`."""
         async with self._plan(content.store_id, content.size_bytes) as plan:
             previous = None
             if content.previous is not None:
                 source = await self._side.fetcher.open(content.previous, for_bytes=False)
                 previous = Previous(source.layout, source.chunks)
-            uploaded = await upload_content(
-                _PlainBytes(content), plan.plan, plan.client, changed=content.changed, previous=previous
-            )
+            uploaded = await upload_content(content, plan.plan, plan.client, changed=content.changed, previous=previous)
         made = feed_pb2.Content(
             size_bytes=uploaded.layout.size_bytes,
             version_id=uploaded.layout.version_id,

@@ -14,10 +14,10 @@ from typing import NamedTuple
 
 from blake3 import blake3
 
+from collective.catalog.models import Node
 from collective.core.errors import Unreachable
 from collective.core.timestamps import storable_ns
 from collective.mount.coordinator_interface import Author
-from collective.mount.library_interface import Node
 from collective.wire import feed_pb2
 
 RENAME_NO_REPLACE = 1

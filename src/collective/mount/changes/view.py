@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from math import inf
 from typing import Protocol
 
-from collective.catalog.models import DataStore, Inline, Node, VersionReference
+from collective.catalog.models import DataStore, Node
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, ROOT_INO, located
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.catalog.tree.overlay import Overlay
@@ -24,23 +24,16 @@ from collective.core.errors import NotFound, Refused
 from collective.mount.changes.leases import DirectoryKey, Leases
 from collective.mount.changes.operations import AttributeChange
 from collective.mount.changes.trash import Trash, is_trash
+from collective.mount.library_interface import Names
 from collective.wire import feed_pb2
 
 MAXIMUM_DEPTH = 1024  # no path is deeper (catalog/tree/operations)
 
 
-class WritableNames(Protocol):
+class WritableNames(Names, Protocol):
     """What a mount that writes asks of the catalogue's reader beyond `Names`."""
 
-    def root(self) -> Node: ...
-    def get(self, ino: int) -> Node: ...
-    def lookup(self, parent_ino: int, name: bytes) -> Node: ...
-    def list(self, ino: int, after: bytes = b"", limit: int = 1000) -> Sequence[tuple[bytes, Node]]: ...
-    def content(self, node: Node) -> Inline | VersionReference: ...
-    def xattrs(self, ino: int) -> Mapping[bytes, bytes]: ...
     def place_of(self, ino: int) -> tuple[int, bytes] | None: ...
-    def parent(self, ino: int) -> int: ...
-    def change_counter(self) -> int: ...
     def folders_with_datastores(self) -> Sequence[int]:
         """Real folders in which a DataStore, or a folder that only leads to one, stands."""
         ...

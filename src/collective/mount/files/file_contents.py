@@ -7,7 +7,6 @@ import errno
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
-from typing import Any
 
 from collective.catalog.models import DataStore, Node, VersionReference
 from collective.core.errors import CollectiveError, NotFound, Unreachable
@@ -70,7 +69,7 @@ class FileContents:
         """A file with changes that are not in the library; None: the catalogue has its present state."""
         return self._dirty.get(ino)
 
-    async def hold(self, node: Any) -> None:
+    async def hold(self, node: Node) -> None:
         """Return when the catalogue shows what others wrote to the file, if they can be asked, and no other program
         changes it; that holds until the caller's next `await`."""
         await self._leases.hold(node)
@@ -79,7 +78,7 @@ class FileContents:
         """The bytes of a piece that lies in the journal. Raises: Corrupt, Unreachable (the disk fails)."""
         return self._journal.read(piece.seq, piece.skip, piece.end - piece.start)
 
-    async def write(self, node: Any, offset: int, data: bytes, time_ns: int) -> None:
+    async def write(self, node: Node, offset: int, data: bytes, time_ns: int) -> None:
         """The data is in the journal when this returns. Raises: OSError (EFBIG, EDQUOT), Full."""
         end = offset + len(data)
         if not data:
@@ -103,7 +102,7 @@ class FileContents:
         await self._journal.room(0)
         self._write_back.truncate(file, max(file.size_bytes, end), time_ns)
 
-    async def truncate(self, node: Any, size_bytes: int, time_ns: int) -> None:
+    async def truncate(self, node: Node, size_bytes: int, time_ns: int) -> None:
         """As `write`."""
         await self._check_size(node, size_bytes)
         if not size_bytes:
@@ -114,7 +113,7 @@ class FileContents:
         self._dirty.need.reserved.cut(file.ino, size_bytes)
         self._dirty.need.reserved.look(file.ino, size_bytes, file.hole_bytes, is_stored=False)
 
-    async def reserve(self, node: Any, start: int, end: int, time_ns: int, *, keep_size: bool) -> None:
+    async def reserve(self, node: Node, start: int, end: int, time_ns: int, *, keep_size: bool) -> None:
         """Room for [start, end) is kept for the file, which becomes as long unless it is to keep its size. Raises: as
         `write`."""
         await self._check_size(node, end)

@@ -15,6 +15,7 @@ from contextlib import suppress
 from dataclasses import replace
 from typing import Any, TypeVar
 
+from collective.catalog.models import Node
 from collective.core.errors import CollectiveError, NotFound
 from collective.mount.changes.operations import RENAME_EXCHANGE, AttributeChange, NewInode
 from collective.mount.changes.tree_changes import TreeChanges
@@ -23,7 +24,7 @@ from collective.mount.files.kernel_cache import MAXIMUM_CACHED, Entry, KernelCac
 from collective.mount.files.looked_up_again import LookedUpAgain
 from collective.mount.files.open_files import OpenedFile, OpenFiles
 from collective.mount.files.prefetch import Prefetcher, has_chunks
-from collective.mount.library_interface import ListedNode, Names, Node, Preparation, Space, is_directory
+from collective.mount.library_interface import ListedNode, Names, Preparation, Space
 
 LISTING_BATCH = 1000
 ONE_PAGE = 64  # entries
@@ -211,7 +212,7 @@ class FileSystem:
         self._kernel_cache.changed_here(new[0])
         if replaced is not None:
             self._kernel_cache.changed_here(replaced.ino)
-            if is_directory(replaced):
+            if replaced.is_directory:
                 self._removed_directories[replaced.ino] = replaced.without_name()
 
     def _removed_directory(self, ino: int) -> Node | None:
@@ -285,7 +286,7 @@ class FileSystem:
     def opendir(self, ino: int) -> int:
         """An unreadable folder refuses here, and is never an empty one."""
         node = self._view.get(ino)
-        if not is_directory(node):
+        if not node.is_directory:
             raise OSError(errno.ENOTDIR, "not a directory")
         self._view.list(ino, b"", 1)
         return self._directories.add(DirectoryHandle(node))
@@ -412,7 +413,7 @@ class FileSystem:
                 asyncio.get_running_loop().call_later(READS_AFTER_SECONDS, self._prefetcher.opened, *entry, node)
             return opened
         node = self._changing().writable(ino)
-        if flags & os.O_TRUNC and not is_directory(node):
+        if flags & os.O_TRUNC and not node.is_directory:
             await self._content_changes(node, by_root=by_root)
             await self._files.truncate(node, 0)
             self._kernel_cache.changed_here(ino)
@@ -457,7 +458,7 @@ class FileSystem:
             if exclusive:
                 raise
             node = self.lookup(parent_ino, name)  # another program made it since the kernel looked
-            if not (stat.S_ISREG(node.mode) or is_directory(node)):  # the kernel takes such an answer for EIO
+            if not (stat.S_ISREG(node.mode) or node.is_directory):  # the kernel takes such an answer for EIO
                 raise OSError(errno.ESTALE, "a link or device has the name") from None
             # Not `open`, which may have the kernel forget the name: for that it waits until this request is answered.
             opened = await self._open(node.ino, flags, node, by_root=not new.uid)

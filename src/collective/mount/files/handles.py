@@ -8,7 +8,7 @@ from collections.abc import Hashable, Iterator
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
-from collective.mount.library_interface import Node
+from collective.catalog.models import Node
 from collective.mount.read.contents import Content
 
 MAXIMUM_HANDLES = 65_536  # far above any open-files limit of the programs that read; a leak must show, not grow

@@ -13,8 +13,9 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from math import inf
 
+from collective.catalog.models import Node
 from collective.core.errors import CollectiveError
-from collective.mount.library_interface import Names, Node
+from collective.mount.library_interface import Names
 
 Entry = tuple[int, bytes]
 """(ino of the directory, name)"""

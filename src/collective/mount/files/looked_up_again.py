@@ -15,9 +15,10 @@ import stat
 from collections.abc import Callable, Mapping
 from typing import NamedTuple
 
+from collective.catalog.models import Node
 from collective.core.errors import CollectiveError, NotFound
 from collective.mount.files.open_files import OpenFiles
-from collective.mount.library_interface import Names, Node, is_directory
+from collective.mount.library_interface import Names
 
 KEPT_SECONDS = 1.0  # from the answer to the open after it, on a busy machine
 MAXIMUM_KEPT = 256
@@ -46,7 +47,7 @@ class LookedUpAgain:
     def keeps(self, thread: int, node: Node) -> bool:
         """Keep what a lookup of this thread found, if need be. False: it is gone already, and another has the name."""
         kept = self._found.get(thread)
-        if kept is None or is_directory(node):
+        if kept is None or node.is_directory:
             return True
         try:
             found = _Found(node, dict(self._view.xattrs(node.ino)))

@@ -22,12 +22,13 @@ import os
 import stat
 from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Sequence
 from contextlib import asynccontextmanager, suppress
-from typing import Any, NamedTuple, Protocol
+from typing import NamedTuple
 
+from collective.catalog.models import Inline, Node, VersionReference
 from collective.core.errors import CollectiveError, NotFound
 from collective.mount.files.file_contents import FileContents
 from collective.mount.files.handles import CHANGED_HERE, FileHandle, HandleTable, KnownEnds, LastOpened, OpenInode
-from collective.mount.library_interface import ContentReference, InlineContent, Node, is_directory, is_inline
+from collective.mount.library_interface import Names
 from collective.mount.read.contents import content_key
 from collective.mount.read.reader import ContentReader
 from collective.mount.writeback.dirty_files import DirtyFile
@@ -49,21 +50,13 @@ class OpenedFile(NamedTuple):
     keep_cache: bool
 
 
-class ContentView(Protocol):
-    """The names, as far as open files need them."""
-
-    def get(self, ino: int) -> Node: ...
-    def change_counter(self) -> int: ...
-    def content(self, node: Any) -> InlineContent | ContentReference: ...
-
-
 class OpenFiles:
     """All open files of a mount. `written` is None where nothing can be written, and `wall_ns`,
     the time of day, is not asked then."""
 
     def __init__(
         self,
-        view: ContentView,
+        view: Names,
         reader: ContentReader,
         written: FileContents | None = None,
         wall_ns: Callable[[], int] = lambda: 0,
@@ -128,7 +121,7 @@ class OpenFiles:
 
     def hold(self, node: Node, flags: int = os.O_RDONLY, *, by_root: bool = True) -> int:
         """One more handle, of which the kernel knows nothing yet. Raises: as `open`."""
-        if is_directory(node):
+        if node.is_directory:
             raise OSError(errno.EISDIR, "a directory")
         opened = self._open.get(node.ino)
         if opened is None:
@@ -158,14 +151,14 @@ class OpenFiles:
             self._leave(handle)
             raise
 
-    def unread(self, node: Node) -> ContentReference | None:
+    def unread(self, node: Node) -> VersionReference | None:
         """The library's content of a file that was not read here lately, if it lies in chunks."""
         if not stat.S_ISREG(node.mode) or node.ino in self._open:
             return None
         if self._written is not None and self._written.dirty(node.ino) is not None:
             return None
         contents = self._view.content(node)
-        if is_inline(contents) or self._last_opened.had(node.ino, content_key(contents)):
+        if isinstance(contents, Inline) or self._last_opened.had(node.ino, content_key(contents)):
             return None
         return contents
 
@@ -273,16 +266,16 @@ class OpenFiles:
         self._use(opened, dirty.base)
 
     @staticmethod
-    def _key(contents: InlineContent | ContentReference) -> Hashable:
-        return hash(contents.data) if is_inline(contents) else content_key(contents)
+    def _key(contents: Inline | VersionReference) -> Hashable:
+        return hash(contents.data) if isinstance(contents, Inline) else content_key(contents)
 
-    def _use(self, opened: OpenInode, contents: InlineContent | ContentReference) -> None:
+    def _use(self, opened: OpenInode, contents: Inline | VersionReference) -> None:
         """From now on these are the library's bytes of an open file."""
         key = self._key(contents)
         if key == opened.key:
             return
         before, opened.content, opened.inline = opened.content, None, b""
-        if is_inline(contents):
+        if isinstance(contents, Inline):
             opened.inline = contents.data
         else:
             opened.content = self.reader.open(contents)
@@ -413,7 +406,7 @@ class OpenFiles:
     async def _changing(self, node: Node) -> AsyncIterator[FileContents]:
         """The content of a file is changed inside, whether a program has it open or not. Raises: OSError (EISDIR,
         EROFS)."""
-        if is_directory(node):
+        if node.is_directory:
             raise OSError(errno.EISDIR, "a directory")
         if self._written is None:
             raise OSError(errno.EROFS, "the mount is read-only")

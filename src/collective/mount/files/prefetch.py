@@ -22,10 +22,11 @@ from itertools import chain, islice, takewhile
 from stat import S_ISREG
 from typing import NamedTuple
 
+from collective.catalog.models import Node, VersionReference
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError
 from collective.core.layout import INLINE_LIMIT_BYTES
-from collective.mount.library_interface import ContentReference, Names, Node
+from collective.mount.library_interface import Names
 from collective.mount.read.reader import ContentReader
 
 FOLDERS = 64  # looked through at one time
@@ -75,7 +76,7 @@ class _Plan:
     rest: Iterator[Entry] | None
     hits: int = 0
     opened: int = 0
-    files: dict[bytes, ContentReference | None] = field(default_factory=dict)
+    files: dict[bytes, VersionReference | None] = field(default_factory=dict)
 
     def hit(self, name: bytes) -> None:
         """A planned file was opened; in an order, those before it were skipped."""
@@ -128,7 +129,7 @@ class Prefetcher:
     def __init__(
         self,
         names: Names,
-        unread: Callable[[Node], ContentReference | None],
+        unread: Callable[[Node], VersionReference | None],
         reader: ContentReader,
         now: Callable[[], float],
     ) -> None:
@@ -215,9 +216,9 @@ class Prefetcher:
             assert content is not None
             self._reader.fetch_beginning(content)
 
-    def _next_files(self, plan: _Plan, suffixes: set[bytes], count: int) -> dict[bytes, ContentReference]:
+    def _next_files(self, plan: _Plan, suffixes: set[bytes], count: int) -> dict[bytes, VersionReference]:
         """Up to so many files behind the plan that are worth fetching."""
-        found: dict[bytes, ContentReference] = {}
+        found: dict[bytes, VersionReference] = {}
         for _ in range(MOST_LOOKED_AT):
             if plan.rest is None or len(found) >= count:
                 break

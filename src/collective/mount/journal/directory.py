@@ -5,7 +5,7 @@
 A journal belongs to the process that holds its lock (flock), which the kernel releases however that process ends.
 
 That is a mount, or the home's *recovery process*: a process that sends what ended mounts left and no other mount has
-taken over. An recovery process gives way to a mount: it writes its process into the lock file and may be ended at any
+taken over. A recovery process gives way to a mount: it writes its process into the lock file and may be ended at any
 moment, since the end of a process loses nothing.
 """
 

@@ -132,7 +132,7 @@ class BaseRecord(NamedTuple):
 
 
 class FlushRecord(NamedTuple):
-    """The compare-and-set operation that carries an inode's content up to seq `upto` (but for [keep_start, keep_end)),
+    """The very operation that carries an inode's content up to seq `upto` (but for [keep_start, keep_end)),
     written before it is sent. `place` is its place in the order of changes; `create_seq` the create it was merged into,
     or 0; `last`: the file was closed, and is as long as the content."""
 

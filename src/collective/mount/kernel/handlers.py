@@ -21,13 +21,13 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 
 import pyfuse3
 
+from collective.catalog.models import Node
 from collective.core.errors import CollectiveError, NotFound, codes_of
 from collective.core.observe import Observer
 from collective.mount.changes.operations import AttributeChange, NewInode
 from collective.mount.files.file_system import MOST_IN_REPLY, FileSystem
 from collective.mount.kernel.name_alone import NameAlone
 from collective.mount.kernel.request_loop import Waiting, within
-from collective.mount.library_interface import Node
 from collective.mount.settings import MountSettings
 
 KERNEL_ROOT_INO = 1

@@ -11,14 +11,15 @@ from collections.abc import Hashable
 from dataclasses import dataclass, field
 from itertools import islice
 
-from collective.mount.library_interface import ContentReference, Source
+from collective.catalog.models import VersionReference
+from collective.mount.library_interface import Source
 from collective.mount.read.blocks import Blocks
 from collective.mount.read.read_ahead import ReadAhead
 from collective.mount.read.retry import Outage
 from collective.mount.settings import MountSettings
 
 
-def content_key(reference: ContentReference) -> tuple[bytes, bytes]:
+def content_key(reference: VersionReference) -> tuple[bytes, bytes]:
     """What makes two contents the same bytes."""
     return (reference.store_id, reference.version_id)
 
@@ -28,7 +29,7 @@ class Content:
     """`users` are open handles, `busy` counts reads and fetches under way; the first read opens `source`, and finds out
     its `blocks`. `last_quarter`: where it begins, until a player was there. `coming_bytes` are being fetched."""
 
-    reference: ContentReference
+    reference: VersionReference
     readahead: ReadAhead
     last_quarter: int
     users: int = 0
@@ -61,7 +62,7 @@ class ContentTable:
     def __len__(self) -> int:
         return len(self._contents)
 
-    def acquire(self, reference: ContentReference) -> Content:
+    def acquire(self, reference: VersionReference) -> Content:
         """The content of `reference` with one user more."""
         key = content_key(reference)
         content = self._contents.get(key)

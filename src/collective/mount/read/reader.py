@@ -14,12 +14,13 @@ from contextlib import suppress
 from functools import partial
 from types import TracebackType
 
+from collective.catalog.models import VersionReference
 from collective.core.buffers import fresh_buffer
 from collective.core.errors import CollectiveError, Refused, Unreachable
 from collective.core.layout import SEGMENT_BYTES
 from collective.core.observe import Observer
 from collective.core.sizes import MIB
-from collective.mount.library_interface import ContentReference, MayRead, OpenAtOnce, OpenSource, Prefetch, Source
+from collective.mount.library_interface import MayRead, OpenAtOnce, OpenSource, Prefetch, Source
 from collective.mount.read.blocks import Blocks
 from collective.mount.read.cache import Slot, SlotCache, segment_mask
 from collective.mount.read.contents import Content, ContentTable
@@ -27,7 +28,7 @@ from collective.mount.read.fetches import Fetches, step_of, unexpected
 from collective.mount.read.read_ahead import RUN_BYTES, Stream
 from collective.mount.read.retry import Patience
 from collective.mount.read.shares import Shares
-from collective.mount.read.short_reads import MOST_SHORT_BYTES, ShortReads
+from collective.mount.read.short_reads import MOST_SHORT_BYTES, ShortReadCache
 from collective.mount.settings import MountSettings
 
 RIGHT_SECONDS = 1.0  # many files are opened in that time
@@ -61,7 +62,7 @@ class ContentReader:
         self._patience = Patience(settings.away_seconds, observer)
         self._group = asyncio.TaskGroup()
         self._tasks: set[asyncio.Task[None]] = set()
-        self._short = ShortReads(settings.cache_size_bytes)
+        self._short = ShortReadCache(settings.cache_size_bytes)
         self._beginning_bytes = MOST_SHORT_BYTES  # so much of a file is fetched before it is read
         self._opening: dict[Content, asyncio.Future[CollectiveError | None]] = {}
         self._fetches = Fetches(self._cache, settings, observer, self._start)
@@ -99,11 +100,11 @@ class ContentReader:
         for content in self._contents.clear():
             await self._close_source(content)
 
-    def open(self, reference: ContentReference) -> Content:
+    def open(self, reference: VersionReference) -> Content:
         """One more reader of this content; no call is made yet."""
         return self._contents.acquire(reference)
 
-    def check_right(self, reference: ContentReference, valid_seconds: float = RIGHT_SECONDS) -> None:
+    def check_right(self, reference: VersionReference, valid_seconds: float = RIGHT_SECONDS) -> None:
         """Raises: Refused when this home may not read the DataStore any more, whatever is cached of it. What was seen
         `valid_seconds` ago counts."""
         now = asyncio.get_running_loop().time()
@@ -121,7 +122,7 @@ class ContentReader:
         else:
             self._begin_opening(content)
 
-    def fetch_beginning(self, reference: ContentReference) -> None:
+    def fetch_beginning(self, reference: VersionReference) -> None:
         """Fetch the first bytes, since the content will probably be opened soon. Its readers get the errors."""
         content = self._contents.acquire(reference)
         if content.source is not None or self._fetches.is_shut:
@@ -156,7 +157,7 @@ class ContentReader:
         content.last_quarter = content.size_bytes
         return True
 
-    def fetch_edge(self, reference: ContentReference) -> None:
+    def fetch_edge(self, reference: VersionReference) -> None:
         """A player will begin to read this content in some minutes: have the disk cache hold its beginning. Memory does
         not keep so much for so long."""
         if not self._settings.has_disk_cache:

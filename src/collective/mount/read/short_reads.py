@@ -33,7 +33,7 @@ class _Block:
     end: int
 
 
-class ShortReads:
+class ShortReadCache:
     """The short reads of a mount with a cache of this size. Views are good until the caller's next `await`."""
 
     def __init__(self, cache_size_bytes: int) -> None:

@@ -79,12 +79,13 @@ class Flush:
         """The content is not wanted any more."""
         self.dropped = True
         self.let_pass()
-        heir = self.replaced_by
-        while heir is not None and heir is not self and heir.dropped:
-            heir = heir.replaced_by
-        self.replaced_by = heir if heir is not self else None  # two files may have replaced each other, by other names
-        if heir is not None and heir.is_awaited:
-            heir.emptied += [*self.emptied, self.item]
+        successor = self.replaced_by
+        while successor is not None and successor is not self and successor.dropped:
+            successor = successor.replaced_by
+        # two files may have replaced each other, by other names
+        self.replaced_by = successor if successor is not self else None
+        if successor is not None and successor.is_awaited:
+            successor.emptied += [*self.emptied, self.item]
             self.emptied = []
         else:
             self.let_go()

@@ -168,9 +168,9 @@ class WriteBack:
         if operation.rename.replaced_inode and not operation.rename.flags:
             replaced = self._dirty.find(store_id, operation.rename.replaced_inode)
             source = self._dirty.find(store_id, operation.rename.inode)
-            if replaced is not None and source is not None and (recoveries := self._contents.flushes_of(source.ino)):
+            if replaced is not None and source is not None and (flushes := self._contents.flushes_of(source.ino)):
                 for flush in self._contents.flushes_of(replaced.ino):
-                    flush.replaced_by = recoveries[0]
+                    flush.replaced_by = flushes[0]
         attributes = operation.set_attributes
         number = attributes.inode or operation.set_xattr.inode
         if not number:

@@ -62,7 +62,7 @@ class NodeClient:
     with room. May serve several uploads at once. Close it when the last is over."""
 
     def __init__(self, plan: UploadPlan, dial: Dial) -> None:
-        self._lines = [_NodeLine(node, plan.signed_ticket, dial) for node in plan.nodes]
+        self._nodes = [_Node(node, plan.signed_ticket, dial) for node in plan.nodes]
 
     async def present(self, ids: Sequence[bytes], encrypted_sizes: Sequence[int]) -> list[bool]:
         """Which chunks are there, whole. What only a silent node has counts as missing, unless all are silent.
@@ -70,10 +70,10 @@ class NodeClient:
         found = [False] * len(ids)
         failure: CollectiveError | None = None
         answered = not ids
-        for line in self._lines:
+        for node in self._nodes:
             missing = [index for index, there in enumerate(found) if not there]
             try:
-                there = await line.present(
+                there = await node.present(
                     [ids[index] for index in missing], [encrypted_sizes[index] for index in missing]
                 )
             except Unreachable as error:
@@ -114,30 +114,30 @@ class NodeClient:
         was sent."""
         left, sent = dict(chunks), set[bytes]()
         reasons: list[CollectiveError] = [_no_node()]
-        for line in self._lines:
+        for node in self._nodes:
             try:
-                return sent | (left.keys() - await line.write(left))
+                return sent | (left.keys() - await node.write(left))
             except (Full, Unreachable) as error:
                 if isinstance(error, Full) or not isinstance(reasons[0], Full):
                     reasons = [error.bare()]
                 is_full = isinstance(error, Full)
             if is_full and len(left) > 1:
                 with contextlib.suppress(Unreachable):
-                    there = await line.present(list(left), [len(encrypted) for encrypted in left.values()])
+                    there = await node.present(list(left), [len(encrypted) for encrypted in left.values()])
                     kept = {id_ for id_, known in zip(left, there, strict=True) if known}
                     left, sent = {id_: left[id_] for id_ in left if id_ not in kept}, sent | kept
         raise reasons.pop()  # a variable that refers to it would keep this frame, and so the chunks
 
     async def aclose(self) -> None:
-        for line in self._lines:
-            await line.close()
+        for node in self._nodes:
+            await node.close()
 
 
 def _no_node() -> Unreachable:
     return Unreachable("no storage node was named")
 
 
-class _NodeLine:
+class _Node:
     """One node of a plan, dialled when needed, and again when the connection breaks."""
 
     def __init__(self, node: control_pb2.NodeLocation, signed_ticket: bytes, dial: Dial) -> None:
@@ -192,9 +192,8 @@ class _NodeLine:
                     self._handle = (await PRESENT.ask(connection, shown, 10)).handle
                     self._connection = connection
                 finally:
-                    if (
-                        self._connection is not connection
-                    ):  # late, or cancelled: other uploads would use it without a handle
+                    # late, or cancelled: other uploads would use it without a handle
+                    if self._connection is not connection:
                         connection.abort(Unreachable("the node was not shown the ticket"))
             return self._connection, self._handle
 

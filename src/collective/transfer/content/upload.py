@@ -48,7 +48,7 @@ class PlainBytes(Protocol):
     @property
     def size_bytes(self) -> int: ...
 
-    async def read(self, offset: int, into: memoryview) -> None:
+    def read(self, offset: int, into: memoryview, /) -> Awaitable[None]:
         """Fill `into` from `offset` on. Several may run at once. Raises: CollectiveError."""
         ...
 
@@ -109,7 +109,7 @@ async def missing_bytes(sources: Iterable[tuple[Path, UploadPlan]], client: Chun
 
 
 class _Counted:
-    """In the place of a data connection: notes what would be sent."""
+    """In the place of the nodes: notes what would be sent."""
 
     def __init__(self, client: ChunkSink) -> None:
         self.present = client.present
@@ -123,7 +123,7 @@ class _Counted:
 
 
 async def upload_file(source: Path, plan: UploadPlan, client: ChunkSink, advance: Advance) -> Uploaded:
-    """As `upload`, over a data connection that may serve other files at the same time."""
+    """As `upload`, with a client that may serve other files at the same time."""
     with _opened(source) as file:
         uploaded = await upload_content(file, plan, client, advance=advance)
         file.verify_unchanged()
@@ -222,7 +222,7 @@ class _Upload:
     def __init__(self, source: PlainBytes, plan: UploadPlan, client: ChunkSink, advance: Advance) -> None:
         self._source = source
         self._plan = plan
-        self._connection = client
+        self._client = client
         self._advance = advance
         self.shape = VersionLayout(source.size_bytes, plan.chunk_size_bytes)
         self.waiting: deque[int] = deque()  # chunks that must be read
@@ -264,7 +264,7 @@ class _Upload:
     async def _want_missing(self) -> None:
         """What is taken over and not at the node must be read after all; its key stays."""
         taken = [(index, chunk) for index, chunk in enumerate(self._chunks) if chunk is not None and chunk.id]
-        there = await self._connection.present(
+        there = await self._client.present(
             [chunk.id or b"" for _, chunk in taken], [encrypted_size(chunk.size_bytes) for _, chunk in taken]
         )
         self.waiting.extend(index for (index, _), present in zip(taken, there, strict=True) if not present)
@@ -295,7 +295,7 @@ class _Upload:
             self._chunks[index] = ChunkReference(made[1] if made else None, len(view))
             if made is not None:
                 self._keys[index] = made[0]
-                if await self._connection.send(made[1], made[2]):
+                if await self._client.send(made[1], made[2]):
                     self._sent_bytes += len(view)
             self._progress(len(view) if taken is None else 0)
 

@@ -15,8 +15,8 @@ ORDER_SECONDS = 5.0  # for so long short reads go where the last one went, which
 
 
 class VersionHolders:
-    """Whole copies come first; then who was not backed off from lately, then this home itself. `backed_off`: member ->
-    monotonic time until."""
+    """Whole copies come first; among them those that have not failed lately, and this home before others.
+    `backed_off`: member -> monotonic time until which it is asked last."""
 
     def __init__(
         self,

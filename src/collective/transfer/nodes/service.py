@@ -52,7 +52,7 @@ from collective.wire import feed_pb2, lane_pb2
 
 SENDERS_KEPT = 32_768  # chunks whose senders are remembered: 256 GiB of films, 7 MB
 UPLOADS_KEPT = 1024  # whose bytes are counted; older ones have ended with their tickets
-MISSING_TOLD = 1024  # ids of 32 bytes: half a data connection head
+MISSING_TOLD = 1024  # ids of 32 bytes: half of a frame's head
 PATHS_TRIED = 3
 CHUNKS_TOLD = 8192  # 36 bytes each: 0.3 MB, 10 ms
 PUSHES_AT_ONCE = 4  # chunks on the way to another node: 32 MiB …
