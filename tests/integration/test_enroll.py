@@ -107,6 +107,8 @@ def test_clients_on_other_machines(alice: Home, tmp_path: Path) -> None:
     laptop = enrolled(alice, tmp_path, "laptop")
     assert laptop.ok("ls", "/media").out == "films/\n"
     assert laptop.ok("status", "--json").json["nodes"]
+    assert laptop.ok("datastore", "show", "/media", "--json").json["path"] == "/media"
+    assert "runs where the coordinator is" not in admin.run("datastore", "adopt", "/media").err
     refused = laptop.run("mkdir", "/media/series")
     assert refused.code == 1
     assert "not enrolled for admin" in refused.err

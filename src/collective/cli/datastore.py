@@ -14,6 +14,7 @@ from collective.cli.datastore_delete import delete
 from collective.cli.datastore_limits import limit_lines, limit_options, limits_as_dict, limits_typed
 from collective.cli.grant_lines import access_lines, grant_dict, grant_line, right_words
 from collective.cli.legacy_addresses import full_address
+from collective.cli.names import place_of
 from collective.cli.printing import confirmed, note, print_json, say
 from collective.cli.terminal import home_of, json_option, path_and_owner
 from collective.core.address import parse_pattern
@@ -21,7 +22,6 @@ from collective.core.errors import Conflict, Misconfigured, NotFound, Refused
 from collective.core.pasted import as_typed
 from collective.core.sizes import format_count, format_size, parse_duration
 from collective.daemon.home import Home
-from collective.daemon.library_client import known_domains
 from collective.daemon.runtime import SystemClock
 from collective.health.store_safety import BACKUP_WITHIN
 from collective.wire import control_pb2, feed_pb2
@@ -120,7 +120,7 @@ def list_(context: click.Context, as_json: bool) -> None:
 def show(context: click.Context, path: str, as_json: bool) -> None:
     """Show a DataStore, who has which rights in it, and to which homes copies go."""
     home = home_of(context)
-    plain, owner = path_and_owner(path, known_domains(home))
+    plain, owner = place_of(home, path)
     request = control_pb2.ShowDataStoreRequest(path=plain, owner=owner)
     reply = call(home, request, control_pb2.DataStoreReply)
     if as_json:

@@ -5,10 +5,10 @@ from __future__ import annotations
 import click
 
 from collective.cli.calls import call
+from collective.cli.names import place_of
 from collective.cli.printing import note, print_json, say
 from collective.cli.terminal import home_of, json_option, path_and_owner, shown_name
 from collective.core.sizes import format_count, format_size
-from collective.daemon.library_client import known_domains
 from collective.wire import control_pb2
 
 ADOPT_SECONDS = 3600.0  # a million files
@@ -26,7 +26,7 @@ def adopt(context: click.Context, path: str, new_path: str | None, as_json: bool
     still can. Earlier versions and removed files are not taken over. NEW_PATH: where it is to be, if PATH is taken.
     """
     home = home_of(context)
-    plain, owner = path_and_owner(path, known_domains(home))
+    plain, owner = place_of(home, path)
     request = control_pb2.AdoptDataStoreRequest(
         path=plain, owner=owner, new_path=path_and_owner(new_path, set())[0] if new_path else b""
     )
