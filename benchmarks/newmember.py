@@ -110,7 +110,7 @@ def change(home: str, store: str, stop: Event, out: Queue[Times]) -> None:
                     make_directory=control_pb2.MakeDirectory(path=f"{store}/made-{len(times)}".encode(), mode=0o755),
                 )
                 began = time.monotonic()
-                await control.call("Commit", request, control_pb2.CommitReply, 600.0)
+                await control.call(request, control_pb2.CommitReply, 600.0)
                 times.append(time.monotonic() - began)
                 await asyncio.sleep(CHANGE_SECONDS)
 

@@ -5,8 +5,7 @@ from __future__ import annotations
 from google.protobuf.message import Message
 
 from collective.cli.terminal import print_commit_notes, start
-from collective.daemon.commands.control import call_home
-from collective.daemon.commands.paths import LARGE_CHANGE_SECONDS, new_commit
+from collective.daemon.commands.control import LARGE_CHANGE_SECONDS, call_home, new_commit
 from collective.daemon.coordinator_calls import CALL_TIMEOUT_SECONDS, Reply
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock

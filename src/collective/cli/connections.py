@@ -20,7 +20,7 @@ async def ask_paths(home: HomeFolder, member: str = "") -> dict[str, Paths]:
     async with open_control(home, SystemClock()) as control:
         request = control_pb2.ShowPathsRequest(member=member, measure=True)
         try:
-            reply = await control.call("ShowPaths", request, control_pb2.ShowPathsReply)
+            reply = await control.call(request, control_pb2.ShowPathsReply)
         except Refused:
             return {}  # the coordinator has not been started again since an upgrade
     return {row.member: [_document(path) for path in row.paths] for row in reply.members}

@@ -13,7 +13,7 @@ from collective.cli.printing import note, say
 from collective.cli.terminal import folder_of, shown_name, start
 from collective.core.errors import Conflict, NotFound, Refused
 from collective.core.sizes import format_count, format_size
-from collective.daemon.commands.paths import list_path
+from collective.daemon.commands.control import list_path
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock
 from collective.wire import control_pb2

@@ -49,7 +49,7 @@ async def _read(home: HomeFolder, path: bytes, owner: str) -> control_pb2.ShowCh
     whole = control_pb2.ShowChunksReply()
     async with open_control(home, SystemClock()) as control:
         request = control_pb2.ShowChunksRequest(path=path, owner=owner)
-        async for reply in control.stream("ShowChunks", request, control_pb2.ShowChunksReply):
+        async for reply in control.stream(request, control_pb2.ShowChunksReply):
             whole.MergeFrom(reply)
     return whole
 

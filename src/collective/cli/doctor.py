@@ -49,8 +49,8 @@ async def _look(home: Home) -> list[Check]:
     clock = SystemClock()
     try:
         async with open_control(home, clock, need_running=True) as control:
-            status = await control.call("Status", control_pb2.StatusRequest(), control_pb2.StatusReply)
-            reach = await control.call("CheckReach", control_pb2.CheckReachRequest(), control_pb2.CheckReachReply)
+            status = await control.call(control_pb2.StatusRequest(), control_pb2.StatusReply)
+            reach = await control.call(control_pb2.CheckReachRequest(), control_pb2.CheckReachReply)
     except CollectiveError as error:
         stopped = Check("coordinator", "error", error.message, error.hint)
         began_once = any(home.path.glob("*.disk"))  # what its node remembers of its disk

@@ -14,7 +14,7 @@ from collective.cli.printing import say
 from collective.cli.terminal import folder_of, json_option, path_and_owner, shown_name, start
 from collective.cli.times import at_option, note_what_is_gone
 from collective.core.sizes import format_size
-from collective.daemon.commands.paths import list_path
+from collective.daemon.commands.control import list_path
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock
 from collective.wire import control_pb2

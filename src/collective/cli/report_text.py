@@ -22,7 +22,7 @@ async def ask_report(home: HomeFolder, *, connections: bool) -> dict[str, Any]:
     """What the coordinator says, with `running`, `left` and the mounts; from the database when none runs."""
     async with open_control(home, SystemClock()) as control:
         request = control_pb2.StatusRequest(connections=connections)
-        reply = await control.call("Status", request, control_pb2.StatusReply)
+        reply = await control.call(request, control_pb2.StatusReply)
         document: dict[str, Any] = json.loads(reply.json)
         document["running"], document["left"] = control.running, home.has_left()
         if not document["running"] and not document["left"]:

@@ -11,7 +11,7 @@ from collective.cli.terminal import folder_of, json_option, print_commit_notes, 
 from collective.cli.times import shown_moment
 from collective.core.errors import Refused
 from collective.core.sizes import format_count, format_size
-from collective.daemon.commands.paths import LARGE_CHANGE_SECONDS
+from collective.daemon.commands.control import LARGE_CHANGE_SECONDS
 from collective.daemon.commands.trash_restoring import restore_all
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, TypeVar
@@ -21,26 +22,30 @@ CALL_TIMEOUT_SECONDS = 60.0
 SOCKET_SECONDS = 3.0  # for a process that listens there to answer
 
 
+@dataclass(frozen=True)
 class CoordinatorCalls:
-    """Calls of one gRPC service by their short names."""
+    """The methods of one gRPC service. The request's type names the method: a PinRequest calls `Pin`.
 
-    running = True
+    `send` and `send_for_stream` take the method's full name first. `running` is false where no coordinator runs and the
+    command's own process answers.
+    """
 
-    def __init__(self, unary: Callable[..., Any], stream: Callable[..., Any], service: str) -> None:
-        """`unary` and `stream` take the method's full name first."""
-        self._unary = unary
-        self._stream = stream
-        self._service = f"/collective.v1.{service}/"
+    send: Callable[..., Awaitable[Any]]
+    send_for_stream: Callable[..., AsyncIterator[Any]]
+    service: str = "Control"
+    running: bool = True
 
     async def call(
-        self, name: str, request: Message, reply_type: type[Reply], timeout_seconds: float = CALL_TIMEOUT_SECONDS
+        self, request: Message, reply_type: type[Reply], timeout_seconds: float = CALL_TIMEOUT_SECONDS
     ) -> Reply:
-        reply: Reply = await self._unary(self._service + name, request, reply_type, timeout_seconds)
+        reply: Reply = await self.send(self._method(request), request, reply_type, timeout_seconds)
         return reply
 
-    def stream(self, name: str, request: Message, reply_type: type[Reply]) -> AsyncIterator[Reply]:
-        replies: AsyncIterator[Reply] = self._stream(self._service + name, request, reply_type)
-        return replies
+    def stream(self, request: Message, reply_type: type[Reply]) -> AsyncIterator[Reply]:
+        return self.send_for_stream(self._method(request), request, reply_type)
+
+    def _method(self, request: Message) -> str:
+        return f"/collective.v1.{self.service}/{type(request).__name__.removesuffix('Request')}"
 
 
 @contextlib.asynccontextmanager
@@ -49,7 +54,7 @@ async def over_socket(path: Path) -> AsyncIterator[CoordinatorCalls | None]:
     channel = LocalChannel(path)
     try:
         answers = await channel.ready(SOCKET_SECONDS)
-        yield CoordinatorCalls(channel.unary, channel.stream, "Control") if answers else None
+        yield CoordinatorCalls(channel.unary, channel.stream) if answers else None
     finally:
         await channel.close()
 

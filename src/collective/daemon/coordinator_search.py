@@ -3,20 +3,25 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import json
 import sys
-from collections.abc import Sequence
+from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
 
 from cryptography.hazmat.primitives.hashes import SHA256
 
+from collective.core.clock import Clock
+from collective.daemon.coordinator_calls import CoordinatorCalls, over_network
 from collective.daemon.home import Home
 from collective.daemon.home_folder import HomeFolder
-from collective.identity import load_certificate
+from collective.daemon.late_renewal import renew_if_ended
+from collective.identity import Credentials, TrustStore, load_certificate
 from collective.identity.keys import FIRST_ROOT
 from collective.net.dns import ServiceRecords
 
 SEARCH_SECONDS = 15.0  # for a process that loads what speaks mDNS
+GREETING_SECONDS = 10.0
 
 
 @dataclass
@@ -65,3 +70,20 @@ class CoordinatorSearch:
             if process.returncode is None:
                 process.kill()
                 await process.wait()
+
+
+@contextlib.asynccontextmanager
+async def open_remote_control(home: HomeFolder, name: str, clock: Clock) -> AsyncIterator[CoordinatorCalls]:
+    """Connect the client `name` to its home's coordinator over the network, with its certificate.
+
+    Raises: Unreachable, Refused (its certificate was revoked, or has expired).
+    """
+    credentials = Credentials.load(home.identity, name)
+    domain = credentials.identity.member_domain
+    trust = TrustStore(credentials.root, domain)
+    trust.add_member(credentials.member_ca)
+    places = await CoordinatorSearch(home, domain).places()
+    await renew_if_ended(credentials, home.identity, places, clock)
+    trust.set_root(credentials.root)
+    async with over_network(credentials, trust, places, GREETING_SECONDS) as calls:
+        yield calls

@@ -155,9 +155,7 @@ class Registration:
         else:
             # a coordinator of the first release
             async with over_network(self.credentials, self.trust, known, TIMEOUT_SECONDS, "Membership") as calls:
-                reply = await calls.call(
-                    "RegisterNode", request, control_pb2.RegisterNodeReply, timeout_seconds=TIMEOUT_SECONDS
-                )
+                reply = await calls.call(request, control_pb2.RegisterNodeReply, timeout_seconds=TIMEOUT_SECONDS)
         self.policy.update(_signing_key(reply.signing_certificate, self.credentials), reply.policy_epoch)
         take_authorities(self.identity, reply.root_certificate, reply.member_ca_certificate)
         if reply.certificate:

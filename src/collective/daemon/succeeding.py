@@ -22,7 +22,8 @@ from collective.core.address import member_identity
 from collective.core.clock import Clock
 from collective.core.errors import NotFound, Unreachable
 from collective.daemon.child_processes import start_process, stop_process
-from collective.daemon.commands.control import Control, open_control
+from collective.daemon.commands.control import open_control
+from collective.daemon.coordinator_calls import CoordinatorCalls
 from collective.daemon.home import Home
 from collective.daemon.joining import find_offer, finish_joining, keep_request, kept_request, meet_the_others
 from collective.daemon.log_files import last_error
@@ -73,7 +74,7 @@ async def succeed(
                 async with open_control(old, clock, need_running=True) as control:
                     await _until_whole(old, control, waiting)
                     request = admission_pb2.HandOverRequest(successor=successor)
-                    invite = await control.call("HandOver", request, admission_pb2.CreateInviteReply)
+                    invite = await control.call(request, admission_pb2.CreateInviteReply)
                 pending = await _ask(home, old, invite.code, successor, clock)
                 pending.endpoints_told, pending.open_ports = endpoints is not None, open_ports
                 pending.endpoints.extend(endpoints or ())
@@ -86,11 +87,11 @@ async def succeed(
     return domain, home.config().federation.member_domain
 
 
-async def _until_whole(old: Home, control: Control, waiting: Callable[[str], None]) -> None:
+async def _until_whole(old: Home, control: CoordinatorCalls, waiting: Callable[[str], None]) -> None:
     """Until the old member's feeds are back, and the stolen machine is refused."""
     told: list[str] = []
     while True:
-        status = await control.call("Status", control_pb2.StatusRequest(), control_pb2.StatusReply)
+        status = await control.call(control_pb2.StatusRequest(), control_pb2.StatusReply)
         doubt = json.loads(status.json)["doubt"]
         if doubt is None and not old.lost_machine_keys():
             return

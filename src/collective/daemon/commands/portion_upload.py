@@ -13,8 +13,8 @@ from collective.catalog import Reader
 from collective.chunks import newest_format_in
 from collective.core.errors import CollectiveError, Full, Misconfigured
 from collective.core.timestamps import storable_ns
-from collective.daemon.commands.control import Control
 from collective.daemon.commands.local_tree import LocalFile
+from collective.daemon.coordinator_calls import CoordinatorCalls
 from collective.daemon.library_client import ReadSide
 from collective.daemon.runtime import first_error
 from collective.transfer.content.node_client import NodeClient, UploadPlan
@@ -71,7 +71,7 @@ class PortionUpload:
 
 @contextlib.asynccontextmanager
 async def open_upload(
-    control: Control, side: ReadSide, files: Sequence[LocalFile], owner: str
+    control: CoordinatorCalls, side: ReadSide, files: Sequence[LocalFile], owner: str
 ) -> AsyncIterator[PortionUpload]:
     """For files that all go into one DataStore. Raises: Refused, Full, Unreachable."""
     size_bytes = sum(file.size_bytes + ENCRYPTION_BYTES for file in files)
@@ -83,19 +83,19 @@ async def open_upload(
 
 
 async def _begin(
-    control: Control, side: ReadSide, files: Sequence[LocalFile], asked: control_pb2.BeginUploadRequest
+    control: CoordinatorCalls, side: ReadSide, files: Sequence[LocalFile], asked: control_pb2.BeginUploadRequest
 ) -> control_pb2.BeginUploadReply:
     """The coordinator's answer. Where there is no room for all of it, what is stored already is counted first."""
     try:
-        return await control.call("BeginUpload", asked, control_pb2.BeginUploadReply)
+        return await control.call(asked, control_pb2.BeginUploadReply)
     except Full:
         asked.needed_bytes = 0
-        plan = UploadPlan.of(await control.call("BeginUpload", asked, control_pb2.BeginUploadReply))
+        plan = UploadPlan.of(await control.call(asked, control_pb2.BeginUploadReply))
         planned = [(file.source, _as_before(plan, side.reader, file, asked.owner)) for file in files]
         with _reading(files[0].source):
             async with aclosing(NodeClient(plan, side.dial)) as client:
                 asked.needed_bytes = await missing_bytes(planned, client)
-        return await control.call("BeginUpload", asked, control_pb2.BeginUploadReply)
+        return await control.call(asked, control_pb2.BeginUploadReply)
 
 
 def _as_before(plan: UploadPlan, reader: Reader, file: LocalFile, owner: str) -> UploadPlan:

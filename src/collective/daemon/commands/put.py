@@ -19,13 +19,13 @@ from collective.catalog import DataStore
 from collective.core.clock import Clock
 from collective.core.errors import Conflict, Corrupt, Misconfigured, NotFound, Refused
 from collective.core.layout import INLINE_LIMIT_BYTES
-from collective.daemon.commands.control import Control, open_control
+from collective.daemon.commands.control import new_commit, open_control
 from collective.daemon.commands.local_tree import LocalFile, describe, read_small, read_tree
 from collective.daemon.commands.many_files import Advance, Failures, LeftOut, Progress, portions
 from collective.daemon.commands.own_folders import judge_own_folders
-from collective.daemon.commands.paths import new_commit
 from collective.daemon.commands.portion_upload import PortionUpload, open_upload
 from collective.daemon.commands.source_removal import SourceRemoval, check_may_move
+from collective.daemon.coordinator_calls import CoordinatorCalls
 from collective.daemon.home import Home
 from collective.daemon.library_client import ReadSide, open_read_side
 from collective.transfer.content.small_chunks import SMALL_BYTES
@@ -182,7 +182,7 @@ class _Put:
 
     def __init__(
         self,
-        control: Control,
+        control: CoordinatorCalls,
         side: ReadSide,
         store: DataStore,
         owner: str,
@@ -207,7 +207,7 @@ class _Put:
         first = control_pb2.BeginUploadRequest(path=files[0].path, owner=self._owner)
         if files[0].is_folder:
             first.path += b"/-"  # a user who may write in the folder need not be allowed to change it
-        usual = await self._control.call("BeginUpload", first, control_pb2.BeginUploadReply)
+        usual = await self._control.call(first, control_pb2.BeginUploadReply)
         if (level or usual.default_level) == "two":
             self._result.asked, self._result.insists = "two", level is not None
         async with asyncio.TaskGroup() as group:
@@ -329,7 +329,7 @@ class _Put:
         if not ready:
             return
         try:
-            reply = await self._control.call("Commit", self._request(ready), control_pb2.CommitReply)
+            reply = await self._control.call(self._request(ready), control_pb2.CommitReply)
         except ABOUT_ONE_FILE as error:
             if len(ready) > 1:
                 for one in ready:
@@ -376,7 +376,9 @@ class _Put:
         return request
 
 
-async def _await_level(control: Control, stored: list[_Stored], timeout_seconds: float, result: PutResult) -> None:
+async def _await_level(
+    control: CoordinatorCalls, stored: list[_Stored], timeout_seconds: float, result: PutResult
+) -> None:
     """Wait for each version in turn, or for the entry of what has none; the result carries the lowest level reached."""
     if result.asked != "two":
         return
@@ -393,7 +395,7 @@ async def _await_level(control: Control, stored: list[_Stored], timeout_seconds:
                 timeout_milliseconds=int(timeout_seconds * 1000),
                 unless_away=not result.insists,
             )
-            reply = await control.call("AwaitLevel", request, control_pb2.AwaitLevelReply, timeout_seconds + 10)
+            reply = await control.call(request, control_pb2.AwaitLevelReply, timeout_seconds + 10)
             result.holders = sorted(reply.holders)
             if reply.level != "two":
                 result.level, result.reason = reply.level, reply.reason

@@ -7,8 +7,7 @@ from collections.abc import AsyncIterator, Sequence
 from collective.core.address import member_domain
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, NotFound
-from collective.daemon.commands.control import call_home
-from collective.daemon.commands.paths import LARGE_CHANGE_SECONDS, new_commit
+from collective.daemon.commands.control import LARGE_CHANGE_SECONDS, call_home, new_commit
 from collective.daemon.home_folder import HomeFolder
 from collective.wire import control_pb2
 
