@@ -6,8 +6,8 @@ from pathlib import Path
 
 import click
 
+from collective.cli.arguments import config_option, current_home, json_option
 from collective.cli.printing import print_json, say
-from collective.cli.terminal import home_of, json_option
 from collective.core.errors import CollectiveError, Misconfigured
 from collective.daemon.alert_senders import alert_senders
 from collective.health import Finding
@@ -21,17 +21,11 @@ def alerts() -> None:
 
 
 @alerts.command()
-@click.option(
-    "--config",
-    "config_file",
-    type=click.Path(path_type=Path, exists=True),
-    help="Configuration file, as given to the coordinator (default: config.json in the home).",
-)
+@config_option("Configuration file, as given to the coordinator (default: config.json in the home).")
 @json_option
-@click.pass_context
-def test(context: click.Context, config_file: Path | None, as_json: bool) -> None:
+def test(config_file: Path | None, as_json: bool) -> None:
     """Send a test message to all recipients that `alerts` in the configuration names."""
-    home = home_of(context, config_file)
+    home = current_home(config_file)
     home.check()
     config = home.config()
     senders = list(alert_senders(config.alerts))

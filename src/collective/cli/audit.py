@@ -8,8 +8,8 @@ from typing import Any
 
 import click
 
+from collective.cli.arguments import current_folder, json_option
 from collective.cli.printing import note, print_json, say
-from collective.cli.terminal import folder_of, json_option
 from collective.core.errors import Corrupt
 from collective.core.sizes import parse_duration
 from collective.daemon.audit_log import read_audit, verify_audit
@@ -24,10 +24,9 @@ HIDDEN = ("time", "event", "by", "outcome", "previous")
 @click.option("--since", default="", metavar="TIME", help="Only entries of the last 7d, 12h, …")
 @click.option("--verify", is_flag=True, help="Check that no line of the log was changed or removed.")
 @json_option
-@click.pass_context
-def audit(context: click.Context, member: str, path: str, since: str, verify: bool, as_json: bool) -> None:
+def audit(member: str, path: str, since: str, verify: bool, as_json: bool) -> None:
     """Show who changed rights, invites and members, and which files other members opened or were refused."""
-    home = folder_of(context)
+    home = current_folder()
     home.check()
     if verify:
         count, broken = verify_audit(read_audit(home.path))

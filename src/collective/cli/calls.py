@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from google.protobuf.message import Message
 
-from collective.cli.terminal import print_commit_notes, start
+from collective.cli.arguments import print_commit_notes
 from collective.daemon.commands.control import LARGE_CHANGE_SECONDS, call_home, new_commit
 from collective.daemon.coordinator_calls import CALL_TIMEOUT_SECONDS, Reply
 from collective.daemon.home_folder import HomeFolder
-from collective.daemon.runtime import SystemClock
+from collective.daemon.runtime import SystemClock, run
 from collective.wire import control_pb2
 
 
@@ -21,7 +21,7 @@ def call(
     need_running: bool = False,
 ) -> Reply:
     """The answer. Raises: as `open_control`, and what the home refuses."""
-    return start(call_home(home, SystemClock(), request, reply_type, timeout_seconds, need_running=need_running))
+    return run(call_home(home, SystemClock(), request, reply_type, timeout_seconds, need_running=need_running))
 
 
 def commit(home: HomeFolder, *, is_large: bool = False, **change: Message) -> control_pb2.CommitReply:

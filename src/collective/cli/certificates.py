@@ -8,8 +8,8 @@ from shlex import quote
 
 import click
 
+from collective.cli.arguments import current_home, json_option
 from collective.cli.printing import print_json, say
-from collective.cli.terminal import home_of, json_option
 from collective.daemon.runtime import SystemClock
 from collective.identity import ComponentKind
 from collective.identity.ca_files import (
@@ -117,9 +117,7 @@ def sign_member_command(member: str, csr: Path | None, root_directory: Path | No
 @click.option("--admin", is_flag=True, help="Let this client also invite members, grant rights and remove files.")
 @click.option("--renew", is_flag=True, help="Renew the certificate of the existing key.")
 @json_option
-@click.pass_context
 def sign_component_command(
-    context: click.Context,
     kind: str,
     name: str,
     member: str,
@@ -133,7 +131,7 @@ def sign_component_command(
     if admin and (renew or kind != ComponentKind.CLIENT):
         raise click.UsageError("--admin is for a new client (--type client)")
     if authority is None:
-        own = home_of(context).identity
+        own = current_home().identity
         authority = own if (own / "member-ca.key").exists() else Path(".")
     directory = authority if out is None else out
     now = SystemClock().wall()

@@ -9,9 +9,9 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
+from collective.cli.arguments import Pasted, address_option, config_option, current_home
 from collective.cli.join_by_invite import print_waiting
 from collective.cli.printing import note
-from collective.cli.terminal import Pasted, home_of, start
 from collective.core.sizes import parse_size
 from collective.daemon.config_values import http_place
 from collective.daemon.coordinator.context import CoordinatorSettings
@@ -21,7 +21,7 @@ from collective.daemon.founding import found_by_environment
 from collective.daemon.home import Home
 from collective.daemon.home_folder import storage_place
 from collective.daemon.joining import finish_joining, kept_request
-from collective.daemon.runtime import LogObserver, SystemClock, raise_memory_thresholds, until_stopped
+from collective.daemon.runtime import LogObserver, SystemClock, raise_memory_thresholds, run, until_stopped
 from collective.net.endpoints import DEFAULT_PORT, join_host_port, parse_host_port
 
 ONE_START = ("without", "come_back", "debug")
@@ -51,40 +51,17 @@ PATHS = ("storage_path", "config_file")
     metavar="PLACE",
     help="Folder or s3://BUCKET/PREFIX for the stored data (default: `storage` in the home).",
 )
-@click.option(
-    "--listen",
-    default="",
-    type=Pasted(),
-    metavar="HOST:PORT",
-    help="Where to accept calls (default: 0.0.0.0:8001 with --federation, else 127.0.0.1:8001).",
+@address_option(
+    "--listen", help="Where to accept calls (default: 0.0.0.0:8001 with --federation, else 127.0.0.1:8001)."
 )
-@click.option(
-    "--lane",
-    default="",
-    type=Pasted(),
-    metavar="HOST:PORT",
-    help="Where to accept data connections (default: the port after --listen).",
+@address_option("--lane", help="Where to accept data connections (default: the port after --listen).")
+@address_option(
+    "--node-lane", help="Where the storage node accepts data connections (default: the second port after --listen)."
 )
-@click.option(
-    "--node-lane",
-    default="",
-    type=Pasted(),
-    metavar="HOST:PORT",
-    help="Where the storage node accepts data connections (default: the second port after --listen).",
+@address_option(
+    "--http", help="Where to serve metrics, probes and the dashboard (default: 127.0.0.1:9090); `none`: nowhere."
 )
-@click.option(
-    "--http",
-    default="",
-    type=Pasted(),
-    metavar="HOST:PORT",
-    help="Where to serve metrics, probes and the dashboard (default: 127.0.0.1:9090); `none`: nowhere.",
-)
-@click.option(
-    "--config",
-    "config_file",
-    type=click.Path(path_type=Path, exists=True),
-    help="Configuration file (default: config.json in the home).",
-)
+@config_option("Configuration file (default: config.json in the home).")
 @click.option(
     "--without",
     multiple=True,
@@ -130,9 +107,9 @@ def coordinator(
 
     It stays in the foreground and prints `ready` when it answers. Ctrl-C or SIGTERM stops it; nothing is lost.
     """
-    home = home_of(context, config_file)
+    home = current_home(config_file)
     if (pending := kept_request(home)) is not None:
-        joined = start(finish_joining(home, pending, SystemClock(), print_waiting))
+        joined = run(finish_joining(home, pending, SystemClock(), print_waiting))
         note(f"this home is {joined.member_domain} now")
     elif founded := found_by_environment(home, SystemClock(), home.storage_path(storage_path)):
         note(f"there was no home at {home.path}: founded that of {founded}, as FEDERATION_DOMAIN and MEMBER_DOMAIN say")
@@ -154,7 +131,7 @@ def coordinator(
         bwlimit=bwlimit,
     )
     raise_memory_thresholds()
-    start(_coordinate(home, settings, debug))
+    run(_coordinate(home, settings, debug))
 
 
 def _start_line(context: click.Context) -> str:

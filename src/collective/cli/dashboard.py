@@ -6,9 +6,9 @@ import json
 
 import click
 
+from collective.cli.arguments import current_folder, json_option
 from collective.cli.calls import call
 from collective.cli.printing import note, print_json, say
-from collective.cli.terminal import folder_of, json_option
 from collective.core.errors import Refused
 from collective.daemon.dashboard_link import dashboard_links, dashboard_token, make_dashboard_token
 from collective.daemon.home_folder import HomeFolder
@@ -22,13 +22,12 @@ from collective.wire import control_pb2
     help="Create a new link. The old one stops working, also in browsers that have opened it.",
 )
 @json_option
-@click.pass_context
-def dashboard(context: click.Context, new_link: bool, as_json: bool) -> None:
+def dashboard(new_link: bool, as_json: bool) -> None:
     """Print the link to this home's dashboard, a web page that says whether everything is safe.
 
     Anyone with the link can view the page, and cannot change anything. The browser remembers the link.
     """
-    home = folder_of(context)
+    home = current_folder()
     address = _address(home)
     token = (not new_link and dashboard_token(home)) or make_dashboard_token(home)
     links = dashboard_links(address, token)

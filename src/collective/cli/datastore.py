@@ -8,15 +8,14 @@ from typing import Any
 import click
 
 from collective.catalog.retention.overflow import OVERFLOW
+from collective.cli.arguments import current_home, json_option, place_of, plain_path
 from collective.cli.calls import call
 from collective.cli.datastore_adopt import adopt
 from collective.cli.datastore_delete import delete
 from collective.cli.datastore_limits import limit_lines, limit_options, limits_as_dict, limits_typed
 from collective.cli.grant_lines import access_lines, grant_dict, grant_line, right_words
 from collective.cli.legacy_addresses import full_address
-from collective.cli.names import place_of
 from collective.cli.printing import confirmed, note, print_json, say
-from collective.cli.terminal import home_of, json_option, path_and_owner
 from collective.core.address import parse_pattern
 from collective.core.errors import Conflict, Misconfigured, NotFound, Refused
 from collective.core.pasted import as_typed
@@ -64,10 +63,7 @@ datastore.add_command(delete)
 @click.option("--from-folder", is_flag=True, help="Of the folder that stands at PATH, with the files in it.")
 @click.option("--yes", is_flag=True, help=YES_HELP)
 @json_option
-@click.pass_context
 def create(
-    context: click.Context,
-    /,
     path: str,
     owner: str,
     strategy: str | None,
@@ -79,9 +75,9 @@ def create(
     **limits: Any,
 ) -> None:
     """Create a DataStore at PATH, or change the settings of the one that exists there."""
-    home = home_of(context)
+    home = current_home()
     request = control_pb2.CreateDataStoreRequest(
-        path=path_and_owner(path, set())[0],
+        path=plain_path(path),
         owner=full_address(home, owner),
         strategy=feed_pb2.Strategy.Value(strategy.upper()) if strategy else feed_pb2.STRATEGY_UNSPECIFIED,
         replicas=replicas or 0,
@@ -101,11 +97,10 @@ def create(
 
 @datastore.command(name="list")
 @json_option
-@click.pass_context
-def list_(context: click.Context, as_json: bool) -> None:
+def list_(as_json: bool) -> None:
     """List all DataStores that this home knows of."""
     request = control_pb2.ListDataStoresRequest()
-    reply = call(home_of(context), request, control_pb2.ListDataStoresReply)
+    reply = call(current_home(), request, control_pb2.ListDataStoresReply)
     if as_json:
         print_json({"datastores": [_as_dict(info) for info in reply.datastores]})
         return
@@ -116,10 +111,9 @@ def list_(context: click.Context, as_json: bool) -> None:
 @datastore.command()
 @click.argument("path")
 @json_option
-@click.pass_context
-def show(context: click.Context, path: str, as_json: bool) -> None:
+def show(path: str, as_json: bool) -> None:
     """Show a DataStore, who has which rights in it, and to which homes copies go."""
-    home = home_of(context)
+    home = current_home()
     plain, owner = place_of(home, path)
     request = control_pb2.ShowDataStoreRequest(path=plain, owner=owner)
     reply = call(home, request, control_pb2.DataStoreReply)
@@ -138,13 +132,12 @@ def show(context: click.Context, path: str, as_json: bool) -> None:
 @click.argument("new_path")
 @click.option("--yes", is_flag=True, help=YES_HELP)
 @json_option
-@click.pass_context
-def rename(context: click.Context, path: str, new_path: str, yes: bool, as_json: bool) -> None:
+def rename(path: str, new_path: str, yes: bool, as_json: bool) -> None:
     """Move your DataStore from PATH to NEW_PATH, for all members. Rights stay as they are."""
     request = control_pb2.RenameDataStoreRequest(
-        path=path_and_owner(path, set())[0], new_path=path_and_owner(new_path, set())[0], may_move_others=yes
+        path=plain_path(path), new_path=plain_path(new_path), may_move_others=yes
     )
-    reply = _agreed(home_of(context), request)
+    reply = _agreed(current_home(), request)
     for text in reply.notes:
         note(text)
     if as_json:
@@ -164,8 +157,7 @@ def rename(context: click.Context, path: str, new_path: str, yes: bool, as_json:
     help="When the rights end: 30d, or a date such as 2027-01-31 (default: never).",
 )
 @json_option
-@click.pass_context
-def grant(context: click.Context, path: str, rights: str, subject: str, until: str, as_json: bool) -> None:
+def grant(path: str, rights: str, subject: str, until: str, as_json: bool) -> None:
     """Grant RIGHTS in the DataStore or folder PATH to SUBJECT.
 
     RIGHTS: read, write, delete, share, joined by commas. SUBJECT: bob@media.collective, or *@media.collective for every
@@ -173,9 +165,9 @@ def grant(context: click.Context, path: str, rights: str, subject: str, until: s
     """
     path, subject = _path_first(path, subject)
     wanted = _parse_rights(rights)
-    home = home_of(context)
+    home = current_home()
     request = control_pb2.GrantRightsRequest(
-        path=path_and_owner(path, set())[0],
+        path=plain_path(path),
         rights=wanted,
         subject=full_address(home, subject),
         valid_until_milliseconds=_until_milliseconds(until),
@@ -194,17 +186,14 @@ def grant(context: click.Context, path: str, rights: str, subject: str, until: s
 @click.argument("rights_and_subject", nargs=-1, required=True, metavar="[RIGHTS] SUBJECT")
 @click.option("--dry-run", is_flag=True, help="Only say what would be taken back.")
 @json_option
-@click.pass_context
-def revoke(
-    context: click.Context, path: str, rights_and_subject: tuple[str, ...], dry_run: bool, as_json: bool
-) -> None:
+def revoke(path: str, rights_and_subject: tuple[str, ...], dry_run: bool, as_json: bool) -> None:
     """Take RIGHTS in PATH back from SUBJECT; without RIGHTS, all that were granted there."""
     if len(rights_and_subject) > 2:
         raise click.UsageError("write it as: datastore revoke /media write bob@media.collective")
     *rights, subject = rights_and_subject
-    home = home_of(context)
+    home = current_home()
     request = control_pb2.RevokeRightsRequest(
-        path=path_and_owner(path, set())[0],
+        path=plain_path(path),
         rights=_parse_rights(rights[0]) if rights else (),
         subject=full_address(home, subject),
     )
@@ -228,16 +217,15 @@ def revoke(
 @click.argument("right")
 @click.argument("subject")
 @json_option
-@click.pass_context
-def why(context: click.Context, path: str, right: str, subject: str, as_json: bool) -> None:
+def why(path: str, right: str, subject: str, as_json: bool) -> None:
     """Explain whether there is a RIGHT at PATH for SUBJECT: by which grant, or who can give it."""
     path, subject = _path_first(path, subject)
-    home = home_of(context)
+    home = current_home()
     wanted = _parse_rights(right)
     if len(wanted) != 1:
         raise click.UsageError("ask about one right at a time")
     request = control_pb2.ExplainRightRequest(
-        path=path_and_owner(path, set())[0], right=wanted[0], subject=full_address(home, subject)
+        path=plain_path(path), right=wanted[0], subject=full_address(home, subject)
     )
     reply = call(home, request, control_pb2.ExplainRightReply)
     if as_json:
@@ -271,10 +259,7 @@ def why(context: click.Context, path: str, right: str, subject: str, as_json: bo
 @overflow_option
 @limit_options
 @json_option
-@click.pass_context
 def set_(
-    context: click.Context,
-    /,
     path: str,
     strategy: str | None,
     replicas: int | None,
@@ -298,8 +283,8 @@ def set_(
         if backup_within != "none":
             parse_duration(backup_within)
         notes[BACKUP_WITHIN] = "" if backup_within == "none" else backup_within
-    home = home_of(context)
-    plain = path_and_owner(path, set())[0]
+    home = current_home()
+    plain = plain_path(path)
     # only what is there: `create` makes what is not
     ask = control_pb2.ShowDataStoreRequest(path=plain)
     found = call(home, ask, control_pb2.DataStoreReply)

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import click
 
+from collective.cli.arguments import current_home, json_option, place_of, plain_path, shown_name
 from collective.cli.calls import call
-from collective.cli.names import place_of
 from collective.cli.printing import note, print_json, say
-from collective.cli.terminal import home_of, json_option, path_and_owner, shown_name
 from collective.core.sizes import format_count, format_size
 from collective.wire import control_pb2
 
@@ -18,17 +17,16 @@ ADOPT_SECONDS = 3600.0  # a million files
 @click.argument("path")
 @click.argument("new_path", required=False)
 @json_option
-@click.pass_context
-def adopt(context: click.Context, path: str, new_path: str | None, as_json: bool) -> None:
+def adopt(path: str, new_path: str | None, as_json: bool) -> None:
     """Make the DataStore at PATH yours, whose owner was removed from the federation.
 
     You must have been allowed to read it. Nothing is sent again: copies stay where they are, and whoever could use it
     still can. Earlier versions and removed files are not taken over. NEW_PATH: where it is to be, if PATH is taken.
     """
-    home = home_of(context)
+    home = current_home()
     plain, owner = place_of(home, path)
     request = control_pb2.AdoptDataStoreRequest(
-        path=plain, owner=owner, new_path=path_and_owner(new_path, set())[0] if new_path else b""
+        path=plain, owner=owner, new_path=plain_path(new_path) if new_path else b""
     )
     info = call(home, request, control_pb2.DataStoreReply, ADOPT_SECONDS).datastore
     if as_json:

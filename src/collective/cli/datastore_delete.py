@@ -7,15 +7,14 @@ from shlex import quote
 
 import click
 
+from collective.cli.arguments import current_folder, place_of, shown_name
 from collective.cli.calls import call, commit
-from collective.cli.names import place_of
 from collective.cli.printing import note, say
-from collective.cli.terminal import folder_of, shown_name, start
 from collective.core.errors import Conflict, NotFound, Refused
 from collective.core.sizes import format_count, format_size
 from collective.daemon.commands.control import list_path
 from collective.daemon.home_folder import HomeFolder
-from collective.daemon.runtime import SystemClock
+from collective.daemon.runtime import SystemClock, run
 from collective.wire import control_pb2
 
 
@@ -24,14 +23,13 @@ from collective.wire import control_pb2
 @click.option("-r", "--recursive", is_flag=True, help="Delete the files in it too.")
 @click.option("--dry-run", is_flag=True, help="Only say what would be deleted.")
 @click.option("--undo", is_flag=True, help="Bring back the DataStore that was deleted at PATH last.")
-@click.pass_context
-def delete(context: click.Context, path: str, recursive: bool, dry_run: bool, undo: bool) -> None:
+def delete(path: str, recursive: bool, dry_run: bool, undo: bool) -> None:
     """Delete your DataStore at PATH, for all members.
 
     Its files are kept as other removed files are, for 30 days or as `datastore set --keep` said: --undo brings the
     DataStore back, and then `collective trash restore PATH` its files.
     """
-    home = folder_of(context)
+    home = current_folder()
     plain = place_of(home, path)[0]
     if undo:
         call(home, control_pb2.DeleteDataStoreRequest(path=plain, undo=True), control_pb2.DataStoreReply)
@@ -43,7 +41,7 @@ def delete(context: click.Context, path: str, recursive: bool, dry_run: bool, un
 def _delete_whole(home: HomeFolder, path: bytes, *, recursive: bool, dry_run: bool) -> None:
     info, owner = _own_datastore(home, path)  # before anything is removed
     shown = shown_name(path)
-    inside = start(_files_in(home, path, owner, info.feed_id))
+    inside = run(_files_in(home, path, owner, info.feed_id))
     holds = f"{format_count(info.file_count, 'file')}, {format_size(info.size_bytes)}"
     if inside and not recursive:
         raise Conflict(

@@ -7,13 +7,12 @@ from collections.abc import Iterator
 
 import click
 
-from collective.cli.names import place_of
+from collective.cli.arguments import current_folder, json_option, place_of, shown_name
 from collective.cli.printing import print_json, say
-from collective.cli.terminal import folder_of, json_option, shown_name, start
 from collective.core.sizes import format_count, format_size
 from collective.daemon.commands.control import open_control
 from collective.daemon.home_folder import HomeFolder
-from collective.daemon.runtime import SystemClock
+from collective.daemon.runtime import SystemClock, run
 from collective.wire import control_pb2
 
 ID_DIGITS = 16  # of 64: enough to find a chunk among all of a home
@@ -32,12 +31,11 @@ def debug() -> None:
 @debug.command()
 @click.option("--file", "address", required=True, metavar="ADDRESS", help="A file in the library.")
 @json_option
-@click.pass_context
-def chunks(context: click.Context, address: str, as_json: bool) -> None:
+def chunks(address: str, as_json: bool) -> None:
     """Show where each part of a file lies: on which nodes of this home, and at which other homes."""
-    home = folder_of(context)
+    home = current_folder()
     path, owner = place_of(home, address)
-    found = start(_read(home, path, owner))
+    found = run(_read(home, path, owner))
     if as_json:
         print_json(_document(address, found))
         return

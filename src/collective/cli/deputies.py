@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import click
 
+from collective.cli.arguments import current_folder, json_option
 from collective.cli.calls import call
 from collective.cli.printing import print_json, say
-from collective.cli.terminal import folder_of, json_option
 from collective.core.address import member_identity
 from collective.wire import control_pb2
 
@@ -21,14 +21,13 @@ def deputy() -> None:
 @deputy.command()
 @click.argument("member")
 @json_option
-@click.pass_context
-def add(context: click.Context, member: str, as_json: bool) -> None:
+def add(member: str, as_json: bool) -> None:
     """Give MEMBER's home a copy of the federation's root key. This cannot be taken back.
 
     When the home that admits members is gone for good, `federation take-over` at MEMBER's home goes on in its place.
     """
     reply = call(
-        folder_of(context), control_pb2.AddDeputyRequest(member=member), control_pb2.AddDeputyReply, need_running=True
+        current_folder(), control_pb2.AddDeputyRequest(member=member), control_pb2.AddDeputyReply, need_running=True
     )
     if as_json:
         print_json({"deputy": reply.member})
@@ -39,15 +38,14 @@ def add(context: click.Context, member: str, as_json: bool) -> None:
 
 @click.command("take-over")
 @json_option
-@click.pass_context
-def take_over(context: click.Context, as_json: bool) -> None:
+def take_over(as_json: bool) -> None:
     """Admit and remove members at this home, since the home that did it is gone for good.
 
     This home must be a deputy (`federation deputy add`). It is refused while the other one answers. If that comes
     back, it follows this one, and whom it admitted meanwhile stays a member.
     """
     reply = call(
-        folder_of(context),
+        current_folder(),
         control_pb2.TakeOverRequest(),
         control_pb2.TakeOverReply,
         TAKE_OVER_SECONDS,

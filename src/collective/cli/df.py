@@ -7,22 +7,22 @@ from typing import Any
 
 import click
 
+from collective.cli.arguments import current_folder, json_option, shown_name
 from collective.cli.calls import call
 from collective.cli.printing import print_json, say
 from collective.cli.report_text import ask_report
 from collective.cli.space_lines import pledge_lines, returning_lines
-from collective.cli.terminal import folder_of, json_option, shown_name, start
 from collective.core.sizes import format_size
+from collective.daemon.runtime import run
 from collective.wire import control_pb2
 
 
 @click.command()
 @json_option
-@click.pass_context
-def df(context: click.Context, as_json: bool) -> None:
+def df(as_json: bool) -> None:
     """Show what is used and free: this home's disks, each DataStore, and what homes store for each other."""
-    home = folder_of(context)
-    document = start(ask_report(home, connections=False))
+    home = current_folder()
+    document = run(ask_report(home, connections=False))
     listed = call(home, control_pb2.ListDataStoresRequest(), control_pb2.ListDataStoresReply)
     stores = [_store_dict(info) for info in listed.datastores]
     returning = document.get("returning_space")

@@ -9,13 +9,13 @@ from typing import Any
 
 import click
 
+from collective.cli.arguments import LET_SOMEBODY_IN, NOBODY_REACHED, current_home, json_option
 from collective.cli.printing import print_json, say
-from collective.cli.terminal import LET_SOMEBODY_IN, NOBODY_REACHED, home_of, json_option, start
 from collective.core.errors import CollectiveError
 from collective.daemon.commands.control import open_control
 from collective.daemon.home import Home
 from collective.daemon.machine_checks import Check, check_machine
-from collective.daemon.runtime import SystemClock
+from collective.daemon.runtime import SystemClock, run
 from collective.wire import control_pb2
 
 CLOCK_SECONDS = 5.0  # between homes; at 5 minutes no home can join
@@ -24,15 +24,14 @@ COLOURS = {"ok": "green", "warning": "yellow", "error": "red"}
 
 @click.command()
 @json_option
-@click.pass_context
-def doctor(context: click.Context, as_json: bool) -> None:
+def doctor(as_json: bool) -> None:
     """Check clock, ports, FUSE, certificates, disks and peers, and say how to repair what is wrong.
 
     The exit code is 1 when something is broken.
     """
-    home = home_of(context)
+    home = current_home()
     home.check()
-    checks = start(_look(home))
+    checks = run(_look(home))
     if as_json:
         print_json({"checks": [asdict(check) for check in checks]})
     else:

@@ -6,16 +6,16 @@ from shlex import quote
 
 import click
 
+from collective.cli.arguments import Pasted, current_folder, current_home, json_option, shown_name
 from collective.cli.calls import call
 from collective.cli.join_by_invite import search
 from collective.cli.printing import confirmed, print_json, say
-from collective.cli.terminal import Pasted, folder_of, home_of, json_option, shown_name, start
 from collective.core.errors import Refused
 from collective.core.sizes import format_count
 from collective.daemon.enrolling import enrol
 from collective.daemon.home import Home
 from collective.daemon.home_folder import HomeFolder
-from collective.daemon.runtime import SystemClock
+from collective.daemon.runtime import SystemClock, run
 from collective.identity import ComponentKind, PeerIdentity
 from collective.identity.invite_code import invite_keys, parse_invite_code, split_pasted_code
 from collective.wire import admission_pb2, control_pb2
@@ -41,8 +41,8 @@ def enroll(context: click.Context, token: str, via: tuple[str, ...], as_json: bo
         return
     if not token:
         raise click.UsageError("give --token CODE; at your home's coordinator: collective enroll token --as node-02")
-    home = home_of(context)
-    identity = start(_enrol(home, token, via))
+    home = current_home()
+    identity = run(_enrol(home, token, via))
     if as_json:
         print_json({"address": str(identity.address), "type": identity.kind.value, "home": str(home.path)})
         return
@@ -72,15 +72,14 @@ async def _enrol(home: Home, token: str, via: tuple[str, ...]) -> PeerIdentity:
 )
 @click.option("--admin", is_flag=True, help="Let this client also invite members, grant rights and change DataStores.")
 @json_option
-@click.pass_context
-def token_command(context: click.Context, name: str, kind: str | None, admin: bool, as_json: bool) -> None:
+def token_command(name: str, kind: str | None, admin: bool, as_json: bool) -> None:
     """Create a code with which one more machine joins this home. It is valid for an hour."""
     kind = kind or ("node" if name.startswith("node-") else "client")
     if admin and kind != "client":
         raise click.UsageError("--admin is for a client")
     component = admission_pb2.ComponentTerms(name=name, kind=kind, capabilities=ADMIN if admin else ())
     reply = call(
-        folder_of(context),
+        current_folder(),
         admission_pb2.CreateTokenRequest(component=component),
         admission_pb2.CreateInviteReply,
         need_running=True,
@@ -100,13 +99,12 @@ def token_command(context: click.Context, name: str, kind: str | None, admin: bo
 @click.option("--yes", is_flag=True, help="Do not look first whether files lie on that machine alone.")
 @click.option("--dry-run", is_flag=True, help="Only say which files would be lost.")
 @json_option
-@click.pass_context
-def revoke_command(context: click.Context, name: str, reason: str, yes: bool, dry_run: bool, as_json: bool) -> None:
+def revoke_command(name: str, reason: str, yes: bool, dry_run: bool, as_json: bool) -> None:
     """Withdraw the certificate of the machine NAME for good. The name can be used again for another one.
 
     A storage node's files are copied again from other homes. When some lie on it alone, they are listed first.
     """
-    folder = folder_of(context)
+    folder = current_folder()
     request = control_pb2.RevokeMachineRequest(name=name, reason=reason, dry_run=True)
     if dry_run or not yes:
         found = revoke_machine(folder, request)

@@ -11,27 +11,26 @@ from typing import Any
 import click
 
 from collective.admission import make_join_request
-from collective.cli.calls import call
-from collective.cli.printing import note, print_json, say
-from collective.cli.terminal import (
+from collective.cli.arguments import (
     NewFile,
     Pasted,
+    current_home,
     describe_peer,
     endpoint_option,
     endpoints_to_publish,
-    home_of,
     json_option,
     open_ports_option,
     print_next,
     print_reachability,
-    start,
 )
+from collective.cli.calls import call
+from collective.cli.printing import note, print_json, say
 from collective.core.address import member_identity, named_member, validate_domain
 from collective.core.errors import Misconfigured, NotFound, Refused
 from collective.daemon.founding import DEFAULT_DATASTORES, admitted_home, found_home
 from collective.daemon.home import Home
 from collective.daemon.library_client import read_members
-from collective.daemon.runtime import SystemClock
+from collective.daemon.runtime import SystemClock, run
 from collective.identity import ensure_private_directory
 from collective.wire import control_pb2
 
@@ -52,9 +51,7 @@ from collective.wire import control_pb2
 )
 @click.option("--no-datastores", is_flag=True, help="Do not create the DataStores /media and /backups.")
 @json_option
-@click.pass_context
 def init(
-    context: click.Context,
     domain: str,
     member: str,
     endpoints: tuple[str, ...],
@@ -64,7 +61,7 @@ def init(
     as_json: bool,
 ) -> None:
     """Found a federation with this home as its first member. It holds the root key, which admits members."""
-    home = home_of(context)
+    home = current_home()
     federation_domain = validate_domain(domain)
     member_domain = named_member(member, federation_domain)
     reachable = endpoints_to_publish(endpoints)
@@ -102,14 +99,13 @@ def init(
 )
 @click.option("--out", required=True, type=click.Path(path_type=Path), help="The file to write, for the new home.")
 @json_option
-@click.pass_context
-def bundle(context: click.Context, member: str, request_file: Path | None, out: Path, as_json: bool) -> None:
+def bundle(member: str, request_file: Path | None, out: Path, as_json: bool) -> None:
     """Admit a member with a file instead of a code: write the one that its home joins with."""
     if not member and request_file is None:
         raise click.UsageError("name the new member with --member, or give the request it made with --request")
     request = control_pb2.BundleRequest(member=member, join_request=_read(request_file) if request_file else b"")
     with NewFile(out) as file:
-        reply = call(home_of(context), request, control_pb2.BundleReply)
+        reply = call(current_home(), request, control_pb2.BundleReply)
         file.write(reply.bundle)
     for text in reply.notes:
         note(text)
@@ -151,9 +147,7 @@ def bundle(context: click.Context, member: str, request_file: Path | None, out: 
 @endpoint_option
 @open_ports_option
 @json_option
-@click.pass_context
 def join(
-    context: click.Context,
     invite: str,
     via: tuple[str, ...],
     bundle_file: Path | None,
@@ -171,13 +165,13 @@ def join(
         from collective.cli.join_by_invite import join_by_invite
 
         endpoints_given = endpoints_to_publish(endpoints)
-        start(
+        run(
             join_by_invite(
-                home_of(context), invite, via, member, endpoints_given, open_ports=open_ports, yes=yes, as_json=as_json
+                current_home(), invite, via, member, endpoints_given, open_ports=open_ports, yes=yes, as_json=as_json
             )
         )
         return
-    home = home_of(context)
+    home = current_home()
     reachable = endpoints_to_publish(endpoints)
     if request_file is not None:
         if not member:
@@ -201,10 +195,9 @@ def join(
 
 @click.command()
 @json_option
-@click.pass_context
-def members(context: click.Context, as_json: bool) -> None:
+def members(as_json: bool) -> None:
     """List the members, their addresses and whether they are reachable."""
-    home = home_of(context)
+    home = current_home()
     rows = read_members(home)
     seen = {peer["member"]: peer for peer in _peers(home)}
     if as_json:
@@ -246,10 +239,9 @@ def _read(path: Path) -> bytes:
 @click.command()
 @click.option("--yes", is_flag=True, help="Leave. Without it the consequences are listed and nothing is done.")
 @json_option
-@click.pass_context
-def leave(context: click.Context, yes: bool, as_json: bool) -> None:
+def leave(yes: bool, as_json: bool) -> None:
     """Leave the federation: inform the other members and stop this home's coordinator. Nothing is deleted."""
-    reply = call(home_of(context), control_pb2.LeaveRequest(really=yes), control_pb2.LeaveReply, need_running=True)
+    reply = call(current_home(), control_pb2.LeaveRequest(really=yes), control_pb2.LeaveReply, need_running=True)
     if as_json:
         print_json(
             {

@@ -10,8 +10,8 @@ from pathlib import Path
 
 import click
 
+from collective.cli.arguments import NamedPath, current_home, json_option, path_and_owner, shown_name
 from collective.cli.printing import note, print_error, print_json, say
-from collective.cli.terminal import NamedPath, home_of, json_option, path_and_owner, shown_name, start
 from collective.cli.times import at_option, note_what_is_gone
 from collective.core.errors import CollectiveError, Refused, Unreachable
 from collective.core.printable import printable
@@ -20,7 +20,7 @@ from collective.daemon.commands.get import GetResult, get_path
 from collective.daemon.commands.many_files import Advance, Failures
 from collective.daemon.commands.put import ABOUT_ONE_FILE, PutResult, put_path
 from collective.daemon.library_client import known_domains
-from collective.daemon.runtime import SystemClock, raise_memory_thresholds
+from collective.daemon.runtime import SystemClock, raise_memory_thresholds, run
 
 FAILURES_SHOWN = 20  # more names do not help on a terminal; --json has them all
 
@@ -62,9 +62,7 @@ def show_progress(label: str, wanted: bool) -> Iterator[Advance]:
 )
 @click.option("--quiet", is_flag=True, help="No progress bar.")
 @json_option
-@click.pass_context
 def put(
-    context: click.Context,
     sources: tuple[Path, ...],
     address: str,
     level: str | None,
@@ -79,7 +77,7 @@ def put(
     Folders are stored whole, with links, times, permissions and owners. Run it again after an interruption: only
     what is missing is sent.
     """
-    home = home_of(context)
+    home = current_home()
     if not sources:
         raise click.UsageError("name what to store and where: collective put film.mkv /media/")
     _check_names(sources)
@@ -93,7 +91,7 @@ def put(
             path = path.rstrip(b"/") + b"/" + source.name.encode(errors="surrogateescape")
         try:
             with show_progress(source.name, not quiet and not as_json) as advance:
-                result = start(put_path(home, source, path, owner, level, timeout, advance, SystemClock(), move=move))
+                result = run(put_path(home, source, path, owner, level, timeout, advance, SystemClock(), move=move))
             results.append(result)
             if not as_json:
                 _print_put(result)
@@ -199,21 +197,20 @@ def _print_put(result: PutResult) -> None:
 @at_option
 @click.option("--quiet", is_flag=True, help="No progress bar.")
 @json_option
-@click.pass_context
-def get(context: click.Context, address: str, destination: Path, at: float | None, quiet: bool, as_json: bool) -> None:
+def get(address: str, destination: Path, at: float | None, quiet: bool, as_json: bool) -> None:
     """Fetch the file or folder at ADDRESS into DESTINATION; `-` writes a file to stdout.
 
     Folders are fetched whole, with links, times and permissions; you become the owner. Run it again after an
     interruption: it continues where it stopped.
     """
-    home = home_of(context)
+    home = current_home()
     path, owner = path_and_owner(address, known_domains(home))
     raise_memory_thresholds()
     to_stdout = str(destination) == "-"
     with show_progress(address.rsplit("/", 1)[-1], not quiet and not as_json) as advance:
         target = None if to_stdout else destination
         at_ns = None if at is None else int(at * 1e9)
-        result = start(get_path(home, path, owner, target, advance, SystemClock(), at_ns))
+        result = run(get_path(home, path, owner, target, advance, SystemClock(), at_ns))
     if at is not None:
         note_what_is_gone(home, path, at)
     if not to_stdout:

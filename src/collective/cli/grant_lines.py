@@ -6,7 +6,7 @@ import datetime
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
 
-from collective.cli.terminal import shown_name
+from collective.cli.arguments import shown_name
 from collective.wire import control_pb2, feed_pb2
 
 

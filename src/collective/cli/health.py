@@ -6,11 +6,12 @@ from typing import Any
 
 import click
 
+from collective.cli.arguments import current_folder, json_option
 from collective.cli.printing import note, print_json, say
 from collective.cli.report_text import ask_report, finding_lines, safety_lines
-from collective.cli.terminal import folder_of, json_option, start
 from collective.core.errors import CollectiveError
 from collective.core.sizes import format_count, format_size
+from collective.daemon.runtime import run
 from collective.health.summary import UNKNOWN, exit_code, summary
 from collective.net.endpoints import parse_host_port, reached_from_here
 
@@ -23,15 +24,14 @@ def health() -> None:
 @health.command()
 @click.option("-v", "--verbose", is_flag=True, help="Also show every process, member, DataStore and where chunks lie.")
 @json_option
-@click.pass_context
-def check(context: click.Context, verbose: bool, as_json: bool) -> None:
+def check(verbose: bool, as_json: bool) -> None:
     """Check that all files can be read and have all their copies; show each problem and its remedy.
 
     The exit code is 0 when all is well, 1 when something needs attention, 2 when files cannot be read now, and 3 when
     it is not known: the coordinator is not running, or still compares copies with the disks after its start.
     """
     try:
-        report = start(ask_report(folder_of(context), connections=True))
+        report = run(ask_report(current_folder(), connections=True))
     except CollectiveError as error:
         if as_json:
             print_json({"exit_code": UNKNOWN, "summary": error.message})

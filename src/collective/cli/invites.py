@@ -8,9 +8,9 @@ from shlex import quote
 
 import click
 
+from collective.cli.arguments import Pasted, current_folder, json_option, shown_name
 from collective.cli.calls import call
 from collective.cli.printing import note, print_json, say
-from collective.cli.terminal import Pasted, folder_of, json_option, shown_name
 from collective.core.errors import Refused
 from collective.core.sizes import parse_duration
 from collective.identity import load_certificate, shown_fingerprint
@@ -52,9 +52,7 @@ def invite() -> None:
     "--confirm", is_flag=True, help="Give the new member these rights only when you have confirmed who joined."
 )
 @json_option
-@click.pass_context
 def create(
-    context: click.Context,
     datastores: tuple[str, ...],
     expires: str,
     max_uses: int,
@@ -70,14 +68,14 @@ def create(
         for_domain=for_domain,
         confirm=confirm,
     )
-    reply = call(folder_of(context), request, admission_pb2.CreateInviteReply)
+    reply = call(current_folder(), request, admission_pb2.CreateInviteReply)
     whole = f"{reply.code}@{','.join(reply.places)}" if reply.places else reply.code
     line = f"collective federation join --invite {whole}"
     for text in reply.notes:
         note(text)
     if not request.grants:
         note("the new member may read nothing of yours yet; --datastores PATH:read would change that")
-    home = folder_of(context)
+    home = current_folder()
     root = shown_fingerprint(load_certificate(home.identity / "root-ca.crt"))
     if not home.client_name and not home.socket.exists():
         note(f"it can be used while this home's coordinator runs, and none does: {home.start_line}")
@@ -108,11 +106,10 @@ def create(
 
 @invite.command("list")
 @json_option
-@click.pass_context
-def list_command(context: click.Context, as_json: bool) -> None:
+def list_command(as_json: bool) -> None:
     """List the invites of this home, and who joined with them."""
     request = admission_pb2.ListInvitesRequest()
-    reply = call(folder_of(context), request, admission_pb2.ListInvitesReply)
+    reply = call(current_folder(), request, admission_pb2.ListInvitesReply)
     if as_json:
         print_json({"invites": [_as_dict(info) for info in reply.invites]})
         return
@@ -131,11 +128,10 @@ def list_command(context: click.Context, as_json: bool) -> None:
 @invite.command()
 @click.argument("member", type=Pasted(), metavar="MEMBER")
 @json_option
-@click.pass_context
-def confirm(context: click.Context, member: str, as_json: bool) -> None:
+def confirm(member: str, as_json: bool) -> None:
     """Give a member who joined by an invite with --confirm the rights that the invite names."""
     request = admission_pb2.ConfirmMemberRequest(member_domain=member)
-    reply = call(folder_of(context), request, admission_pb2.ConfirmMemberReply)
+    reply = call(current_folder(), request, admission_pb2.ConfirmMemberReply)
     if as_json:
         print_json({"member": member, "datastores": [_grant_dict(grant) for grant in reply.grants]})
     else:
@@ -145,11 +141,10 @@ def confirm(context: click.Context, member: str, as_json: bool) -> None:
 @invite.command()
 @click.argument("which", metavar="CODE|ID")
 @json_option
-@click.pass_context
-def revoke(context: click.Context, which: str, as_json: bool) -> None:
+def revoke(which: str, as_json: bool) -> None:
     """Withdraw an invite, by its code or by the id that `invite list` shows. Homes that joined with it stay members."""
     request = admission_pb2.RevokeInviteRequest(id=_id_of(which))
-    call(folder_of(context), request, admission_pb2.RevokeInviteReply)
+    call(current_folder(), request, admission_pb2.RevokeInviteReply)
     if as_json:
         print_json({"withdrawn": which})
     else:

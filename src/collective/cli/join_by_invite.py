@@ -11,9 +11,9 @@ from collections.abc import Callable, Sequence
 import click
 
 from collective.admission.join_by_code import Offer, request_to_join
+from collective.cli.arguments import LET_SOMEBODY_IN, NOBODY_REACHED, print_next, print_reachability
 from collective.cli.invites import grant_words
 from collective.cli.printing import ask, confirmed, note, print_json, say
-from collective.cli.terminal import LET_SOMEBODY_IN, NOBODY_REACHED, print_next, print_reachability
 from collective.core.address import member_identity, named_member, validate_label
 from collective.core.errors import Misconfigured, Refused, Unreachable
 from collective.daemon.home import Home

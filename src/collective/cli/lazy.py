@@ -10,22 +10,22 @@ from click.shell_completion import CompletionItem
 
 
 class LazyGroup(click.Group):
-    """`table`: name -> (module, attribute, one-line help); without help it is for the program's own use, not listed."""
+    """`table`: name -> (`module:attribute` in this package, one-line help). A command without help is not listed."""
 
-    def __init__(self, *, table: dict[str, tuple[str, str, str]], **settings: object) -> None:
+    def __init__(self, *, table: dict[str, tuple[str, str]], **settings: object) -> None:
         super().__init__(**settings)  # type: ignore[arg-type]  # click's own keywords, passed through
         self._table = table
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return [name for name, (_, _, line) in self._table.items() if line]
+        return [name for name, (_, line) in self._table.items() if line]
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in self._table:
             return None
-        module, attribute, _ = self._table[cmd_name]
+        module, _, attribute = self._table[cmd_name][0].partition(":")
         gc.disable()  # what is imported stays: looking through it again and again took a tenth of the time
         try:
-            command = getattr(importlib.import_module(module), attribute)
+            command = getattr(importlib.import_module(f"collective.cli.{module}"), attribute)
         finally:
             gc.freeze()
             gc.enable()
@@ -50,11 +50,11 @@ class LazyGroup(click.Group):
         """Names from the table: loading every command would take as long as a person thinks."""
         names = [
             CompletionItem(name, help=line)
-            for name, (_, _, line) in self._table.items()
+            for name, (_, line) in self._table.items()
             if line and name.startswith(incomplete)
         ]
         return names + click.Command.shell_complete(self, ctx, incomplete)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
-            formatter.write_dl([(name, line) for name, (_, _, line) in self._table.items() if line])
+            formatter.write_dl([(name, line) for name, (_, line) in self._table.items() if line])

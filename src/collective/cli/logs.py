@@ -7,8 +7,8 @@ import time
 
 import click
 
+from collective.cli.arguments import current_folder, json_option
 from collective.cli.printing import print_json, say
-from collective.cli.terminal import folder_of, json_option
 from collective.core.errors import Misconfigured
 from collective.core.sizes import parse_duration
 from collective.daemon.log_files import LEVELS, PROCESSES, Logged, LogTail
@@ -34,9 +34,7 @@ COLOURS = {"error": "red", "warning": "yellow"}
 )
 @click.option("-f", "--follow", is_flag=True, help="Keep showing new events, until Ctrl-C.")
 @json_option
-@click.pass_context
 def logs(
-    context: click.Context,
     processes: tuple[str, ...],
     level: str,
     since: str,
@@ -48,7 +46,7 @@ def logs(
 
     With --json each event is an object on a line of its own.
     """
-    home = folder_of(context)
+    home = current_folder()
     if not home.path.is_dir():
         raise Misconfigured(f"there is no home at {home.path}", "name it with --home")
     tails = [LogTail(home.path / f"{process}.log", process) for process in processes or PROCESSES]

@@ -8,12 +8,11 @@ from shlex import quote
 
 import click
 
-from collective.cli.names import place_of
+from collective.cli.arguments import NamedPath, current_folder, current_home, place_of, unsent_lines
 from collective.cli.printing import say
-from collective.cli.terminal import NamedPath, folder_of, home_of, start, unsent_lines
 from collective.core.sizes import parse_size
 from collective.daemon.mount.mounting import MountOptions, mount_in_background, unmount
-from collective.daemon.runtime import SystemClock, die_with_parent, raise_memory_thresholds
+from collective.daemon.runtime import SystemClock, die_with_parent, raise_memory_thresholds, run
 from collective.mount import real_directory
 
 MEMORY_CACHE, DISK_CACHE = "128MiB", "50GiB"
@@ -82,9 +81,7 @@ def _permission_bits(context: click.Context, parameter: click.Parameter, value: 
     help="Permission bits to hide from all files, in octal: 022 for no writing by others.",
 )
 @click.option("--ready-descriptor", type=int, default=-1, hidden=True)
-@click.pass_context
 def mount(
-    context: click.Context,
     directory: Path,
     foreground: bool,
     read_only: bool,
@@ -117,29 +114,28 @@ def mount(
         uid=uid,
         gid=gid,
         umask=umask,
-        merged=tuple(place_of(folder_of(context), address) for address in merged),
+        merged=tuple(place_of(current_folder(), address) for address in merged),
     )
     if foreground:
         from collective.daemon.mount.process import run_mounter  # all that reads and writes the library
 
         raise_memory_thresholds()
-        start(run_mounter(home_of(context), options, SystemClock(), ready_descriptor))
+        run(run_mounter(current_home(), options, SystemClock(), ready_descriptor))
     else:
-        mount_in_background(folder_of(context), options)
+        mount_in_background(current_folder(), options)
         where = directory.absolute()
         say(f"The library is at {where}. Unmount it with: collective umount {quote(str(where))}")
 
 
 @click.command(hidden=True)
 @click.option("--parent", type=int, required=True)
-@click.pass_context
-def heir(context: click.Context, parent: int) -> None:
+def heir(parent: int) -> None:
     """Send what mounts that died left in their journals, then end."""
     from collective.daemon.mount.journal_upload import recover_journals
 
     die_with_parent(parent)
     raise_memory_thresholds()
-    start(recover_journals(home_of(context), SystemClock()))
+    run(recover_journals(current_home(), SystemClock()))
 
 
 @click.command()
@@ -149,10 +145,9 @@ def heir(context: click.Context, parent: int) -> None:
     is_flag=True,
     help="Unmount even while programs use it; they can go on with the files that they have open.",
 )
-@click.pass_context
-def umount(context: click.Context, directory: Path, lazy: bool) -> None:
+def umount(directory: Path, lazy: bool) -> None:
     """Unmount the library from DIRECTORY. What was written to it and is not sent yet is sent afterwards."""
-    unsent = unmount(folder_of(context), directory, lazy=lazy)
+    unsent = unmount(current_folder(), directory, lazy=lazy)
     say(f"{directory} is unmounted.")
     for journal in unsent:
         say("Not in the library yet, kept in this home until it is:", err=True)

@@ -9,25 +9,15 @@ import sys
 
 import click
 
+from collective.cli.arguments import current_folder, json_option, place_of, shown_name
 from collective.cli.calls import commit
 from collective.cli.printing import say
-from collective.cli.terminal import folder_of, json_option, path_and_owner, shown_name, start
 from collective.cli.times import at_option, note_what_is_gone
 from collective.core.sizes import format_size
 from collective.daemon.commands.control import list_path
 from collective.daemon.home_folder import HomeFolder
-from collective.daemon.runtime import SystemClock
+from collective.daemon.runtime import SystemClock, run
 from collective.wire import control_pb2
-
-
-def place_of(home: HomeFolder, address: str) -> tuple[bytes, str]:
-    """(path, owner's domain or "") of an address as typed; who is a member is looked up only for an `@` in it."""
-    if "@" not in address:
-        return path_and_owner(address, set())
-    from collective.daemon.home import Home  # both load the catalogue, half a second
-    from collective.daemon.library_client import known_domains
-
-    return path_and_owner(address, known_domains(Home(home.path)))
 
 
 @click.command()
@@ -36,12 +26,11 @@ def place_of(home: HomeFolder, address: str) -> tuple[bytes, str]:
 @click.option("-R", "recursive", is_flag=True, help="Also list everything inside folders.")
 @at_option
 @json_option
-@click.pass_context
-def ls(context: click.Context, address: str, long: bool, recursive: bool, at: float | None, as_json: bool) -> None:
+def ls(address: str, long: bool, recursive: bool, at: float | None, as_json: bool) -> None:
     """List the folder at ADDRESS (default: the whole library). Works while other homes are away."""
-    home = folder_of(context)
+    home = current_folder()
     path, owner = place_of(home, address)
-    start(_list(home, path, owner, at, long=long, recursive=recursive, as_json=as_json))
+    run(_list(home, path, owner, at, long=long, recursive=recursive, as_json=as_json))
     if at is not None:
         note_what_is_gone(home, path, at)
 
@@ -89,16 +78,15 @@ def _file_dict(info: control_pb2.FileInfo) -> dict[str, object]:
 @click.argument("addresses", nargs=-1, required=True)
 @click.option("-r", "recursive", is_flag=True, help="Remove folders with everything in them.")
 @click.option("--dry-run", is_flag=True, help="Only list what would be removed.")
-@click.pass_context
-def rm(context: click.Context, addresses: tuple[str, ...], recursive: bool, dry_run: bool) -> None:
+def rm(addresses: tuple[str, ...], recursive: bool, dry_run: bool) -> None:
     """Remove files and folders. `collective trash restore` brings them back."""
-    home = folder_of(context)
+    home = current_folder()
     for address in addresses:
         path, owner = place_of(home, address)
         removal = control_pb2.RemovePath(path=path, owner=owner, recursive=recursive)
         if dry_run:
             commit(home, is_large=True, check_removal=removal)  # refused as the removal would be
-            start(_print_removal(home, path, owner))
+            run(_print_removal(home, path, owner))
         else:
             commit(home, is_large=recursive, remove_path=removal)
 
@@ -119,10 +107,9 @@ async def _print_removal(home: HomeFolder, path: bytes, owner: str) -> None:
 @click.command()
 @click.argument("source")
 @click.argument("destination")
-@click.pass_context
-def mv(context: click.Context, source: str, destination: str) -> None:
+def mv(source: str, destination: str) -> None:
     """Rename SOURCE to DESTINATION within one DataStore."""
-    home = folder_of(context)
+    home = current_folder()
     source_path, owner = place_of(home, source)
     destination_path, _ = place_of(home, destination)
     move = control_pb2.MovePath(source=source_path, destination=destination_path, owner=owner)
@@ -132,9 +119,8 @@ def mv(context: click.Context, source: str, destination: str) -> None:
 @click.command()
 @click.argument("address")
 @click.option("-p", "parents", is_flag=True, help="Also create missing parent folders; no error when it exists.")
-@click.pass_context
-def mkdir(context: click.Context, address: str, parents: bool) -> None:
+def mkdir(address: str, parents: bool) -> None:
     """Create a folder."""
-    home = folder_of(context)
+    home = current_folder()
     path, owner = place_of(home, address)
     commit(home, make_directory=control_pb2.MakeDirectory(path=path, owner=owner, mode=0o755, parents=parents))

@@ -8,17 +8,17 @@ from typing import Any
 
 import click
 
+from collective.cli.arguments import current_home, json_option
 from collective.cli.connections import Paths, ask_paths, path_lines
 from collective.cli.legacy_addresses import full_address
 from collective.cli.printing import print_json, say
-from collective.cli.terminal import home_of, json_option, start
 from collective.core.address import member_domain, parse_address
 from collective.core.errors import Misconfigured, NotFound, Unreachable
 from collective.core.sizes import parse_duration
 from collective.daemon.home import Home
 from collective.daemon.library_client import known_domains
 from collective.daemon.path_blocks import PathBlocks
-from collective.daemon.runtime import SystemClock
+from collective.daemon.runtime import SystemClock, run
 
 LOOK_SECONDS = 0.5
 LONGEST_SECONDS = 3600.0
@@ -40,9 +40,7 @@ def test() -> None:
     "--duration", default="60s", show_default=True, help="How long the failure lasts, up to 1h. Ctrl-C ends it sooner."
 )
 @json_option
-@click.pass_context
 def network(
-    context: click.Context,
     fail_direct: bool,
     fail_lan: bool,
     fail_vpn: bool,
@@ -61,9 +59,9 @@ def network(
         raise Misconfigured("nothing to fail was named", "add --fail-direct, --fail-lan or --fail-vpn")
     if not 0 < seconds <= LONGEST_SECONDS:
         raise Misconfigured(f"{duration} is no duration of up to 1h")
-    home = home_of(context)
+    home = current_home()
     domain = _domain_of(home, full_address(home, member))
-    events = start(_watch(home, domain, kinds, seconds, quiet=as_json))
+    events = run(_watch(home, domain, kinds, seconds, quiet=as_json))
     reached = any(path["in_use"] and not path["reason"] for path in events[-1]["paths"])
     if as_json:
         print_json({"member": member, "failed": kinds, "seconds": seconds, "events": events, "reached": reached})

@@ -19,9 +19,9 @@ from pathlib import Path
 import click
 from click.core import ParameterSource
 
+from collective.cli.arguments import Pasted, address_option, config_option, current_folder, current_home
 from collective.cli.lazy import LazyGroup
 from collective.cli.printing import note
-from collective.cli.terminal import Pasted, folder_of, home_of, start
 from collective.core.errors import Misconfigured
 from collective.core.sizes import parse_size
 from collective.daemon.home_folder import HomeFolder, storage_place
@@ -31,6 +31,7 @@ from collective.daemon.runtime import (
     SystemClock,
     die_with_parent,
     raise_memory_thresholds,
+    run,
     until_parent_stops,
     until_stopped,
 )
@@ -45,26 +46,18 @@ NODE_LANE = "127.0.0.1:8003"
     cls=LazyGroup,
     invoke_without_command=True,
     table={
-        "list": ("collective.cli.own_nodes", "list_command", "show this home's storage nodes"),
-        "drain": ("collective.cli.own_nodes", "drain", "move all data of a node to the others"),
-        "remove": ("collective.cli.own_nodes", "remove", "take an empty node out of this home"),
+        "list": ("own_nodes:list_command", "show this home's storage nodes"),
+        "drain": ("own_nodes:drain", "move all data of a node to the others"),
+        "remove": ("own_nodes:remove", "take an empty node out of this home"),
     },
 )
-@click.option(
-    "--config",
-    "config_file",
-    type=click.Path(path_type=Path, exists=True),
-    help="Configuration file (default: node.json in its home).",
-)
+@config_option("Configuration file (default: node.json in its home).")
 @click.option(
     "--name", default="", type=Pasted(), metavar="NAME", help="The node's name (default: as enrolled, else node-01)."
 )
-@click.option(
+@address_option(
     "--coordinator",
     "coordinator_endpoint",
-    default="",
-    type=Pasted(),
-    metavar="HOST:PORT",
     help="Where its coordinator accepts calls (default: the node looks for it).",
 )
 @click.option(
@@ -79,13 +72,7 @@ NODE_LANE = "127.0.0.1:8003"
     metavar="PLACE",
     help="Folder or s3://BUCKET/PREFIX for the stored data (default: `storage` in its home).",
 )
-@click.option(
-    "--lane",
-    default="",
-    type=Pasted(),
-    metavar="HOST:PORT",
-    help="Where to accept data connections (default: as enrolled, else 127.0.0.1:8003).",
-)
+@address_option("--lane", help="Where to accept data connections (default: as enrolled, else 127.0.0.1:8003).")
 @click.option(
     "--label",
     "labels",
@@ -124,7 +111,7 @@ def node(
         return
     if parent:
         die_with_parent(parent)
-    home = folder_of(context)
+    home = current_folder()
     given = NodeSettings(
         name=name,
         coordinator=coordinator_lane or coordinator_endpoint,  # a coordinator of an earlier release passes both
@@ -135,7 +122,7 @@ def node(
     )
     if embedded:
         # a coordinator of an earlier release that is still running does not pass them
-        figures = json.loads(limits) if limits else home_of(context, config_file).config().performance.limits
+        figures = json.loads(limits) if limits else current_home(config_file).config().performance.limits
         settings = replace(given, name=name or NODE_NAME, lane=lane or NODE_LANE, limits=NodeLimits(*figures))
     else:
         settings = _with_configuration(given, home, config_file, has_path=bool(storage_path))
@@ -147,7 +134,7 @@ def node(
     # nor does it give its node a stdin to wait for
     has_pipe = parent and not stat.S_ISCHR(os.fstat(0).st_mode)
     port_option = "--node-lane" if embedded else "--lane"
-    start(_serve_node(home, settings, until_parent_stops if has_pipe else until_stopped, port_option))
+    run(_serve_node(home, settings, until_parent_stops if has_pipe else until_stopped, port_option))
 
 
 def parse_labels(pairs: Iterable[str]) -> dict[str, str]:

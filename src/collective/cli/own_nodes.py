@@ -7,23 +7,23 @@ from typing import Any
 
 import click
 
+from collective.cli.arguments import current_folder, json_option
 from collective.cli.calls import call
 from collective.cli.enroll import revoke_machine
 from collective.cli.printing import print_json, say
 from collective.cli.report_text import ask_report, moved_line
 from collective.cli.space_lines import pledge_lines
-from collective.cli.terminal import folder_of, json_option, start
 from collective.core.errors import NotFound, Refused
 from collective.core.sizes import format_count, format_size
+from collective.daemon.runtime import run
 from collective.wire import control_pb2
 
 
 @click.command("list")
 @json_option
-@click.pass_context
-def list_command(context: click.Context, as_json: bool) -> None:
+def list_command(as_json: bool) -> None:
     """Show this home's storage nodes: where they keep their data, how much, and whether they answer."""
-    report = start(ask_report(folder_of(context), connections=False))
+    report = run(ask_report(current_folder(), connections=False))
     if as_json:
         print_json({"running": report["running"], "nodes": report["nodes"]})
         return
@@ -35,14 +35,13 @@ def list_command(context: click.Context, as_json: bool) -> None:
 @click.argument("name")
 @click.option("--undo", is_flag=True, help="Use the node again.")
 @json_option
-@click.pass_context
-def drain(context: click.Context, name: str, undo: bool, as_json: bool) -> None:
+def drain(name: str, undo: bool, as_json: bool) -> None:
     """Move all data of the node NAME to this home's other nodes, and give it nothing new.
 
     It goes on in the background, also after a restart; `collective node list` shows how far it is.
     """
     request = control_pb2.DrainNodeRequest(name=name, undo=undo)
-    call(folder_of(context), request, control_pb2.DrainNodeReply, need_running=True)
+    call(current_folder(), request, control_pb2.DrainNodeReply, need_running=True)
     if as_json:
         print_json({"name": name, "draining": not undo})
     elif undo:
@@ -54,11 +53,10 @@ def drain(context: click.Context, name: str, undo: bool, as_json: bool) -> None:
 @click.command()
 @click.argument("name")
 @json_option
-@click.pass_context
-def remove(context: click.Context, name: str, as_json: bool) -> None:
+def remove(name: str, as_json: bool) -> None:
     """Take the node NAME out of this home, once it is empty. Its certificate is void then, and its name free."""
-    home = folder_of(context)
-    nodes = start(ask_report(home, connections=False))["nodes"]
+    home = current_folder()
+    nodes = run(ask_report(home, connections=False))["nodes"]
     node = next((node for node in nodes if node["address"].partition("@")[0] == name), None)
     if node is None:
         raise NotFound(f"this home has no storage node {name}", "`collective node list` shows them")
@@ -82,10 +80,9 @@ def layout() -> None:
 
 @layout.command()
 @json_option
-@click.pass_context
-def show(context: click.Context, as_json: bool) -> None:
+def show(as_json: bool) -> None:
     """Show who holds how much: this home's nodes and other homes; and what is on its way."""
-    report = start(ask_report(folder_of(context), connections=False))
+    report = run(ask_report(current_folder(), connections=False))
     if as_json:
         said = ("path", "owner", "copies_by_member", "moved_files", "moved_bytes")
         stores = [{name: store.get(name, 0) for name in said} for store in report["datastores"]]

@@ -6,42 +6,41 @@ import time
 
 import click
 
+from collective.cli.arguments import current_home, json_option
 from collective.cli.connections import Paths, ask_paths, path_lines
 from collective.cli.legacy_addresses import full_address
 from collective.cli.printing import print_json, say
-from collective.cli.terminal import home_of, json_option, start
 from collective.core.address import member_domain, parse_address
 from collective.core.errors import Unreachable
 from collective.daemon.home import Home
 from collective.daemon.library_client import ping_member
-from collective.daemon.runtime import SystemClock
+from collective.daemon.runtime import SystemClock, run
 
 
 @click.command()
 @click.argument("member")
 @click.option("--count", default=3, type=click.IntRange(1, 100), show_default=True, help="How many times to connect.")
 @json_option
-@click.pass_context
-def ping(context: click.Context, member: str, count: int, as_json: bool) -> None:
+def ping(member: str, count: int, as_json: bool) -> None:
     """Connect to the coordinator of MEMBER (bob@media.collective) and show how long it took, then all paths to it.
 
     A star marks the path that this home uses.
     """
-    home = home_of(context)
+    home = current_home()
     whom = full_address(home, member)
     times, address = [], ""
     for _ in range(count):
         began = time.monotonic()
         try:
-            address = start(ping_member(home, whom, SystemClock()))
+            address = run(ping_member(home, whom, SystemClock()))
         except Unreachable:
-            for line in () if as_json else path_lines(start(_paths_to(home, whom))):
+            for line in () if as_json else path_lines(run(_paths_to(home, whom))):
                 say(line)  # and why each fails
             raise
         times.append((time.monotonic() - began) * 1000)
         if not as_json:
             say(f"{address} answered in {times[-1]:.1f} ms (with connecting)")
-    paths = start(_paths_to(home, address))
+    paths = run(_paths_to(home, address))
     if as_json:
         print_json({"member": member, "milliseconds": times, "paths": paths})
         return

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import click
 
+from collective.cli.arguments import current_folder, json_option, place_of, shown_name
 from collective.cli.calls import call
-from collective.cli.names import place_of
 from collective.cli.printing import print_json, say
-from collective.cli.terminal import folder_of, json_option, shown_name
 from collective.core.sizes import format_count, format_size
 from collective.daemon.home_folder import HomeFolder
 from collective.wire import control_pb2
@@ -16,23 +15,21 @@ from collective.wire import control_pb2
 @click.command()
 @click.argument("path", default="")
 @json_option
-@click.pass_context
-def pin(context: click.Context, path: str, as_json: bool) -> None:
+def pin(path: str, as_json: bool) -> None:
     """Keep a file or folder whole on this home's own disks, also what comes into it later. Without PATH: list them.
 
     For films of friends that you want to see while their home is away. These copies are beyond those that the owner has
     made for safety.
     """
-    _show(_ask(folder_of(context), path, undo=False), as_json=as_json)
+    _show(_ask(current_folder(), path, undo=False), as_json=as_json)
 
 
 @click.command()
 @click.argument("path")
 @json_option
-@click.pass_context
-def unpin(context: click.Context, path: str, as_json: bool) -> None:
+def unpin(path: str, as_json: bool) -> None:
     """Keep a pinned file or folder no longer. Its space comes back within days, unless this home is to have a copy."""
-    _show(_ask(folder_of(context), path, undo=True), as_json=as_json)
+    _show(_ask(current_folder(), path, undo=True), as_json=as_json)
 
 
 def _show(found: control_pb2.PinReply, *, as_json: bool) -> None:

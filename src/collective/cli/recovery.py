@@ -14,23 +14,22 @@ from collective.admission.join_by_code import Offer
 from collective.admission.key_backup import open_backup
 from collective.catalog import Reader
 from collective.catalog.key_backups import key_backup
+from collective.cli.arguments import (
+    current_folder,
+    current_home,
+    endpoint_option,
+    endpoints_to_publish,
+    json_option,
+    open_ports_option,
+)
 from collective.cli.calls import call
 from collective.cli.join_by_invite import search
 from collective.cli.printing import ask, confirmed, note, print_json, say
-from collective.cli.terminal import (
-    endpoint_option,
-    endpoints_to_publish,
-    folder_of,
-    home_of,
-    json_option,
-    open_ports_option,
-    start,
-)
 from collective.core.address import member_identity, validate_label
 from collective.core.errors import Corrupt, Misconfigured, NotFound, Refused
 from collective.daemon.home import Home
 from collective.daemon.recovering import recover_home
-from collective.daemon.runtime import SystemClock
+from collective.daemon.runtime import SystemClock, run
 from collective.daemon.succeeding import succeed
 from collective.identity.invite_code import invite_keys, parse_invite_code, split_pasted_code
 from collective.identity.recovery_words import new_recovery_words, parse_recovery_words, recovery_key
@@ -46,13 +45,12 @@ def recovery() -> None:
 
 
 @recovery.command()
-@click.pass_context
-def setup(context: click.Context) -> None:
+def setup() -> None:
     """Show twelve words that bring this home back after a fire or a theft, from the homes of your friends.
 
     Your friends' homes keep this home's keys, and cannot open them: only the words can.
     """
-    home = home_of(context)
+    home = current_home()
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
         raise Refused("recovery words are shown to a person only", "type this command in a terminal")
     if _has_words(home):
@@ -88,10 +86,9 @@ def _ask_back(number: int, word: str) -> None:
 
 @recovery.command()
 @json_option
-@click.pass_context
-def check(context: click.Context, as_json: bool) -> None:
+def check(as_json: bool) -> None:
     """Type the twelve words to see whether your list is right. A script gives them on standard input."""
-    home = home_of(context)
+    home = current_home()
     with closing(_reader(home)) as reader:
         backup = key_backup(reader, reader.own_domain)
         if backup is None:
@@ -115,11 +112,10 @@ def check(context: click.Context, as_json: bool) -> None:
 @recovery.command()
 @click.argument("member", metavar="NAME")
 @json_option
-@click.pass_context
-def allow(context: click.Context, member: str, as_json: bool) -> None:
+def allow(member: str, as_json: bool) -> None:
     """Help the member NAME, whose home was lost: print a code for the new machine. All homes see that you did."""
     reply = call(
-        folder_of(context),
+        current_folder(),
         admission_pb2.AllowRecoveryRequest(member=member),
         admission_pb2.CreateInviteReply,
         need_running=True,
@@ -149,9 +145,7 @@ def allow(context: click.Context, member: str, as_json: bool) -> None:
 @endpoint_option
 @open_ports_option
 @json_option
-@click.pass_context
 def recover(
-    context: click.Context,
     code: str,
     places: tuple[str, ...],
     stolen: str,
@@ -165,7 +159,7 @@ def recover(
     HOST is the friend's address, where the code has none in it (default port: 8002). A script gives the words on
     standard input.
     """
-    home = home_of(context)
+    home = current_home()
     published = endpoints_to_publish(endpoints)
     if stolen:
         _succeed(
@@ -178,7 +172,7 @@ def recover(
             as_json=as_json,
         )
         return
-    domain = start(_recover(home, code, places, published, open_ports=open_ports))
+    domain = run(_recover(home, code, places, published, open_ports=open_ports))
     if as_json:
         print_json({"member": domain, "home": str(home.path)})
         return
@@ -202,7 +196,7 @@ def _succeed(
     def waiting(whom: str) -> None:
         note(f"waiting for {whom}; after Ctrl-C the same command goes on")
 
-    old, new = start(
+    old, new = run(
         succeed(
             home, validate_label(name), recover_old, endpoints, without, SystemClock(), waiting, open_ports=open_ports
         )

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import click
 
+from collective.cli.arguments import current_folder, json_option
 from collective.cli.calls import call
 from collective.cli.printing import print_json, say
-from collective.cli.terminal import folder_of, json_option
 from collective.core.errors import Refused
 from collective.wire import control_pb2
 
@@ -18,12 +18,11 @@ from collective.wire import control_pb2
 )
 @click.option("--dry-run", is_flag=True, help="Only list the consequences, even with --now.")
 @json_option
-@click.pass_context
-def remove(context: click.Context, member: str, now: bool, dry_run: bool, as_json: bool) -> None:
+def remove(member: str, now: bool, dry_run: bool, as_json: bool) -> None:
     """End the access of MEMBER for good. Only the home that admits members can do it."""
     now = now and not dry_run
     request = control_pb2.RemoveMemberRequest(member=member, really=now)
-    reply = call(folder_of(context), request, control_pb2.RemoveMemberReply, need_running=True)
+    reply = call(current_folder(), request, control_pb2.RemoveMemberReply, need_running=True)
     if as_json:
         print_json({"member": reply.member, "removed": reply.removed, "means": list(reply.means)})
     else:

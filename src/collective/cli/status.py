@@ -7,13 +7,14 @@ from typing import Any
 
 import click
 
+from collective.cli.arguments import current_folder, describe_peer, json_option
 from collective.cli.connections import ask_paths, path_lines
 from collective.cli.printing import print_json, say
 from collective.cli.report_text import ask_report, finding_lines, safety_lines
 from collective.cli.space_lines import pledge_lines, returning_lines
-from collective.cli.terminal import describe_peer, folder_of, json_option, start
 from collective.core.address import member_identity
 from collective.core.sizes import format_count, format_size
+from collective.daemon.runtime import run
 
 CONFLICTS_SHOWN = 5
 
@@ -21,14 +22,13 @@ CONFLICTS_SHOWN = 5
 @click.command()
 @click.option("--show-connections", is_flag=True, help="Also show every path to each peer, and which is in use.")
 @json_option
-@click.pass_context
-def status(context: click.Context, show_connections: bool, as_json: bool) -> None:
+def status(show_connections: bool, as_json: bool) -> None:
     """Show the state of this home, its storage nodes, other members and DataStores.
 
     The first line is HEALTH_OK, HEALTH_WARN or HEALTH_ERR with the reasons; each reason is followed by its remedy.
     """
-    document = start(ask_report(folder_of(context), connections=show_connections))
-    paths = start(ask_paths(folder_of(context))) if show_connections else {}
+    document = run(ask_report(current_folder(), connections=show_connections))
+    paths = run(ask_paths(current_folder())) if show_connections else {}
     for connection in document.get("connections", ()):
         connection["paths"] = paths.get(connection["peer"], [])
     if as_json:

@@ -4,17 +4,16 @@ from __future__ import annotations
 
 import click
 
+from collective.cli.arguments import current_folder, json_option, place_of, print_commit_notes, shown_name
 from collective.cli.calls import call, commit
-from collective.cli.names import place_of
 from collective.cli.printing import confirmed, note, print_json, say
-from collective.cli.terminal import folder_of, json_option, print_commit_notes, shown_name, start
 from collective.cli.times import shown_moment
 from collective.core.errors import Refused
 from collective.core.sizes import format_count, format_size
 from collective.daemon.commands.control import LARGE_CHANGE_SECONDS
 from collective.daemon.commands.trash_restoring import restore_all
 from collective.daemon.home_folder import HomeFolder
-from collective.daemon.runtime import SystemClock
+from collective.daemon.runtime import SystemClock, run
 from collective.wire import control_pb2
 
 
@@ -29,10 +28,9 @@ def trash() -> None:
 @trash.command(name="list")
 @click.argument("address", default="/")
 @json_option
-@click.pass_context
-def list_(context: click.Context, address: str, as_json: bool) -> None:
+def list_(address: str, as_json: bool) -> None:
     """List what was removed at and below ADDRESS (default: everywhere), newest first. A folder counts as one."""
-    home = folder_of(context)
+    home = current_folder()
     path, owner = place_of(home, address)
     request = control_pb2.ListRemovedRequest(path=path, owner=owner)
     items = call(home, request, control_pb2.ListRemovedReply, LARGE_CHANGE_SECONDS).items
@@ -50,8 +48,7 @@ def list_(context: click.Context, address: str, as_json: bool) -> None:
 @trash.command()
 @click.argument("addresses", nargs=-1, required=True)
 @click.option("--as", "destination", default="", metavar="ADDRESS", help="Restore to this name instead.")
-@click.pass_context
-def restore(context: click.Context, addresses: tuple[str, ...], destination: str) -> None:
+def restore(addresses: tuple[str, ...], destination: str) -> None:
     """Bring back the removed files and folders at ADDRESSES, folders with everything in them.
 
     For a folder that is still there: what was last removed from inside it, in the DataStores below it too. Files that
@@ -59,7 +56,7 @@ def restore(context: click.Context, addresses: tuple[str, ...], destination: str
     """
     if destination and len(addresses) > 1:
         raise click.UsageError("--as takes one ADDRESS")
-    home = folder_of(context)
+    home = current_folder()
     target = place_of(home, destination)[0] if destination else b""
     for address in addresses:
         path, owner = place_of(home, address)
@@ -67,7 +64,7 @@ def restore(context: click.Context, addresses: tuple[str, ...], destination: str
             change = control_pb2.RestoreRemoved(path=path, owner=owner, destination=target)
             _print_restored(destination, commit(home, is_large=True, restore_removed=change))
         else:
-            start(_restore_in_place(home, address, path, owner))
+            run(_restore_in_place(home, address, path, owner))
 
 
 async def _restore_in_place(home: HomeFolder, address: str, path: bytes, owner: str) -> None:
@@ -87,13 +84,12 @@ def _print_restored(address: str, reply: control_pb2.CommitReply) -> None:
 @click.option("--dry-run", is_flag=True, help="Only say how much space would come back.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @json_option
-@click.pass_context
-def empty(context: click.Context, address: str, versions: bool, dry_run: bool, yes: bool, as_json: bool) -> None:
+def empty(address: str, versions: bool, dry_run: bool, yes: bool, as_json: bool) -> None:
     """Delete for good what was removed at and below ADDRESS (default: in all your DataStores), to free its space.
 
     It cannot be brought back afterwards.
     """
-    home = folder_of(context)
+    home = current_folder()
     path = place_of(home, address)[0]
     request = control_pb2.EmptyTrashRequest(path=path, with_versions=versions, dry_run=True)
     if not (dry_run or yes):

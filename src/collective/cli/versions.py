@@ -7,9 +7,9 @@ from collections.abc import Sequence
 
 import click
 
+from collective.cli.arguments import current_home, json_option, path_and_owner, unsent_lines
 from collective.cli.calls import call, commit
 from collective.cli.printing import print_json, say
-from collective.cli.terminal import home_of, json_option, path_and_owner, unsent_lines
 from collective.core.errors import NotFound
 from collective.core.sizes import format_count, format_size
 from collective.daemon.home import Home
@@ -23,10 +23,9 @@ from collective.wire import control_pb2
 @click.argument("source")
 @click.argument("destination")
 @click.option("-r", "recursive", is_flag=True, help="Copy folders with everything in them.")
-@click.pass_context
-def cp(context: click.Context, source: str, destination: str, recursive: bool) -> None:
+def cp(source: str, destination: str, recursive: bool) -> None:
     """Copy SOURCE to DESTINATION within one DataStore. Both share the stored data: it takes no time and no space."""
-    home = home_of(context)
+    home = current_home()
     known = known_domains(home)
     source_path, owner = path_and_owner(source, known)
     destination_path, _ = path_and_owner(destination, known)
@@ -37,10 +36,9 @@ def cp(context: click.Context, source: str, destination: str, recursive: bool) -
 @click.command()
 @click.argument("address")
 @json_option
-@click.pass_context
-def versions(context: click.Context, address: str, as_json: bool) -> None:
+def versions(address: str, as_json: bool) -> None:
     """List the versions of the file at ADDRESS, newest first. `restore --version` takes the number in front."""
-    home = home_of(context)
+    home = current_home()
     path, owner = path_and_owner(address, known_domains(home))
     found = _versions_of(home, path, owner)
     if as_json:
@@ -66,10 +64,9 @@ def versions(context: click.Context, address: str, as_json: bool) -> None:
     help="A number that `versions` lists (default: the last version).",
 )
 @click.option("--as", "destination", default="", metavar="ADDRESS", help="Restore to this name instead.")
-@click.pass_context
-def restore(context: click.Context, address: str, seq: int, destination: str) -> None:
+def restore(address: str, seq: int, destination: str) -> None:
     """Restore an earlier version of the file at ADDRESS, or a removed file. The present version is kept too."""
-    home = home_of(context)
+    home = current_home()
     known = known_domains(home)
     path, owner = path_and_owner(address, known)
     target = path_and_owner(destination, known)[0] if destination else b""
@@ -93,10 +90,7 @@ def restore(context: click.Context, address: str, seq: int, destination: str) ->
 @click.argument("more", nargs=-1, metavar="")
 @click.option("--dry-run", is_flag=True, help="With --discard: only list what would be forgotten.")
 @json_option
-@click.pass_context
-def pending(
-    context: click.Context, discarded: tuple[str, ...], every: bool, more: tuple[str, ...], dry_run: bool, as_json: bool
-) -> None:
+def pending(discarded: tuple[str, ...], every: bool, more: tuple[str, ...], dry_run: bool, as_json: bool) -> None:
     """List changes that were made here and are not in the library yet.
 
     They wait in a mount, or until the owner of their DataStore can be reached, or that owner refused them.
@@ -104,7 +98,7 @@ def pending(
     numbers = _numbers([*discarded, *more])
     if bool(discarded) != bool(numbers or every) or (numbers and every):
         raise click.UsageError("write --discard with the numbers that `collective pending` lists, or --discard --all")
-    home = home_of(context)
+    home = current_home()
     if numbers and not dry_run:
         count = _discard(home, numbers)
         _check_discarded(count, numbers, "were")

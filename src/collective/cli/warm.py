@@ -6,31 +6,30 @@ import os
 
 import click
 
+from collective.cli.arguments import current_home, json_option, path_and_owner
 from collective.cli.files import print_failures, show_progress
 from collective.cli.printing import note, print_json, say
-from collective.cli.terminal import home_of, json_option, path_and_owner, start
 from collective.core.sizes import format_count, format_size
 from collective.daemon.commands.warm import warm_path
 from collective.daemon.library_client import known_domains
-from collective.daemon.runtime import SystemClock, raise_memory_thresholds
+from collective.daemon.runtime import SystemClock, raise_memory_thresholds, run
 
 
 @click.command()
 @click.argument("path")
 @click.option("--quiet", is_flag=True, help="No progress bar.")
 @json_option
-@click.pass_context
-def warm(context: click.Context, path: str, quiet: bool, as_json: bool) -> None:
+def warm(path: str, quiet: bool, as_json: bool) -> None:
     """Fetch a file or folder of other homes into the disk cache of this home's mounts (`mount --cache-dir`). It stays
     there until other films are played more.
 
     For tonight's film over a thin line, or a journey. `pin` keeps files on your nodes for good.
     """
-    home = home_of(context)
+    home = current_home()
     wanted, owner = path_and_owner(path, known_domains(home))
     raise_memory_thresholds()
     with show_progress(path.rsplit("/", 1)[-1], not quiet and not as_json) as advance:
-        result = start(warm_path(home, wanted, owner, advance, SystemClock()))
+        result = run(warm_path(home, wanted, owner, advance, SystemClock()))
     if as_json:
         print_json(
             {

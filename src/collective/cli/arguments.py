@@ -5,10 +5,10 @@ from __future__ import annotations
 import errno
 import os
 import sys
-from collections.abc import Coroutine, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from shlex import quote
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self
 
 import click
 
@@ -19,7 +19,6 @@ from collective.core.pasted import as_typed
 from collective.core.printable import printable
 from collective.core.sizes import format_size
 from collective.daemon.home_folder import HomeFolder, default_home
-from collective.daemon.runtime import run
 from collective.net.endpoints import parse_endpoint
 from collective.wire import control_pb2, feed_pb2
 
@@ -27,7 +26,8 @@ if TYPE_CHECKING:
     from collective.daemon.home import Home
     from collective.daemon.unsent_changes import UnsentJournal
 
-Result = TypeVar("Result")
+
+Decorator = Callable[[Callable[..., Any]], Callable[..., Any]]
 
 
 class NamedPath(click.Path):
@@ -53,25 +53,20 @@ class Pasted(click.types.StringParamType):
 json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of text.")
 
 
-def folder_of(context: click.Context) -> HomeFolder:
-    """The home that `--home`, COLLECTIVE_HOME or the default names, for commands that only ask its coordinator."""
-    root = context.find_root().obj
+def current_folder() -> HomeFolder:
+    """The home that `--home`, COLLECTIVE_HOME or the default names, for commands that only call its coordinator."""
+    root = click.get_current_context().find_root().obj
     home = HomeFolder((Path(os.path.expanduser(root)) if root is not None else default_home()).absolute())
     if os.geteuid() == 0 and sys.stderr.isatty() and home.path.is_dir() and (owner := home.path.stat().st_uid):
         note(f"this home belongs to another user, who may not use files that root makes in it: sudo -u '#{owner}' …")
     return home
 
 
-def home_of(context: click.Context, config_file: Path | None = None) -> Home:
+def current_home(config_file: Path | None = None) -> Home:
     """The same, for commands that open what is in it."""
     from collective.daemon.home import Home  # loads the catalogue, half a second
 
-    return Home(folder_of(context).path, config_file)
-
-
-def start(main: Coroutine[Any, Any, Result]) -> Result:
-    """Run a command's coroutine."""
-    return run(main)
+    return Home(current_folder().path, config_file)
 
 
 def print_commit_notes(reply: control_pb2.CommitReply) -> None:
@@ -94,6 +89,21 @@ def describe_peer(peer: dict[str, Any]) -> str:
     if peer["heard_seconds_ago"] is not None:
         parts.append(f"heard {peer['heard_seconds_ago']:.0f} s ago")
     return ", ".join(parts)
+
+
+def place_of(home: HomeFolder, address: str) -> tuple[bytes, str]:
+    """(path, owner's domain or "") of an address as typed; who is a member is looked up only for an `@` in it."""
+    if "@" not in address:
+        return path_and_owner(address, set())
+    from collective.daemon.home import Home  # both load the catalogue, half a second
+    from collective.daemon.library_client import known_domains
+
+    return path_and_owner(address, known_domains(Home(home.path)))
+
+
+def plain_path(text: str) -> bytes:
+    """The path as typed, where it cannot be followed by an owner."""
+    return path_and_owner(text, set())[0]
 
 
 def path_and_owner(text: str, known_domains: set[str]) -> tuple[bytes, str]:
@@ -190,6 +200,16 @@ class NewFile:
         os.close(self._descriptor)
         if kind is not None:
             self._path.unlink(missing_ok=True)
+
+
+def address_option(*names: str, help: str) -> Decorator:
+    """An option that takes HOST:PORT."""
+    return click.option(*names, default="", type=Pasted(), metavar="HOST:PORT", help=help)
+
+
+def config_option(help: str) -> Decorator:
+    """`--config FILE`, passed as `config_file`."""
+    return click.option("--config", "config_file", type=click.Path(path_type=Path, exists=True), help=help)
 
 
 endpoint_option = click.option(
