@@ -1,6 +1,6 @@
 """Who may do what, as `datastore show` lists it."""
 
-from collective.cli.grant_lines import access_lines
+from collective.cli.datastore_rights import access_lines
 from collective.wire import control_pb2, feed_pb2
 
 READ, WRITE = feed_pb2.READ, feed_pb2.WRITE

@@ -136,7 +136,8 @@ def test_what_commands_say_is_one_line_each() -> None:
         f"{path.name}:{call.lineno}"
         for path in COMMANDS.rglob("*.py")
         for call in ast.walk(ast.parse(path.read_text()))
-        if isinstance(call, ast.Call) and getattr(call.func, "id", "") in ("say", "note", "confirmed", "ask")
+        if isinstance(call, ast.Call)
+        and getattr(call.func, "id", "") in ("say", "note", "confirmed", "ask", "print_result")
         for part in ast.walk(call)
         if isinstance(part, ast.Constant) and isinstance(part.value, str) and "\n" in part.value
     ]

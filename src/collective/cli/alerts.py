@@ -6,8 +6,8 @@ from pathlib import Path
 
 import click
 
-from collective.cli.arguments import config_option, current_home, json_option
-from collective.cli.printing import print_json, say
+from collective.cli.arguments import config_option, current_home
+from collective.cli.printing import json_option, print_json, say_lines, wants_json
 from collective.core.errors import CollectiveError, Misconfigured
 from collective.daemon.alert_senders import alert_senders
 from collective.health import Finding
@@ -23,7 +23,7 @@ def alerts() -> None:
 @alerts.command()
 @config_option("Configuration file, as given to the coordinator (default: config.json in the home).")
 @json_option
-def test(config_file: Path | None, as_json: bool) -> None:
+def test(config_file: Path | None) -> None:
     """Send a test message to all recipients that `alerts` in the configuration names."""
     home = current_home(config_file)
     home.check()
@@ -43,11 +43,10 @@ def test(config_file: Path | None, as_json: bool) -> None:
             rows.append({"to": sender.name, "accepted": True, "reason": missed})
         except CollectiveError as error:
             rows.append({"to": sender.name, "accepted": False, "reason": str(error)})
-        if not as_json:
+        if not wants_json():
             result = ", but ".join(filter(None, ["accepted" if rows[-1]["accepted"] else "", str(rows[-1]["reason"])]))
-            for line in f"{sender.name}: {result}".split("\n"):
-                say(line)
-    if as_json:
+            say_lines(f"{sender.name}: {result}".split("\n"))
+    if wants_json():
         print_json({"sent": rows})
     if not all(row["accepted"] for row in rows):
         raise SystemExit(1)

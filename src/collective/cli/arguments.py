@@ -1,26 +1,25 @@
-"""What the commands share: how a home, an address and an endpoint are written, and how answers are printed."""
+"""The arguments and options that commands share: the home, paths in the library, endpoints."""
 
 from __future__ import annotations
 
-import errno
 import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from shlex import quote
-from typing import TYPE_CHECKING, Any, Self
+from typing import TYPE_CHECKING, Any
 
 import click
 
-from collective.cli.printing import note, say
+from collective.cli.printing import note
 from collective.core.address import parse_address
-from collective.core.errors import Conflict, Misconfigured, Refused
+from collective.core.errors import Refused
 from collective.core.pasted import as_typed
 from collective.core.printable import printable
 from collective.core.sizes import format_size
 from collective.daemon.home_folder import HomeFolder, default_home
 from collective.net.endpoints import parse_endpoint
-from collective.wire import control_pb2, feed_pb2
+from collective.wire import feed_pb2
 
 if TYPE_CHECKING:
     from collective.daemon.home import Home
@@ -50,9 +49,6 @@ class Pasted(click.types.StringParamType):
         return as_typed(super().convert(value, param, ctx))
 
 
-json_option = click.option("--json", "as_json", is_flag=True, help="Print one JSON object instead of text.")
-
-
 def current_folder() -> HomeFolder:
     """The home that `--home`, COLLECTIVE_HOME or the default names, for commands that only call its coordinator."""
     root = click.get_current_context().find_root().obj
@@ -69,30 +65,8 @@ def current_home(config_file: Path | None = None) -> Home:
     return Home(current_folder().path, config_file)
 
 
-def print_commit_notes(reply: control_pb2.CommitReply) -> None:
-    """What the person should know about a change that was made: kept under another name, or not arrived yet."""
-    for text in reply.notes:
-        note(text)
-    if reply.staged:
-        note("`collective pending` lists what is kept here")
-
-
-def describe_peer(peer: dict[str, Any]) -> str:
-    """A member as the running coordinator sees it: state, how far behind, when it was last heard."""
-    if peer["state"] == "invited":
-        return "invited, has not joined yet"
-    parts = [peer["state"]]
-    if peer["entries_behind"]:
-        parts.append(f"{peer['entries_behind']} entries behind")
-    if peer["entries_ahead"]:
-        parts.append(f"{peer['entries_ahead']} entries ahead of this home")
-    if peer["heard_seconds_ago"] is not None:
-        parts.append(f"heard {peer['heard_seconds_ago']:.0f} s ago")
-    return ", ".join(parts)
-
-
 def place_of(home: HomeFolder, address: str) -> tuple[bytes, str]:
-    """(path, owner's domain or "") of an address as typed; who is a member is looked up only for an `@` in it."""
+    """(path, owner's domain or "") of an address as typed; the member list is read only if it has an `@`."""
     if "@" not in address:
         return path_and_owner(address, set())
     from collective.daemon.home import Home  # both load the catalogue, half a second
@@ -161,47 +135,6 @@ def endpoints_to_publish(typed: Sequence[str]) -> list[feed_pb2.Endpoint] | None
     return [feed_pb2.Endpoint(type=end.type, grpc=end.address, lane=end.data_address) for end in parsed]
 
 
-class NewFile:
-    """A private file for an answer that cannot be had twice: there, with room, before the question is asked.
-
-    As a context: what was not written when it ends in an error is taken away again.
-    """
-
-    ROOM_BYTES = 4 << 20
-
-    def __init__(self, path: Path) -> None:
-        """Raises: Conflict (there already), Misconfigured (no such folder, no right, no room)."""
-        self._path = path
-        try:
-            self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-        except FileExistsError:
-            raise Conflict(f"{path} is there already", "name another file") from None
-        except OSError as error:
-            raise Misconfigured(f"{path} cannot be written: {error.strerror}") from error
-        try:
-            os.posix_fallocate(self._descriptor, 0, self.ROOM_BYTES)
-        except OSError as error:
-            if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                self.__exit__(type(error), error, None)
-                raise Misconfigured(f"{path} cannot be written: {error.strerror}", "make room") from error
-
-    def write(self, content: bytes) -> None:
-        """The whole content, synced."""
-        view = memoryview(content)
-        while view:
-            view = view[os.write(self._descriptor, view) :]
-        os.ftruncate(self._descriptor, len(content))
-        os.fsync(self._descriptor)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
-        os.close(self._descriptor)
-        if kind is not None:
-            self._path.unlink(missing_ok=True)
-
-
 def address_option(*names: str, help: str) -> Decorator:
     """An option that takes HOST:PORT."""
     return click.option(*names, default="", type=Pasted(), metavar="HOST:PORT", help=help)
@@ -233,20 +166,3 @@ open_ports_option = click.option(
     is_flag=True,
     help="Let this home's router open the coordinator's ports while it runs, so that homes elsewhere can connect.",
 )
-
-
-def print_next(home: HomeFolder) -> None:
-    """What to type in a home that was just made."""
-    say(f"Next, and leave it running: {home.start_line}")
-    say(f"Then, elsewhere: {home.command_line} recovery setup  (twelve words that bring this home back after a loss)")
-
-
-def print_reachability(endpoints: Sequence[feed_pb2.Endpoint] | None, *, open_ports: bool) -> None:
-    """Say what a new home needs so that homes elsewhere reach it; nothing when its owner has named an address."""
-    if open_ports:
-        say("While its coordinator runs, the router opens ports for other homes, if it can.")
-    elif endpoints is None:
-        say(
-            "Homes elsewhere reach this one when its router lets them: add --open-ports to the line below, or forward"
-            " port 8001 and set `network.endpoints`. One home of a federation is enough."
-        )

@@ -8,8 +8,8 @@ from typing import Any
 
 import click
 
-from collective.cli.arguments import current_folder, json_option
-from collective.cli.printing import note, print_json, say
+from collective.cli.arguments import current_folder
+from collective.cli.printing import json_option, note, print_result
 from collective.core.errors import Corrupt
 from collective.core.sizes import parse_duration
 from collective.daemon.audit_log import read_audit, verify_audit
@@ -24,7 +24,7 @@ HIDDEN = ("time", "event", "by", "outcome", "previous")
 @click.option("--since", default="", metavar="TIME", help="Only entries of the last 7d, 12h, …")
 @click.option("--verify", is_flag=True, help="Check that no line of the log was changed or removed.")
 @json_option
-def audit(member: str, path: str, since: str, verify: bool, as_json: bool) -> None:
+def audit(member: str, path: str, since: str, verify: bool) -> None:
     """Show who changed rights, invites and members, and which files other members opened or were refused."""
     home = current_folder()
     home.check()
@@ -45,13 +45,13 @@ def audit(member: str, path: str, since: str, verify: bool, as_json: bool) -> No
             continue
         if _is_about(document, member, path):
             found.append(document)
-    if as_json:
-        print_json({"entries": found})
-        return
-    for document in found:
-        about = "  ".join(f"{key}={_shown(value)}" for key, value in document.items() if key not in HIDDEN)
-        who = document.get("by", "")
-        say(f"{document['time']}  {document['event']}  {who}  {about}  {document.get('outcome', '')}".rstrip())
+    print_result({"entries": found}, map(_line, found))
+
+
+def _line(document: dict[str, Any]) -> str:
+    about = "  ".join(f"{key}={_shown(value)}" for key, value in document.items() if key not in HIDDEN)
+    who = document.get("by", "")
+    return f"{document['time']}  {document['event']}  {who}  {about}  {document.get('outcome', '')}".rstrip()
 
 
 def _is_about(document: dict[str, Any], member: str, path: str) -> bool:

@@ -2,14 +2,20 @@
 
 from __future__ import annotations
 
+import json
+from collections.abc import Sequence
+from typing import Any
+
 from google.protobuf.message import Message
 
-from collective.cli.arguments import print_commit_notes
+from collective.cli.printing import note
 from collective.daemon.commands.control import LARGE_CHANGE_SECONDS, call_home, new_commit
 from collective.daemon.coordinator_calls import CALL_TIMEOUT_SECONDS, Reply
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock, run
 from collective.wire import control_pb2
+
+REVOKE_SECONDS = 600.0  # the lists of chunks of tens of terabytes are compared
 
 
 def call(
@@ -30,3 +36,27 @@ def commit(home: HomeFolder, *, is_large: bool = False, **change: Message) -> co
     reply = call(home, new_commit(**change), control_pb2.CommitReply, timeout_seconds)
     print_commit_notes(reply)
     return reply
+
+
+def print_commit_notes(reply: control_pb2.CommitReply) -> None:
+    """What the person should know about a change that was made: kept under another name, or not arrived yet."""
+    note(*reply.notes)
+    if reply.staged:
+        note("`collective pending` lists what is kept here")
+
+
+def list_datastores(home: HomeFolder) -> Sequence[control_pb2.DataStoreInfo]:
+    """All that the home knows of."""
+    return call(home, control_pb2.ListDataStoresRequest(), control_pb2.ListDataStoresReply).datastores
+
+
+def read_status(home: HomeFolder, *, need_running: bool = False) -> dict[str, Any]:
+    """The status document as the coordinator sends it."""
+    reply = call(home, control_pb2.StatusRequest(), control_pb2.StatusReply, need_running=need_running)
+    document: dict[str, Any] = json.loads(reply.json)
+    return document
+
+
+def revoke_machine(home: HomeFolder, request: control_pb2.RevokeMachineRequest) -> control_pb2.RevokeMachineReply:
+    """Revoke the certificate of one of the home's machines, or with `dry_run` ask what would be lost."""
+    return call(home, request, control_pb2.RevokeMachineReply, REVOKE_SECONDS, need_running=True)

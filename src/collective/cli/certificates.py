@@ -8,8 +8,8 @@ from shlex import quote
 
 import click
 
-from collective.cli.arguments import current_home, json_option
-from collective.cli.printing import print_json, say
+from collective.cli.arguments import current_home
+from collective.cli.printing import json_option, print_json, say, say_lines, wants_json
 from collective.daemon.runtime import SystemClock
 from collective.identity import ComponentKind
 from collective.identity.ca_files import (
@@ -40,26 +40,24 @@ def ca() -> None:
 @click.option("--domain", required=True, metavar="DOMAIN", help="The federation's domain, like collective.local.")
 @out_option
 @json_option
-def init(domain: str, out: Path, as_json: bool) -> None:
+def init(domain: str, out: Path) -> None:
     """Create a federation's root authority: root-ca.crt and root-ca.key."""
     made = init_root(out, domain, SystemClock().wall())
-    tell([made], as_json, federation=made.subject)
-    if not as_json:
-        say("Keep root-ca.key safe and offline: anyone who has it admits members.")
-        say(f"Next: collective federation ca sign-member --member alice.{made.subject}{_out_words(out)}")
+    there = "" if out == Path(".") else f" --out {quote(str(out))}"
+    warning = "Keep root-ca.key safe and offline: anyone who has it admits members."
+    next_step = f"Next: collective federation ca sign-member --member alice.{made.subject}{there}"
+    _print_written([made], [warning, next_step], federation=made.subject)
 
 
 @ca.command("request")
 @click.option("--member", required=True, metavar="DOMAIN", help="The member's domain, like alice.collective.local.")
 @out_option
 @json_option
-def request(member: str, out: Path, as_json: bool) -> None:
+def request(member: str, out: Path) -> None:
     """Create a member's key, which stays here, and the request to be signed with the root key."""
     made = request_member(out, member)
-    tell([made], as_json, member=made.subject)
-    if not as_json:
-        signed = f"--member {made.subject} --csr {quote(made.files[0].name)}"
-        say(f"At the root: collective federation ca sign-member {signed}")
+    command = f"collective federation ca sign-member --member {made.subject} --csr {quote(made.files[0].name)}"
+    _print_written([made], [f"At the root: {command}"], member=made.subject)
 
 
 @ca.command("sign-member")
@@ -79,7 +77,7 @@ def request(member: str, out: Path, as_json: bool) -> None:
 )
 @out_option
 @json_option
-def sign_member_command(member: str, csr: Path | None, root_directory: Path | None, out: Path, as_json: bool) -> None:
+def sign_member_command(member: str, csr: Path | None, root_directory: Path | None, out: Path) -> None:
     """Create a member's authority, and its coordinator's certificate.
 
     They are written as alice-ca.crt and alice-cert.crt, with their keys.
@@ -87,8 +85,8 @@ def sign_member_command(member: str, csr: Path | None, root_directory: Path | No
     if root_directory is None:
         root_directory = out if (out / "root-ca.crt").exists() else Path(".")
     made = sign_member(out, root_directory, member, SystemClock().wall(), csr)
-    tell(made, as_json, member=made[0].subject)
-    if not as_json and csr is None:
+    _print_written(made, [], member=made[0].subject)
+    if not wants_json() and csr is None:
         files = root_directory / "root-ca.crt", made[0].files[0], made[1].files[0]
         say("Check: openssl verify -CAfile {} -untrusted {} {}".format(*files))
 
@@ -125,7 +123,6 @@ def sign_component_command(
     out: Path | None,
     admin: bool,
     renew: bool,
-    as_json: bool,
 ) -> None:
     """Create a certificate for another machine of a member: a storage node, a client or a coordinator."""
     if admin and (renew or kind != ComponentKind.CLIENT):
@@ -139,25 +136,21 @@ def sign_component_command(
         made = renew_component(directory, authority, name, now, member)
     else:
         made = sign_component(directory, authority, ComponentKind(kind), name, now, member, ADMIN if admin else None)
-    tell([made], as_json, address=made.subject)
-    if not as_json and directory != authority:
-        say(f"Carry {directory} to the component's machine as HOME/identity (folder 0700, keys 0600).")
+    carry = f"Carry {directory} to the component's machine as HOME/identity (folder 0700, keys 0600)."
+    _print_written([made], [carry] if directory != authority else [], address=made.subject)
 
 
-def tell(made: list[Written], as_json: bool, **about: str) -> None:
-    """What was written, for whom and until when."""
-    if as_json:
+def _print_written(made: list[Written], next_steps: list[str], **about: str) -> None:
+    """Print which files were written, for whom and until when. `about`: further keys for `--json`."""
+    if wants_json():
         files = [str(path) for one in made for path in one.files]
         print_json({**about, "files": files, "not_after": [_day(one) for one in made if one.not_after]})
         return
     for one in made:
         until = f", until {_day(one)}" if one.not_after else ""
         say(f"Wrote {', '.join(map(str, one.files))}: {one.subject}{until}")
+    say_lines(next_steps)
 
 
 def _day(one: Written) -> str:
     return datetime.datetime.fromtimestamp(one.not_after, datetime.UTC).date().isoformat()
-
-
-def _out_words(out: Path) -> str:
-    return "" if out == Path(".") else f" --out {quote(str(out))}"

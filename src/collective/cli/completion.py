@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 from click.shell_completion import get_completion_class
 
-from collective.cli.printing import say
+from collective.cli.printing import say_lines
 
 VARIABLE = "_COLLECTIVE_COMPLETE"  # which click derives from the program's name
 
@@ -21,5 +21,4 @@ def completion(context: click.Context, shell: str) -> None:
     """
     kind = get_completion_class(shell)
     assert kind is not None
-    for line in kind(context.find_root().command, {}, "collective", VARIABLE).source().split("\n"):
-        say(line)
+    say_lines(kind(context.find_root().command, {}, "collective", VARIABLE).source().split("\n"))

@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import json
-
 import click
 
-from collective.cli.arguments import current_folder, json_option
-from collective.cli.calls import call
-from collective.cli.printing import note, print_json, say
+from collective.cli.arguments import current_folder
+from collective.cli.calls import read_status
+from collective.cli.printing import json_option, note, print_result, wants_json
 from collective.core.errors import Refused
 from collective.daemon.dashboard_link import dashboard_links, dashboard_token, make_dashboard_token
 from collective.daemon.home_folder import HomeFolder
-from collective.wire import control_pb2
 
 
 @click.command()
@@ -22,7 +19,7 @@ from collective.wire import control_pb2
     help="Create a new link. The old one stops working, also in browsers that have opened it.",
 )
 @json_option
-def dashboard(new_link: bool, as_json: bool) -> None:
+def dashboard(new_link: bool) -> None:
     """Print the link to this home's dashboard, a web page that says whether everything is safe.
 
     Anyone with the link can view the page, and cannot change anything. The browser remembers the link.
@@ -31,12 +28,8 @@ def dashboard(new_link: bool, as_json: bool) -> None:
     address = _address(home)
     token = (not new_link and dashboard_token(home)) or make_dashboard_token(home)
     links = dashboard_links(address, token)
-    if as_json:
-        print_json({"links": links})
-        return
-    for link in links:
-        say(link)
-    if any("//127." in link or "//[::1]" in link for link in links):
+    print_result({"links": links}, links)
+    if not wants_json() and any("//127." in link or "//[::1]" in link for link in links):
         note(
             "it opens on this machine alone; for a phone start the coordinator with --http and an address it can reach"
         )
@@ -45,7 +38,7 @@ def dashboard(new_link: bool, as_json: bool) -> None:
 def _address(home: HomeFolder) -> str:
     """HOST:PORT of the pages. Raises: Unreachable (no coordinator), Refused (it serves none)."""
     home.check()
-    document = json.loads(call(home, control_pb2.StatusRequest(), control_pb2.StatusReply, need_running=True).json)
+    document = read_status(home, need_running=True)
     if address := document.get("http"):
         return str(address)
     reasons = [row for row in document["findings"] if row.get("kind") == "http-port"]

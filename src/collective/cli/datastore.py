@@ -1,45 +1,49 @@
-"""`datastore create | list | show | set | rename | grant | revoke | why`; `adopt` and `delete` stand beside it."""
+"""`datastore create | list | show | set | rename | adopt | delete`; rights are in `datastore_rights`."""
 
 from __future__ import annotations
 
-import datetime
+from itertools import chain
+from shlex import quote
 from typing import Any
 
 import click
 
 from collective.catalog.retention.overflow import OVERFLOW
-from collective.cli.arguments import current_home, json_option, place_of, plain_path
-from collective.cli.calls import call
-from collective.cli.datastore_adopt import adopt
-from collective.cli.datastore_delete import delete
+from collective.cli.arguments import current_folder, current_home, place_of, plain_path, shown_name
+from collective.cli.calls import call, commit, list_datastores, read_status
 from collective.cli.datastore_limits import limit_lines, limit_options, limits_as_dict, limits_typed
-from collective.cli.grant_lines import access_lines, grant_dict, grant_line, right_words
+from collective.cli.datastore_rights import access_lines, grant, grant_dict, revoke, why
 from collective.cli.legacy_addresses import full_address
-from collective.cli.printing import confirmed, note, print_json, say
-from collective.core.address import parse_pattern
-from collective.core.errors import Conflict, Misconfigured, NotFound, Refused
-from collective.core.pasted import as_typed
+from collective.cli.printing import confirmed, json_option, note, print_json, print_result, say, wants_json
+from collective.core.errors import Conflict, NotFound, Refused
 from collective.core.sizes import format_count, format_size, parse_duration
+from collective.daemon.commands.control import list_path
 from collective.daemon.home import Home
-from collective.daemon.runtime import SystemClock
+from collective.daemon.home_folder import HomeFolder
+from collective.daemon.runtime import SystemClock, run
 from collective.health.store_safety import BACKUP_WITHIN
 from collective.wire import control_pb2, feed_pb2
 
-LAST_MOMENT_SECONDS = 253_402_300_000.0  # the end of the year 9999, as far as dates can be shown
-STRATEGY_HELP = (
-    "How copies are placed: media, on the fastest homes; backup, in different locations; hybrid, where most is free"
-    " (default for a new one: backup when PATH begins with /backup, else media)."
-)
-YES_HELP = "Do not ask where other members' DataStores at that path then show elsewhere at this home."
 FOLDER_SECONDS = 300.0  # a folder with many files becomes a DataStore in a minute
-RIGHTS = {"read": feed_pb2.READ, "write": feed_pb2.WRITE, "delete": feed_pb2.DELETE, "share": feed_pb2.SHARE}
 
 
+strategy_option = click.option(
+    "--strategy",
+    type=click.Choice(["media", "backup", "hybrid"]),
+    help="How copies are placed: media, on the fastest homes; backup, in different locations; hybrid, where most is"
+    " free (default for a new one: backup when PATH begins with /backup, else media).",
+)
+yes_option = click.option(
+    "--yes",
+    is_flag=True,
+    help="Do not ask where other members' DataStores at that path then show elsewhere at this home.",
+)
 overflow_option = click.option(
     "--overflow/--no-overflow",
     default=None,
     help="While less than a tenth of this home's storage is free, the files opened longest ago move to other homes.",
 )
+ADOPT_SECONDS = 3600.0  # a million files
 
 
 @click.group()
@@ -47,21 +51,22 @@ def datastore() -> None:
     """Create DataStores (shared folders), and grant other members rights in them."""
 
 
-datastore.add_command(adopt)
-datastore.add_command(delete)
+datastore.add_command(grant)
+datastore.add_command(revoke)
+datastore.add_command(why)
 
 
 @datastore.command()
 @click.argument("path")
 @click.option("--owner", default="", metavar="MEMBER", help="Refuse unless this home is that member (for scripts).")
-@click.option("--strategy", type=click.Choice(["media", "backup", "hybrid"]), help=STRATEGY_HELP)
+@strategy_option
 @click.option(
     "--replicas", type=click.IntRange(1, 16), help="Copies of each file, in different homes (default: 2; backup: 3)."
 )
 @overflow_option
 @limit_options
 @click.option("--from-folder", is_flag=True, help="Of the folder that stands at PATH, with the files in it.")
-@click.option("--yes", is_flag=True, help=YES_HELP)
+@yes_option
 @json_option
 def create(
     path: str,
@@ -71,7 +76,6 @@ def create(
     overflow: bool | None,
     from_folder: bool,
     yes: bool,
-    as_json: bool,
     **limits: Any,
 ) -> None:
     """Create a DataStore at PATH, or change the settings of the one that exists there."""
@@ -86,159 +90,54 @@ def create(
         may_move_others=yes,
         from_folder=from_folder,
     )
-    reply = _agreed(home, request)
-    for text in reply.notes:
-        note(text)
-    if as_json:
-        print_json({"created": reply.created, **_as_dict(reply.datastore)})
-    else:
-        say(f"{'Made' if reply.created else 'Set'} {_one_line(reply.datastore)}")
+    reply = _call_confirmed(home, request)
+    note(*reply.notes)
+    print_result(
+        {"created": reply.created, **_as_dict(reply.datastore)},
+        [f"{'Made' if reply.created else 'Set'} {_one_line(reply.datastore)}"],
+    )
 
 
 @datastore.command(name="list")
 @json_option
-def list_(as_json: bool) -> None:
+def list_() -> None:
     """List all DataStores that this home knows of."""
-    request = control_pb2.ListDataStoresRequest()
-    reply = call(current_home(), request, control_pb2.ListDataStoresReply)
-    if as_json:
-        print_json({"datastores": [_as_dict(info) for info in reply.datastores]})
-        return
-    for info in reply.datastores:
-        say(_one_line(info))
+    stores = list_datastores(current_home())
+    print_result({"datastores": [_as_dict(info) for info in stores]}, map(_one_line, stores))
 
 
 @datastore.command()
 @click.argument("path")
 @json_option
-def show(path: str, as_json: bool) -> None:
+def show(path: str) -> None:
     """Show a DataStore, who has which rights in it, and to which homes copies go."""
     home = current_home()
     plain, owner = place_of(home, path)
     request = control_pb2.ShowDataStoreRequest(path=plain, owner=owner)
-    reply = call(home, request, control_pb2.DataStoreReply)
-    if as_json:
-        print_json(_as_dict(reply.datastore))
-        return
-    say(_one_line(reply.datastore))
-    say(f"  copies go to: {', '.join(reply.datastore.hosts) or 'none yet'}")
-    _print_settings(reply.datastore)
-    for line in access_lines(reply.datastore):
-        say(f"  {line}")
+    info = call(home, request, control_pb2.DataStoreReply).datastore
+    hosts = f"copies go to: {', '.join(info.hosts) or 'none yet'}"
+    details = chain([hosts], _setting_lines(info), access_lines(info))
+    print_result(_as_dict(info), chain([_one_line(info)], (f"  {line}" for line in details)))
 
 
 @datastore.command()
 @click.argument("path")
 @click.argument("new_path")
-@click.option("--yes", is_flag=True, help=YES_HELP)
+@yes_option
 @json_option
-def rename(path: str, new_path: str, yes: bool, as_json: bool) -> None:
+def rename(path: str, new_path: str, yes: bool) -> None:
     """Move your DataStore from PATH to NEW_PATH, for all members. Rights stay as they are."""
     request = control_pb2.RenameDataStoreRequest(
         path=plain_path(path), new_path=plain_path(new_path), may_move_others=yes
     )
-    reply = _agreed(current_home(), request)
-    for text in reply.notes:
-        note(text)
-    if as_json:
-        print_json(_as_dict(reply.datastore))
-    else:
-        say(f"Renamed {path}: {_one_line(reply.datastore)}")
-
-
-@datastore.command()
-@click.argument("path")
-@click.argument("rights")
-@click.argument("subject")
-@click.option(
-    "--until",
-    default="",
-    metavar="TIME",
-    help="When the rights end: 30d, or a date such as 2027-01-31 (default: never).",
-)
-@json_option
-def grant(path: str, rights: str, subject: str, until: str, as_json: bool) -> None:
-    """Grant RIGHTS in the DataStore or folder PATH to SUBJECT.
-
-    RIGHTS: read, write, delete, share, joined by commas. SUBJECT: bob@media.collective, or *@media.collective for every
-    member.
-    """
-    path, subject = _path_first(path, subject)
-    wanted = _parse_rights(rights)
-    home = current_home()
-    request = control_pb2.GrantRightsRequest(
-        path=plain_path(path),
-        rights=wanted,
-        subject=full_address(home, subject),
-        valid_until_milliseconds=_until_milliseconds(until),
-    )
-    reply = call(home, request, control_pb2.GrantRightsReply)
-    for text in reply.notes:
-        note(text)
-    if as_json:
-        print_json({"path": path, **grant_dict(reply.grant)})
-    else:
-        say(f"Granted in {path}: {grant_line(reply.grant)}")
-
-
-@datastore.command()
-@click.argument("path")
-@click.argument("rights_and_subject", nargs=-1, required=True, metavar="[RIGHTS] SUBJECT")
-@click.option("--dry-run", is_flag=True, help="Only say what would be taken back.")
-@json_option
-def revoke(path: str, rights_and_subject: tuple[str, ...], dry_run: bool, as_json: bool) -> None:
-    """Take RIGHTS in PATH back from SUBJECT; without RIGHTS, all that were granted there."""
-    if len(rights_and_subject) > 2:
-        raise click.UsageError("write it as: datastore revoke /media write bob@media.collective")
-    *rights, subject = rights_and_subject
-    home = current_home()
-    request = control_pb2.RevokeRightsRequest(
-        path=plain_path(path),
-        rights=_parse_rights(rights[0]) if rights else (),
-        subject=full_address(home, subject),
-    )
-    if dry_run:
-        reply = control_pb2.RevokeRightsReply(withdrawn=_granted_like(home, request))
-    else:
-        reply = call(home, request, control_pb2.RevokeRightsReply)
-    for text in reply.notes:
-        note(text)
-    if as_json:
-        print_json({"path": path, "dry_run": dry_run, "withdrawn": [grant_dict(grant_) for grant_ in reply.withdrawn]})
-        return
-    for grant_ in reply.withdrawn:
-        taken = [right for right in grant_.rights if not request.rights or right in request.rights]
-        done = "Would take back" if dry_run else "Taken back"
-        say(f"{done} in {path}: {grant_.subject} may not {right_words(taken)} any more")
-
-
-@datastore.command()
-@click.argument("path")
-@click.argument("right")
-@click.argument("subject")
-@json_option
-def why(path: str, right: str, subject: str, as_json: bool) -> None:
-    """Explain whether there is a RIGHT at PATH for SUBJECT: by which grant, or who can give it."""
-    path, subject = _path_first(path, subject)
-    home = current_home()
-    wanted = _parse_rights(right)
-    if len(wanted) != 1:
-        raise click.UsageError("ask about one right at a time")
-    request = control_pb2.ExplainRightRequest(
-        path=plain_path(path), right=wanted[0], subject=full_address(home, subject)
-    )
-    reply = call(home, request, control_pb2.ExplainRightReply)
-    if as_json:
-        print_json({"allowed": reply.allowed, "reason": reply.reason, "remedy": reply.remedy})
-        return
-    say(f"{'yes' if reply.allowed else 'no'}: {reply.reason}")
-    if reply.remedy:
-        say(f"  {reply.remedy}")
+    reply = _call_confirmed(current_home(), request)
+    note(*reply.notes)
+    print_result(_as_dict(reply.datastore), [f"Renamed {path}: {_one_line(reply.datastore)}"])
 
 
 @datastore.command(name="set")
 @click.argument("path")
-@click.option("--strategy", type=click.Choice(["media", "backup", "hybrid"]), help=STRATEGY_HELP)
+@strategy_option
 @click.option("--replicas", type=click.IntRange(1, 16), help="Copies of each file, in different homes.")
 @click.option(
     "--max-replicas",
@@ -267,7 +166,6 @@ def set_(
     metadata: tuple[str, ...],
     backup_within: str | None,
     overflow: bool | None,
-    as_json: bool,
     **limits: Any,
 ) -> None:
     """Change settings of the DataStore at PATH."""
@@ -285,9 +183,8 @@ def set_(
         notes[BACKUP_WITHIN] = "" if backup_within == "none" else backup_within
     home = current_home()
     plain = plain_path(path)
-    # only what is there: `create` makes what is not
-    ask = control_pb2.ShowDataStoreRequest(path=plain)
-    found = call(home, ask, control_pb2.DataStoreReply)
+    # fails where there is none, which the request below would create
+    found = call(home, control_pb2.ShowDataStoreRequest(path=plain), control_pb2.DataStoreReply)
     request = control_pb2.CreateDataStoreRequest(
         path=plain,
         owner=found.datastore.owner,
@@ -296,53 +193,82 @@ def set_(
         metadata=notes,
         limits=limits_typed(home, **limits),
     )
-    reply = call(home, request, control_pb2.DataStoreReply)
-    if as_json:
-        print_json(_as_dict(reply.datastore))
-    else:
-        say(f"Set {_one_line(reply.datastore)}")
-        _print_settings(reply.datastore)
+    info = call(home, request, control_pb2.DataStoreReply).datastore
+    print_result(_as_dict(info), [f"Set {_one_line(info)}", *(f"  {line}" for line in _setting_lines(info))])
+
+
+@datastore.command()
+@click.argument("path")
+@click.argument("new_path", required=False)
+@json_option
+def adopt(path: str, new_path: str | None) -> None:
+    """Make the DataStore at PATH yours, whose owner was removed from the federation.
+
+    You must have been allowed to read it. Nothing is sent again: copies stay where they are, and whoever could use it
+    still can. Earlier versions and removed files are not taken over. NEW_PATH: where it is to be, if PATH is taken.
+    """
+    home = current_home()
+    plain, owner = place_of(home, path)
+    request = control_pb2.AdoptDataStoreRequest(
+        path=plain, owner=owner, new_path=plain_path(new_path) if new_path else b""
+    )
+    info = call(home, request, control_pb2.DataStoreReply, ADOPT_SECONDS).datastore
+    if wants_json():
+        print_json({"path": info.path.decode(errors="replace"), "owner": info.owner, "files": info.file_count})
+        return
+    holds = f"{format_count(info.file_count, 'file')}, {format_size(info.size_bytes)}"
+    say(f"{shown_name(info.path)} is yours now: {holds}")
+    if info.versions_below_target:
+        note(f"{format_count(info.versions_below_target, 'file')} below their copies; more are made now")
+
+
+@datastore.command()
+@click.argument("path")
+@click.option("-r", "--recursive", is_flag=True, help="Delete the files in it too.")
+@click.option("--dry-run", is_flag=True, help="Only say what would be deleted.")
+@click.option("--undo", is_flag=True, help="Bring back the DataStore that was deleted at PATH last.")
+def delete(path: str, recursive: bool, dry_run: bool, undo: bool) -> None:
+    """Delete your DataStore at PATH, for all members.
+
+    Its files are kept as other removed files are, for 30 days or as `datastore set --keep` said: --undo brings the
+    DataStore back, and then `collective trash restore PATH` its files.
+    """
+    home = current_folder()
+    plain = place_of(home, path)[0]
+    if undo:
+        call(home, control_pb2.DeleteDataStoreRequest(path=plain, undo=True), control_pb2.DataStoreReply)
+        say(f"{path} is there again. Its files: collective trash restore {quote(path)}")
+        return
+    info, owner = _own_datastore(home, plain)  # before anything is removed
+    shown = shown_name(plain)
+    inside = run(_files_in(home, plain, owner, info.feed_id))
+    holds = f"{format_count(info.file_count, 'file')}, {format_size(info.size_bytes)}"
+    if inside and not recursive:
+        raise Conflict(
+            f"{shown} holds {holds}", f"delete them too: collective datastore delete {quote(shown)} --recursive"
+        )
+    if info.limits.append_only and info.file_count:
+        raise Refused(f"{shown} is append-only: it can be deleted when its files can", "see: collective datastore show")
+    if dry_run:
+        say(f"Would delete {shown} of {info.owner}: {holds}")
+        return
+    for file in inside:
+        commit(home, is_large=True, remove_path=control_pb2.RemovePath(path=file.path, owner=owner, recursive=True))
+    call(home, control_pb2.DeleteDataStoreRequest(path=plain), control_pb2.DataStoreReply)
+    say(f"Deleted {shown}: {holds}")
+    if inside:
+        note(f"its files are kept for {info.limits.keep_seconds // 86_400} days; --undo brings {shown} back")
 
 
 def _overflow_note(overflow: bool | None) -> dict[str, str]:
-    """As it is kept; nothing when it was not typed."""
+    """The metadata that stands for `--overflow`; empty when the option was not given."""
     return {} if overflow is None else {OVERFLOW: "yes" if overflow else ""}
 
 
-def _granted_like(home: Home, request: control_pb2.RevokeRightsRequest) -> list[feed_pb2.Grant]:
-    """The grants that a revocation would withdraw. Raises: NotFound."""
-    listed = call(home, control_pb2.ListDataStoresRequest(), control_pb2.ListDataStoresReply)
-    found = {
-        grant_.id: grant_
-        for info in listed.datastores
-        for grant_ in info.grants
-        if (grant_.path, grant_.subject) == (request.path, str(parse_pattern(request.subject)))
-        and (not request.rights or set(request.rights) & set(grant_.rights))
-    }
-    if not found:
-        raise NotFound(f"{request.subject} was granted nothing like that there", "see: collective datastore show")
-    return list(found.values())
-
-
-def _path_first(path: str, subject: str) -> tuple[str, str]:
-    """Both as they were meant: `why` once took them the other way round."""
-    return (subject, path) if subject.startswith("/") and not path.startswith("/") else (path, subject)
-
-
-def _parse_rights(text: str) -> list[feed_pb2.Right.ValueType]:
-    """`read,write`. Raises: Refused."""
-    wanted = []
-    for word in map(str.strip, as_typed(text).lower().replace("+", ",").split(",")):
-        if word not in RIGHTS:
-            raise Refused(f"{word!r} is not a right", f"rights are {', '.join(RIGHTS)}, joined by commas")
-        wanted.append(RIGHTS[word])
-    return wanted
-
-
-def _agreed(
+def _call_confirmed(
     home: Home, request: control_pb2.CreateDataStoreRequest | control_pb2.RenameDataStoreRequest
 ) -> control_pb2.DataStoreReply:
-    """Make the call; a person is asked whether others' DataStores may show elsewhere at this home."""
+    """Make the call. If other members' DataStores would then show elsewhere at this home, ask the person first."""
     try:
         return call(home, request, control_pb2.DataStoreReply, FOLDER_SECONDS)
     except Conflict as error:
@@ -352,33 +278,13 @@ def _agreed(
     return call(home, request, control_pb2.DataStoreReply, FOLDER_SECONDS)
 
 
-def _until_milliseconds(text: str) -> int:
-    if not text:
-        return 0
-    now = SystemClock().wall()
-    try:
-        moment = datetime.datetime.fromisoformat(text)
-        seconds = (moment if moment.tzinfo is not None else moment.astimezone()).timestamp()
-    except (ValueError, OverflowError):
-        try:
-            seconds = now + parse_duration(text)
-        except Misconfigured:
-            raise Refused(f"{text!r} is neither a duration nor a date", "write 30d or 2027-01-31") from None
-    if not now < seconds < LAST_MOMENT_SECONDS:
-        raise Refused(f"{text!r} is no time that a grant can end at", "write one to come, such as 30d or 2027-01-31")
-    return int(seconds * 1000)
-
-
-def _print_settings(info: control_pb2.DataStoreInfo) -> None:
-    for line in limit_lines(info):
-        say(f"  {line}")
-    for key, value in sorted(info.metadata.items()):
-        say(f"  {key}={value}")
+def _setting_lines(info: control_pb2.DataStoreInfo) -> list[str]:
+    return [*limit_lines(info), *(f"{key}={value}" for key, value in sorted(info.metadata.items()))]
 
 
 def _one_line(info: control_pb2.DataStoreInfo) -> str:
     strategy = feed_pb2.Strategy.Name(info.strategy).lower()
-    copies = "1 copy" if info.replicas == 1 else f"{info.replicas} copies"
+    copies = format_count(info.replicas, "copy", "copies")
     state = "" if info.readable else "  not readable from here"
     below = (
         f"  {format_count(info.versions_below_target, 'file')} below their copies" if info.versions_below_target else ""
@@ -404,3 +310,23 @@ def _as_dict(info: control_pb2.DataStoreInfo) -> dict[str, object]:
         **limits_as_dict(info),
         "grants": [grant_dict(grant_) for grant_ in info.grants],
     }
+
+
+async def _files_in(home: HomeFolder, path: bytes, owner: str, store_id: bytes) -> list[control_pb2.FileInfo]:
+    files = list_path(home, path, owner, False, SystemClock())
+    return [file async for file in files if file.store_id == store_id]
+
+
+def _own_datastore(home: HomeFolder, path: bytes) -> tuple[control_pb2.DataStoreInfo, str]:
+    """This member's DataStore at a path, and its domain. Raises: NotFound, Refused (another member's)."""
+    domain = str(read_status(home)["address"]).rpartition("@")[2]
+    request = control_pb2.ShowDataStoreRequest(path=path, owner=domain)
+    try:
+        return call(home, request, control_pb2.DataStoreReply).datastore, domain
+    except NotFound:
+        request.ClearField("owner")
+        other = call(home, request, control_pb2.DataStoreReply).datastore
+        raise Refused(
+            f"{shown_name(path)} is a DataStore of {other.owner}, who alone can delete it",
+            f"to remove the files in it: collective rm -r {quote(shown_name(path))}/NAME",
+        ) from None

@@ -21,38 +21,33 @@ NO_QUOTA = "none"
 
 def limit_options(command: _Command) -> _Command:
     """`--keep` and what follows; the command takes them as `**limits`."""
-    for option in reversed(
-        (
-            click.option(
-                "--keep",
-                metavar="DURATION",
-                help="How long removed files and overwritten versions are kept (default: 30d; backup: 90d).",
-            ),
-            click.option(
-                "--keep-versions",
-                type=click.IntRange(0),
-                metavar="N",
-                help="Keep the N newest earlier versions of each existing file for longer than --keep.",
-            ),
-            click.option(
-                "--append-only/--no-append-only",
-                default=None,
-                help="Nobody, you included, can change or remove a file before --keep has passed since it was written.",
-            ),
-            click.option(
-                "--quota",
-                metavar="SIZE",
-                help="The most that its files may take together; `none` for no limit.",
-            ),
-            click.option(
-                "--quota-for",
-                nargs=2,
-                multiple=True,
-                metavar="MEMBER SIZE",
-                help="The most that files made by MEMBER may take; `none` for no limit. May be repeated.",
-            ),
-        )
-    ):
+    options = (
+        click.option(
+            "--keep",
+            metavar="DURATION",
+            help="How long removed files and overwritten versions are kept (default: 30d; backup: 90d).",
+        ),
+        click.option(
+            "--keep-versions",
+            type=click.IntRange(0),
+            metavar="N",
+            help="Keep the N newest earlier versions of each existing file for longer than --keep.",
+        ),
+        click.option(
+            "--append-only/--no-append-only",
+            default=None,
+            help="Nobody, you included, can change or remove a file before --keep has passed since it was written.",
+        ),
+        click.option("--quota", metavar="SIZE", help="The most that its files may take together; `none` for no limit."),
+        click.option(
+            "--quota-for",
+            nargs=2,
+            multiple=True,
+            metavar="MEMBER SIZE",
+            help="The most that files made by MEMBER may take; `none` for no limit. May be repeated.",
+        ),
+    )
+    for option in reversed(options):
         command = option(command)
     return command
 

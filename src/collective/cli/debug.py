@@ -7,8 +7,8 @@ from collections.abc import Iterator
 
 import click
 
-from collective.cli.arguments import current_folder, json_option, place_of, shown_name
-from collective.cli.printing import print_json, say
+from collective.cli.arguments import current_folder, place_of, shown_name
+from collective.cli.printing import json_option, print_result
 from collective.core.sizes import format_count, format_size
 from collective.daemon.commands.control import open_control
 from collective.daemon.home_folder import HomeFolder
@@ -31,16 +31,12 @@ def debug() -> None:
 @debug.command()
 @click.option("--file", "address", required=True, metavar="ADDRESS", help="A file in the library.")
 @json_option
-def chunks(address: str, as_json: bool) -> None:
+def chunks(address: str) -> None:
     """Show where each part of a file lies: on which nodes of this home, and at which other homes."""
     home = current_folder()
     path, owner = place_of(home, address)
     found = run(_read(home, path, owner))
-    if as_json:
-        print_json(_document(address, found))
-        return
-    for line in _lines(path, found):
-        say(line)
+    print_result(_document(address, found), _lines(path, found))
 
 
 async def _read(home: HomeFolder, path: bytes, owner: str) -> control_pb2.ShowChunksReply:
@@ -58,7 +54,7 @@ def _lines(path: bytes, found: control_pb2.ShowChunksReply) -> Iterator[str]:
         yield f"{name}: {size}, so small that it lies in the catalogue of each home that may read it"
         return
     count = format_count(len(found.chunks), "chunk")
-    copies = f"{found.replicas} {'copy' if found.replicas == 1 else 'copies'}"
+    copies = format_count(found.replicas, "copy", "copies")
     yield f"{name}: {size} in {count} of up to {format_size(found.chunk_size_bytes)}"
     yield f"{copies} by the strategy {found.strategy}: {WHY[found.strategy]}"
     yield ""

@@ -9,8 +9,8 @@ from typing import Any
 
 import click
 
-from collective.cli.arguments import LET_SOMEBODY_IN, NOBODY_REACHED, current_home, json_option
-from collective.cli.printing import print_json, say
+from collective.cli.arguments import LET_SOMEBODY_IN, NOBODY_REACHED, current_home
+from collective.cli.printing import json_option, print_json, say, wants_json
 from collective.core.errors import CollectiveError
 from collective.daemon.commands.control import open_control
 from collective.daemon.home import Home
@@ -24,7 +24,7 @@ COLOURS = {"ok": "green", "warning": "yellow", "error": "red"}
 
 @click.command()
 @json_option
-def doctor(as_json: bool) -> None:
+def doctor() -> None:
     """Check clock, ports, FUSE, certificates, disks and peers, and say how to repair what is wrong.
 
     The exit code is 1 when something is broken.
@@ -32,7 +32,7 @@ def doctor(as_json: bool) -> None:
     home = current_home()
     home.check()
     checks = run(_look(home))
-    if as_json:
+    if wants_json():
         print_json({"checks": [asdict(check) for check in checks]})
     else:
         width = max(len(check.subject) for check in checks)

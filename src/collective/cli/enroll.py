@@ -6,22 +6,20 @@ from shlex import quote
 
 import click
 
-from collective.cli.arguments import Pasted, current_folder, current_home, json_option, shown_name
-from collective.cli.calls import call
-from collective.cli.join_by_invite import search
-from collective.cli.printing import confirmed, print_json, say
+from collective.cli.arguments import Pasted, current_folder, current_home, shown_name
+from collective.cli.calls import call, revoke_machine
+from collective.cli.invites import code_with_places
+from collective.cli.join_by_invite import read_code, search
+from collective.cli.printing import confirmed, json_option, print_json, print_result, say, say_lines, wants_json
 from collective.core.errors import Refused
 from collective.core.sizes import format_count
 from collective.daemon.enrolling import enrol
 from collective.daemon.home import Home
-from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock, run
 from collective.identity import ComponentKind, PeerIdentity
-from collective.identity.invite_code import invite_keys, parse_invite_code, split_pasted_code
 from collective.wire import admission_pb2, control_pb2
 
 ADMIN = ("admin", "read", "write")
-LOOK_SECONDS = 600.0  # the lists of chunks of tens of terabytes are compared
 
 
 @click.group(invoke_without_command=True)
@@ -35,7 +33,7 @@ LOOK_SECONDS = 600.0  # the lists of chunks of tens of terabytes are compared
 )
 @json_option
 @click.pass_context
-def enroll(context: click.Context, token: str, via: tuple[str, ...], as_json: bool) -> None:
+def enroll(context: click.Context, token: str, via: tuple[str, ...]) -> None:
     """Add this machine to your home, as a storage node or as a client."""
     if context.invoked_subcommand is not None:
         return
@@ -43,7 +41,7 @@ def enroll(context: click.Context, token: str, via: tuple[str, ...], as_json: bo
         raise click.UsageError("give --token CODE; at your home's coordinator: collective enroll token --as node-02")
     home = current_home()
     identity = run(_enrol(home, token, via))
-    if as_json:
+    if wants_json():
         print_json({"address": str(identity.address), "type": identity.kind.value, "home": str(home.path)})
         return
     say(f"This machine is {identity.address} now.")
@@ -54,8 +52,7 @@ def enroll(context: click.Context, token: str, via: tuple[str, ...], as_json: bo
 
 
 async def _enrol(home: Home, token: str, via: tuple[str, ...]) -> PeerIdentity:
-    code, listed = split_pasted_code(token)
-    keys = invite_keys(parse_invite_code(code))
+    keys, listed = read_code(token)
     places = [*via, *listed] or await search(asks=False)
     return await enrol(home, keys, places, SystemClock())
 
@@ -72,25 +69,20 @@ async def _enrol(home: Home, token: str, via: tuple[str, ...]) -> PeerIdentity:
 )
 @click.option("--admin", is_flag=True, help="Let this client also invite members, grant rights and change DataStores.")
 @json_option
-def token_command(name: str, kind: str | None, admin: bool, as_json: bool) -> None:
+def token_command(name: str, kind: str | None, admin: bool) -> None:
     """Create a code with which one more machine joins this home. It is valid for an hour."""
     kind = kind or ("node" if name.startswith("node-") else "client")
     if admin and kind != "client":
         raise click.UsageError("--admin is for a client")
     component = admission_pb2.ComponentTerms(name=name, kind=kind, capabilities=ADMIN if admin else ())
-    reply = call(
-        current_folder(),
-        admission_pb2.CreateTokenRequest(component=component),
-        admission_pb2.CreateInviteReply,
-        need_running=True,
-    )
-    whole = f"{reply.code}@{','.join(reply.places)}" if reply.places else reply.code
-    if as_json:
+    request = admission_pb2.CreateTokenRequest(component=component)
+    reply = call(current_folder(), request, admission_pb2.CreateInviteReply, need_running=True)
+    whole = code_with_places(reply)
+    if wants_json():
         print_json({"code": reply.code, "name": name, "type": kind, "enroll": f"collective enroll --token {whole}"})
         return
     say(f"Code for {name}: {reply.code}")
-    for text in ("Valid for an hour. On that machine:", "", f"  collective enroll --token {quote(whole)}", ""):
-        say(text)
+    say_lines(("Valid for an hour. On that machine:", "", f"  collective enroll --token {quote(whole)}", ""))
 
 
 @enroll.command("revoke")
@@ -99,7 +91,7 @@ def token_command(name: str, kind: str | None, admin: bool, as_json: bool) -> No
 @click.option("--yes", is_flag=True, help="Do not look first whether files lie on that machine alone.")
 @click.option("--dry-run", is_flag=True, help="Only say which files would be lost.")
 @json_option
-def revoke_command(name: str, reason: str, yes: bool, dry_run: bool, as_json: bool) -> None:
+def revoke_command(name: str, reason: str, yes: bool, dry_run: bool) -> None:
     """Withdraw the certificate of the machine NAME for good. The name can be used again for another one.
 
     A storage node's files are copied again from other homes. When some lie on it alone, they are listed first.
@@ -109,22 +101,19 @@ def revoke_command(name: str, reason: str, yes: bool, dry_run: bool, as_json: bo
     if dry_run or not yes:
         found = revoke_machine(folder, request)
         is_risky = bool(found.contents_lost or found.unknown_reason)
-        if dry_run or (is_risky and not as_json):
-            _print_consequences(name, found, as_json=as_json)
+        if dry_run or (is_risky and not wants_json()):
+            _print_consequences(name, found)
         if dry_run:
             return
-        if is_risky and (as_json or not confirmed(f"Revoke {name}?")):
+        if is_risky and (wants_json() or not confirmed(f"Revoke {name}?")):
             raise Refused("nothing was done", f"if that is what you want: collective enroll revoke {name} --yes")
     request.dry_run = False
     revoke_machine(folder, request)
-    if as_json:
-        print_json({"name": name, "revoked": True})
-    else:
-        say(f"{name} is revoked: its certificate is not accepted any more.")
+    print_result({"name": name, "revoked": True}, [f"{name} is revoked: its certificate is not accepted any more."])
 
 
-def _print_consequences(name: str, found: control_pb2.RevokeMachineReply, *, as_json: bool) -> None:
-    if as_json:
+def _print_consequences(name: str, found: control_pb2.RevokeMachineReply) -> None:
+    if wants_json():
         print_json(
             {
                 "name": name,
@@ -150,7 +139,3 @@ def _print_consequences(name: str, found: control_pb2.RevokeMachineReply, *, as_
     lost = format_count(found.contents_lost, "file") + (f" ({named}{more})" if named else "")
     say(f"  - lost, since they are on {name} alone: {lost}")
     say(f"To keep them, start {name} and fetch them first: collective get PATH")
-
-
-def revoke_machine(home: HomeFolder, request: control_pb2.RevokeMachineRequest) -> control_pb2.RevokeMachineReply:
-    return call(home, request, control_pb2.RevokeMachineReply, LOOK_SECONDS, need_running=True)

@@ -10,15 +10,15 @@ from collective.cli.lazy import LazyGroup
 @click.command(
     cls=LazyGroup,
     table={
-        "init": ("federation_members:init", "found a federation with this home as its first member"),
+        "init": ("founding:init", "found a federation with this home as its first member"),
         "invite": ("invites:invite", "let a friend's home join with a code"),
-        "join": ("federation_members:join", "become a member, with a code or a file"),
-        "members": ("federation_members:members", "list the members and their state"),
-        "remove": ("removal:remove", "end a member's access, after showing the consequences"),
-        "deputy": ("deputies:deputy", "name a member who can take over from this home"),
-        "take-over": ("deputies:take_over", "admit members here, when the home that did is gone"),
-        "leave": ("federation_members:leave", "leave the federation, after showing the consequences"),
-        "bundle": ("federation_members:bundle", "admit a member with a file instead of a code"),
+        "join": ("founding:join", "become a member, with a code or a file"),
+        "members": ("members:members", "list the members and their state"),
+        "remove": ("members:remove", "end a member's access, after showing the consequences"),
+        "deputy": ("members:deputy", "name a member who can take over from this home"),
+        "take-over": ("members:take_over", "admit members here, when the home that did is gone"),
+        "leave": ("members:leave", "leave the federation, after showing the consequences"),
+        "bundle": ("founding:bundle", "admit a member with a file instead of a code"),
         "ca": ("certificates:ca", "create certificate authorities by hand"),
     },
 )

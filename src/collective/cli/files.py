@@ -1,4 +1,4 @@
-"""`put | get`."""
+"""`put | get | warm`: the commands that move the contents of files."""
 
 from __future__ import annotations
 
@@ -10,25 +10,29 @@ from pathlib import Path
 
 import click
 
-from collective.cli.arguments import NamedPath, current_home, json_option, path_and_owner, shown_name
-from collective.cli.printing import note, print_error, print_json, say
+from collective.cli.arguments import NamedPath, current_home, path_and_owner, shown_name
+from collective.cli.printing import json_option, note, print_error, print_json, say, wants_json
 from collective.cli.times import at_option, note_what_is_gone
 from collective.core.errors import CollectiveError, Refused, Unreachable
 from collective.core.printable import printable
-from collective.core.sizes import format_size
+from collective.core.sizes import format_count, format_size
 from collective.daemon.commands.get import GetResult, get_path
-from collective.daemon.commands.many_files import Advance, Failures
+from collective.daemon.commands.many_files import Advance
 from collective.daemon.commands.put import ABOUT_ONE_FILE, PutResult, put_path
+from collective.daemon.commands.warm import WarmResult, warm_path
 from collective.daemon.library_client import known_domains
 from collective.daemon.runtime import SystemClock, raise_memory_thresholds, run
 
 FAILURES_SHOWN = 20  # more names do not help on a terminal; --json has them all
 
 
+quiet_option = click.option("--quiet", is_flag=True, help="No progress bar.")
+
+
 @contextmanager
-def show_progress(label: str, wanted: bool) -> Iterator[Advance]:
+def _progress_bar(label: str, quiet: bool) -> Iterator[Advance]:
     """A bar on stderr when that is a terminal; else nothing."""
-    if not wanted or not sys.stderr.isatty():
+    if quiet or wants_json() or not sys.stderr.isatty():
         yield lambda done, total: None
         return
     from rich import progress as bar  # scripts do without it
@@ -60,7 +64,7 @@ def show_progress(label: str, wanted: bool) -> Iterator[Advance]:
     is_flag=True,
     help="Delete each source file as soon as it is stored, so that importing a library needs no space for it twice.",
 )
-@click.option("--quiet", is_flag=True, help="No progress bar.")
+@quiet_option
 @json_option
 def put(
     sources: tuple[Path, ...],
@@ -69,7 +73,6 @@ def put(
     timeout: float,
     move: bool,
     quiet: bool,
-    as_json: bool,
 ) -> None:
     """Store the file or folder SOURCE at ADDRESS, for example /media/movies/film.mkv. Several are stored in the folder
     ADDRESS.
@@ -90,16 +93,16 @@ def put(
         if (address.endswith("/") or len(sources) > 1) and source.name not in ("", ".."):
             path = path.rstrip(b"/") + b"/" + source.name.encode(errors="surrogateescape")
         try:
-            with show_progress(source.name, not quiet and not as_json) as advance:
+            with _progress_bar(source.name, quiet) as advance:
                 result = run(put_path(home, source, path, owner, level, timeout, advance, SystemClock(), move=move))
             results.append(result)
-            if not as_json:
+            if not wants_json():
                 _print_put(result)
             _check_level(result, address, level)
             _check_all_done(result)
         except ABOUT_ONE_FILE as error:
             problems.setdefault(str(error), error)
-    if as_json and results:
+    if wants_json() and results:
         print_json({"address": address, **_put_document(results)})
     found = list(problems.values())
     for problem in found[:-1]:
@@ -113,7 +116,7 @@ def _check_all_done(result: PutResult) -> None:
     result.failures.raise_first("could not be stored")
     if result.kept:
         raise Refused(
-            f"{result.kept} file{'s' if result.kept > 1 else ''} could not be moved and stayed here too",
+            f"{format_count(result.kept, 'file')} could not be moved and stayed here too",
             "the lines above say why; the same command goes on with them",
         )
 
@@ -145,7 +148,7 @@ def _check_level(result: PutResult, address: str, level: str | None) -> None:
             )
 
 
-def _rate(result: PutResult) -> float:
+def _rate(result: PutResult | GetResult) -> float:
     """MB/s"""
     return result.bytes / result.seconds / 1e6 if result.seconds else 0.0
 
@@ -176,7 +179,7 @@ def _put_document(results: Sequence[PutResult]) -> dict[str, object]:
 
 def _print_put(result: PutResult) -> None:
     say(
-        f"Stored {result.files} file{'s' if result.files != 1 else ''}, {format_size(result.bytes)} at"
+        f"Stored {format_count(result.files, 'file')}, {format_size(result.bytes)} at"
         f" {_rate(result):.0f} MB/s; level {result.level}"
         + (f", held by {', '.join(result.holders)}" if result.holders else "")
     )
@@ -184,9 +187,8 @@ def _print_put(result: PutResult) -> None:
         say(f"  removed here: {result.removed} file{'s and links' if result.removed > 1 else ''}")
     if result.sent_bytes < result.bytes:
         say(f"  {format_size(result.bytes - result.sent_bytes)} were there already and not sent again")
-    for text in [*dict.fromkeys(result.notes), *result.left_out.notes()]:
-        note(text)
-    print_failures(result.failures)
+    note(*dict.fromkeys(result.notes))
+    _print_omissions(result)
     if result.staged:
         note(f"{result.staged} of them wait here; `collective pending` lists them")
 
@@ -195,9 +197,9 @@ def _print_put(result: PutResult) -> None:
 @click.argument("address")
 @click.argument("destination", type=NamedPath(path_type=Path, allow_dash=True))
 @at_option
-@click.option("--quiet", is_flag=True, help="No progress bar.")
+@quiet_option
 @json_option
-def get(address: str, destination: Path, at: float | None, quiet: bool, as_json: bool) -> None:
+def get(address: str, destination: Path, at: float | None, quiet: bool) -> None:
     """Fetch the file or folder at ADDRESS into DESTINATION; `-` writes a file to stdout.
 
     Folders are fetched whole, with links, times and permissions; you become the owner. Run it again after an
@@ -207,14 +209,14 @@ def get(address: str, destination: Path, at: float | None, quiet: bool, as_json:
     path, owner = path_and_owner(address, known_domains(home))
     raise_memory_thresholds()
     to_stdout = str(destination) == "-"
-    with show_progress(address.rsplit("/", 1)[-1], not quiet and not as_json) as advance:
+    with _progress_bar(address.rsplit("/", 1)[-1], quiet) as advance:
         target = None if to_stdout else destination
         at_ns = None if at is None else int(at * 1e9)
         result = run(get_path(home, path, owner, target, advance, SystemClock(), at_ns))
     if at is not None:
         note_what_is_gone(home, path, at)
     if not to_stdout:
-        _print_get(result, destination, as_json)
+        _print_get(result, destination)
         result.failures.raise_first("could not be fetched")
         if result.is_partial:
             raise Unreachable(
@@ -223,9 +225,9 @@ def get(address: str, destination: Path, at: float | None, quiet: bool, as_json:
             )
 
 
-def _print_get(result: GetResult, destination: Path, as_json: bool) -> None:
-    rate = result.bytes / result.seconds / 1e6 if result.seconds else 0.0
-    if as_json:
+def _print_get(result: GetResult, destination: Path) -> None:
+    rate = _rate(result)
+    if wants_json():
         print_json(
             {
                 "destination": str(destination),
@@ -243,15 +245,50 @@ def _print_get(result: GetResult, destination: Path, as_json: bool) -> None:
         return
     served = ", ".join(f"{member} {format_size(count)}" for member, count in sorted(result.served_by.items()))
     say(
-        f"Fetched {result.files} file{'s' if result.files != 1 else ''}, {format_size(result.bytes)} at {rate:.0f} MB/s"
+        f"Fetched {format_count(result.files, 'file')}, {format_size(result.bytes)} at {rate:.0f} MB/s"
         + (f" from {served}" if served else "")
     )
-    for text in result.left_out.notes():
-        note(text)
-    print_failures(result.failures)
+    _print_omissions(result)
 
 
-def print_failures(failures: Failures) -> None:
-    """Which files of a folder failed, and why."""
-    for name, error in failures.reasons(FAILURES_SHOWN):
+@click.command()
+@click.argument("path")
+@quiet_option
+@json_option
+def warm(path: str, quiet: bool) -> None:
+    """Fetch a file or folder of other homes into the disk cache of this home's mounts (`mount --cache-dir`). It stays
+    there until other films are played more.
+
+    For tonight's film over a thin line, or a journey. `pin` keeps files on your nodes for good.
+    """
+    home = current_home()
+    wanted, owner = path_and_owner(path, known_domains(home))
+    raise_memory_thresholds()
+    with _progress_bar(path.rsplit("/", 1)[-1], quiet) as advance:
+        result = run(warm_path(home, wanted, owner, advance, SystemClock()))
+    if wants_json():
+        print_json(
+            {
+                "path": os.fsdecode(wanted),
+                "files": result.files,
+                "size_bytes": result.size_bytes,
+                "fetched_bytes": result.fetched_bytes,
+                "own_files": result.own_files,
+                "cache": result.folder,
+                "failed": [name for name, _ in result.failures.errors],
+                "notes": result.left_out.notes(),
+            }
+        )
+    else:
+        own = f", {format_count(result.own_files, 'file')} on this home's own nodes" if result.own_files else ""
+        fetched = f"{format_size(result.fetched_bytes)} fetched into {result.folder}"
+        say(f"{format_count(result.files, 'file')}, {format_size(result.size_bytes)}: {fetched}{own}")
+        _print_omissions(result)
+    result.failures.raise_first("could not be fetched")
+
+
+def _print_omissions(result: PutResult | GetResult | WarmResult) -> None:
+    """Say what was left out, and which files of a folder failed and why."""
+    note(*result.left_out.notes())
+    for name, error in result.failures.reasons(FAILURES_SHOWN):
         note(f"{shown_name(os.fsencode(name))}: {error.message}")

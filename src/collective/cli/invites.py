@@ -2,15 +2,15 @@
 
 from __future__ import annotations
 
-import datetime
 from collections.abc import Iterable, Sequence
 from shlex import quote
 
 import click
 
-from collective.cli.arguments import Pasted, current_folder, json_option, shown_name
+from collective.cli.arguments import Pasted, current_folder, shown_name
 from collective.cli.calls import call
-from collective.cli.printing import note, print_json, say
+from collective.cli.printing import json_option, note, print_json, print_result, say, say_lines, wants_json
+from collective.cli.times import shown_minute
 from collective.core.errors import Refused
 from collective.core.sizes import parse_duration
 from collective.identity import load_certificate, shown_fingerprint
@@ -58,7 +58,6 @@ def create(
     max_uses: int,
     for_domain: str,
     confirm: bool,
-    as_json: bool,
 ) -> None:
     """Create an invite code, and print the command for your friend to run."""
     request = admission_pb2.CreateInviteRequest(
@@ -68,18 +67,17 @@ def create(
         for_domain=for_domain,
         confirm=confirm,
     )
-    reply = call(current_folder(), request, admission_pb2.CreateInviteReply)
-    whole = f"{reply.code}@{','.join(reply.places)}" if reply.places else reply.code
+    home = current_folder()
+    reply = call(home, request, admission_pb2.CreateInviteReply)
+    whole = code_with_places(reply)
     line = f"collective federation join --invite {whole}"
-    for text in reply.notes:
-        note(text)
+    note(*reply.notes)
     if not request.grants:
         note("the new member may read nothing of yours yet; --datastores PATH:read would change that")
-    home = current_folder()
     root = shown_fingerprint(load_certificate(home.identity / "root-ca.crt"))
     if not home.client_name and not home.socket.exists():
         note(f"it can be used while this home's coordinator runs, and none does: {home.start_line}")
-    if as_json:
+    if wants_json():
         print_json(
             {
                 "code": reply.code,
@@ -94,30 +92,28 @@ def create(
     say(f"Invite code: {reply.code}")
     given = "; ".join(grant_words(request.grants)) or "nothing yet"
     homes = "one home" if max_uses == 1 else f"{max_uses} homes"
-    say(f"Good for {homes} until {_moment(reply.expires_milliseconds)}. Gives: {given}.")
+    say(f"Good for {homes} until {shown_minute(reply.expires_milliseconds / 1000)}. Gives: {given}.")
     if confirm:
         say("Access begins when you confirm who joined: collective federation invite confirm NAME")
-    for text in ("In the new home:", "", f"  collective federation join --invite {quote(whole)}", ""):
-        say(text)
+    say_lines(("In the new home:", "", f"  collective federation join --invite {quote(whole)}", ""))
     say(f"It shows this root certificate when the connection is genuine: {root}")
-    for row in _qr_code(line):
-        say(row)
+    say_lines(_qr_code(line))
 
 
 @invite.command("list")
 @json_option
-def list_command(as_json: bool) -> None:
+def list_command() -> None:
     """List the invites of this home, and who joined with them."""
     request = admission_pb2.ListInvitesRequest()
     reply = call(current_folder(), request, admission_pb2.ListInvitesReply)
-    if as_json:
+    if wants_json():
         print_json({"invites": [_as_dict(info) for info in reply.invites]})
         return
     for info in reply.invites:
         given = "; ".join(grant_words(info.grants)) or "no access"
         uses = f"{len(info.guests)} of {info.max_uses} joined" + (f": {', '.join(info.guests)}" if info.guests else "")
         name = f"  for {info.for_domain}" if info.for_domain else ""
-        until = _moment(info.expires_milliseconds)
+        until = shown_minute(info.expires_milliseconds / 1000)
         say(f"{info.id.hex()[:ID_CHARACTERS]}  {info.state}  until {until}{name}  {given}  {uses}")
         for domain in info.unconfirmed:
             say(f"          {domain} waits for access: collective federation invite confirm {domain}")
@@ -128,27 +124,29 @@ def list_command(as_json: bool) -> None:
 @invite.command()
 @click.argument("member", type=Pasted(), metavar="MEMBER")
 @json_option
-def confirm(member: str, as_json: bool) -> None:
+def confirm(member: str) -> None:
     """Give a member who joined by an invite with --confirm the rights that the invite names."""
     request = admission_pb2.ConfirmMemberRequest(member_domain=member)
     reply = call(current_folder(), request, admission_pb2.ConfirmMemberReply)
-    if as_json:
-        print_json({"member": member, "datastores": [_grant_dict(grant) for grant in reply.grants]})
-    else:
-        say(f"{member} may now: {'; '.join(grant_words(reply.grants))}.")
+    print_result(
+        {"member": member, "datastores": [_grant_dict(grant) for grant in reply.grants]},
+        [f"{member} may now: {'; '.join(grant_words(reply.grants))}."],
+    )
 
 
 @invite.command()
 @click.argument("which", metavar="CODE|ID")
 @json_option
-def revoke(which: str, as_json: bool) -> None:
+def revoke(which: str) -> None:
     """Withdraw an invite, by its code or by the id that `invite list` shows. Homes that joined with it stay members."""
     request = admission_pb2.RevokeInviteRequest(id=_id_of(which))
     call(current_folder(), request, admission_pb2.RevokeInviteReply)
-    if as_json:
-        print_json({"withdrawn": which})
-    else:
-        say("The invite is revoked.")
+    print_result({"withdrawn": which}, ["The invite is revoked."])
+
+
+def code_with_places(reply: admission_pb2.CreateInviteReply) -> str:
+    """`CODE@HOST:PORT,…`, as it is pasted on the other machine."""
+    return f"{reply.code}@{','.join(reply.places)}" if reply.places else reply.code
 
 
 def _qr_code(text: str) -> list[str]:
@@ -197,10 +195,6 @@ def _id_of(which: str) -> bytes:
     except ValueError:
         pass
     return invite_keys(parse_invite_code(which)).id
-
-
-def _moment(milliseconds: int) -> str:
-    return f"{datetime.datetime.fromtimestamp(milliseconds / 1000).astimezone():%Y-%m-%d %H:%M}"
 
 
 def _grant_dict(grant: admission_pb2.InviteGrant) -> dict[str, object]:

@@ -11,9 +11,9 @@ from collections.abc import Callable, Sequence
 import click
 
 from collective.admission.join_by_code import Offer, request_to_join
-from collective.cli.arguments import LET_SOMEBODY_IN, NOBODY_REACHED, print_next, print_reachability
+from collective.cli.arguments import LET_SOMEBODY_IN, NOBODY_REACHED
 from collective.cli.invites import grant_words
-from collective.cli.printing import ask, confirmed, note, print_json, say
+from collective.cli.printing import ask, confirmed, note, say
 from collective.core.address import member_identity, named_member, validate_label
 from collective.core.errors import Misconfigured, Refused, Unreachable
 from collective.daemon.home import Home
@@ -41,11 +41,10 @@ async def join_by_invite(
     *,
     open_ports: bool,
     yes: bool,
-    as_json: bool,
-) -> None:
-    """Become a member with `CODE@HOST:PORT,…` or a code alone. Raises: what keeps this home from being admitted."""
-    code, listed = split_pasted_code(invite)
-    keys = invite_keys(parse_invite_code(code))
+) -> tuple[admission_pb2.Bundle, admission_pb2.PendingJoin, list[str]]:
+    """Become a member with `CODE@HOST:PORT,…` or a code alone. Returns the bundle that admitted this home, the request
+    that was sent, and the paths that it may read now. Raises: what keeps this home from being admitted."""
+    keys, listed = read_code(invite)
     clock = SystemClock()
     asks = not yes and sys.stdin.isatty()
     if home.is_made:
@@ -84,26 +83,7 @@ async def join_by_invite(
         keep_request(home, pending)
     joined = await finish_joining(home, pending, clock, print_waiting)
     readable = list((await meet_the_others(home, clock)).values()) if pending.promised else []
-    if as_json:
-        print_json(
-            {
-                "federation": joined.federation_domain,
-                "member": joined.member_domain,
-                "home": str(home.path),
-                "readable": readable,
-            }
-        )
-        return
-    say(f"This home is {member_identity(joined.member_domain)} of {joined.federation_domain} now.")
-    if readable:
-        say(f"It may read {', '.join(readable)}.")
-    if pending.confirmed_by:
-        name = joined.member_domain.partition(".")[0]
-        say(f"Access begins when {member_identity(pending.confirmed_by)} has confirmed it is you:")
-        say(f"  collective federation invite confirm {name}")
-    named = list(pending.endpoints) if pending.endpoints_told else None
-    print_reachability(named, open_ports=pending.open_ports)
-    print_next(home)
+    return joined, pending, readable
 
 
 def _interrupted(home: Home, keys: InviteKeys, member: str) -> admission_pb2.PendingJoin | None:
@@ -114,6 +94,12 @@ def _interrupted(home: Home, keys: InviteKeys, member: str) -> admission_pb2.Pen
     asked = admission_pb2.JoinRequest.FromString(pending.join.request)
     same_name = not member or asked.member_domain in (member, f"{member}.{asked.member_domain.partition('.')[2]}")
     return pending if asked.invite.invite_id == keys.id and same_name else None
+
+
+def read_code(text: str) -> tuple[InviteKeys, Sequence[str]]:
+    """The keys and the addresses in `CODE@HOST:PORT,…`. Raises: Refused."""
+    code, listed = split_pasted_code(text)
+    return invite_keys(parse_invite_code(code)), listed
 
 
 async def search(*, asks: bool) -> list[str]:

@@ -7,8 +7,8 @@ import time
 
 import click
 
-from collective.cli.arguments import current_folder, json_option
-from collective.cli.printing import print_json, say
+from collective.cli.arguments import current_folder
+from collective.cli.printing import json_option, print_json, say, wants_json
 from collective.core.errors import Misconfigured
 from collective.core.sizes import parse_duration
 from collective.daemon.log_files import LEVELS, PROCESSES, Logged, LogTail
@@ -40,7 +40,6 @@ def logs(
     since: str,
     lines: int,
     follow: bool,
-    as_json: bool,
 ) -> None:
     """Show what the coordinator, the storage node and the mounts of this home logged.
 
@@ -61,16 +60,16 @@ def logs(
     found = [logged for tail in tails for part in (tail.earlier(), tail.new()) for logged in part if wanted(logged)]
     found.sort(key=lambda logged: logged.time)  # stable: lines of one second keep their order
     for logged in found[len(found) - lines if lines < len(found) else 0 :]:
-        _show(logged, as_json)
+        _show(logged)
     while follow:
         time.sleep(FOLLOW_SECONDS)
         for tail in tails:
             for logged in filter(wanted, tail.new()):
-                _show(logged, as_json)
+                _show(logged)
 
 
-def _show(logged: Logged, as_json: bool) -> None:
-    if as_json:
+def _show(logged: Logged) -> None:
+    if wants_json():
         row = {"time": logged.time, "process": logged.process, "level": logged.level, "event": logged.event}
         print_json({**logged.fields, **row})
         return

@@ -9,7 +9,7 @@ from shlex import quote
 import click
 
 from collective.cli.arguments import NamedPath, current_folder, current_home, place_of, unsent_lines
-from collective.cli.printing import say
+from collective.cli.printing import say, say_lines
 from collective.core.sizes import parse_size
 from collective.daemon.mount.mounting import MountOptions, mount_in_background, unmount
 from collective.daemon.runtime import SystemClock, die_with_parent, raise_memory_thresholds, run
@@ -151,5 +151,4 @@ def umount(directory: Path, lazy: bool) -> None:
     say(f"{directory} is unmounted.")
     for journal in unsent:
         say("Not in the library yet, kept in this home until it is:", err=True)
-        for line in unsent_lines(journal):
-            say(line, err=True)
+        say_lines(unsent_lines(journal), err=True)

@@ -2,17 +2,16 @@
 
 from __future__ import annotations
 
-import datetime
 import json
 import stat
 import sys
 
 import click
 
-from collective.cli.arguments import current_folder, json_option, place_of, shown_name
+from collective.cli.arguments import current_folder, place_of, shown_name
 from collective.cli.calls import commit
-from collective.cli.printing import say
-from collective.cli.times import at_option, note_what_is_gone
+from collective.cli.printing import json_option, say, wants_json
+from collective.cli.times import at_option, note_what_is_gone, shown_minute
 from collective.core.sizes import format_size
 from collective.daemon.commands.control import list_path
 from collective.daemon.home_folder import HomeFolder
@@ -26,20 +25,18 @@ from collective.wire import control_pb2
 @click.option("-R", "recursive", is_flag=True, help="Also list everything inside folders.")
 @at_option
 @json_option
-def ls(address: str, long: bool, recursive: bool, at: float | None, as_json: bool) -> None:
+def ls(address: str, long: bool, recursive: bool, at: float | None) -> None:
     """List the folder at ADDRESS (default: the whole library). Works while other homes are away."""
     home = current_folder()
     path, owner = place_of(home, address)
-    run(_list(home, path, owner, at, long=long, recursive=recursive, as_json=as_json))
+    run(_list(home, path, owner, at, long=long, recursive=recursive))
     if at is not None:
         note_what_is_gone(home, path, at)
 
 
-async def _list(
-    home: HomeFolder, path: bytes, owner: str, at: float | None, *, long: bool, recursive: bool, as_json: bool
-) -> None:
+async def _list(home: HomeFolder, path: bytes, owner: str, at: float | None, *, long: bool, recursive: bool) -> None:
     """Print each name as it arrives: a library may have millions."""
-    before = '{"files": ['
+    as_json, before = wants_json(), '{"files": ['
     async for info in list_path(home, path, owner, recursive, SystemClock(), at):
         if as_json:
             sys.stdout.write(before + json.dumps(_file_dict(info)))
@@ -55,9 +52,9 @@ def _file_line(info: control_pb2.FileInfo, top: bytes, long: bool) -> str:
     name = shown_name(inside) + ("/" if stat.S_ISDIR(info.mode) else "")
     if not long:
         return name
-    moment = datetime.datetime.fromtimestamp(info.mtime_nanoseconds / 1e9).astimezone()
+    moment = shown_minute(info.mtime_nanoseconds / 1e9)
     holders = ",".join(holder.split(".")[0] for holder in info.holders) or "-"
-    return f"{stat.filemode(info.mode)} {info.size_bytes:>14} {moment:%Y-%m-%d %H:%M} {holders:<16} {name}"
+    return f"{stat.filemode(info.mode)} {info.size_bytes:>14} {moment} {holders:<16} {name}"
 
 
 def _file_dict(info: control_pb2.FileInfo) -> dict[str, object]:

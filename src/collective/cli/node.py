@@ -46,9 +46,9 @@ NODE_LANE = "127.0.0.1:8003"
     cls=LazyGroup,
     invoke_without_command=True,
     table={
-        "list": ("own_nodes:list_command", "show this home's storage nodes"),
-        "drain": ("own_nodes:drain", "move all data of a node to the others"),
-        "remove": ("own_nodes:remove", "take an empty node out of this home"),
+        "list": ("storage:list_command", "show this home's storage nodes"),
+        "drain": ("storage:drain", "move all data of a node to the others"),
+        "remove": ("storage:remove", "take an empty node out of this home"),
     },
 )
 @config_option("Configuration file (default: node.json in its home).")

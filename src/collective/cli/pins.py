@@ -4,36 +4,41 @@ from __future__ import annotations
 
 import click
 
-from collective.cli.arguments import current_folder, json_option, place_of, shown_name
+from collective.cli.arguments import current_folder, place_of, shown_name
 from collective.cli.calls import call
-from collective.cli.printing import print_json, say
+from collective.cli.printing import json_option, print_json, say, wants_json
 from collective.core.sizes import format_count, format_size
-from collective.daemon.home_folder import HomeFolder
 from collective.wire import control_pb2
 
 
 @click.command()
 @click.argument("path", default="")
 @json_option
-def pin(path: str, as_json: bool) -> None:
+def pin(path: str) -> None:
     """Keep a file or folder whole on this home's own disks, also what comes into it later. Without PATH: list them.
 
     For films of friends that you want to see while their home is away. These copies are beyond those that the owner has
     made for safety.
     """
-    _show(_ask(current_folder(), path, undo=False), as_json=as_json)
+    _set_pin(path, undo=False)
 
 
 @click.command()
 @click.argument("path")
 @json_option
-def unpin(path: str, as_json: bool) -> None:
+def unpin(path: str) -> None:
     """Keep a pinned file or folder no longer. Its space comes back within days, unless this home is to have a copy."""
-    _show(_ask(current_folder(), path, undo=True), as_json=as_json)
+    _set_pin(path, undo=True)
 
 
-def _show(found: control_pb2.PinReply, *, as_json: bool) -> None:
-    if as_json:
+def _set_pin(address: str, *, undo: bool) -> None:
+    """Pin or unpin the address, if there is one, and print all pins."""
+    home = current_folder()
+    path, owner = place_of(home, address) if address else (b"", "")
+    found = call(
+        home, control_pb2.PinRequest(path=path, owner=owner, undo=undo), control_pb2.PinReply, need_running=True
+    )
+    if wants_json():
         pins = [
             {
                 "path": one.path.decode(errors="replace"),
@@ -58,9 +63,3 @@ def _show(found: control_pb2.PinReply, *, as_json: bool) -> None:
         if one.is_popular:
             state = "read on two days, and here while there is room"
         say(f"  {shown_name(one.path)}  {files}, {format_size(one.size_bytes)}, {state}{reason}")
-
-
-def _ask(home: HomeFolder, address: str, *, undo: bool) -> control_pb2.PinReply:
-    path, owner = place_of(home, address) if address else (b"", "")
-    request = control_pb2.PinRequest(path=path, owner=owner, undo=undo)
-    return call(home, request, control_pb2.PinReply, need_running=True)

@@ -8,7 +8,7 @@ from __future__ import annotations
 import io
 import json
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 import click
@@ -17,12 +17,34 @@ from collective.core.errors import CollectiveError
 from collective.core.printable import printable
 
 
+def _remember_json(context: click.Context, parameter: click.Parameter, value: bool) -> None:
+    context.meta["json"] = value
+
+
+json_option = click.option(
+    "--json", is_flag=True, expose_value=False, callback=_remember_json, help="Print one JSON object instead of text."
+)
+
+
+def wants_json() -> bool:
+    """Whether the running command, which has the `json_option`, was given `--json`."""
+    return bool(click.get_current_context().meta["json"])
+
+
+def print_result(document: object, lines: Iterable[str]) -> None:
+    """Print a command's result: the document with `--json`, else the lines, which are only generated then."""
+    if wants_json():
+        print_json(document)
+    else:
+        say_lines(lines)
+
+
 def say(
     line: str = "", *, err: bool = False, colour: str | None = None, first: int | None = None, flush: bool = True
 ) -> None:
     """Print one line, on terminals in `colour` or with its `first` characters in it.
 
-    Who prints thousands of lines at once need not `flush`.
+    A caller that prints thousands of lines at once need not `flush`.
     """
     stream = sys.stderr if err else sys.stdout
     text = printable(line)
@@ -31,25 +53,28 @@ def say(
     print(text, file=stream, flush=flush)
 
 
-def note(text: str) -> None:
-    """Something the person should know, on stderr."""
-    say(f"note: {text}", err=True)
+def say_lines(lines: Iterable[str], indent: str = "", *, err: bool = False) -> None:
+    """Print each line, after `indent`."""
+    for line in lines:
+        say(indent + line, err=err)
+
+
+def note(*texts: str) -> None:
+    """Print things that the person should know, on stderr."""
+    say_lines(texts, "note: ", err=True)
 
 
 def print_error(error: CollectiveError) -> None:
     """What happened, the notes of the exception (`add_note`), and what to do next."""
     say(f"collective: {error.message}", err=True)
-    for line in [*getattr(error, "__notes__", ()), error.hint]:
-        if line:
-            say(f"  {line}", err=True)
+    say_lines(filter(None, [*getattr(error, "__notes__", ()), error.hint]), "  ", err=True)
 
 
 def print_usage(error: click.ClickException) -> None:
     """What click has to say about words that were mistyped."""
     text = io.StringIO()
     error.show(text)
-    for line in text.getvalue().removesuffix("\n").split("\n"):
-        say(line, err=True)
+    say_lines(text.getvalue().removesuffix("\n").split("\n"), err=True)
 
 
 def print_json(document: object) -> None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import closing
 from functools import partial
 
@@ -19,19 +19,18 @@ from collective.cli.arguments import (
     current_home,
     endpoint_option,
     endpoints_to_publish,
-    json_option,
     open_ports_option,
 )
 from collective.cli.calls import call
-from collective.cli.join_by_invite import search
-from collective.cli.printing import ask, confirmed, note, print_json, say
+from collective.cli.invites import code_with_places
+from collective.cli.join_by_invite import read_code, search
+from collective.cli.printing import ask, confirmed, json_option, note, print_json, print_result, say, wants_json
 from collective.core.address import member_identity, validate_label
 from collective.core.errors import Corrupt, Misconfigured, NotFound, Refused
 from collective.daemon.home import Home
 from collective.daemon.recovering import recover_home
 from collective.daemon.runtime import SystemClock, run
 from collective.daemon.succeeding import succeed
-from collective.identity.invite_code import invite_keys, parse_invite_code, split_pasted_code
 from collective.identity.recovery_words import new_recovery_words, parse_recovery_words, recovery_key
 from collective.wire import admission_pb2, feed_pb2
 
@@ -86,7 +85,7 @@ def _ask_back(number: int, word: str) -> None:
 
 @recovery.command()
 @json_option
-def check(as_json: bool) -> None:
+def check() -> None:
     """Type the twelve words to see whether your list is right. A script gives them on standard input."""
     home = current_home()
     with closing(_reader(home)) as reader:
@@ -103,26 +102,19 @@ def check(as_json: bool) -> None:
         except Corrupt as error:
             raise Refused("these are not the recovery words of this home", "only the last list counts") from error
     home.note_words_checked(SystemClock().wall())
-    if as_json:
-        print_json({"right": True})
-    else:
-        say("The words are right: they open this home's keys.")
+    print_result({"right": True}, ["The words are right: they open this home's keys."])
 
 
 @recovery.command()
 @click.argument("member", metavar="NAME")
 @json_option
-def allow(member: str, as_json: bool) -> None:
+def allow(member: str) -> None:
     """Help the member NAME, whose home was lost: print a code for the new machine. All homes see that you did."""
-    reply = call(
-        current_folder(),
-        admission_pb2.AllowRecoveryRequest(member=member),
-        admission_pb2.CreateInviteReply,
-        need_running=True,
-    )
-    whole = f"{reply.code}@{','.join(reply.places)}" if reply.places else reply.code
+    request = admission_pb2.AllowRecoveryRequest(member=member)
+    reply = call(current_folder(), request, admission_pb2.CreateInviteReply, need_running=True)
+    whole = code_with_places(reply)
     line = f"collective recover --code {whole}"
-    if as_json:
+    if wants_json():
         print_json({"code": reply.code, "recover": line, "expires_milliseconds": reply.expires_milliseconds})
         return
     say(f"Code for {member}: {reply.code}")
@@ -152,7 +144,6 @@ def recover(
     without: tuple[str, ...],
     endpoints: tuple[str, ...],
     open_ports: bool,
-    as_json: bool,
 ) -> None:
     """Bring a lost home back on this machine, with a friend's code and your twelve recovery words.
 
@@ -161,54 +152,32 @@ def recover(
     """
     home = current_home()
     published = endpoints_to_publish(endpoints)
-    if stolen:
-        _succeed(
-            home,
-            stolen,
-            partial(_recover, code=code, places=places, endpoints=[], open_ports=False),
-            published,
-            without,
-            open_ports=open_ports,
-            as_json=as_json,
-        )
+    if not stolen:
+        domain = run(_recover(home, code, places, published, open_ports=open_ports))
+        lines = [
+            f"This home is {member_identity(domain)} again.",
+            f"Next, and leave it running: {home.start_line}",
+            "Names come back first. Films play from your friends' homes at once, while copies return to this one.",
+        ]
+        print_result({"member": domain, "home": str(home.path)}, lines)
         return
-    domain = run(_recover(home, code, places, published, open_ports=open_ports))
-    if as_json:
-        print_json({"member": domain, "home": str(home.path)})
-        return
-    say(f"This home is {member_identity(domain)} again.")
-    say(f"Next, and leave it running: {home.start_line}")
-    say("Names come back first. Films play from your friends' homes at once, while copies return to this one.")
-
-
-def _succeed(
-    home: Home,
-    name: str,
-    recover_old: Callable[[Home], Awaitable[object]],
-    endpoints: Sequence[feed_pb2.Endpoint] | None,
-    without: Sequence[str],
-    *,
-    open_ports: bool,
-    as_json: bool,
-) -> None:
-    """`recover --stolen`."""
 
     def waiting(whom: str) -> None:
         note(f"waiting for {whom}; after Ctrl-C the same command goes on")
 
-    old, new = run(
-        succeed(
-            home, validate_label(name), recover_old, endpoints, without, SystemClock(), waiting, open_ports=open_ports
-        )
+    name, recover_old = (
+        validate_label(stolen),
+        partial(_recover, code=code, places=places, endpoints=[], open_ports=False),
     )
-    if as_json:
-        print_json({"member": new, "in_place_of": old, "home": str(home.path)})
-        return
-    say(f"This home is {member_identity(new)} now, and reads all that {member_identity(old)} had.")
-    say("Whoever admits members is asked to remove the old one; its DataStores are yours then, by themselves:")
-    say(f"  collective federation remove {old.partition('.')[0]}")
-    say(f"Next, and leave it running: {home.start_line}")
-    say("Make new recovery words too: collective recovery setup")
+    old, new = run(succeed(home, name, recover_old, published, without, SystemClock(), waiting, open_ports=open_ports))
+    lines = [
+        f"This home is {member_identity(new)} now, and reads all that {member_identity(old)} had.",
+        "Whoever admits members is asked to remove the old one; its DataStores are yours then, by themselves:",
+        f"  collective federation remove {old.partition('.')[0]}",
+        f"Next, and leave it running: {home.start_line}",
+        "Make new recovery words too: collective recovery setup",
+    ]
+    print_result({"member": new, "in_place_of": old, "home": str(home.path)}, lines)
 
 
 async def _recover(
@@ -219,8 +188,7 @@ async def _recover(
     *,
     open_ports: bool,
 ) -> str:
-    typed, listed = split_pasted_code(code)
-    keys = invite_keys(parse_invite_code(typed))
+    keys, listed = read_code(code)
     home.check_unused()
     found = [*places, *listed] or await search(asks=sys.stdin.isatty())
 

@@ -1,16 +1,16 @@
-"""The report on a home, asked for and as lines of text: what `status` and `health check` share."""
+"""Fetches the status report of a home, and has the lines of text that several commands print of it."""
 
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Iterator
 from typing import Any
 
+from collective.cli.times import shown_minute
 from collective.core.sizes import format_count, format_size
 from collective.daemon.commands.control import open_control
 from collective.daemon.home_folder import HomeFolder
-from collective.daemon.runtime import SystemClock
+from collective.daemon.runtime import SystemClock, run
 from collective.health import Finding, verdict
 from collective.health.finding import CHECKING
 from collective.wire import control_pb2
@@ -18,26 +18,28 @@ from collective.wire import control_pb2
 TARGET_PERCENT = 99.9  # of the time everything in a DataStore can be read
 
 
-async def ask_report(home: HomeFolder, *, connections: bool) -> dict[str, Any]:
-    """What the coordinator says, with `running`, `left` and the mounts; from the database when none runs."""
-    async with open_control(home, SystemClock()) as control:
-        request = control_pb2.StatusRequest(connections=connections)
-        reply = await control.call(request, control_pb2.StatusReply)
-        document: dict[str, Any] = json.loads(reply.json)
-        document["running"], document["left"] = control.running, home.has_left()
-        if not document["running"] and not document["left"]:
-            stopped = Finding("warning", "the coordinator is not running", home.start_line, "coordinator-stopped")
-            findings = [stopped, *map(Finding.read, document["findings"])]
-            document["health"], document["findings"] = verdict(findings), [vars(finding) for finding in findings]
-        if not document["running"]:  # then no node does either, and nothing is checked
-            document["notes"] = [one for one in document["notes"] if one["kind"] != "no-storage"]
-            document["findings"] = [one for one in document["findings"] if one["kind"] != CHECKING]
-        document["mounts"] = home.read_mounts()
-        return _complete(document)
+def ask_report(home: HomeFolder, *, connections: bool = False) -> dict[str, Any]:
+    """The coordinator's report, with `running`, `left` and the mounts; from the database when no coordinator runs."""
+
+    async def ask() -> tuple[control_pb2.StatusReply, bool]:
+        async with open_control(home, SystemClock()) as control:
+            request = control_pb2.StatusRequest(connections=connections)
+            return await control.call(request, control_pb2.StatusReply), control.running
+
+    reply, is_running = run(ask())
+    document = {**json.loads(reply.json), "running": is_running, "left": home.has_left(), "mounts": home.read_mounts()}
+    if not is_running and not document["left"]:
+        stopped = Finding("warning", "the coordinator is not running", home.start_line, "coordinator-stopped")
+        findings = [stopped, *map(Finding.read, document["findings"])]
+        document["health"], document["findings"] = verdict(findings), [vars(finding) for finding in findings]
+    if not is_running:  # then no node does either, and nothing is checked
+        document["notes"] = [one for one in document["notes"] if one["kind"] != "no-storage"]
+        document["findings"] = [one for one in document["findings"] if one["kind"] != CHECKING]
+    return _complete(document)
 
 
 def _complete(document: dict[str, Any]) -> dict[str, Any]:
-    """A coordinator that was not restarted since an upgrade says less."""
+    """Fill in the keys that a coordinator leaves out if it was not restarted since an upgrade."""
     stores = document["datastores"]
     unreadable = any(store.get("unreadable_now") for store in stores)
     missing: dict[str, Any] = {"available": not unreadable, "notes": [], "transfers": [], "http": ""}
@@ -75,5 +77,52 @@ def safety_lines(store: dict[str, Any]) -> Iterator[str]:
         if (moment := store.get("backup_at")) is None:
             yield "no backup has all its copies yet"
         else:
-            made = time.strftime("%Y-%m-%d %H:%M", time.localtime(moment))
-            yield f"newest change with all its copies: {made}"
+            yield f"newest change with all its copies: {shown_minute(moment)}"
+
+
+def pledge_lines(shared: dict[str, Any] | None) -> list[str]:
+    """What homes store for each other, a line for each member."""
+    if shared is None or not shared["members"]:
+        return []
+    lines = [f"  for others  {format_size(shared['given_bytes'])} of {format_size(shared['pledged_bytes'])} pledged"]
+    lines += [
+        f"    {row['member']}  {format_size(row['given_bytes'])} here; {format_size(row['used_bytes'])} of yours there,"
+        f" {format_size(row['pledged_bytes'])} pledged"
+        for row in shared["members"]
+    ]
+    return lines
+
+
+def returning_lines(space: dict[str, Any] | None) -> Iterator[str]:
+    """When removed and overwritten files give their space back; nothing when there are none."""
+    if not space:
+        return  # no coordinator runs, or one of an older version
+    if space["leaving_bytes"]:
+        yield f"  space  {format_size(space['leaving_bytes'])} of the nodes come back {_in(space['leaving_seconds'])}"
+    if space["endings"]:
+        total, first = sum(ending["size_bytes"] for ending in space["endings"]), space["endings"][0]
+        yield f"  space  {format_size(total)} are kept of removed and overwritten files"
+        yield f"    {format_size(first['size_bytes'])} of {first['datastore']} end {_in(first['running_seconds'])}"
+    if (space["leaving_bytes"] or space["endings"]) and space["waits_for"]:
+        yield f"  space  nothing comes back before this is over: {'; '.join(space['waits_for'])}"
+
+
+def _in(seconds: float) -> str:
+    if seconds < 3600:
+        return "within the hour"
+    days, hours = seconds // 86_400, max(1, round(seconds / 3600))
+    return f"after {days:.0f} more days of running" if days > 1 else f"after {hours} more hours of running"
+
+
+def describe_peer(peer: dict[str, Any]) -> str:
+    """A member as the running coordinator sees it: state, how far behind, when it was last heard."""
+    if peer["state"] == "invited":
+        return "invited, has not joined yet"
+    parts = [peer["state"]]
+    if peer["entries_behind"]:
+        parts.append(f"{peer['entries_behind']} entries behind")
+    if peer["entries_ahead"]:
+        parts.append(f"{peer['entries_ahead']} entries ahead of this home")
+    if peer["heard_seconds_ago"] is not None:
+        parts.append(f"heard {peer['heard_seconds_ago']:.0f} s ago")
+    return ", ".join(parts)

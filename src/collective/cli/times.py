@@ -6,12 +6,12 @@ import datetime
 
 import click
 
-from collective.cli.calls import call
+from collective.cli.calls import list_datastores
 from collective.cli.printing import note
 from collective.core.moments import parse_past_moment
+from collective.core.sizes import format_count
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock
-from collective.wire import control_pb2
 
 
 def _moment(context: click.Context, parameter: click.Parameter, value: str | None) -> float | None:
@@ -27,8 +27,8 @@ at_option = click.option(
 
 
 def note_what_is_gone(home: HomeFolder, path: bytes, at: float) -> None:
-    """Of a time from which not everything is kept: the answer looks complete, and is not."""
-    stores = call(home, control_pb2.ListDataStoresRequest(), control_pb2.ListDataStoresReply).datastores
+    """Warn when `at` is further back than files are kept: the answer looks complete, and is not."""
+    stores = list_datastores(home)
     top = path.rstrip(b"/") + b"/"
     concerned = [one for one in stores if top.startswith(one.path + b"/") or one.path.startswith(top)]
     kept_seconds = min((one.limits.keep_seconds for one in concerned if one.limits.keep_seconds), default=None)
@@ -40,14 +40,18 @@ def note_what_is_gone(home: HomeFolder, path: bytes, at: float) -> None:
 
 
 def shown_duration(seconds: int) -> str:
-    """The largest unit that says it exactly."""
-    for unit, length in (("day", 86_400), ("hour", 3600), ("minute", 60), ("second", 1)):
+    """In the largest unit that says it exactly."""
+    for unit, length in (("day", 86_400), ("hour", 3600), ("minute", 60)):
         if seconds % length == 0:
-            count = seconds // length
-            return f"{count} {unit}{'s' if count != 1 else ''}"
-    raise AssertionError("every number of seconds is one of seconds")
+            return format_count(seconds // length, unit)
+    return format_count(seconds, "second")
 
 
 def shown_moment(nanoseconds: int) -> str:
     """In this machine's time zone."""
     return f"{datetime.datetime.fromtimestamp(nanoseconds / 1e9).astimezone():%Y-%m-%d %H:%M:%S}"
+
+
+def shown_minute(seconds: float) -> str:
+    """Seconds since 1970 in this machine's time zone, to the minute."""
+    return f"{datetime.datetime.fromtimestamp(seconds).astimezone():%Y-%m-%d %H:%M}"

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import click
 
-from collective.cli.arguments import current_folder, json_option, place_of, print_commit_notes, shown_name
-from collective.cli.calls import call, commit
-from collective.cli.printing import confirmed, note, print_json, say
+from collective.cli.arguments import current_folder, place_of, shown_name
+from collective.cli.calls import call, commit, print_commit_notes
+from collective.cli.printing import confirmed, json_option, note, print_json, say, wants_json
 from collective.cli.times import shown_moment
 from collective.core.errors import Refused
 from collective.core.sizes import format_count, format_size
@@ -28,18 +28,18 @@ def trash() -> None:
 @trash.command(name="list")
 @click.argument("address", default="/")
 @json_option
-def list_(address: str, as_json: bool) -> None:
+def list_(address: str) -> None:
     """List what was removed at and below ADDRESS (default: everywhere), newest first. A folder counts as one."""
     home = current_folder()
     path, owner = place_of(home, address)
     request = control_pb2.ListRemovedRequest(path=path, owner=owner)
     items = call(home, request, control_pb2.ListRemovedReply, LARGE_CHANGE_SECONDS).items
-    if as_json:
+    if wants_json():
         print_json({"removed": [_item_dict(item) for item in items]})
         return
     for item in items:
         name = shown_name(item.path) + ("/" if item.directory else "")
-        files = f"{item.files} file{'s' if item.files != 1 else ''}" if item.directory else ""
+        files = f"{format_count(item.files, 'file')}" if item.directory else ""
         say(f"{shown_moment(item.removed_nanoseconds)}  {format_size(item.size_bytes):>8}  {files:>12}  {name}")
     if not items:
         say("Nothing that was removed is kept here.")
@@ -84,7 +84,7 @@ def _print_restored(address: str, reply: control_pb2.CommitReply) -> None:
 @click.option("--dry-run", is_flag=True, help="Only say how much space would come back.")
 @click.option("--yes", is_flag=True, help="Do not ask for confirmation.")
 @json_option
-def empty(address: str, versions: bool, dry_run: bool, yes: bool, as_json: bool) -> None:
+def empty(address: str, versions: bool, dry_run: bool, yes: bool) -> None:
     """Delete for good what was removed at and below ADDRESS (default: in all your DataStores), to free its space.
 
     It cannot be brought back afterwards.
@@ -99,7 +99,7 @@ def empty(address: str, versions: bool, dry_run: bool, yes: bool, as_json: bool)
             raise Refused("nothing was deleted: it could not be brought back", "if that is what you want, add --yes")
     request.dry_run = dry_run
     reply = call(home, request, control_pb2.EmptyTrashReply, LARGE_CHANGE_SECONDS, need_running=True)
-    if as_json:
+    if wants_json():
         freed = {"contents": reply.contents, "size_bytes": reply.size_bytes}
         print_json({**freed, "dry_run": dry_run, "waits_for": list(reply.waits_for)})
     elif not reply.waits_for or dry_run:
@@ -108,8 +108,7 @@ def empty(address: str, versions: bool, dry_run: bool, yes: bool, as_json: bool)
             f"{done} {format_count(reply.contents, 'file')}: {format_size(reply.size_bytes)} come back at each home"
             " that holds them, within a day (`collective df`)"
         )
-    for why in reply.waits_for:
-        note(why)
+    note(*reply.waits_for)
     if reply.waits_for and not dry_run:
         raise Refused("nothing could be deleted now", "the notes say what it waits for; try again then")
 

@@ -2,14 +2,14 @@
 
 from __future__ import annotations
 
-import datetime
 from collections.abc import Sequence
 
 import click
 
-from collective.cli.arguments import current_home, json_option, path_and_owner, unsent_lines
+from collective.cli.arguments import current_home, path_and_owner, unsent_lines
 from collective.cli.calls import call, commit
-from collective.cli.printing import print_json, say
+from collective.cli.printing import json_option, print_json, say, say_lines, wants_json
+from collective.cli.times import shown_moment
 from collective.core.errors import NotFound
 from collective.core.sizes import format_count, format_size
 from collective.daemon.home import Home
@@ -36,20 +36,20 @@ def cp(source: str, destination: str, recursive: bool) -> None:
 @click.command()
 @click.argument("address")
 @json_option
-def versions(address: str, as_json: bool) -> None:
+def versions(address: str) -> None:
     """List the versions of the file at ADDRESS, newest first. `restore --version` takes the number in front."""
     home = current_home()
     path, owner = path_and_owner(address, known_domains(home))
     found = _versions_of(home, path, owner)
-    if as_json:
+    if wants_json():
         print_json({"address": address, "versions": [_version_dict(version) for version in found]})
         return
     for version in found:
-        state = "current" if version.current else f"until {_moment(version.replaced_nanoseconds)}"
+        state = "current" if version.current else f"until {shown_moment(version.replaced_nanoseconds)}"
         if version.removed:
             state += ", removed"
         say(
-            f"{version.seq:>12}  {_moment(version.mtime_nanoseconds)}  {format_size(version.size_bytes):>10}"
+            f"{version.seq:>12}  {shown_moment(version.mtime_nanoseconds)}  {format_size(version.size_bytes):>10}"
             f"  {version.actor}  {state}"
         )
 
@@ -72,7 +72,7 @@ def restore(address: str, seq: int, destination: str) -> None:
     target = path_and_owner(destination, known)[0] if destination else b""
     commit(home, restore_version=control_pb2.RestoreVersion(path=path, owner=owner, seq=seq, destination=target))
     now = _versions_of(home, target or path, owner)[0]
-    size, moment = format_size(now.size_bytes), _moment(now.mtime_nanoseconds)
+    size, moment = format_size(now.size_bytes), shown_moment(now.mtime_nanoseconds)
     say(f"Restored {destination or address}: {size} of {moment}")
 
 
@@ -90,7 +90,7 @@ def restore(address: str, seq: int, destination: str) -> None:
 @click.argument("more", nargs=-1, metavar="")
 @click.option("--dry-run", is_flag=True, help="With --discard: only list what would be forgotten.")
 @json_option
-def pending(discarded: tuple[str, ...], every: bool, more: tuple[str, ...], dry_run: bool, as_json: bool) -> None:
+def pending(discarded: tuple[str, ...], every: bool, more: tuple[str, ...], dry_run: bool) -> None:
     """List changes that were made here and are not in the library yet.
 
     They wait in a mount, or until the owner of their DataStore can be reached, or that owner refused them.
@@ -119,7 +119,7 @@ def pending(discarded: tuple[str, ...], every: bool, more: tuple[str, ...], dry_
         changes = [change for change in changes if change.number in numbers and change.state == "refused"]
         _check_discarded(len(changes), numbers, "would be")
         journals = []
-    if as_json:
+    if wants_json():
         unsent = [row for journal in journals for row in _unsent_dicts(journal)]
         print_json({"pending": [*(_change_dict(change) for change in changes), *unsent]})
         return
@@ -128,8 +128,7 @@ def pending(discarded: tuple[str, ...], every: bool, more: tuple[str, ...], dry_
         path = change.path.decode(errors="backslashreplace")
         say(f"{change.number:>8}  {change.change:<8} {path}@{change.owner}  {change.state}{reason}")
     for journal in journals:
-        for line in unsent_lines(journal):
-            say(line)
+        say_lines(unsent_lines(journal))
     if not changes and not journals:
         under_way = sum(journal.changes for journal in unsent_journals)
         say(
@@ -173,10 +172,6 @@ def _check_discarded(count: int, numbers: Sequence[int], verb: str) -> None:
             f"{count} of {len(set(numbers))} {verb} discarded",
             "only refused changes can be; what still waits is sent when its owner is back",
         )
-
-
-def _moment(nanoseconds: int) -> str:
-    return f"{datetime.datetime.fromtimestamp(nanoseconds / 1e9).astimezone():%Y-%m-%d %H:%M:%S}"
 
 
 def _version_dict(version: control_pb2.FileVersion) -> dict[str, object]:

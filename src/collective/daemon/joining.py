@@ -10,7 +10,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Callable, Coroutine, Sequence, Set
-from dataclasses import dataclass
 from functools import partial
 from typing import Any
 
@@ -37,14 +36,6 @@ FORMAT = 1
 MEETING_SECONDS = 30.0
 LOOK_SECONDS = 0.2
 ENTRIES_BYTES, ENTRIES_COUNT = 12 << 10, 8  # of the own feed: one question takes no more
-
-
-@dataclass(frozen=True)
-class Joined:
-    """Which member a home became."""
-
-    federation_domain: str
-    member_domain: str
 
 
 async def find_offer(keys: InviteKeys, places: Sequence[str], clock: Clock) -> tuple[Offer, str]:
@@ -83,8 +74,9 @@ def kept_request(home: Home) -> admission_pb2.PendingJoin | None:
 
 async def finish_joining(
     home: Home, pending: admission_pb2.PendingJoin, clock: Clock, waiting: Callable[[str], None]
-) -> Joined:
-    """Ask until this home is admitted, then make it one. `waiting` is called once with whose home has to say yes.
+) -> admission_pb2.Bundle:
+    """Ask until this home is admitted, then create it; returns the bundle that admitted it. `waiting` is called once
+    with the member whose home has to agree.
 
     Raises: what the others refused with; then the request is forgotten.
     """
@@ -100,7 +92,7 @@ async def finish_joining(
     bundle = admitted_home(home, clock, raw, endpoints, met, open_ports=pending.open_ports)
     (home.path / "joining").unlink(missing_ok=True)
     await _introduce(home, bundle.member_domain, pending.places)
-    return Joined(bundle.federation_domain, bundle.member_domain)
+    return bundle
 
 
 def place_as_endpoint(place: str) -> feed_pb2.Endpoint:

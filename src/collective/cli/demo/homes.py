@@ -20,7 +20,6 @@ from typing import Any
 from collective.cli.report_text import ask_report
 from collective.core.errors import CollectiveError, Unreachable
 from collective.daemon.home_folder import HomeFolder
-from collective.daemon.runtime import run
 
 COMMAND = (sys.executable, "-m", "collective.cli.main")
 START_SECONDS = 120.0  # on a machine that is busy with other things
@@ -186,7 +185,7 @@ class DemoHome:
 
     def served_bytes(self) -> int:
         """How many bytes this home's nodes gave out since they started."""
-        report = run(ask_report(HomeFolder(self.path), connections=False))  # a command would start too late for it
+        report = ask_report(HomeFolder(self.path))  # a command would start too late for it
         return sum(int(node.get("served_bytes", 0)) for node in report["nodes"])
 
     def has_peers(self, others: int) -> bool:

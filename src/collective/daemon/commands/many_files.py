@@ -7,7 +7,7 @@ from dataclasses import dataclass, field
 from typing import TypeVar
 
 from collective.core.errors import CollectiveError
-from collective.core.sizes import MIB
+from collective.core.sizes import MIB, format_count
 
 PORTION_FILES = 240  # with their folders they fit into one turn of the coordinator's writer
 PORTION_BYTES = 16 * MIB  # a large file is a portion nearly by itself: one film after the other
@@ -101,5 +101,5 @@ class Failures:
         """Raises: an error of the first one's kind that counts them all; nothing when there are none."""
         if self.errors:
             _, error = self.errors[0]
-            count = len(self.errors)
-            raise type(error)(f"{count} file{'s' if count > 1 else ''} {what}; the first: {error.message}", error.hint)
+            files = format_count(len(self.errors), "file")
+            raise type(error)(f"{files} {what}; the first: {error.message}", error.hint)

@@ -1,38 +1,27 @@
-"""`federation init | bundle | join | members | leave`."""
+"""`federation init | bundle | join`: the commands that make a home a member."""
 
 from __future__ import annotations
 
-import dataclasses
-import json
+import errno
+import os
+from collections.abc import Sequence
 from pathlib import Path
 from shlex import quote
-from typing import Any
+from typing import Self
 
 import click
 
 from collective.admission import make_join_request
-from collective.cli.arguments import (
-    NewFile,
-    Pasted,
-    current_home,
-    describe_peer,
-    endpoint_option,
-    endpoints_to_publish,
-    json_option,
-    open_ports_option,
-    print_next,
-    print_reachability,
-)
+from collective.cli.arguments import Pasted, current_home, endpoint_option, endpoints_to_publish, open_ports_option
 from collective.cli.calls import call
-from collective.cli.printing import note, print_json, say
+from collective.cli.printing import json_option, note, print_json, print_result, say, wants_json
 from collective.core.address import member_identity, named_member, validate_domain
-from collective.core.errors import Misconfigured, NotFound, Refused
+from collective.core.errors import Conflict, Misconfigured, NotFound
 from collective.daemon.founding import DEFAULT_DATASTORES, admitted_home, found_home
 from collective.daemon.home import Home
-from collective.daemon.library_client import read_members
 from collective.daemon.runtime import SystemClock, run
 from collective.identity import ensure_private_directory
-from collective.wire import control_pb2
+from collective.wire import control_pb2, feed_pb2
 
 
 @click.command()
@@ -58,7 +47,6 @@ def init(
     open_ports: bool,
     root_directory: Path | None,
     no_datastores: bool,
-    as_json: bool,
 ) -> None:
     """Found a federation with this home as its first member. It holds the root key, which admits members."""
     home = current_home()
@@ -77,7 +65,7 @@ def init(
         open_ports=open_ports,
     )
     paths = [path.decode() for path, _, _ in made]
-    if as_json:
+    if wants_json():
         print_json(
             {"federation": federation_domain, "member": member_domain, "home": str(home.path), "datastores": paths}
         )
@@ -85,8 +73,7 @@ def init(
     say(f"Founded {federation_domain}; this home is {member_identity(member_domain)}, in {home.path}.")
     if paths:
         say(f"DataStores made: {', '.join(paths)}")
-    print_reachability(reachable, open_ports=open_ports)
-    print_next(home)
+    _print_next_steps(home, reachable, open_ports=open_ports)
 
 
 @click.command()
@@ -99,7 +86,7 @@ def init(
 )
 @click.option("--out", required=True, type=click.Path(path_type=Path), help="The file to write, for the new home.")
 @json_option
-def bundle(member: str, request_file: Path | None, out: Path, as_json: bool) -> None:
+def bundle(member: str, request_file: Path | None, out: Path) -> None:
     """Admit a member with a file instead of a code: write the one that its home joins with."""
     if not member and request_file is None:
         raise click.UsageError("name the new member with --member, or give the request it made with --request")
@@ -107,12 +94,11 @@ def bundle(member: str, request_file: Path | None, out: Path, as_json: bool) -> 
     with NewFile(out) as file:
         reply = call(current_home(), request, control_pb2.BundleReply)
         file.write(reply.bundle)
-    for text in reply.notes:
-        note(text)
-    if as_json:
-        print_json({"bundle": str(out), "notes": list(reply.notes)})
-    else:
-        say(f"Wrote {out}. In the new home: collective federation join --bundle {quote(out.name)}")
+    note(*reply.notes)
+    print_result(
+        {"bundle": str(out), "notes": list(reply.notes)},
+        [f"Wrote {out}. In the new home: collective federation join --bundle {quote(out.name)}"],
+    )
 
 
 @click.command()
@@ -156,75 +142,48 @@ def join(
     yes: bool,
     endpoints: tuple[str, ...],
     open_ports: bool,
-    as_json: bool,
 ) -> None:
     """Join a federation: with an invite code, or with files where no connection is possible."""
     if [bool(invite), bundle_file is not None, request_file is not None].count(True) != 1:
         raise click.UsageError("give one of --invite CODE, --bundle FILE and --request FILE")
-    if invite:
-        from collective.cli.join_by_invite import join_by_invite
-
-        endpoints_given = endpoints_to_publish(endpoints)
-        run(
-            join_by_invite(
-                current_home(), invite, via, member, endpoints_given, open_ports=open_ports, yes=yes, as_json=as_json
-            )
-        )
-        return
     home = current_home()
     reachable = endpoints_to_publish(endpoints)
     if request_file is not None:
         if not member:
             raise click.UsageError("--request needs --member, this home's name or domain")
         with NewFile(request_file) as file:
-            _make_home(home)
+            home.check_unused()
+            ensure_private_directory(home.path)
             file.write(make_join_request(home.identity, member, reachable or []).SerializeToString())
         names = f"--request {quote(request_file.name)} --out {quote(request_file.with_suffix('.bundle').name)}"
         where = "At the home that admits members"
         say(f"Wrote {request_file}. {where}: collective federation bundle {names}")
         return
-    assert bundle_file is not None
-    read = admitted_home(home, SystemClock(), _read(bundle_file), reachable, open_ports=open_ports)
-    if as_json:
-        print_json({"federation": read.federation_domain, "member": read.member_domain, "home": str(home.path)})
+    more: dict[str, list[str]] = {}  # what only an invite tells
+    confirmed_by = ""
+    if bundle_file is not None:
+        joined = admitted_home(home, SystemClock(), _read(bundle_file), reachable, open_ports=open_ports)
+    else:
+        from collective.cli.join_by_invite import join_by_invite  # loads all that a coordinator is made of
+
+        joined, sent, more["readable"] = run(
+            join_by_invite(home, invite, via, member, reachable, open_ports=open_ports, yes=yes)
+        )
+        # an attempt that is resumed keeps the options that it began with
+        reachable, open_ports = list(sent.endpoints) if sent.endpoints_told else None, sent.open_ports
+        confirmed_by = sent.confirmed_by
+    if wants_json():
+        print_json(
+            {"federation": joined.federation_domain, "member": joined.member_domain, "home": str(home.path), **more}
+        )
         return
-    say(f"This home is {member_identity(read.member_domain)} of {read.federation_domain} now.")
-    print_reachability(reachable, open_ports=open_ports)
-    print_next(home)
-
-
-@click.command()
-@json_option
-def members(as_json: bool) -> None:
-    """List the members, their addresses and whether they are reachable."""
-    home = current_home()
-    rows = read_members(home)
-    seen = {peer["member"]: peer for peer in _peers(home)}
-    if as_json:
-        print_json({"members": [dataclasses.asdict(row) | _seen(seen.get(row.domain)) for row in rows]})
-        return
-    for row in rows:
-        state = "removed" if row.removed else describe_peer(seen[row.domain]) if row.domain in seen else ""
-        say(f"{row.identity}  {row.domain}  {' '.join(row.endpoints)}  {state}".rstrip())
-
-
-def _peers(home: Home) -> list[dict[str, Any]]:
-    """What the running coordinator thinks of the others; nothing when none runs."""
-    if not home.socket.exists():
-        return []
-    reply = call(home, control_pb2.StatusRequest(), control_pb2.StatusReply)
-    peers: list[dict[str, Any]] = json.loads(reply.json)["peers"]
-    return peers
-
-
-def _seen(peer: dict[str, Any] | None) -> dict[str, Any]:
-    keys = ("state", "entries_behind", "entries_ahead", "heard_seconds_ago")
-    return {key: peer[key] if peer else None for key in keys}
-
-
-def _make_home(home: Home) -> None:
-    home.check_unused()
-    ensure_private_directory(home.path)
+    say(f"This home is {member_identity(joined.member_domain)} of {joined.federation_domain} now.")
+    if readable := more.get("readable"):
+        say(f"It may read {', '.join(readable)}.")
+    if confirmed_by:
+        say(f"Access begins when {member_identity(confirmed_by)} has confirmed it is you:")
+        say(f"  collective federation invite confirm {joined.member_domain.partition('.')[0]}")
+    _print_next_steps(home, reachable, open_ports=open_ports)
 
 
 def _read(path: Path) -> bytes:
@@ -236,33 +195,56 @@ def _read(path: Path) -> bytes:
         raise Misconfigured(f"cannot read {path}: {error.strerror}") from error
 
 
-@click.command()
-@click.option("--yes", is_flag=True, help="Leave. Without it the consequences are listed and nothing is done.")
-@json_option
-def leave(yes: bool, as_json: bool) -> None:
-    """Leave the federation: inform the other members and stop this home's coordinator. Nothing is deleted."""
-    reply = call(current_home(), control_pb2.LeaveRequest(really=yes), control_pb2.LeaveReply, need_running=True)
-    if as_json:
-        print_json(
-            {
-                "left": reply.left,
-                "means": list(reply.means),
-                "told": list(reply.told),
-                "not_told": list(reply.not_told),
-            }
+class NewFile:
+    """A private file for an answer that cannot be had twice: there, with room, before the question is asked.
+
+    As a context: what was not written when it ends in an error is taken away again.
+    """
+
+    ROOM_BYTES = 4 << 20
+
+    def __init__(self, path: Path) -> None:
+        """Raises: Conflict (there already), Misconfigured (no such folder, no right, no room)."""
+        self._path = path
+        try:
+            self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+        except FileExistsError:
+            raise Conflict(f"{path} is there already", "name another file") from None
+        except OSError as error:
+            raise Misconfigured(f"{path} cannot be written: {error.strerror}") from error
+        try:
+            os.posix_fallocate(self._descriptor, 0, self.ROOM_BYTES)
+        except OSError as error:
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                self.__exit__(type(error), error, None)
+                raise Misconfigured(f"{path} cannot be written: {error.strerror}", "make room") from error
+
+    def write(self, content: bytes) -> None:
+        """The whole content, synced."""
+        view = memoryview(content)
+        while view:
+            view = view[os.write(self._descriptor, view) :]
+        os.ftruncate(self._descriptor, len(content))
+        os.fsync(self._descriptor)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
+        os.close(self._descriptor)
+        if kind is not None:
+            self._path.unlink(missing_ok=True)
+
+
+def _print_next_steps(home: Home, endpoints: Sequence[feed_pb2.Endpoint] | None, *, open_ports: bool) -> None:
+    """Say what a new home needs so that homes elsewhere reach it, unless its owner named an address; then what to type
+    next."""
+    if open_ports:
+        say("While its coordinator runs, the router opens ports for other homes, if it can.")
+    elif endpoints is None:
+        say(
+            "Homes elsewhere reach this one when its router lets them: add --open-ports to the line below, or forward"
+            " port 8001 and set `network.endpoints`. One home of a federation is enough."
         )
-    else:
-        _print_leave_reply(reply)
-    if not reply.left:
-        raise Refused("nothing was done", "if that is what you want: collective federation leave --yes")
-
-
-def _print_leave_reply(reply: control_pb2.LeaveReply) -> None:
-    say("This home left, which means:" if reply.left else "Leaving means:")
-    for sentence in reply.means:
-        say(f"  - {sentence}")
-    if reply.left:
-        say(f"Informed: {', '.join(reply.told) or 'no member, since none was reached'}.")
-        if reply.not_told:
-            say(f"Could not be reached: {', '.join(reply.not_told)}; the other members will inform them.")
-        say("The coordinator stops. To come back: collective coordinator --come-back")
+    say(f"Next, and leave it running: {home.start_line}")
+    say(f"Then, elsewhere: {home.command_line} recovery setup  (twelve words that bring this home back after a loss)")

@@ -1,4 +1,4 @@
-"""`test network`: disables kinds of paths to a member for a while, and shows what happens."""
+"""`ping`, and `test network`, which disables kinds of paths to a member for a while and shows what happens."""
 
 from __future__ import annotations
 
@@ -8,15 +8,15 @@ from typing import Any
 
 import click
 
-from collective.cli.arguments import current_home, json_option
+from collective.cli.arguments import current_home
 from collective.cli.connections import Paths, ask_paths, path_lines
 from collective.cli.legacy_addresses import full_address
-from collective.cli.printing import print_json, say
+from collective.cli.printing import json_option, print_json, print_result, say, say_lines, wants_json
 from collective.core.address import member_domain, parse_address
 from collective.core.errors import Misconfigured, NotFound, Unreachable
 from collective.core.sizes import parse_duration
 from collective.daemon.home import Home
-from collective.daemon.library_client import known_domains
+from collective.daemon.library_client import known_domains, ping_member
 from collective.daemon.path_blocks import PathBlocks
 from collective.daemon.runtime import SystemClock, run
 
@@ -24,6 +24,39 @@ LOOK_SECONDS = 0.5
 LONGEST_SECONDS = 3600.0
 SPARE_SECONDS = 10.0  # for the last look; should this command be killed, it ends by itself
 SETTLE_SECONDS = 0.3  # until every process of the home has seen it
+
+
+@click.command()
+@click.argument("member")
+@click.option("--count", default=3, type=click.IntRange(1, 100), show_default=True, help="How many times to connect.")
+@json_option
+def ping(member: str, count: int) -> None:
+    """Connect to the coordinator of MEMBER (bob@media.collective) and show how long it took, then all paths to it.
+
+    A star marks the path that this home uses.
+    """
+    home = current_home()
+    whom = full_address(home, member)
+    times, address = [], ""
+    for _ in range(count):
+        began = time.monotonic()
+        try:
+            address = run(ping_member(home, whom, SystemClock()))
+        except Unreachable:
+            if not wants_json():
+                say_lines(path_lines(run(_paths_to(home, whom))))  # and why each fails
+            raise
+        times.append((time.monotonic() - began) * 1000)
+        if not wants_json():
+            say(f"{address} answered in {times[-1]:.1f} ms (with connecting)")
+    paths = run(_paths_to(home, address))
+    print_result({"member": member, "milliseconds": times, "paths": paths}, path_lines(paths))
+
+
+async def _paths_to(home: Home, address: str) -> Paths:
+    paths_by_member = await ask_paths(home)
+    names = {address} if "@" not in address else {parse_address(address).domain, member_domain(address)}
+    return next((paths_by_member[name] for name in names if name in paths_by_member), [])
 
 
 @click.group()
@@ -46,7 +79,6 @@ def network(
     fail_vpn: bool,
     member: str,
     duration: str,
-    as_json: bool,
 ) -> None:
     """Simulate the failure of paths to a member, and show which path this home's coordinator and mounts use instead.
 
@@ -61,9 +93,9 @@ def network(
         raise Misconfigured(f"{duration} is no duration of up to 1h")
     home = current_home()
     domain = _domain_of(home, full_address(home, member))
-    events = run(_watch(home, domain, kinds, seconds, quiet=as_json))
+    events = run(_watch(home, domain, kinds, seconds))
     reached = any(path["in_use"] and not path["reason"] for path in events[-1]["paths"])
-    if as_json:
+    if wants_json():
         print_json({"member": member, "failed": kinds, "seconds": seconds, "events": events, "reached": reached})
     if not reached:
         raise Unreachable(
@@ -82,26 +114,25 @@ def _domain_of(home: Home, member: str) -> str:
     return domain
 
 
-async def _watch(home: Home, domain: str, kinds: list[str], seconds: float, *, quiet: bool) -> list[dict[str, Any]]:
+async def _watch(home: Home, domain: str, kinds: list[str], seconds: float) -> list[dict[str, Any]]:
     """Each change of the path in use, the first: as it was before."""
     blocks = PathBlocks(home.path, SystemClock())
     events: list[dict[str, Any]] = []
     began = time.monotonic()
 
-    def note(paths: Paths, what: str) -> None:
+    def record(paths: Paths, what: str) -> None:
         events.append({"after_seconds": round(time.monotonic() - began, 1), "event": what, "paths": paths})
-        if not quiet:
+        if not wants_json():
             say(f"{events[-1]['after_seconds']:6.1f} s  {what}")
 
     paths = (await ask_paths(home, domain)).get(domain, [])
-    note(paths, f"before: {_describe(paths)}")
-    if not quiet:
-        for line in path_lines(paths):
-            say(f"          {line}")
+    record(paths, f"before: {_describe(paths)}")
+    if not wants_json():
+        say_lines(path_lines(paths), "          ")
     ends = time.monotonic() + seconds
     blocks.put(domain, kinds, seconds + SPARE_SECONDS)
     try:
-        note(paths, f"out of use: {', '.join(kinds)}")
+        record(paths, f"out of use: {', '.join(kinds)}")
         await asyncio.sleep(SETTLE_SECONDS)
         before: str | None = None
         while True:
@@ -109,13 +140,13 @@ async def _watch(home: Home, domain: str, kinds: list[str], seconds: float, *, q
             used = next((path["endpoint"] for path in paths if path["in_use"] and not path["reason"]), "")
             if used != before:
                 before = used
-                note(paths, _describe(paths))
+                record(paths, _describe(paths))
             if time.monotonic() >= ends:
                 break
             await asyncio.sleep(min(LOOK_SECONDS, max(0.0, ends - time.monotonic())))
     finally:
         blocks.put(domain, kinds, 0.0)
-    note(paths, f"in use again when it has answered twice: {', '.join(kinds)}")
+    record(paths, f"in use again when it has answered twice: {', '.join(kinds)}")
     return events
 
 

@@ -1,62 +1,51 @@
-"""`node list`, `node drain`, `node remove`, `layout show`."""
+"""`df`, `layout show` and `node list | drain | remove`: where this home's data lies, and how much room is left."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from typing import Any
 
 import click
 
-from collective.cli.arguments import current_folder, json_option
-from collective.cli.calls import call
-from collective.cli.enroll import revoke_machine
-from collective.cli.printing import print_json, say
-from collective.cli.report_text import ask_report, moved_line
-from collective.cli.space_lines import pledge_lines
+from collective.cli.arguments import current_folder, shown_name
+from collective.cli.calls import call, list_datastores, revoke_machine
+from collective.cli.printing import json_option, print_json, print_result, say, say_lines, wants_json
+from collective.cli.report_text import ask_report, moved_line, pledge_lines, returning_lines
 from collective.core.errors import NotFound, Refused
 from collective.core.sizes import format_count, format_size
-from collective.daemon.runtime import run
 from collective.wire import control_pb2
 
 
 @click.command("list")
 @json_option
-def list_command(as_json: bool) -> None:
+def list_command() -> None:
     """Show this home's storage nodes: where they keep their data, how much, and whether they answer."""
-    report = run(ask_report(current_folder(), connections=False))
-    if as_json:
-        print_json({"running": report["running"], "nodes": report["nodes"]})
-        return
-    for line in _node_lines(report):
-        say(line)
+    report = ask_report(current_folder())
+    print_result({"running": report["running"], "nodes": report["nodes"]}, _node_lines(report))
 
 
 @click.command()
 @click.argument("name")
 @click.option("--undo", is_flag=True, help="Use the node again.")
 @json_option
-def drain(name: str, undo: bool, as_json: bool) -> None:
+def drain(name: str, undo: bool) -> None:
     """Move all data of the node NAME to this home's other nodes, and give it nothing new.
 
     It goes on in the background, also after a restart; `collective node list` shows how far it is.
     """
     request = control_pb2.DrainNodeRequest(name=name, undo=undo)
     call(current_folder(), request, control_pb2.DrainNodeReply, need_running=True)
-    if as_json:
-        print_json({"name": name, "draining": not undo})
-    elif undo:
-        say(f"{name} is used again.")
-    else:
-        say(f"{name} is being emptied. When `collective node list` shows that it is: collective node remove {name}")
+    draining = f"{name} is being emptied. When `collective node list` shows that it is: collective node remove {name}"
+    print_result({"name": name, "draining": not undo}, [f"{name} is used again." if undo else draining])
 
 
 @click.command()
 @click.argument("name")
 @json_option
-def remove(name: str, as_json: bool) -> None:
+def remove(name: str) -> None:
     """Take the node NAME out of this home, once it is empty. Its certificate is void then, and its name free."""
     home = current_folder()
-    nodes = run(ask_report(home, connections=False))["nodes"]
+    nodes = ask_report(home)["nodes"]
     node = next((node for node in nodes if node["address"].partition("@")[0] == name), None)
     if node is None:
         raise NotFound(f"this home has no storage node {name}", "`collective node list` shows them")
@@ -67,10 +56,7 @@ def remove(name: str, as_json: bool) -> None:
             f"to move its data: collective node drain {name}; if its disk is gone: collective enroll revoke {name}",
         )
     revoke_machine(home, control_pb2.RevokeMachineRequest(name=name, reason="removed"))
-    if as_json:
-        print_json({"name": name, "removed": True})
-    else:
-        say(f"{name} is removed. Stop it on its machine.")
+    print_result({"name": name, "removed": True}, [f"{name} is removed. Stop it on its machine."])
 
 
 @click.group()
@@ -80,17 +66,16 @@ def layout() -> None:
 
 @layout.command()
 @json_option
-def show(as_json: bool) -> None:
+def show() -> None:
     """Show who holds how much: this home's nodes and other homes; and what is on its way."""
-    report = run(ask_report(current_folder(), connections=False))
-    if as_json:
+    report = ask_report(current_folder())
+    if wants_json():
         said = ("path", "owner", "copies_by_member", "moved_files", "moved_bytes")
         stores = [{name: store.get(name, 0) for name in said} for store in report["datastores"]]
         parts = {name: report.get(name) for name in ("nodes", "pledges", "transfers")}
         print_json({**parts, "datastores": stores})
         return
-    for line in [*_node_lines(report), *pledge_lines(report.get("pledges")), *_store_lines(report)]:
-        say(line)
+    say_lines([*_node_lines(report), *pledge_lines(report.get("pledges")), *_store_lines(report)])
     for row in report["transfers"]:
         reason = f": {row['reason']}" if row["reason"] else ""
         files = format_count(row["files"], "file")
@@ -122,3 +107,50 @@ def _store_lines(report: dict[str, Any]) -> Iterator[str]:
         yield f"  {store['path']}@{store['owner']}  {f'versions held: {holders}' if held else 'no copies'}"
         if store.get("moved_files"):
             yield f"    {moved_line(store)}"
+
+
+@click.command()
+@json_option
+def df() -> None:
+    """Show what is used and free: this home's disks, each DataStore, and what homes store for each other."""
+    home = current_folder()
+    document = ask_report(home)
+    stores = [_store_dict(info) for info in list_datastores(home)]
+    returning = document.get("returning_space")
+    nodes = [node for node in document["nodes"] if node["answers"]]
+    shared = document.get("pledges")  # a coordinator of an older version says nothing of them
+    if wants_json():
+        print_json({"nodes": nodes, "datastores": stores, "pledges": shared, "returning_space": returning})
+        return
+    rows = [("", "size", "used", "free")]
+    for node in nodes:
+        sizes = node["capacity_bytes"], node["used_bytes"], node["free_bytes"]
+        rows.append((node["address"].partition("@")[0], *map(format_size, sizes)))
+    _table(rows)
+    say()
+    rows = [("DataStore", "files", "earlier", "quota")]
+    for store in stores:
+        files, earlier = store["size_bytes"], max(0, store["stored_bytes"] - store["size_bytes"])
+        used = (format_size(files), format_size(earlier)) if store["readable"] else ("-", "-")
+        quota = format_size(store["quota_bytes"]) if store["quota_bytes"] else "-"
+        rows.append((shown_name(store["path"].encode()), *used, quota))
+    _table(rows)
+    say_lines([*pledge_lines(shared), *returning_lines(returning)])
+
+
+def _table(rows: Sequence[tuple[str, ...]]) -> None:
+    widths = [max(len(row[column]) for row in rows) for column in range(len(rows[0]))]
+    for row in rows:
+        cells = [f"{cell:>{width}}" for cell, width in zip(row[1:], widths[1:], strict=True)]
+        say("  ".join([f"{row[0]:<{widths[0]}}", *cells]))
+
+
+def _store_dict(info: control_pb2.DataStoreInfo) -> dict[str, Any]:
+    return {
+        "path": info.path.decode(errors="replace"),
+        "owner": info.owner,
+        "readable": info.readable,
+        "size_bytes": info.size_bytes,
+        "stored_bytes": info.stored_bytes,
+        "quota_bytes": info.limits.quota_bytes,
+    }

@@ -1,0 +1,126 @@
+"""`federation members | remove | leave | deputy | take-over`."""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Iterator
+from typing import Any
+
+import click
+
+from collective.cli.arguments import current_folder, current_home
+from collective.cli.calls import call, read_status
+from collective.cli.printing import json_option, print_json, print_result, say, wants_json
+from collective.cli.report_text import describe_peer
+from collective.core.address import member_identity
+from collective.core.errors import Refused
+from collective.wire import control_pb2
+
+TAKE_OVER_SECONDS = 120.0
+
+
+@click.command()
+@json_option
+def members() -> None:
+    """List the members, their addresses and whether they are reachable."""
+    from collective.daemon.library_client import read_members  # loads the catalogue, which the others here do without
+
+    home = current_home()
+    rows = read_members(home)
+    peers = read_status(home)["peers"] if home.socket.exists() else []  # only a running coordinator knows their state
+    seen = {peer["member"]: peer for peer in peers}
+    if wants_json():
+        print_json({"members": [dataclasses.asdict(row) | _seen(seen.get(row.domain)) for row in rows]})
+        return
+    for row in rows:
+        state = "removed" if row.removed else describe_peer(seen[row.domain]) if row.domain in seen else ""
+        say(f"{row.identity}  {row.domain}  {' '.join(row.endpoints)}  {state}".rstrip())
+
+
+def _seen(peer: dict[str, Any] | None) -> dict[str, Any]:
+    keys = ("state", "entries_behind", "entries_ahead", "heard_seconds_ago")
+    return {key: peer[key] if peer else None for key in keys}
+
+
+@click.command()
+@click.argument("member")
+@click.option(
+    "--now", is_flag=True, help="Remove the member. Without it the consequences are listed and nothing is done."
+)
+@click.option("--dry-run", is_flag=True, help="Only list the consequences, even with --now.")
+@json_option
+def remove(member: str, now: bool, dry_run: bool) -> None:
+    """End the access of MEMBER for good. Only the home that admits members can do it."""
+    now = now and not dry_run
+    request = control_pb2.RemoveMemberRequest(member=member, really=now)
+    reply = call(current_folder(), request, control_pb2.RemoveMemberReply, need_running=True)
+    title = f"{reply.member} is removed, which means:" if reply.removed else f"Removing {reply.member} means:"
+    document = {"member": reply.member, "removed": reply.removed, "means": list(reply.means)}
+    print_result(document, [title, *(f"  - {sentence}" for sentence in reply.means)])
+    if not reply.removed and not dry_run:
+        raise Refused("nothing was done", f"if that is what you want: collective federation remove {member} --now")
+
+
+@click.command()
+@click.option("--yes", is_flag=True, help="Leave. Without it the consequences are listed and nothing is done.")
+@json_option
+def leave(yes: bool) -> None:
+    """Leave the federation: inform the other members and stop this home's coordinator. Nothing is deleted."""
+    reply = call(current_folder(), control_pb2.LeaveRequest(really=yes), control_pb2.LeaveReply, need_running=True)
+    told = {"told": list(reply.told), "not_told": list(reply.not_told)}
+    print_result({"left": reply.left, "means": list(reply.means), **told}, _leave_lines(reply))
+    if not reply.left:
+        raise Refused("nothing was done", "if that is what you want: collective federation leave --yes")
+
+
+def _leave_lines(reply: control_pb2.LeaveReply) -> Iterator[str]:
+    yield "This home left, which means:" if reply.left else "Leaving means:"
+    for sentence in reply.means:
+        yield f"  - {sentence}"
+    if reply.left:
+        yield f"Informed: {', '.join(reply.told) or 'no member, since none was reached'}."
+        if reply.not_told:
+            yield f"Could not be reached: {', '.join(reply.not_told)}; the other members will inform them."
+        yield "The coordinator stops. To come back: collective coordinator --come-back"
+
+
+@click.group()
+def deputy() -> None:
+    """Name members whose homes can admit members when this one is gone."""
+
+
+@deputy.command()
+@click.argument("member")
+@json_option
+def add(member: str) -> None:
+    """Give MEMBER's home a copy of the federation's root key. This cannot be taken back.
+
+    When the home that admits members is gone for good, `federation take-over` at MEMBER's home goes on in its place.
+    """
+    reply = call(
+        current_folder(), control_pb2.AddDeputyRequest(member=member), control_pb2.AddDeputyReply, need_running=True
+    )
+    if wants_json():
+        print_json({"deputy": reply.member})
+        return
+    say(f"{member_identity(reply.member)} is a deputy now: that home has the root key. This cannot be taken back.")
+    say("When this home is gone for good, there: collective federation take-over")
+
+
+@click.command("take-over")
+@json_option
+def take_over() -> None:
+    """Admit and remove members at this home, since the home that did it is gone for good.
+
+    This home must be a deputy (`federation deputy add`). It is refused while the other one answers. If that comes
+    back, it follows this one, and whom it admitted meanwhile stays a member.
+    """
+    request = control_pb2.TakeOverRequest()
+    reply = call(current_folder(), request, control_pb2.TakeOverReply, TAKE_OVER_SECONDS, need_running=True)
+    if wants_json():
+        print_json({"before": reply.before, "not_asked": list(reply.not_asked)})
+        return
+    say(f"This home admits members now, in place of {member_identity(reply.before)}'s.")
+    if reply.not_asked:
+        names = ", ".join(member_identity(domain) for domain in reply.not_asked)
+        say(f"Did not answer, and will follow: {names}")
