@@ -23,7 +23,7 @@ from cryptography.x509.oid import NameOID
 from collective.core.errors import CollectiveError, Refused, Unreachable
 from collective.core.observe import SILENT
 from collective.daemon.alert_senders import alert_senders
-from collective.daemon.config_alerts import AlertsSection
+from collective.daemon.config_notify import AlertsSection
 from collective.daemon.coordinator.alert_service import AlertService
 from collective.health import Finding
 from collective.health.alert_messages import write_alert

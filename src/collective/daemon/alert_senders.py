@@ -14,7 +14,7 @@ from email.utils import formatdate, make_msgid
 from typing import Protocol
 
 from collective.core.errors import Refused
-from collective.daemon.config_alerts import AlertsSection, EmailConfig, WebhookConfig
+from collective.daemon.config_notify import AlertsSection, EmailConfig, WebhookConfig
 from collective.daemon.web_requests import TIMEOUT_SECONDS, call_web, read_secret, unreachable
 from collective.health.alert_messages import Alert, write_webhook
 from collective.net.endpoints import parse_host_port

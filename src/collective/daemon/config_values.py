@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import Annotated
 
-from pydantic import BeforeValidator, Field
+from pydantic import BaseModel, BeforeValidator, ConfigDict, Field
 
 from collective.core.address import member_domain, parse_address, validate_domain, validate_name
 from collective.core.errors import CollectiveError, Refused
@@ -13,6 +13,12 @@ from collective.core.sizes import parse_duration, parse_size
 from collective.daemon.home_folder import expand_home
 from collective.net.endpoints import DEFAULT_PORT, join_host_port, parse_host_port
 from collective.web import DEFAULT_HTTP_PORT
+
+
+class Section(BaseModel):
+    """A part of a configuration file. Unknown keys are errors."""
+
+    model_config = ConfigDict(extra="forbid", frozen=True)
 
 
 def parsed_by(parse: Callable[[str], object], *, is_number: bool = False) -> BeforeValidator:

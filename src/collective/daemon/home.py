@@ -32,8 +32,6 @@ if TYPE_CHECKING:
     from collective.daemon.config import CoordinatorConfig
     from collective.daemon.config_notify import MediaServerConfig
 
-PATH_RULES = (b"prefer_local", b"fallback_enabled")  # the keys that `NetworkSection.path_rules` uses
-
 
 @dataclass(frozen=True)
 class Home(HomeFolder):
@@ -52,27 +50,27 @@ class Home(HomeFolder):
         return load_coordinator_config(self.config_path)
 
     def path_rules(self) -> PathRules:
-        """How addresses of other members are chosen: by the default rules, unless a valid configuration has others. It
-        is loaded only if it names them, since that takes a quarter of a command's start."""
-        with contextlib.suppress(OSError, Misconfigured):
-            text = self.config_path.read_bytes()
-            if any(key in text for key in PATH_RULES):
+        """How addresses of other members are chosen: by the default rules, unless a valid configuration has others."""
+        with contextlib.suppress(Misconfigured):
+            if self._config_mentions(b"prefer_local", b"fallback_enabled"):
                 return self.config().network.path_rules()
         return PathRules()
 
     def trusted_domains(self) -> Sequence[str]:
-        """The members that this home deals with; none named: all. Loaded as `path_rules`."""
-        with contextlib.suppress(OSError):
-            if b'"trusted_domains"' in self.config_path.read_bytes():
-                return self.config().federation.trusted_domains
-        return ()
+        """The members that this home deals with; empty for all. Raises: Misconfigured."""
+        return self.config().federation.trusted_domains if self._config_mentions(b'"trusted_domains"') else ()
 
     def media_servers(self) -> Sequence[MediaServerConfig]:
-        """Those that mounts tell of changes. Loaded as `path_rules`. Raises: Misconfigured."""
-        with contextlib.suppress(OSError):
-            if b'"notify"' in self.config_path.read_bytes():
-                return self.config().notify
-        return ()
+        """The servers that mounts notify of changes. Raises: Misconfigured."""
+        return self.config().notify if self._config_mentions(b'"notify"') else ()
+
+    def _config_mentions(self, *keys: bytes) -> bool:
+        """Whether the file is worth loading for one of these keys: that takes a quarter of a command's start."""
+        try:
+            text = self.config_path.read_bytes()
+        except OSError:
+            return False
+        return any(key in text for key in keys)
 
     def save_config(self, config: CoordinatorConfig) -> None:
         from collective.daemon.config import save_config

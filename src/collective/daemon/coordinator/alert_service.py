@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING
 
 from collective.core.errors import CollectiveError
 from collective.core.observe import Observer
-from collective.daemon.config_alerts import AlertsSection
+from collective.daemon.config_notify import AlertsSection
 from collective.health import Finding
 from collective.health.alert_messages import write_alert
 from collective.health.alerts import AlertBook
