@@ -24,7 +24,7 @@ from collective.core.errors import CollectiveError, Refused, Unreachable
 from collective.core.observe import SILENT
 from collective.daemon.alert_senders import alert_senders
 from collective.daemon.config_notify import AlertsSection
-from collective.daemon.coordinator.alert_service import AlertService
+from collective.daemon.coordinator.health_watch import AlertService
 from collective.health import Finding
 from collective.health.alert_messages import write_alert
 from collective.health.alerts import Due

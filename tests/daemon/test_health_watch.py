@@ -10,8 +10,7 @@ from simulation.loop import VirtualLoop
 
 from collective.core.errors import Unreachable
 from collective.core.observe import SILENT
-from collective.daemon.coordinator.alert_service import AlertService
-from collective.daemon.coordinator.health_watch import HealthWatch
+from collective.daemon.coordinator.health_watch import AlertService, HealthWatch
 from collective.health.alert_messages import Alert
 from collective.health.history import HealthHistory
 

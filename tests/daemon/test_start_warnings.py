@@ -9,7 +9,7 @@ from typing import Any
 
 import pytest
 
-from collective.daemon.coordinator.process import _listening_warnings
+from collective.daemon.coordinator.config_changes import _listening_warnings
 from collective.daemon.home import Home
 
 

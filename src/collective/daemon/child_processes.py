@@ -7,7 +7,7 @@ import asyncio
 import contextlib
 import os
 import sys
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 
 from collective.core.backoff import Backoff
@@ -47,8 +47,13 @@ class NodeChild:
         return self._last_error
 
     async def run(self) -> None:
-        """Ends only by cancellation."""
-        await keep_running(self._run_one, self._clock)
+        """Restart the node with pauses that double while it keeps ending soon. Ends only by cancellation."""
+        pause = Backoff(0.5, 5.0)  # readers and writers of this home wait for it
+        while True:
+            await self._run_one()
+            if self._clock.monotonic() - self._began > STEADY_SECONDS:
+                pause.reset()
+            await asyncio.sleep(pause.next())
 
     async def _run_one(self) -> None:
         cut_log(self._log_path)
@@ -56,11 +61,7 @@ class NodeChild:
         process = await start_process(self._arguments, self._log_path, stdin=asyncio.subprocess.PIPE)
         self.pid, self._began = process.pid, self._clock.monotonic()
         self._observer.event("node.started", pid=process.pid)
-        try:
-            code = await process.wait()
-        except asyncio.CancelledError:
-            await stop_process(process)
-            raise
+        code = await _exit_code(process)
         self.pid = None
         self._last_error = reason, hint = last_error(self._log_path, since)
         why = {"reason": reason, "hint": hint} if reason else {"log": str(self._log_path)}
@@ -101,23 +102,17 @@ class JournalRecoveries:
             self._observer.event("heir.not_started", reason=str(error))
             return
         self._observer.event("heir.started", pid=process.pid)
-        try:
-            code = await process.wait()
-        except asyncio.CancelledError:
-            await stop_process(process)
-            raise
+        code = await _exit_code(process)
         self._observer.event("heir.ended", exit_code=code, log=str(self._log_path))
 
 
-async def keep_running(run_one: Callable[[], Awaitable[None]], clock: Clock) -> None:
-    """One life after the other, with pauses that double while lives are short. Ends only by cancellation."""
-    pause = Backoff(0.5, 5.0)  # readers and writers of this home wait for it
-    while True:
-        began = clock.monotonic()
-        await run_one()
-        if clock.monotonic() - began > STEADY_SECONDS:
-            pause.reset()
-        await asyncio.sleep(pause.next())
+async def _exit_code(process: asyncio.subprocess.Process) -> int:
+    """Wait until it ends; cancelling the wait stops it."""
+    try:
+        return await process.wait()
+    except asyncio.CancelledError:
+        await stop_process(process)
+        raise
 
 
 async def start_process(

@@ -5,7 +5,7 @@
 
 PCP or NAT-PMP first, UPnP where the router speaks neither. After a restart of the router the ports are open again
 within two minutes. When the home disappears, the router closes them after a quarter of an hour. Some routers open ports
-only for good: the home notes those (`LastingPorts`), and closes at its next start what an earlier run left open.
+only for good: the home notes those (`Home.lasting_ports`), and closes at its next start what an earlier run left open.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ import sys
 from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
 
 from collective.core.errors import CollectiveError, Corrupt, Refused, Unreachable
 from collective.core.observe import Observer
+from collective.daemon.home import Home
 from collective.net.endpoints import join_host_port
 from collective.net.port_mapping.ask import open_port
 from collective.net.port_mapping.gateways import Gateway, default_gateways
@@ -36,15 +36,6 @@ WITHDRAW_SECONDS = 5.0  # a coordinator that stops waits no longer
 MAX_UPNP_ANSWER_BYTES = 16 << 10
 
 
-class LastingPorts(Protocol):
-    """Remembers over restarts which ports at which router stay open until they are withdrawn."""
-
-    def lasting_ports(self) -> dict[Gateway, dict[int, int]]:
-        """Internal -> external ports."""
-
-    def save_lasting_ports(self, ports: Mapping[Gateway, Mapping[int, int]]) -> None: ...
-
-
 @dataclass
 class RouterPorts:
     """`ports`: those of calls, of data, and more, on which this machine listens; none: the owner did not agree.
@@ -56,7 +47,7 @@ class RouterPorts:
     nonce: bytes
     observer: Observer
     changed: Callable[[], None]
-    notes: LastingPorts
+    notes: Home
     ports: Sequence[int] = ()
     gateways: Callable[[], Sequence[Gateway]] = default_gateways
     problem: str = "it was not asked yet"  # why no other home receives a port of it, "" when they are

@@ -1,20 +1,27 @@
-"""Settings that are not in force: edited since the start, a DataStore not made, an unknown name."""
+"""Finds settings that are not in force: at the coordinator's start, and when the file is edited later."""
 
 from __future__ import annotations
 
 import shlex
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from pathlib import Path
+
+from cryptography import x509
 
 from collective.admission import open_home_keys
 from collective.catalog import Catalog
 from collective.core.address import FederatedAddress
-from collective.core.errors import Misconfigured
-from collective.daemon.config import CoordinatorConfig
+from collective.core.errors import CollectiveError, Misconfigured
+from collective.daemon.config import CoordinatorConfig, config_warnings
+from collective.daemon.coordinator.context import CoordinatorSettings, HomeContext
 from collective.daemon.coordinator.maintenance import datastores_to_make
 from collective.daemon.home import Home
+from collective.daemon.mdns import is_wanted
 from collective.health import Finding
 from collective.health.expected_absence import parse_machine_names
+from collective.identity import load_certificate
+from collective.net.endpoints import parse_host_port
 
 
 @dataclass
@@ -88,3 +95,42 @@ class ConfigChanges:
 
 def _will_not_start(error: Misconfigured, kind: str) -> Finding:
     return Finding("warning", f"the coordinator will not start again: {error.message}", error.hint, kind)
+
+
+def start_warnings(context: HomeContext, settings: CoordinatorSettings) -> Iterator[str]:
+    """A sentence for each setting that has no effect, contradicts the home's certificates, or locks members out."""
+    yield from config_warnings(context.config)
+    section, own = context.config.federation, context.own
+    for key, said, true in (
+        ("federation.domain", section.domain, own.federation_domain),
+        ("federation.member_domain", section.member_domain, own.member_domain),
+        ("coordinator.address", context.config.coordinator.address, str(own.address)),
+    ):
+        if said and said != true:
+            yield f"{key} should be {true}, as in this home's certificate, which counts; it is {said}"
+    if section.root_ca and (problem := _differs_from(context.root, section.root_ca)):
+        yield f"federation.root_ca has no effect: {problem}; this home trusts {context.home.identity / 'root-ca.crt'}"
+    members = [member.domain for member in context.catalog.reader.members() if not member.removed]
+    if left_out := [domain for domain in members if not context.trust.is_trusted(domain)]:
+        yield f"this home does not deal with {', '.join(left_out)}: federation.trusted_domains does not name them"
+    yield from _listening_warnings(context, settings)
+
+
+def _differs_from(root: x509.Certificate, named: str) -> str:
+    """Why the named file is not this root certificate; "" when it is."""
+    try:
+        return "" if load_certificate(Path(named)) == root else f"{named} is the root certificate of another federation"
+    except CollectiveError as error:
+        return error.message
+
+
+def _listening_warnings(context: HomeContext, settings: CoordinatorSettings) -> list[str]:
+    """A warning when others are given addresses outside of this machine, and it listens on loopback alone."""
+    endpoints = context.config.network.endpoints or ()
+    told = [end.address for end in endpoints if is_wanted(None, parse_host_port(end.address)[0])]
+    if not told or is_wanted(None, parse_host_port(settings.listen)[0]):
+        return []
+    return [
+        f"other members are told to call {told[0]} (network.endpoints), but this home listens on {settings.listen}"
+        " alone: unless something forwards calls there, start it with --federation or set coordinator.listen"
+    ]

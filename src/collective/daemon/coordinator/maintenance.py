@@ -1,27 +1,28 @@
-"""What the coordinator keeps up to date: its nodes, wrapped keys, statements, its member record, the configured
-DataStores."""
+"""What the coordinator keeps up to date: its nodes, wrapped keys, holding statements, its member record, the backup of
+its keys, the configured DataStores."""
 
 from __future__ import annotations
 
-import os
-from collections.abc import Iterable, Sequence
-from dataclasses import dataclass, field
+import asyncio
+from collections.abc import Iterable, Iterator
 from functools import partial
 
-from collective.admission import HomeKeys
-from collective.catalog import Catalog, datastores, holdings, maintenance
+from collective.admission.bootstrap import operation_id
+from collective.admission.key_backup import backed_up_keys, is_of, make_backup
+from collective.catalog import datastores, holdings, maintenance
 from collective.catalog.datastores import MADE_AT
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.hosted import hosted_here, room_to_state
+from collective.catalog.key_backups import key_backup
 from collective.catalog.queries.reader import Reader
 from collective.core.layout import MAX_ENCRYPTED_CHUNK_BYTES, NEWEST_CHUNK_FORMAT
 from collective.daemon.config import DataStoreConfig
 from collective.daemon.coordinator.background import at_changes, guarded
-from collective.daemon.coordinator.key_upkeep import KeyUpkeep
-from collective.transfer.nodes.directory import NodeDirectory
+from collective.daemon.coordinator.context import HomeContext
+from collective.daemon.home import Home
+from collective.identity.renewal import can_renew
 from collective.transfer.nodes.free_space import nodes_room
 from collective.transfer.nodes.head_backup import compare_heads
-from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.nodes.ticket_sessions import NodePolicy
 from collective.transfer.replicas.placement import PlacementRetry
 from collective.wire import feed_pb2, lane_pb2
@@ -35,91 +36,91 @@ LEAST_ROOM_BYTES = 2 * MAX_ENCRYPTED_CHUNK_BYTES
 FORGET_NODES_SECONDS = 86400.0  # of running without a node that the member record names
 
 
-@dataclass(frozen=True)
 class Maintenance:
-    """`storage_bytes` is the storage given at the start; 0: no embedded node.
-    `pledged_bytes`: the part of it that others may use; None: all."""
+    """The periodic upkeep of one home. Times are monotonic seconds."""
 
-    catalog: Catalog
-    home_keys: HomeKeys
-    nodes: NodeDirectory
-    tickets: TicketIssuer
-    relay_policy: NodePolicy
-    placed_again: PlacementRetry
-    endpoints: list[feed_pb2.Endpoint]
-    storage_bytes: int
-    pledged_bytes: int | None
-    keys: KeyUpkeep
-    _due: dict[str, float] = field(default_factory=dict)  # monotonic seconds
+    def __init__(self, context: HomeContext, relay_policy: NodePolicy, placement: PlacementRetry) -> None:
+        self._context = context
+        self._catalog = context.catalog
+        self._nodes = context.nodes
+        self._now = context.clock.monotonic
+        self._guarded = partial(guarded, context.observer)
+        self._relay_policy = relay_policy
+        self._placement = placement
+        self._statement_due = 0.0
+        self._further_statement_due = 0.0
+        self._no_room_since: float | None = None  # since when no node takes chunks
+        self._less_room_since: float | None = None  # since when there is less room than the member record states
+        self._identity_stamp = 0  # the identity folder's time of change when the keys were last read
 
-    async def begin(self, configured: Sequence[DataStoreConfig]) -> None:
+    async def begin(self) -> None:
         """Work that is done once, before the rounds. While feeds are unverified nothing can be written, but reading
         works."""
-        await guarded(self.catalog.observer, "datastores", lambda: self.make_datastores(configured))
-        await guarded(self.catalog.observer, "card", self.update_member_record)
+        await self._guarded("datastores", self._make_datastores)
+        await self._guarded("card", self._update_member_record)
 
     async def run(self) -> None:
         """Rounds after changes, and now and then. Ends by cancellation."""
-        started = self.catalog.clock.monotonic()
-        status_due, known_nodes, told = 0.0, 0, self.nodes.untrusted
+        started = self._now()
+        status_due, known_nodes, told = 0.0, 0, self._nodes.untrusted
 
         async def look(now: float) -> None:
             nonlocal status_due, known_nodes, told
-            is_news = self._raise_policy_epoch() or self.nodes.untrusted != told
-            if now >= status_due or len(self.nodes.all()) != known_nodes or is_news:
-                told = self.nodes.untrusted
-                status_due, known_nodes = now + NODE_STATUS_SECONDS, len(self.nodes.all())
+            is_news = self._raise_policy_epoch() or self._nodes.untrusted != told
+            if now >= status_due or len(self._nodes.all()) != known_nodes or is_news:
+                told = self._nodes.untrusted
+                status_due, known_nodes = now + NODE_STATUS_SECONDS, len(self._nodes.all())
                 keeps_absent = now - started < FORGET_NODES_SECONDS
-                await guarded(self.catalog.observer, "nodes", self.nodes.refresh)
-                await guarded(self.catalog.observer, "heads", self._compare_heads)
-                await guarded(self.catalog.observer, "card", lambda: self.update_member_record(keeps_absent))
-                await guarded(self.catalog.observer, "keys", self.keys.tick)
-            await guarded(self.catalog.observer, "tend", self._tend)
+                await self._guarded("nodes", self._nodes.refresh)
+                await self._guarded("heads", self._compare_heads)
+                await self._guarded("card", lambda: self._update_member_record(keeps_absent))
+                await self._guarded("keys", self._update_keys)
+            await self._guarded("tend", self._tend)
 
-        await at_changes(self.catalog, "background", look)
+        await at_changes(self._catalog, "background", look)
 
     def _raise_policy_epoch(self) -> bool:
         """Void the tickets of members who lost a right, here at once; whether the nodes must be informed."""
-        epoch = self.catalog.reader.policy_epoch()
-        if epoch <= self.tickets.policy_epoch:
+        epoch = self._catalog.reader.policy_epoch()
+        if epoch <= self._context.tickets.policy_epoch:
             return False
-        self.tickets.policy_epoch = self.nodes.policy_epoch = self.relay_policy.policy_epoch = epoch
+        self._context.tickets.policy_epoch = self._nodes.policy_epoch = self._relay_policy.policy_epoch = epoch
         return True
 
     async def _compare_heads(self) -> None:
-        await compare_heads(self.catalog.writer, self.nodes, self.catalog.observer, self.catalog.write)
+        await compare_heads(self._catalog.writer, self._nodes, self._catalog.observer, self._catalog.write)
 
     async def _tend(self) -> None:
         """Decrypt entries whose key arrived after them, in slices on the writer thread, then take care of the rest.
         Waiters are notified periodically."""
-        steps = maintenance.open_waiting(self.catalog.writer)
+        steps = maintenance.open_waiting(self._catalog.writer)
 
         def care() -> bool | None:
             if next(steps, False) is None:
                 return None  # a slice was opened; together with the rest, so that an idle home has one thread to wake
-            changed = maintenance.maintain_feeds(self.catalog.writer, self.catalog.clock.wall())
-            now = self.catalog.clock.monotonic()
-            lazily, waits = (now < self._due.get(what, 0.0) for what in ("statement", "further statement"))
-            if holdings.restate_holdings(self.catalog.writer, lazily=lazily, as_first_host=waits):
-                self._due["statement"] = now + STATEMENT_SECONDS
+            changed = maintenance.maintain_feeds(self._catalog.writer, self._catalog.clock.wall())
+            now = self._now()
+            lazily, waits = now < self._statement_due, now < self._further_statement_due
+            if holdings.restate_holdings(self._catalog.writer, lazily=lazily, as_first_host=waits):
+                self._statement_due = now + STATEMENT_SECONDS
                 if not waits:
-                    self._due["further statement"] = now + FURTHER_SECONDS
+                    self._further_statement_due = now + FURTHER_SECONDS
                 changed = True
             return changed
 
-        reported = self.catalog.clock.monotonic()
+        reported = self._now()
         opened = False
-        while (changed := await self.catalog.write(care)) is None:
+        while (changed := await self._catalog.write(care)) is None:
             opened = True
-            if self.catalog.clock.monotonic() - reported >= OPENED_SECONDS:
-                reported = self.catalog.clock.monotonic()
-                self.catalog.notifier.notify()
+            if self._now() - reported >= OPENED_SECONDS:
+                reported = self._now()
+                self._catalog.notifier.notify()
         if opened:
-            self.catalog.notifier.notify()
-        if await self.placed_again.tick(self.catalog.clock.monotonic()) or changed:
-            self.catalog.notifier.notify()
+            self._catalog.notifier.notify()
+        if await self._placement.tick(self._now()) or changed:
+            self._catalog.notifier.notify()
 
-    async def update_member_record(self, keeps_absent: bool = True) -> None:
+    async def _update_member_record(self, keeps_absent: bool = True) -> None:
         """State in the member feed which nodes this home has and where it can be reached, when that changed.
 
         Separate nodes that have not registered since the start stay on the member record while `keeps_absent`: a
@@ -129,73 +130,95 @@ class Maintenance:
         While none of them has had room for a minute, since their disks are missing or full, others may use nothing: new
         copies then go elsewhere.
         """
-        if self.catalog.writer.own_feed_is_unverified():
-            return  # nothing is signed now; it is said when the doubt is over
-        told, cards = self.catalog.reader.own_member_record(), self.nodes.cards()
+        if self._catalog.writer.own_feed_is_unverified():
+            return  # nothing is signed now; it is stated when the feed is verified
+        told, cards = self._catalog.reader.own_member_record(), self._nodes.cards()
         if keeps_absent:
-            known = {card.address for card in cards} | self.nodes.withdrawn
+            known = {card.address for card in cards} | self._nodes.withdrawn
             cards += [card for card in told.nodes if card.address not in known]
-        offered = self.storage_bytes or sum(card.capacity_bytes for card in cards)
-        pledge = offered if self.pledged_bytes is None else self.pledged_bytes
-        if not self._has_room():
-            is_short = self.catalog.clock.monotonic() - self._due["room"] < NO_ROOM_SECONDS
-            pledge = told.pledge_bytes if is_short else 0
+        offered = self._context.storage_bytes or sum(card.capacity_bytes for card in cards)
+        pledge = offered if self._context.pledged_bytes is None else self._context.pledged_bytes
+        if any(node.status is not None and _takes_chunks(node.status) for node in self._nodes.all()):
+            self._no_room_since = None
+        else:
+            if self._no_room_since is None:
+                self._no_room_since = self._now()
+            pledge = told.pledge_bytes if self._now() - self._no_room_since < NO_ROOM_SECONDS else 0
         card = feed_pb2.Card(
-            wrapping_key=self.home_keys.keys.wrapping_key.public_key().public_bytes_raw(),
-            endpoints=self.endpoints,
+            wrapping_key=self._context.home_keys.keys.wrapping_key.public_key().public_bytes_raw(),
+            endpoints=self._context.endpoints,
             nodes=sorted(cards, key=lambda card: card.address),
             pledge_bytes=pledge,
             free_bytes=self._free_bytes(told, pledge),
             chunk_format=NEWEST_CHUNK_FORMAT,
         )
-        self.nodes.awaited = card.nodes
+        self._nodes.awaited = card.nodes
         if _nearly_equal(told, card):
             return
-        id_ = feed_pb2.OperationId(writer=self.home_keys.member_domain, random=os.urandom(16))
-        operation = feed_pb2.MemberOperation(id=id_, card=card)
-        await self.catalog.write(lambda: self.catalog.writer.append_member([operation]))
-        self.catalog.notifier.notify()
+        operation = feed_pb2.MemberOperation(id=operation_id(self._catalog.own_domain), card=card)
+        await self._catalog.write(lambda: self._catalog.writer.append_member([operation]))
+        self._catalog.notifier.notify()
 
     def _free_bytes(self, card: feed_pb2.Card, pledge_bytes: int) -> int | None:
         """What the next member record is to say of the room for others; None: that is not known yet. Nodes that are
         started anew are away for a moment: less room than stated is said when it lasts."""
         stated = card.free_bytes if card.HasField("free_bytes") else None
-        room, _ = nodes_room(self.nodes.all())
-        free = max(0, min(pledge_bytes - hosted_here(self.catalog.writer), room))
-        if "room" in self._due and pledge_bytes:
+        room, _ = nodes_room(self._nodes.all())
+        free = max(0, min(pledge_bytes - hosted_here(self._catalog.writer), room))
+        if self._no_room_since is not None and pledge_bytes:
             return stated
         if stated is None or stated <= free:
-            self._due.pop("less room", None)
-        elif (
-            self.catalog.clock.monotonic() - self._due.setdefault("less room", self.catalog.clock.monotonic())
-            < NO_ROOM_SECONDS
-        ):
-            return stated
+            self._less_room_since = None
+        else:
+            if self._less_room_since is None:
+                self._less_room_since = self._now()
+            if self._now() - self._less_room_since < NO_ROOM_SECONDS:
+                return stated
         return room_to_state(stated, free, pledge_bytes)
 
-    def _has_room(self) -> bool:
-        """Whether a node takes chunks now. `_due["room"]`: since when none does."""
-        if any(node.status is not None and _takes_chunks(node.status) for node in self.nodes.all()):
-            self._due.pop("room", None)
-            return True
-        self._due.setdefault("room", self.catalog.clock.monotonic())
-        return False
+    async def _update_keys(self) -> None:
+        """Keep the backup of this home's keys up to date, and revoke the keys of a lost machine whose place this one
+        took. The keys are read only when a file in the identity folder was replaced. Raises: Misconfigured, Full."""
+        home = self._context.home
+        stamp = home.identity.stat().st_mtime_ns
+        if stamp == self._identity_stamp or self._catalog.writer.own_feed_is_unverified():
+            return
+        if operations := await asyncio.to_thread(lambda: list(_key_operations(self._catalog.reader, home))):
+            await self._catalog.write(lambda: self._catalog.writer.append_member(operations))
+        home.forget_lost_machine()
+        self._identity_stamp = stamp
 
-    async def make_datastores(self, configured: Sequence[DataStoreConfig]) -> None:
+    async def _make_datastores(self) -> None:
         """Create the configured DataStores of this home that do not exist yet, each with its permissions. A renamed one
         exists. While feeds are unverified that is left to the next start. Those of other owners are logged and left to
         their homes."""
-        if self.catalog.writer.own_feed_is_unverified():
+        if self._catalog.writer.own_feed_is_unverified():
             return
+        configured = self._context.config.datastores
         for wanted in configured:
-            if not wanted.is_owned_by(self.home_keys.member_domain):
-                self.catalog.observer.event(
+            if not wanted.is_owned_by(self._catalog.own_domain):
+                self._catalog.observer.event(
                     "datastores.skipped", path=wanted.path, reason=f"{wanted.owner} is to make it"
                 )
-        for wanted in datastores_to_make(self.catalog.reader, configured):
-            make = partial(self.catalog.change, _make_datastore, wanted)
-            await guarded(self.catalog.observer, f"DataStore {wanted.path}", make)
-        self.catalog.notifier.notify()
+        for wanted in datastores_to_make(self._catalog.reader, configured):
+            make = partial(self._catalog.change, _make_datastore, wanted)
+            await self._guarded(f"DataStore {wanted.path}", make)
+        self._catalog.notifier.notify()
+
+
+def _key_operations(reader: Reader, home: Home) -> Iterator[feed_pb2.MemberOperation]:
+    """The revocations and the key backup that the member feed lacks."""
+    own = reader.own_domain
+    revoked = set(reader.revoked_keys())
+    for key in home.lost_machine_keys():
+        if (own, key) not in revoked:
+            revocation = feed_pb2.Revocation(public_key_hash=key, reason="its machine was lost")
+            yield feed_pb2.MemberOperation(id=operation_id(own), revocation=revocation)
+    backup = key_backup(reader, own)
+    if backup is not None and can_renew(home.identity):
+        keys = backed_up_keys(home.identity)
+        if not is_of(backup, keys):
+            yield feed_pb2.MemberOperation(id=operation_id(own), key_backup=make_backup(keys, backup.words_key, own))
 
 
 def _takes_chunks(status: lane_pb2.NodeStatusReply) -> bool:

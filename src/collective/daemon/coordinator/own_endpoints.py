@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 from collective.catalog.queries.reader import Reader
 from collective.core.observe import Observer
@@ -13,19 +13,15 @@ from collective.daemon.own_addresses import own_addresses
 from collective.net.endpoints import DEFAULT_PORT, EVERYWHERE, join_host_port, parse_host_port
 from collective.wire import feed_pb2
 
+if TYPE_CHECKING:
+    from collective.daemon.coordinator.context import CoordinatorSettings
+
 EVERYWHERE_BY_DEFAULT = f"0.0.0.0:{DEFAULT_PORT}"  # where `coordinator --federation` listens
 
 
-class Listening(Protocol):
-    """Where the coordinator listens, HOST:PORT each."""
-
-    @property
-    def listen(self) -> str: ...
-    @property
-    def lane(self) -> str: ...
-
-
-def own_endpoints(config: CoordinatorConfig, reader: Reader, settings: Listening | None) -> list[feed_pb2.Endpoint]:
+def own_endpoints(
+    config: CoordinatorConfig, reader: Reader, settings: CoordinatorSettings | None
+) -> list[feed_pb2.Endpoint]:
     """As configured, else this machine's addresses.
 
     A command that works without the coordinator (no `settings`) tells what the coordinator published last.

@@ -7,30 +7,29 @@ import json
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 
+from collective.catalog import Catalog
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Misconfigured
+from collective.core.errors import Misconfigured
 from collective.core.full_seconds import IDLE_SECONDS, sleep_about
 from collective.core.observe import Observer
 from collective.daemon.child_processes import JournalRecoveries, NodeChild
-from collective.daemon.config import config_warnings
 from collective.daemon.coordinator.background import at_changes, periodically
-from collective.daemon.coordinator.context import CARRIED_NODE, CoordinatorSettings, HomeContext, open_context
+from collective.daemon.coordinator.config_changes import start_warnings
+from collective.daemon.coordinator.context import CARRIED_NODE, CoordinatorSettings, open_context
 from collective.daemon.coordinator.health_watch import HealthWatch
-from collective.daemon.coordinator.home_watch import watch_home
 from collective.daemon.coordinator.maintenance import Maintenance
 from collective.daemon.coordinator.own_endpoints import AddressWatch, own_endpoints
 from collective.daemon.coordinator.wiring import CoordinatorServices
 from collective.daemon.dashboard_link import dashboard_token, make_dashboard_token
 from collective.daemon.home import Home
+from collective.daemon.home_folder import HomeFolder
 from collective.daemon.mdns import is_wanted
 from collective.daemon.own_addresses import watch_addresses
 from collective.daemon.runtime import ready
 from collective.daemon.service_manager import unit_start_line
 from collective.health.access_document import access_document
 from collective.health.shared_report import SharedReport
-from collective.identity import load_certificate
 from collective.net.data.guests import GuestService
 from collective.net.data.server import DataServer
 from collective.net.endpoints import NetworkEndpoint, parse_host_port, reached_from_here
@@ -41,6 +40,7 @@ from collective.wire import feed_pb2, lane_pb2
 
 NODE_START_SECONDS = 20.0
 STOP_GRACE_SECONDS = 2.0
+HOME_CHECK_SECONDS = 4.0
 
 Jobs = dict[str, Callable[[], Coroutine[object, object, None]]]  # by name, for as long as the coordinator runs
 
@@ -56,13 +56,7 @@ async def run_coordinator(
         context = open_context(home, clock, observer, settings)
         context.catalog.writer.member_responses.excused.update(settings.without)
         parts = CoordinatorServices(context, stop.set)
-        for warning in [
-            *config_warnings(context.config),
-            *_domain_warnings(context),
-            *_root_warnings(context),
-            *_trust_warnings(context),
-            *_listening_warnings(context, settings),
-        ]:
+        for warning in start_warnings(context, settings):
             observer.event("config.warning", message=warning)
         credentials = context.home_keys.coordinator
         handlers = parts.handlers()
@@ -103,56 +97,6 @@ async def run_coordinator(
             home.socket.unlink(missing_ok=True)
 
 
-def _domain_warnings(context: HomeContext) -> list[str]:
-    """A warning for each name in the configuration that is not this home's: its certificate is what counts."""
-    section, own = context.config.federation, context.home_keys.coordinator.identity
-    named = (
-        ("federation.domain", section.domain, own.federation_domain),
-        ("federation.member_domain", section.member_domain, own.member_domain),
-        ("coordinator.address", context.config.coordinator.address, str(own.address)),
-    )
-    return [
-        f"{key} should be {true}, as in this home's certificate, which counts; it is {said}"
-        for key, said, true in named
-        if said and said != true
-    ]
-
-
-def _listening_warnings(context: HomeContext, settings: CoordinatorSettings) -> list[str]:
-    """A warning when others are given addresses outside of this machine, and it listens on loopback alone."""
-    endpoints = context.config.network.endpoints or ()
-    told = [end.address for end in endpoints if is_wanted(None, parse_host_port(end.address)[0])]
-    if not told or is_wanted(None, parse_host_port(settings.listen)[0]):
-        return []
-    return [
-        f"other members are told to call {told[0]} (network.endpoints), but this home listens on {settings.listen}"
-        " alone: unless something forwards calls there, start it with --federation or set coordinator.listen"
-    ]
-
-
-def _trust_warnings(context: HomeContext) -> list[str]:
-    """A warning that names the members which `trusted_domains` leaves out: they cannot reach this home."""
-    members = [member.domain for member in context.catalog.reader.members() if not member.removed]
-    left_out = [domain for domain in members if not context.trust.is_trusted(domain)]
-    if not left_out:
-        return []
-    return [f"this home does not deal with {', '.join(left_out)}: federation.trusted_domains does not name them"]
-
-
-def _root_warnings(context: HomeContext) -> list[str]:
-    """A warning when `root_ca` in the configuration names another root than the home's own, or none."""
-    named = context.config.federation.root_ca
-    if not named:
-        return []
-    try:
-        if load_certificate(Path(named)) == context.root:
-            return []
-        found = f"{named} is the root certificate of another federation"
-    except CollectiveError as error:
-        found = error.message
-    return [f"federation.root_ca has no effect: {found}; this home trusts {context.home.identity / 'root-ca.crt'}"]
-
-
 async def _serve(
     parts: CoordinatorServices,
     settings: CoordinatorSettings,
@@ -173,7 +117,7 @@ async def _serve(
             {
                 "certificates": partial(context.certificates.run, context.writer, parts.gossip.states, context.book),
                 "http": partial(parts.http.run, settings.http, context.config.coordinator.http_names, sources),
-                "home": partial(watch_home, context.home, context.catalog),
+                "home": partial(_watch_home, context.home, context.catalog),
                 "heirs": recoveries.run,
             }
         )
@@ -184,8 +128,8 @@ async def _serve(
             else:  # a slow disk, a clock that is not set yet: it goes on trying, and the rest works meanwhile
                 log = context.nodes.starting_log
                 context.observer.event("node.late", seconds=NODE_START_SECONDS, log=log)
-        maintenance = parts.maintenance(settings)
-        await maintenance.begin(context.config.datastores)
+        maintenance = parts.maintenance()
+        await maintenance.begin()
         begin(_network_jobs(parts, settings, here))
         begin(_library_jobs(parts, maintenance))
         if context.nodes.all() or not settings.storage_bytes:
@@ -205,7 +149,10 @@ def _listening(settings: CoordinatorSettings, here: feed_pb2.Endpoint) -> Networ
 def _own_node(parts: CoordinatorServices, settings: CoordinatorSettings, here: feed_pb2.Endpoint) -> NodeChild:
     """The storage node that this coordinator starts; the directory of nodes knows what it is to be called."""
     context, log = parts.context, parts.context.home.path / "node.log"
-    child = NodeChild(_node_arguments(parts, settings, here), log, context.clock, context.observer)
+    arguments = ["--home", str(context.home.path), "node", "--embedded", "--coordinator", here.grpc]
+    arguments += ["--storage", str(settings.storage_bytes), "--storage-path", settings.storage_path]
+    arguments += ["--limits", json.dumps(context.config.performance.limits), "--lane", settings.node_lane]
+    child = NodeChild(arguments, log, context.clock, context.observer)
     context.nodes.carried = (f"{CARRIED_NODE}@{context.own.member_domain}", parse_host_port(settings.node_lane)[1])
     context.nodes.starting_log = str(log)
     context.nodes.start_error = lambda: child.error
@@ -244,21 +191,58 @@ def _network_jobs(parts: CoordinatorServices, settings: CoordinatorSettings, her
 
 
 def _library_jobs(parts: CoordinatorServices, maintenance: Maintenance) -> Jobs:
-    """What keeps the library whole, and watches over it."""
-    catalog, storage = parts.context.catalog, parts.storage
-    after_changes = {**storage.after_changes(), "adoption": (lambda now: parts.adoption.tick(), 1.0)}
+    """The jobs that keep the library whole and watch over it. Figures are the seconds between two rounds."""
+    context, catalog, storage = parts.context, parts.context.catalog, parts.storage
+    look = partial(parts.status.look, connections=False, fresh=False)
+    health = HealthWatch(look, parts.history, context.home.save_health, parts.alerts, context.clock, context.observer)
     return {
         "loop watch": parts.watch.run,
-        "health": _health_watch(parts).run,
+        "health": health.run,
         "rollback recovery": parts.rollback_recovery.run,
         "superseded entries": parts.superseded_sender.run,
         "background": maintenance.run,
         "snapshots": partial(at_changes, catalog, "snapshots", parts.snapshots.tick, 1.0, idle_seconds=30.0),
         "writing": parts.writing.run,
         "deletion": storage.deletion.run,
-        **{what: partial(at_changes, catalog, what, *work) for what, work in after_changes.items()},
-        **{what: partial(periodically, catalog, what, *work) for what, work in storage.periodic().items()},
+        "copies": partial(at_changes, catalog, "copies", storage.copies.tick),
+        "chunk repair": partial(at_changes, catalog, "chunk repair", storage.chunk_repair.tick),
+        # `put --level two` waits for the answers
+        "questions": partial(at_changes, catalog, "questions", storage.examiner.tick, 0.01),
+        "overflow": partial(at_changes, catalog, "overflow", storage.overflow.tick, 1.0),
+        "adoption": partial(at_changes, catalog, "adoption", lambda now: parts.adoption.tick(), 1.0),
+        "node drain": partial(periodically, catalog, "node drain", storage.drain.tick, 4.0),
+        "pins": partial(periodically, catalog, "pins", storage.kept_copies.tick, 8.0),
+        "popular copies": partial(
+            periodically, catalog, "popular copies", lambda now: storage.popular_copies.tick(), 60.0
+        ),
+        "storage tiers": partial(periodically, catalog, "storage tiers", lambda now: storage.tiers.tick(), 60.0),
     }
+
+
+async def _watch_home(home: HomeFolder, catalog: Catalog) -> None:
+    """End the coordinator when its home is deleted, moved or replaced, or its disk fails. Raises: Misconfigured.
+
+    A deleted database stays usable, but nothing that it takes in is kept when the coordinator ends. One whose sync
+    failed accepts nothing until it is opened again.
+    """
+    opened = home.database.stat()
+    while True:
+        await sleep_about(HOME_CHECK_SECONDS)
+        catalog.database.check()
+        try:
+            found = home.database.stat()
+        except (FileNotFoundError, NotADirectoryError):
+            raise Misconfigured(
+                f"{home.path} was deleted or moved while its coordinator ran",
+                "put the folder back, or a backup of it, and start the coordinator again",
+            ) from None
+        except OSError:
+            continue  # a disk that fails is reported by the code that needs it
+        if (found.st_dev, found.st_ino) != (opened.st_dev, opened.st_ino):
+            raise Misconfigured(
+                f"the database in {home.path} was replaced while its coordinator ran",
+                "start the coordinator again; stop it first when you restore a backup",
+            )
 
 
 async def _report_refusals(parts: CoordinatorServices) -> None:
@@ -267,12 +251,6 @@ async def _report_refusals(parts: CoordinatorServices) -> None:
         await sleep_about(IDLE_SECONDS)
     for reason in reasons:
         parts.context.observer.event("home.access_lost", reason=reason)
-
-
-def _health_watch(parts: CoordinatorServices) -> HealthWatch:
-    context = parts.context
-    look = partial(parts.status.look, connections=False, fresh=False)
-    return HealthWatch(look, parts.history, context.home.save_health, parts.alerts, context.clock, context.observer)
 
 
 def _sources(parts: CoordinatorServices, server: RpcServer) -> Sources:
@@ -311,11 +289,3 @@ def _ports_to_open(settings: CoordinatorSettings, calls: int, lane: str) -> list
     node_host, node_port = parse_host_port(settings.node_lane)
     more = [node_port] if settings.storage_bytes and node_port and node_host != "127.0.0.1" else []
     return [calls, parse_host_port(lane)[1], *more]
-
-
-def _node_arguments(parts: CoordinatorServices, settings: CoordinatorSettings, here: feed_pb2.Endpoint) -> list[str]:
-    arguments = ["--home", str(parts.context.home.path), "node", "--embedded"]
-    arguments += ["--coordinator", here.grpc]
-    arguments += ["--storage", str(settings.storage_bytes), "--storage-path", settings.storage_path]
-    arguments += ["--limits", json.dumps(parts.context.config.performance.limits)]
-    return [*arguments, "--lane", settings.node_lane]

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Container, Iterable, Mapping, Set
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -10,14 +10,12 @@ from random import Random
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from collective.catalog.proofs import failed_members
 from collective.chunks.disk import file_system_name
 from collective.core.address import parse_address
 from collective.daemon.coordinator.background import guarded
 from collective.daemon.coordinator.context import HomeContext
 from collective.daemon.mdns import LocalDiscovery
 from collective.gossip import LAN, WAN, Self
-from collective.health.history import HealthHistory
 from collective.mount.journal.directory import journals_bytes, unfinished_journals
 from collective.mount.journal.segments import disk_failure
 from collective.mount.journal.space import JournalSettings
@@ -34,7 +32,6 @@ from collective.transfer.feeds.sync import EntryTaker
 from collective.transfer.nodes.absent_nodes import holding_lately
 from collective.transfer.nodes.free_space import JournalDisk, StorageSpace, space_of
 from collective.transfer.peers.discovery import Discovery
-from collective.transfer.replicas.placement import PlacementRetry
 from collective.transfer.writes.commit_service import CommitService
 from collective.transfer.writes.lease_service import LeaseService, lease_handlers
 from collective.transfer.writes.number_stock import NumberStock
@@ -45,31 +42,6 @@ from collective.transfer.writes.upload_service import UploadService
 REST_SECONDS = 0.25  # between two looks
 SPACE_SECONDS = 3.0  # how old the free space may be that a mount with something to store receives
 LOOK_SECONDS = 1.0  # how often stocks of numbers, and who was met again, are looked at when nothing changes
-
-
-def build_placement(
-    context: HomeContext,
-    in_step: Callable[[], Set[str]],
-    is_compared: Callable[[], bool],
-    history: HealthHistory,
-    leaving: Container[bytes],
-) -> PlacementRetry:
-    """Build the service that places copies again; homes that were silent for as long as the configuration says count as
-    gone, and those that lack much of what they state. `leaving`: versions that `Overflow` sends away."""
-    after_seconds = context.config.coordinator.rereplicate_after
-
-    def gone() -> Set[str]:
-        return history.gone(after_seconds) | failed_members(context.catalog.writer)
-
-    return PlacementRetry(
-        context.catalog,
-        context.choose_members,
-        in_step,
-        is_compared,
-        gone,
-        lambda: history.gone_lately(after_seconds),
-        leaving,
-    )
 
 
 def build_gossip(context: HomeContext, taker: EntryTaker, local_discovery: LocalDiscovery) -> GossipDriver:

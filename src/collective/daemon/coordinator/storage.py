@@ -8,7 +8,6 @@ from functools import partial
 from collective.catalog import DataStore
 from collective.catalog.datastores import MADE_AT
 from collective.daemon.config import DataStoreConfig
-from collective.daemon.coordinator.background import REST_SECONDS, Round
 from collective.daemon.coordinator.context import HomeContext
 from collective.daemon.own_disks import disk_reader
 from collective.net.methods import Handler
@@ -96,24 +95,6 @@ class Storage:
             "ListFilesAt": trash.list_files_at,
             "Pin": PinService(context.catalog, self.kept_copies).pin,
             "DrainNode": self.drain.answer,
-        }
-
-    def after_changes(self) -> Mapping[str, tuple[Round, float]]:
-        """Background work, with how many seconds lie between two rounds at least."""
-        return {
-            "copies": (self.copies.tick, REST_SECONDS),
-            "chunk repair": (self.chunk_repair.tick, REST_SECONDS),
-            "questions": (self.examiner.tick, 0.01),  # `put --level two` waits for the answers
-            "overflow": (self.overflow.tick, 1.0),
-        }
-
-    def periodic(self) -> Mapping[str, tuple[Round, float]]:
-        """Background work that is done every so many seconds."""
-        return {
-            "node drain": (self.drain.tick, 4.0),
-            "pins": (self.kept_copies.tick, 8.0),
-            "popular copies": (lambda now: self.popular_copies.tick(), 60.0),
-            "storage tiers": (lambda now: self.tiers.tick(), 60.0),
         }
 
     def note_read(self, version_ids: Iterable[bytes]) -> None:

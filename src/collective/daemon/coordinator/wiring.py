@@ -7,22 +7,17 @@ from functools import cached_property
 
 from cryptography.hazmat.primitives.hashes import SHA256
 
+from collective.catalog.proofs import failed_members
 from collective.core.errors import CollectiveError
 from collective.daemon.audit_log import AuditLog, audited
-from collective.daemon.coordinator.alert_service import AlertService, configured_senders
 from collective.daemon.coordinator.config_changes import ConfigChanges
-from collective.daemon.coordinator.context import CoordinatorSettings, HomeContext
+from collective.daemon.coordinator.context import HomeContext
+from collective.daemon.coordinator.health_watch import AlertService, configured_senders
 from collective.daemon.coordinator.http_service import HttpService
 from collective.daemon.coordinator.inbound_paths import InboundPaths
-from collective.daemon.coordinator.key_upkeep import KeyUpkeep
 from collective.daemon.coordinator.maintenance import Maintenance
 from collective.daemon.coordinator.membership import Membership
-from collective.daemon.coordinator.services import (
-    build_gossip,
-    build_placement,
-    build_snapshots,
-    build_writing,
-)
+from collective.daemon.coordinator.services import build_gossip, build_snapshots, build_writing
 from collective.daemon.coordinator.storage import Storage
 from collective.daemon.event_loop_monitor import LoopWatch
 from collective.daemon.mdns import LocalDiscovery
@@ -53,6 +48,7 @@ from collective.transfer.nodes.relay import relay_handlers
 from collective.transfer.peers.handshake import Handshakes
 from collective.transfer.peers.path_report import PathReportService
 from collective.transfer.peers.reach import ReachService
+from collective.transfer.replicas.placement import PlacementRetry
 from collective.transfer.replicas.receiver import ReplicaReceiver
 from collective.transfer.writes.folder_to_datastore import FolderToDataStore
 
@@ -84,26 +80,19 @@ class CoordinatorServices:
         self.writing = build_writing(context, self.gossip.life)
         self.storage = Storage(context, self.gossip, self.snapshots.pages, lambda: self.writing.leases.bases)
         self.membership = Membership(context, self.taker, self.gossip, self.storage.chunk_repair, self.audit, stop)
+        folders = FolderToDataStore(catalog, self.writing.leases, str(context.own.address))
+        self.adoption = AdoptionService(catalog, ControlService(catalog, context.own.address, folders))
 
     def refusals(self) -> list[str]:
         """Why nothing that is stored here reaches another home, and never will."""
         refusing = who_replaced(self.context.own.member_domain, self.gossip.states())
         return [f"{replaced_words(refusing)}; {REPLACED_MEND}"] if refusing else []
 
-    @cached_property
-    def adoption(self) -> AdoptionService:
-        """The service that takes over what removed members left."""
-        context = self.context
-        catalog, address = context.catalog, context.own.address
-        folders = FolderToDataStore(catalog, self.writing.submit.leases, str(address))
-        control = ControlService(catalog, address, folders)
-        return AdoptionService(catalog, control)
-
     def handlers(self) -> Mapping[str, Handler]:
         """What answers other members, own components and the owner's commands, by method; `net/methods` says who may
         call it."""
         context, writing = self.context, self.writing
-        catalog, address = context.catalog, context.own.address
+        catalog, address, own = context.catalog, context.own.address, context.own.member_domain
         federation = self._federation()
         paths = PathChangeService(
             catalog, writing.submit, writing.numbers, writing.uploads, address, warnings=self.refusals
@@ -111,7 +100,7 @@ class CoordinatorServices:
         commands = self.adoption.control
         grants = GrantService(catalog, commands, context.coordinators, address)
         reach = self._reach()
-        hand_back = HandBackService(catalog)
+        path_report = PathReportService(context.coordinators, context.dial, lambda: context.book.domains(own))
         handlers: dict[str, Handler] = {
             "PeerConnect": federation.peer_connect,
             "Gossip": federation.gossiped,
@@ -126,7 +115,7 @@ class CoordinatorServices:
             "ShareRights": grants.share,
             "UnshareRights": grants.unshare,
             **change_handlers(writing.submit, writing.numbers),
-            "HandBack": hand_back.hand_back,
+            "HandBack": HandBackService(catalog).hand_back,
             "RegisterNode": federation.register_node,
             "CreateDataStore": commands.create_datastore,
             "ListDataStores": commands.list_datastores,
@@ -146,7 +135,7 @@ class CoordinatorServices:
             "DiscardPending": paths.discard_pending,
             "Status": self.status.status,
             "CheckReach": reach.ask_all,
-            "ShowPaths": self._paths().show,
+            "ShowPaths": path_report.show,
             **self.storage.handlers(),
             **self.membership.handlers(),
         }
@@ -157,7 +146,6 @@ class CoordinatorServices:
             except CollectiveError:
                 return ""
 
-        own = context.own.member_domain
         return audited(self.status.access.counted(handlers, own), self.audit, own, path_of)
 
     def data_handlers(self, handlers: Mapping[str, Handler]) -> Mapping[int, DataHandler]:
@@ -171,27 +159,21 @@ class CoordinatorServices:
         }
         return guarded(answered, COORDINATOR_DATA, own)
 
-    def maintenance(self, settings: CoordinatorSettings) -> Maintenance:
-        """The background work."""
-        context = self.context
-        return Maintenance(
-            catalog=context.catalog,
-            home_keys=context.home_keys,
-            nodes=context.nodes,
-            tickets=context.tickets,
-            relay_policy=self.storage.relay.policy,
-            placed_again=build_placement(
-                context,
-                self.storage.deletion.in_step,
-                self.storage.chunk_repair.has_compared,
-                self.history,
-                self.storage.overflow.leaving,
-            ),
-            endpoints=context.endpoints,
-            storage_bytes=settings.storage_bytes,
-            pledged_bytes=settings.pledge_bytes,
-            keys=KeyUpkeep(context.catalog, context.home, context.writer),
+    def maintenance(self) -> Maintenance:
+        """The periodic upkeep. It places copies again that lie at homes which were silent for as long as the
+        configuration says, or which lack much of what they state."""
+        context, storage = self.context, self.storage
+        after_seconds = context.config.coordinator.rereplicate_after
+        placement = PlacementRetry(
+            context.catalog,
+            context.choose_members,
+            storage.deletion.in_step,
+            storage.chunk_repair.has_compared,
+            lambda: self.history.gone(after_seconds) | failed_members(context.catalog.writer),
+            lambda: self.history.gone_lately(after_seconds),
+            storage.overflow.leaving,
         )
+        return Maintenance(context, storage.relay.policy, placement)
 
     async def close(self) -> None:
         """Stop sending, commit what was accepted, close everything."""
@@ -227,12 +209,6 @@ class CoordinatorServices:
             context.clock,
             router_problem=lambda: inbound.router.problem if inbound.router.ports else None,
             own=lambda: context.endpoints,
-        )
-
-    def _paths(self) -> PathReportService:
-        context = self.context
-        return PathReportService(
-            context.coordinators, context.dial, lambda: context.book.domains(context.own.member_domain)
         )
 
     @cached_property
