@@ -8,7 +8,7 @@ import sys
 
 import pytest
 
-from collective.daemon.network_news import NetworkNews
+from collective.daemon.own_addresses import NetworkNews
 
 IN_A_NETWORK_OF_ITS_OWN = """
 import subprocess

@@ -8,8 +8,7 @@ import ifaddr
 import pytest
 
 from collective.daemon import own_addresses as subject
-from collective.daemon.network_news import NetworkNews
-from collective.daemon.own_addresses import MAX_ADDRESSES, own_addresses, watch_addresses
+from collective.daemon.own_addresses import MAX_ADDRESSES, NetworkNews, own_addresses, watch_addresses
 
 
 @pytest.fixture

@@ -9,9 +9,8 @@ import pytest
 
 from collective.core.errors import Refused
 from collective.daemon.commands import source_removal
-from collective.daemon.commands.local_tree import LocalFile, read_tree
+from collective.daemon.commands.local_tree import LocalFile, judge_own_folders, library_devices, read_tree
 from collective.daemon.commands.many_files import Failures, LeftOut
-from collective.daemon.commands.own_folders import judge_own_folders, library_devices
 from collective.daemon.commands.source_removal import SourceRemoval, check_may_move
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.own_disks import note_disk

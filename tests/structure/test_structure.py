@@ -53,8 +53,8 @@ def test_module_names_say_what_is_inside() -> None:
 
 
 def test_sql_and_fuse_stay_in_their_packages() -> None:
-    """SQL in the catalogue and a bucket's index, pyfuse3 in the mount's adapter, gRPC and DNS in net, mDNS in two
-    modules."""
+    """SQL in the catalogue and a bucket's index, pyfuse3 in the mount's adapter, gRPC and DNS in net, mDNS in one
+    module."""
     for path in MODULES:
         package = path.relative_to(SOURCE).parts[0]
         imported = imports_of(path)
@@ -64,7 +64,7 @@ def test_sql_and_fuse_stay_in_their_packages() -> None:
             assert "pyfuse3" not in imported, path
         if package != "net":
             assert not {name.partition(".")[0] for name in imported} & {"grpc", "dns"}, path
-        if path not in {SOURCE / "daemon" / name for name in ("mdns.py", "home_search.py")}:
+        if path != SOURCE / "daemon" / "mdns.py":
             assert "zeroconf" not in {name.partition(".")[0] for name in imported}, path
 
 

@@ -13,8 +13,8 @@ from collective.cli.join_by_invite import read_code, search
 from collective.cli.printing import confirmed, json_option, print_json, print_result, say, say_lines, wants_json
 from collective.core.errors import Refused
 from collective.core.sizes import format_count
-from collective.daemon.enrolling import enrol
 from collective.daemon.home import Home
+from collective.daemon.joining import enrol
 from collective.daemon.runtime import SystemClock, run
 from collective.identity import ComponentKind, PeerIdentity
 from collective.wire import admission_pb2, control_pb2

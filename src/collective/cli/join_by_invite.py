@@ -24,6 +24,7 @@ from collective.daemon.joining import (
     kept_request,
     meet_the_others,
 )
+from collective.daemon.mdns import find_homes
 from collective.daemon.runtime import SystemClock
 from collective.identity import ensure_private_directory
 from collective.identity.invite_code import InviteKeys, invite_keys, parse_invite_code, split_pasted_code
@@ -104,8 +105,6 @@ def read_code(text: str) -> tuple[InviteKeys, Sequence[str]]:
 
 async def search(*, asks: bool) -> list[str]:
     """Data ports of homes on the own network, else the address that a person knows. Raises: Unreachable."""
-    from collective.daemon.home_search import find_homes  # loads zeroconf, and the coordinator imports this module
-
     if found := [place for home in await find_homes() for place in home.data]:
         return found
     if asks:

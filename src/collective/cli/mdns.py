@@ -12,8 +12,7 @@ import click
 
 from collective.cli.printing import print_json
 from collective.core.observe import Field
-from collective.daemon.home_search import find_homes
-from collective.daemon.mdns import LocalDiscovery
+from collective.daemon.mdns import LocalDiscovery, find_homes
 from collective.daemon.runtime import run
 
 

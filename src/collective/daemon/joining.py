@@ -1,4 +1,5 @@
-"""Joins a federation with a code: turns an empty folder into a home that knows the other members.
+"""Joins with a code: turns an empty folder into a home that knows the other members, or into one more machine of a
+member (`enrol`).
 
     invite shown --yes--> request kept in `joining` --admitted--> a home --others met--> what was granted opens
 
@@ -13,20 +14,37 @@ from collections.abc import Callable, Coroutine, Sequence, Set
 from functools import partial
 from typing import Any
 
+from cryptography import x509
 from google.protobuf.message import DecodeError
 
-from collective.admission.join_by_code import Offer, judge_offer, question_about, read_reply
+from collective.admission.join_by_code import (
+    Offer,
+    judge_offer,
+    question_about,
+    read_reply,
+    request_to_enrol,
+    take_new_key,
+)
 from collective.catalog import Reader, maintenance
 from collective.core.backoff import Backoff
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, Misconfigured, NotFound, Unreachable
 from collective.core.observe import SILENT
+from collective.daemon.config import NodeConfig, NodeSection, save_config
 from collective.daemon.coordinator.context import open_context
 from collective.daemon.coordinator.wiring import CoordinatorServices
 from collective.daemon.founding import admitted_home
 from collective.daemon.home import Home
-from collective.identity import ensure_private_directory, write_private
+from collective.identity import (
+    ComponentKind,
+    PeerIdentity,
+    ensure_private_directory,
+    read_identity,
+    save_certificate,
+    write_private,
+)
 from collective.identity.invite_code import InviteKeys
+from collective.identity.keys import CURRENT_ROOT, FIRST_ROOT
 from collective.net.data.guests import ask_as_guest, ask_first_as_guest
 from collective.net.endpoints import DEFAULT_PORT, join_host_port, parse_host_port
 from collective.net.racing import first_to_succeed
@@ -36,6 +54,7 @@ FORMAT = 1
 MEETING_SECONDS = 30.0
 LOOK_SECONDS = 0.2
 ENTRIES_BYTES, ENTRIES_COUNT = 12 << 10, 8  # of the own feed: one question takes no more
+NODE_LANE = f"0.0.0.0:{DEFAULT_PORT + 2}"  # the coordinator and readers are on other machines
 
 
 async def find_offer(keys: InviteKeys, places: Sequence[str], clock: Clock) -> tuple[Offer, str]:
@@ -48,6 +67,12 @@ async def find_offer(keys: InviteKeys, places: Sequence[str], clock: Clock) -> t
 
     attempts: list[Callable[[], Coroutine[Any, Any, tuple[Offer, str]]]] = [partial(ask, place) for place in places]
     return await first_to_succeed(attempts, dispose=lambda offer: None)
+
+
+async def send_request(place: str, request: admission_pb2.GuestRequest) -> admission_pb2.GuestReply:
+    """Send a request to the home that made the offer. Raises: Unreachable, and what that home refuses with."""
+    answer, _ = await ask_as_guest(*parse_host_port(place, DEFAULT_PORT + 1), request.SerializeToString())
+    return read_reply(answer)
 
 
 def keep_request(home: Home, pending: admission_pb2.PendingJoin) -> None:
@@ -160,3 +185,39 @@ async def meet_the_others(
                 task.cancel()
             await asyncio.gather(*tasks, return_exceptions=True)
             await parts.close()
+
+
+async def enrol(home: Home, keys: InviteKeys, places: Sequence[str], clock: Clock) -> PeerIdentity:
+    """Make this machine a storage node or a client of a member: ask for its certificate and keep it. After an
+    interruption the same code works again.
+
+    Raises: Misconfigured (a home already), Refused, Unreachable.
+    """
+    if home.is_made:
+        raise Misconfigured(f"{home.path} is the home of a member", "choose another one with --home")
+    offer, place = await find_offer(keys, places, clock)
+    ensure_private_directory(home.path)
+    join = request_to_enrol(home.identity, keys, offer)
+    enrolment = (await send_request(place, admission_pb2.GuestRequest(join=join))).enrolment
+    try:
+        certificate = x509.load_der_x509_certificate(enrolment.certificate)
+        authority = x509.load_der_x509_certificate(enrolment.member_ca_certificate)
+        certificate.verify_directly_issued_by(authority)
+        authority.verify_directly_issued_by(offer.root)
+    except Exception as error:
+        raise Corrupt("the certificate in the answer is not this federation's", "try again") from error
+    identity = read_identity(certificate)
+    take_new_key(home.identity, identity.address.local_part)
+    save_certificate(home.identity / FIRST_ROOT, offer.root)
+    save_certificate(home.identity / CURRENT_ROOT, offer.current_root)
+    save_certificate(home.identity / "member-ca.crt", authority)
+    home.save_peers({identity.member_domain: enrolment.coordinator})
+    if identity.kind is ComponentKind.NODE:
+        section = NodeSection(
+            address=str(identity.address), coordinator=f"coord@{identity.member_domain}", lane=NODE_LANE
+        )
+        save_config(home.path / "node.json", NodeConfig(node=section))
+    else:
+        (home.path / "client").write_text(f"{identity.address.local_part}\n")
+    save_certificate(home.identity / f"{identity.address.local_part}.crt", certificate)  # last: now it is enrolled
+    return identity

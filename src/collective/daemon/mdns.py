@@ -1,8 +1,8 @@
-"""mDNS: announces this home in the local network, and looks for other members there.
+"""mDNS: announces this home in the local network, and looks for other members there, or for a home to join.
 
     a member's instance   NAME-HASH._collective._tcp.local.     HASH of the federation's root and the member's domain
       SRV  gRPC port, at NAME-HASH.local. with this machine's addresses
-      TXT  address=coord@alice.media.collective  root=SHA-256 of the root certificate  data connection=PORT
+      TXT  address=coord@alice.media.collective  root=SHA-256 of the root certificate  lane=PORT
 
 Every device on the network can answer: an answer is a hint where to dial, and proves nothing. A flood of packets blocks
 the event loop for 40 ms at most (measured). Source: RFC 6762, RFC 6763.
@@ -22,13 +22,22 @@ from pathlib import Path
 
 import ifaddr
 from blake3 import blake3
-from zeroconf import DNSAddress, DNSQuestionType, DNSService, Error, RecordUpdate, RecordUpdateListener, Zeroconf  # type: ignore[attr-defined]
-from zeroconf.asyncio import AsyncServiceInfo, AsyncZeroconf
+from zeroconf import (  # type: ignore[attr-defined]
+    DNSAddress,
+    DNSQuestionType,
+    DNSService,
+    Error,
+    RecordUpdate,
+    RecordUpdateListener,
+    ServiceStateChange,
+    Zeroconf,
+)
+from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZeroconf
 
 from collective.core.errors import Unreachable
 from collective.core.full_seconds import sleep_about
 from collective.core.observe import Observer
-from collective.daemon.network_news import NetworkNews
+from collective.daemon.own_addresses import NetworkNews
 
 SERVICE = "_collective._tcp.local."
 INSTANCE_CONTEXT = "collective 2026 mdns instance 1"
@@ -43,6 +52,8 @@ RETRY_SECONDS = 10.0  # where there is no multicast, or no network yet
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 Interface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
+SEARCH_SECONDS = 1.5
+MAX_HOMES = 16
 
 
 @dataclass(frozen=True)
@@ -276,3 +287,53 @@ def _interface(address: ifaddr.IP) -> Interface:
 def _means_nothing_elsewhere(address: Address) -> bool:
     """This machine's own, or of one cable in a way that says not which."""
     return address.is_loopback or (address.version == 6 and address.is_link_local)
+
+
+@dataclass(frozen=True)
+class AnnouncedHome:
+    """What an announcement says of a home: member's domain, root's SHA-256 in hex, HOST:PORT for calls and for data."""
+
+    member: str
+    root: str
+    calls: list[str]
+    data: list[str]
+
+
+async def find_homes() -> list[AnnouncedHome]:
+    """The homes that are announced on this network, for a machine that has no key yet. An answer proves nothing."""
+    logging.getLogger("zeroconf").setLevel(logging.CRITICAL)
+    try:
+        zeroconf = AsyncZeroconf()
+    except (OSError, RuntimeError):  # no network that takes multicast
+        return []
+    names: dict[str, None] = {}
+
+    def heard(zeroconf: Zeroconf, service_type: str, name: str, state_change: ServiceStateChange) -> None:
+        if state_change is ServiceStateChange.Added and len(names) < MAX_HOMES:
+            names[name] = None
+
+    try:
+        browser = AsyncServiceBrowser(zeroconf.zeroconf, SERVICE, handlers=[heard])
+        await asyncio.sleep(SEARCH_SECONDS)
+        await browser.async_cancel()
+        found = [AsyncServiceInfo(SERVICE, name) for name in names]
+        await asyncio.gather(*(info.async_request(zeroconf.zeroconf, SEARCH_SECONDS * 1000) for info in found))
+        return [home for info in found if (home := _home(info)) is not None]
+    except (OSError, Error):
+        return []
+    finally:
+        await zeroconf.async_close()
+
+
+def _home(info: AsyncServiceInfo) -> AnnouncedHome | None:
+    texts = {name: (value or b"").decode(errors="replace") for name, value in info.properties.items()}
+    if not texts.get(b"lane", "").isdecimal() or not info.port:
+        return None
+    addresses = [ipaddress.ip_address(text) for text in info.parsed_addresses()]
+    hosts = [f"[{one}]" if one.version == 6 else str(one) for one in addresses if not one.is_link_local]
+    return AnnouncedHome(
+        member=texts.get(b"address", "").partition("@")[2],
+        root=texts.get(b"root", ""),
+        calls=[f"{host}:{info.port}" for host in hosts],
+        data=[f"{host}:{texts[b'lane']}" for host in hosts],
+    )

@@ -1,8 +1,9 @@
-"""The addresses of this machine, each with its type: for homes whose owner configured no endpoint."""
+"""The addresses of this machine, each with its type, for homes whose owner configured none; and when they change."""
 
 from __future__ import annotations
 
 import ipaddress
+import socket
 from collections.abc import Callable
 from contextlib import closing, suppress
 from pathlib import Path
@@ -10,7 +11,6 @@ from pathlib import Path
 import ifaddr
 
 from collective.core.full_seconds import sleep_about
-from collective.daemon.network_news import NetworkNews
 
 LOOK_SECONDS = 10.0
 MAX_ADDRESSES = 8  # each costs a peer the time of a dial while none answers
@@ -19,6 +19,9 @@ TUNNEL = "65534"  # ARPHRD_NONE: an interface without a cable or radio of its ow
 INTERFACES = Path("/sys/class/net")
 
 Address = ipaddress.IPv4Address | ipaddress.IPv6Address
+GROUPS = 0x1 | 0x10 | 0x40 | 0x100 | 0x400  # links, addresses and routes of both families; linux/rtnetlink.h, RTMGRP_*
+MOST_MESSAGES = 64  # read in one look; those that are left are news at the next
+MESSAGE_BYTES = 16  # their headers: what they say is looked up by who asked
 
 
 def own_addresses(host: str) -> list[tuple[str, str]]:
@@ -75,3 +78,37 @@ def _adapter_property(adapter: str, what: str) -> str:
         return (INTERFACES / adapter / what).read_text().strip()
     except OSError:  # it went away this moment
         return ""
+
+
+class NetworkNews:
+    """Tells whether the network changed, without reading all interfaces, addresses and routes. Source: rtnetlink(7).
+
+    Where the kernel reports nothing (no Linux, a sandbox, no free descriptor), every look has news.
+    """
+
+    def __init__(self) -> None:
+        self._socket: socket.socket | None = None
+        try:
+            self._socket = socket.socket(socket.AF_NETLINK, socket.SOCK_RAW | socket.SOCK_NONBLOCK, 0)
+            self._socket.bind((0, GROUPS))
+        except (OSError, AttributeError):
+            self.close()
+
+    def came(self) -> bool:
+        """Whether anything may have changed since the last call, or since this object was made."""
+        if self._socket is None:
+            return True
+        for count in range(MOST_MESSAGES):
+            try:
+                self._socket.recv(MESSAGE_BYTES)
+            except BlockingIOError:
+                return count > 0
+            except OSError:  # ENOBUFS: there was more than the kernel keeps
+                return True
+        return True
+
+    def close(self) -> None:
+        """Every look has news from now on."""
+        if self._socket is not None:
+            self._socket.close()
+            self._socket = None

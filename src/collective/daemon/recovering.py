@@ -13,17 +13,15 @@ from collections.abc import Callable, Sequence
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
-from collective.admission.join_by_code import Offer, read_reply, request_to_recover
+from collective.admission.join_by_code import Offer, request_to_recover
 from collective.admission.key_backup import furnish_again, open_backup
 from collective.core.clock import Clock
 from collective.core.errors import Corrupt, Refused
 from collective.daemon.config import new_config
 from collective.daemon.home import Home
-from collective.daemon.joining import find_offer, place_as_endpoint
+from collective.daemon.joining import find_offer, place_as_endpoint, send_request
 from collective.identity.invite_code import InviteKeys
 from collective.identity.recovery_words import recovery_key
-from collective.net.data.guests import ask_as_guest
-from collective.net.endpoints import DEFAULT_PORT, parse_host_port
 from collective.wire import admission_pb2, feed_pb2
 
 
@@ -55,10 +53,7 @@ async def recover_home(
         raise Refused(
             "these are not the recovery words of this home", "look for a newer list: only the last one counts"
         )
-    host, port = parse_host_port(place, DEFAULT_PORT + 1)
-    question = admission_pb2.GuestRequest(join=request_to_recover(keys, offer)).SerializeToString()
-    answer, _ = await ask_as_guest(host, port, question)
-    recovery = read_reply(answer).recovery
+    recovery = (await send_request(place, admission_pb2.GuestRequest(join=request_to_recover(keys, offer)))).recovery
     backup = open_backup(words_key, recovery.encrypted, terms.member_domain)
     try:
         member_ca = x509.load_der_x509_certificate(recovery.member_ca_certificate)
@@ -67,13 +62,7 @@ async def recover_home(
     with home.being_made() as made_home:
         furnish_again(made_home.identity, backup, (offer.root, offer.current_root), member_ca, clock.wall())
         made_home.save_config(
-            new_config(
-                offer.terms.federation_domain,
-                terms.member_domain,
-                None if endpoints is None else list(endpoints),
-                [offer.server],
-                open_ports=open_ports,
-            )
+            new_config(offer.terms.federation_domain, terms.member_domain, endpoints, [offer.server], open_ports)
         )
         made_home.save_peers({offer.server: [*recovery.endpoints, place_as_endpoint(place)]})
         made_home.note_lost_machine(backup.machine_keys)

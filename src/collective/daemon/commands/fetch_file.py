@@ -9,11 +9,12 @@ import os
 import stat
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from pathlib import Path
-from typing import Protocol
 
 from blake3 import blake3
 
 from collective.catalog import Inline, Node, VersionReference
+from collective.catalog.queries.joined_tree import JoinedTree
+from collective.catalog.queries.past_tree import PastTree
 from collective.core.errors import CollectiveError, Full, Misconfigured
 from collective.daemon.library_client import ReadSide
 from collective.transfer.content.download import VersionSource
@@ -22,15 +23,18 @@ from collective.transfer.version_stream import write_all, write_version
 NAME_BYTES = 255  # the longest name on Linux's file systems
 SET_ID_BITS = stat.S_ISUID | stat.S_ISGID
 STDOUT = 1
+PAGE_NAMES = 1000
+
+FileTree = JoinedTree | PastTree
+"""Where names and contents come from: the library as it is, or as it was."""
 
 
-class FileTree(Protocol):
-    """Where names and contents come from: the library as it is (`ReadSide.reader`), or as it was."""
-
-    def resolve(self, path: bytes, owner: str | None = None) -> Node: ...
-    def list(self, ino: int, after: bytes = b"", limit: int = 1000) -> list[tuple[bytes, Node]]: ...
-    def content(self, node: Node) -> Inline | VersionReference: ...
-    def xattrs(self, ino: int) -> dict[bytes, bytes]: ...
+def children(tree: FileTree, folder: Node) -> Iterator[tuple[bytes, Node]]:
+    """All names in a folder, in order, read page by page."""
+    after = b""
+    while page := tree.list(folder.ino, after, PAGE_NAMES):
+        yield from page
+        after = page[-1][0]
 
 
 async def fetch_file(

@@ -23,6 +23,7 @@ from collective.daemon.commands.fetch_file import (
     SET_ID_BITS,
     FileTree,
     cannot_write,
+    children,
     fetch_file,
     replacing,
     write_to_stdout,
@@ -32,7 +33,6 @@ from collective.daemon.home import Home
 from collective.daemon.library_client import ReadSide, open_read_side
 
 FILES_AT_ONCE = 8  # small files wait for answers and syncs, not for bytes
-PAGE_NAMES = 1000
 
 
 @dataclass
@@ -124,18 +124,15 @@ class _Copy:
         while waiting:
             folder, target = waiting.pop()
             self._folders.append((folder, target))
-            after = b""
-            while page := self._tree.list(folder.ino, after, PAGE_NAMES):
-                after = page[-1][0]
-                for name, child in page:
-                    inside = target / os.fsdecode(name)
-                    if not child.is_directory:
-                        self._take(child, inside)
-                    elif not child.readable:
-                        self._result.left_out.add("left out, because this home may not read it", inside)
-                    else:
-                        _make_folder(inside)
-                        waiting.append((child, inside))
+            for name, child in children(self._tree, folder):
+                inside = target / os.fsdecode(name)
+                if not child.is_directory:
+                    self._take(child, inside)
+                elif not child.readable:
+                    self._result.left_out.add("left out, because this home may not read it", inside)
+                else:
+                    _make_folder(inside)
+                    waiting.append((child, inside))
 
     def _take(self, node: Node, target: Path) -> None:
         """A file or its further name, to be fetched; everything else that is no folder is made at once."""

@@ -20,9 +20,8 @@ from collective.core.clock import Clock
 from collective.core.errors import Conflict, Corrupt, Misconfigured, NotFound, Refused
 from collective.core.layout import INLINE_LIMIT_BYTES
 from collective.daemon.commands.control import new_commit, open_control
-from collective.daemon.commands.local_tree import LocalFile, describe, read_small, read_tree
+from collective.daemon.commands.local_tree import LocalFile, describe, judge_own_folders, read_small, read_tree
 from collective.daemon.commands.many_files import Advance, Failures, LeftOut, Progress, portions
-from collective.daemon.commands.own_folders import judge_own_folders
 from collective.daemon.commands.portion_upload import PortionUpload, open_upload
 from collective.daemon.commands.source_removal import SourceRemoval, check_may_move
 from collective.daemon.coordinator_calls import CoordinatorCalls

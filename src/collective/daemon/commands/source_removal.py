@@ -18,9 +18,8 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 
 from collective.core.errors import Refused
-from collective.daemon.commands.local_tree import LocalFile
+from collective.daemon.commands.local_tree import LocalFile, library_devices, part_of_a_home
 from collective.daemon.commands.many_files import LeftOut
-from collective.daemon.commands.own_folders import library_devices, part_of_a_home
 
 
 class SourceRemoval:

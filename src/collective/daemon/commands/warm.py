@@ -14,13 +14,12 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Full, Misconfigured
 from collective.core.observe import SILENT
 from collective.core.sizes import format_size
-from collective.daemon.commands.fetch_file import stream_file
+from collective.daemon.commands.fetch_file import children, stream_file
 from collective.daemon.commands.many_files import Advance, Failures, LeftOut, Progress
 from collective.daemon.disk_cache import open_disk_cache
 from collective.daemon.home import Home
 from collective.daemon.library_client import ReadSide, open_read_side
 
-PAGE_NAMES = 1000
 KEPT_PART = 4  # all but one part in so many of the cache may be filled: mounts keep the beginnings of other films there
 
 
@@ -109,9 +108,6 @@ def _contents(side: ReadSide, path: bytes, owner: str, result: WarmResult) -> It
         elif node.is_directory and not node.readable:
             result.left_out.add("left out, because this home may not read it", os.fsdecode(name))
         elif node.is_directory:
-            after = b""
-            below = []
-            while page := side.reader.tree.list(node.ino, after, PAGE_NAMES):
-                after = page[-1][0]
-                below += [(name.rstrip(b"/") + b"/" + child_name, child) for child_name, child in page]
+            top = name.rstrip(b"/") + b"/"
+            below = [(top + child_name, child) for child_name, child in children(side.reader.tree, node)]
             waiting += reversed(below)
