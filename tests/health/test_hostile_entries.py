@@ -34,7 +34,6 @@ from collective.cli.datastore import _as_dict, _one_line
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError
 from collective.core.observe import SILENT
-from collective.daemon.coordinator.http_service import HttpService
 from collective.health.history import HealthHistory
 from collective.health.report import StatusService
 from collective.mount.kernel.handlers import Operations
@@ -120,17 +119,15 @@ def told(catalog: Catalog) -> dict[str, object]:
         copies=nothing,
         chunk_repair=nothing,
         own=cast(Any, own),
-        endpoints=tuple,
         relayed_bytes=lambda: 0,
         pledge=lambda: 0,
         returning=cast(Any, SimpleNamespace(document=dict, findings=tuple)),
         loop=lane_pb2.LoopHolds,
         journals=tuple,
-        web=HttpService(SILENT),
+        http_address=str,
         history=HealthHistory(),
         sleepers=frozenset(),
-        settings=tuple,
-        unserved_mounts=dict,
+        process_findings=tuple,
         answer_times=dict,
         outdated=dict,
         words_checked=lambda: None,

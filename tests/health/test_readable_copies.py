@@ -13,7 +13,7 @@ from support.catalogs import TestFederation, put_versions
 from collective.catalog import Catalog, DataStore, datastores, holdings
 from collective.cli.status import _describe_copies
 from collective.gossip import State
-from collective.health.readable_copies import StoreCopies, copy_findings, count_copies, reach_of
+from collective.health.store_safety import StoreCopies, copy_findings, count_copies, reach_of
 from collective.transfer.feeds.gossip_view import PeerState
 from collective.transfer.nodes.directory import NodeRecord
 from collective.wire import feed_pb2

@@ -21,9 +21,9 @@ from collective.cli.status import _authority_line
 from collective.gossip import State
 from collective.health import Finding
 from collective.health.component_findings import slow_findings
+from collective.health.finding import exit_code, summary
 from collective.health.history import DAY_SECONDS, HealthHistory
 from collective.health.store_safety import BACKUP_WITHIN, StoreSafety, assess, safety_findings
-from collective.health.summary import exit_code, summary
 from collective.transfer.feeds.gossip_view import PeerState
 from collective.transfer.peers.answer_times import AnswerTimes
 from collective.wire import feed_pb2

@@ -174,8 +174,8 @@ async def test_a_taken_port_is_told_and_disturbs_nobody(monkeypatch: pytest.Monk
         while not (default.address and named.failed):
             await asyncio.sleep(0.001)
     assert (await ask(default.address, "/healthz"))[0] == 200
-    assert [note.severity for note in default.notes()] == ["note"]
-    assert not list(default.findings())
+    assert [note.severity for note in default.findings()] == ["note"]
+    assert [finding.severity for finding in named.findings()] == ["warning"]
     assert named.address == ""
     assert "another program uses port" in next(named.findings()).message
     for task in tasks:

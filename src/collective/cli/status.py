@@ -22,7 +22,7 @@ from collective.core.address import member_identity
 from collective.core.errors import CollectiveError
 from collective.core.sizes import format_count, format_size
 from collective.daemon.runtime import run
-from collective.health.summary import UNKNOWN, exit_code, summary
+from collective.health.finding import UNKNOWN, exit_code, summary
 from collective.net.endpoints import parse_host_port, reached_from_here
 
 CONFLICTS_SHOWN = 5

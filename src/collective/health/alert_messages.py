@@ -16,7 +16,6 @@ from urllib.parse import urlsplit, urlunsplit
 from collective.core.errors import Misconfigured
 from collective.core.printable import printable
 from collective.health.alerts import Due
-from collective.health.finding import Finding
 
 MOST_BYTES = 3900  # ntfy makes a file of a message beyond 4,096
 MOST_TITLE_CHARACTERS = 120
@@ -104,14 +103,10 @@ def write_webhook(kind: str, url: str, token: str, alert: Alert) -> WebRequest:
         "home": alert.home,
         "title": alert.title,
         "text": alert.text,
-        "new": [_row(finding) for finding in alert.due.new],
-        "over": [_row(finding) for finding in alert.due.over],
+        "new": [asdict(finding) for finding in alert.due.new],
+        "over": [asdict(finding) for finding in alert.due.over],
     }
     return WebRequest(url, document, _bearer(token))
-
-
-def _row(finding: Finding) -> dict[str, Any]:
-    return asdict(finding)
 
 
 def _bearer(token: str) -> dict[str, str]:

@@ -1,4 +1,4 @@
-"""One problem of a home, and its remedy."""
+"""One problem of a home with its remedy, and what a report's problems mean together: verdict, summary, exit code."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from dataclasses import dataclass, fields
 from typing import Any, Self
 
 CHECKING = "copies-checked"  # the kind of a problem that may be none: copies are being compared with the disks
+HEALTHY, DEGRADED, UNAVAILABLE, UNKNOWN = range(4)
 
 
 @dataclass(frozen=True)
@@ -34,3 +35,42 @@ def verdict(findings: Sequence[Finding]) -> str:
     if any(finding.severity == "error" for finding in findings):
         return "HEALTH_ERR"
     return "HEALTH_WARN" if findings else "HEALTH_OK"
+
+
+def exit_code(report: Mapping[str, Any]) -> int:
+    """0 healthy, 1 degraded, 2 files cannot be read now, 3 not known: no coordinator looks, or it is still checking."""
+    if not report.get("running", True):
+        return UNKNOWN
+    kinds = {finding.get("kind") for finding in report["findings"]}
+    if report["available"] is False or "files-lost" in kinds:
+        return UNAVAILABLE
+    if report["available"] is None:
+        return UNKNOWN
+    if kinds - {CHECKING}:
+        return DEGRADED
+    return UNKNOWN if kinds else HEALTHY
+
+
+def summary(report: Mapping[str, Any]) -> str:
+    """Whether everything is safe, in words."""
+    kinds = {finding.get("kind") for finding in report["findings"]}
+    copies = "every file has its copies" if report["healthy"] else "some files lack copies"
+    if CHECKING in kinds:
+        copies = "copies are being checked"
+    match exit_code(report):
+        case 0:
+            return f"Everything can be read, and {copies}."
+        case 1 if "node-down" in kinds:
+            return "A storage node does not answer. What lies on it alone cannot be read now, everything else can."
+        case 1:
+            return f"Everything can be read, and {copies}; something needs your attention."
+        case 2 if "files-lost" in kinds:
+            return "Some files cannot be read whole."
+        case 2:
+            return "Some files can be read again when a home or disk answers that is off now."
+        case 3 if CHECKING in kinds and report["available"] is not None and report.get("running", True):
+            return "The state is not known yet: this home compares the copies that it held with its disks."
+    return (
+        "The state is not known: this home's coordinator is not running, or has neither a storage node nor another"
+        " member that answers."
+    )

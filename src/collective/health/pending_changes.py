@@ -2,10 +2,9 @@
 
 from __future__ import annotations
 
-from collections import Counter
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Any, Protocol
 
 from collective.catalog import Catalog
 from collective.catalog.commit import outbox
@@ -44,7 +43,7 @@ class ChangesReport:
     catalog: Catalog
     journals: Sequence[UnsentJournal] = ()
 
-    def pending(self) -> list[dict[str, object]]:
+    def pending(self) -> list[dict[str, Any]]:
         """Changes of this home that are not settled, by their DataStore's owner and state; then what is held up in the
         journals of mounts."""
         return [*self._staged(), *map(self._in_journal, self._held_up())]
@@ -52,7 +51,7 @@ class ChangesReport:
     def _held_up(self) -> list[UnsentJournal]:
         return [journal for journal in self.journals if journal.reason]
 
-    def _in_journal(self, journal: UnsentJournal) -> dict[str, object]:
+    def _in_journal(self, journal: UnsentJournal) -> dict[str, Any]:
         return {
             "owner": self.catalog.own_domain,
             "state": "unsent",
@@ -64,28 +63,25 @@ class ChangesReport:
             "size_bytes": journal.size_bytes,
         }
 
-    def _staged(self) -> list[dict[str, object]]:
-        counts: Counter[tuple[str, str]] = Counter()
-        reasons: dict[tuple[str, str], str] = {}
-        oldest: dict[tuple[str, str], int] = {}
+    def _staged(self) -> list[dict[str, Any]]:
+        """A row for each owner and state, with the time of its oldest change and the reason of its newest."""
+        rows: dict[tuple[str, str], dict[str, Any]] = {}
         for change in outbox.pending(self.catalog.writer):
-            key = (change.owner, change.state)
-            counts[key] += 1
-            reasons[key] = change.reason or reasons.get(key, "")
-            oldest.setdefault(key, change.since_milliseconds)
-        return [
-            {
-                "owner": owner,
-                "state": state,
-                "changes": count,
-                "since_milliseconds": oldest[owner, state],
-                "reason": reasons[owner, state],
-                "mend": "collective pending",
-            }
-            for (owner, state), count in sorted(counts.items())
-        ]
+            key = change.owner, change.state
+            if key not in rows:
+                rows[key] = {
+                    "owner": change.owner,
+                    "state": change.state,
+                    "changes": 0,
+                    "since_milliseconds": change.since_milliseconds,
+                    "reason": "",
+                    "mend": "collective pending",
+                }
+            rows[key]["changes"] += 1
+            rows[key]["reason"] = change.reason or rows[key]["reason"]
+        return [rows[key] for key in sorted(rows)]
 
-    def conflicts(self) -> list[dict[str, object]]:
+    def conflicts(self) -> list[dict[str, Any]]:
         """What was kept under another name in own DataStores, newest first."""
         return [
             {
@@ -110,17 +106,13 @@ class ChangesReport:
                     f"{row['owner']} refused {row['changes']} changes: {row['reason']}",
                     "collective pending lists them; collective pending --discard --all forgets them",
                     "changes-refused",
-                    str(row["owner"]),
+                    row["owner"],
                 )
-            elif now * 1000 - int(str(row["since_milliseconds"])) > WAITING_SECONDS * 1000:
-                yield self._waiting_finding(row)
-        fresh = [
-            conflict
-            for conflict in list_conflicts(self.catalog.writer, CONFLICTS_LISTED)
-            if now * 1000 - conflict.at_milliseconds < CONFLICT_SECONDS * 1000
-        ]
+            elif now * 1000 - row["since_milliseconds"] > WAITING_SECONDS * 1000:
+                yield self._waiting_finding(row["owner"], row["changes"])
+        fresh = [row for row in self.conflicts() if now * 1000 - row["at_milliseconds"] < CONFLICT_SECONDS * 1000]
         if fresh:
-            kept = self._shown(fresh[0].store_id, fresh[0].kept)
+            kept = fresh[0]["kept"]
             yield Finding(
                 "warning",
                 f"{format_count(len(fresh), 'change')} of the last day met others and got conflict names, the last"
@@ -129,22 +121,12 @@ class ChangesReport:
                 "conflicts",
             )
 
-    def _waiting_finding(self, row: Mapping[str, object]) -> Finding:
-        if row["owner"] == self.catalog.own_domain:
-            return Finding(
-                "warning",
-                f"{row['changes']} changes wait until the database is recovered",
-                "they are signed then; collective pending lists them",
-                "changes-waiting",
-                str(row["owner"]),
-            )
-        return Finding(
-            "warning",
-            f"{row['changes']} changes wait for {row['owner']}",
-            "they are sent when it is reached again; collective pending lists them",
-            "changes-waiting",
-            str(row["owner"]),
-        )
+    def _waiting_finding(self, owner: str, changes: int) -> Finding:
+        what, then = f"for {owner}", "they are sent when it is reached again"
+        if owner == self.catalog.own_domain:
+            what, then = "until the database is recovered", "they are signed then"
+        mend = f"{then}; collective pending lists them"
+        return Finding("warning", f"{changes} changes wait {what}", mend, "changes-waiting", owner)
 
     def _shown(self, store_id: bytes, path: bytes) -> str:
         top = self.catalog.reader.store(store_id).path

@@ -6,7 +6,6 @@ import asyncio
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
-from typing import Protocol
 
 from collective.catalog import Catalog, DataStore
 from collective.catalog.proofs import failed_members
@@ -21,7 +20,6 @@ from collective.health.component_findings import (
     full_member_notes,
     invited_notes,
     lost_file_findings,
-    mount_findings,
     node_findings,
     peer_findings,
     slow_findings,
@@ -36,10 +34,19 @@ from collective.health.key_safety import key_findings, key_notes, keys_document,
 from collective.health.member_findings import access_findings, authority_findings
 from collective.health.pending_changes import ChangesReport, UnsentJournal
 from collective.health.pledges import pledges_document
-from collective.health.readable_copies import Reach, StoreCopies, copy_findings, count_copies, reach_of
 from collective.health.returning_space import ReturningSpace
 from collective.health.rollback_status import returned_rights_findings, unverified_document, unverified_findings
-from collective.health.store_safety import StoreSafety, assess, holds_backups, safety_findings
+from collective.health.store_safety import (
+    Reach,
+    StoreCopies,
+    StoreSafety,
+    assess,
+    copy_findings,
+    count_copies,
+    holds_backups,
+    reach_of,
+    safety_findings,
+)
 from collective.identity import Credentials, PeerIdentity
 from collective.net.methods import Caller
 from collective.transfer.feeds.gossip_view import PeerState
@@ -48,15 +55,6 @@ from collective.transfer.peers.answer_times import PathTimes
 from collective.transfer.replicas.chunk_repair import ChunkRepair
 from collective.transfer.replicas.sender import ReplicaSender
 from collective.wire import control_pb2, feed_pb2, lane_pb2
-
-
-class WebPages(Protocol):
-    """Where metrics and dashboard are served (HOST:PORT, "" nowhere), and what is to be said of that."""
-
-    @property
-    def address(self) -> str: ...
-    def findings(self) -> Iterable[Finding]: ...
-    def notes(self) -> Iterable[Finding]: ...
 
 
 @dataclass(frozen=True)
@@ -87,17 +85,15 @@ class StatusService:
     copies: ReplicaSender
     chunk_repair: ChunkRepair
     own: PeerIdentity
-    endpoints: Callable[[], Iterable[feed_pb2.Endpoint]]
     relayed_bytes: Callable[[], int]
     pledge: Callable[[], int]
     returning: ReturningSpace
     loop: Callable[[], lane_pb2.LoopHolds]
     journals: Callable[[], Sequence[UnsentJournal]]
-    web: WebPages
+    http_address: Callable[[], str]  # HOST:PORT of metrics and dashboard, "" while they are not served
     history: HealthHistory
     sleepers: frozenset[str]  # members and nodes that may be away
-    settings: Callable[[], Iterable[Finding]]  # alerts that do not arrive, a changed configuration
-    unserved_mounts: Callable[[], Mapping[str, int]]  # as `mount_findings` takes them
+    process_findings: Callable[[], Iterable[Finding]]  # about the web server, alerts, the configuration and mounts
     answer_times: Callable[[], Mapping[tuple[str, str], PathTimes]]
     credentials: Credentials
     outdated: Callable[[], Mapping[str, float]]  # as `authority_findings` takes them
@@ -153,7 +149,7 @@ class StatusService:
             "nodes": [self._node(node) for node in nodes],
             "relayed_bytes": self.relayed_bytes(),
             "loop": holds_document(self.loop()),
-            "http": self.web.address,
+            "http": self.http_address(),
             "peers": [self._peer(domain, state, invited) for domain, state in peers.items()],
             "datastores": [self._store(counted, unchecked, left) for counted in stores],
             "pledges": pledges_document(self.catalog.writer, self.pledge()),
@@ -325,10 +321,7 @@ class StatusService:
         yield from hold_findings("the coordinator", self.loop())
         yield from certificate_findings(min(self.credentials.ends().values()) - now)
         yield from self.returning.findings()
-        yield from self.web.findings()
-        yield from self.web.notes()
-        yield from self.settings()
-        yield from mount_findings(self.unserved_mounts())
+        yield from self.process_findings()
 
 
 def _all(each: Iterable[bool | None]) -> bool | None:

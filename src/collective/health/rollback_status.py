@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from typing import Any
 
 from collective.catalog.feeds import rollback_check
 from collective.catalog.feeds.writer import FeedWriter
@@ -13,7 +14,7 @@ from collective.health.finding import Finding
 SHOWN_SECONDS = 7 * 86_400
 
 
-def unverified_document(writer: FeedWriter) -> dict[str, object] | None:
+def unverified_document(writer: FeedWriter) -> dict[str, Any] | None:
     """`feeds` in words, `awaited` member domains, `mend` the command; None when nothing is being recovered."""
     unverified_feeds = writer.unverified_feeds()
     if not unverified_feeds:
@@ -28,15 +29,12 @@ def unverified_document(writer: FeedWriter) -> dict[str, object] | None:
 
 def unverified_findings(writer: FeedWriter) -> Iterator[Finding]:
     """Feeds that are being recovered, and forks."""
-    unverified_feeds = writer.unverified_feeds()
-    if unverified_feeds:
-        feeds = ", ".join(sorted({_feed_in_words(writer, feed_id) for feed_id in unverified_feeds}))
-        reasons = "; ".join(sorted(set(unverified_feeds.values())))
-        mend = rollback_check.mend(writer)
+    if (recovery := unverified_document(writer)) is not None:
+        feeds, reasons = ", ".join(recovery["feeds"]), "; ".join(recovery["reasons"])
         yield Finding(
             "error",
             f"the database is being recovered from the other homes: {feeds} ({reasons}); changes are kept until then",
-            mend,
+            recovery["mend"],
             "old-database",
         )
     for feed_id in writer.forked_feeds():

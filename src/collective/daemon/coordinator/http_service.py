@@ -58,7 +58,8 @@ class HttpService:
         return address
 
     def findings(self) -> Iterator[Finding]:
-        """A problem when nothing is served at the address that the owner chose."""
+        """A warning when nothing is served at the address that the owner chose; a note when another port than the
+        default is used, which is normal where several homes share a machine."""
         if self.failed and not self.address:
             yield Finding(
                 "warning",
@@ -66,10 +67,7 @@ class HttpService:
                 "start the coordinator with --http and another HOST:PORT; this one is tried again meanwhile",
                 "http-port",
             )
-
-    def notes(self) -> Iterator[Finding]:
-        """A note when another port is used, which is normal where several homes share a machine."""
-        if self.failed and self.address:
+        elif self.failed:
             yield Finding(
                 "note",
                 f"metrics and dashboard are at {self.address} until the next start: {self.failed}",
