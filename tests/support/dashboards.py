@@ -9,7 +9,6 @@ from typing import Any
 
 from collective.core.observe import SILENT
 from collective.web import HttpListener, Sources
-from collective.web.sources import DashboardSources
 
 NOW = 1_800_000_000.0
 TB = 10**12
@@ -168,7 +167,7 @@ class Served:
         async def look_at_access() -> dict[str, Any]:
             return self.access
 
-        return Sources(look, lambda: "", DashboardSources(lambda: self.token, look_at_access, lambda: NOW))
+        return Sources(look, lambda: "", lambda: self.token, look_at_access, lambda: NOW)
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[str]:

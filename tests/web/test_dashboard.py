@@ -13,8 +13,7 @@ from aiohttp import ClientResponse, ClientSession, CookieJar
 from support.dashboards import NOW, Served, access, finding, node, peer, report, store
 
 from collective.web.dashboard.speeds import Speeds
-from collective.web.dashboard.view import make_view
-from collective.web.dashboard.words import plain, span
+from collective.web.dashboard.view import make_view, plain, span
 
 HOSTILE = "</script><img src=x onerror=alert(1)>\u202e"
 

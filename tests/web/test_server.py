@@ -16,7 +16,7 @@ from collective.core.errors import Conflict
 from collective.core.observe import SILENT
 from collective.daemon.coordinator.http_service import HttpService
 from collective.net.paths.choice import Path, PathView
-from collective.web import DashboardSources, HttpListener, Sources
+from collective.web import HttpListener, Sources
 from collective.web.server import is_own_name
 
 TOKEN = "the-token-of-the-link"
@@ -57,8 +57,9 @@ class World:
             ("bob.media.collective", PathView(Path("vpn", "100.64.0.7:8001"), False, 0.03, 1, 9.0, False)),
             ("bob.media.collective", PathView(Path("forwarded", "forwarded/calls"), False, None, 0, 0.0)),
         ]
-        dashboard = DashboardSources(token=lambda: TOKEN, access=self.report, now=lambda: 0.0)
-        return Sources(self.report, lambda: self.not_ready, dashboard, paths=lambda: paths)
+        return Sources(
+            self.report, lambda: self.not_ready, lambda: TOKEN, self.report, lambda: 0.0, paths=lambda: paths
+        )
 
 
 @pytest.fixture

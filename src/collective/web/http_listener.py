@@ -11,20 +11,19 @@ import importlib
 import os
 import socket
 from collections.abc import Iterable
-from typing import Protocol
+from typing import TYPE_CHECKING
 
 from collective.core.errors import Conflict, Unreachable
 from collective.core.observe import Observer
 from collective.net.endpoints import join_host_port, parse_host_port
 from collective.web.sources import Sources
 
+if TYPE_CHECKING:
+    from aiohttp.web import AppRunner
+
 DEFAULT_HTTP_PORT = 9090
 DEFAULT_HTTP = f"127.0.0.1:{DEFAULT_HTTP_PORT}"
 WAITING_CONNECTIONS = 64
-
-
-class _Served(Protocol):
-    async def cleanup(self) -> None: ...
 
 
 class HttpListener:
@@ -36,7 +35,7 @@ class HttpListener:
         self._observer = observer
         self._socket: socket.socket | None = None
         self._loading: asyncio.Task[None] | None = None
-        self._served: _Served | None = None
+        self._served: AppRunner | None = None
 
     async def open(self, place: str) -> str:
         """Listen on HOST:PORT (port 0: a free one); where that is. Raises: Conflict (port taken), Unreachable."""

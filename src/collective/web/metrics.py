@@ -27,6 +27,7 @@ from collective.web.sources import Report, Sources
 
 AnswerTimes = Mapping[tuple[str, str], PathTimes]
 Paths = Sequence[tuple[str, PathView]]
+Rows = Iterable[tuple[Sequence[str], object]]  # the labels' values, and the value
 _Family = TypeVar("_Family", GaugeMetricFamily, CounterMetricFamily)
 PLAIN_LABELS = {
     "kind",
@@ -85,7 +86,7 @@ def add_metrics(application: web.Application, sources: Sources) -> None:
     key_without_token = secrets.token_bytes()
 
     async def metrics(request: web.Request) -> web.Response:
-        token = sources.dashboard.token() if sources.dashboard is not None else ""
+        token = sources.token()
         hide_with = b"" if brings_token(request, token) else token.encode() or key_without_token
         figures = await sources.report(), sources.answer_times(), list(sources.paths()), sources.calls()
         registry = CollectorRegistry(auto_describe=False)
@@ -106,11 +107,11 @@ def families(
     yield from _members(report)
     yield _answer_times(times)
     yield from _paths(paths)
-    yield _counter("calls", "Calls answered, by their result", ("method", "code"), dict(calls).items())
+    yield _counter("calls", "Calls answered, by their result", ("method", "code"), calls.items())
     yield from _stores(report)
 
 
-def _fill(family: _Family, rows: Iterable[tuple[Sequence[str], object]]) -> _Family:
+def _fill(family: _Family, rows: Rows) -> _Family:
     """One value for each set of labels: two of the same would make Prometheus refuse the whole answer."""
     for labels, value in {tuple(labels): value for labels, value in rows}.items():
         if isinstance(value, int | float):  # None: not known now
@@ -118,11 +119,11 @@ def _fill(family: _Family, rows: Iterable[tuple[Sequence[str], object]]) -> _Fam
     return family
 
 
-def _gauge(name: str, text: str, labels: Sequence[str], rows: Iterable[tuple[Sequence[str], object]]) -> Metric:
+def _gauge(name: str, text: str, labels: Sequence[str], rows: Rows) -> Metric:
     return _fill(GaugeMetricFamily(f"collective_{name}", text, labels=labels), rows)
 
 
-def _counter(name: str, text: str, labels: Sequence[str], rows: Iterable[tuple[Sequence[str], object]]) -> Metric:
+def _counter(name: str, text: str, labels: Sequence[str], rows: Rows) -> Metric:
     return _fill(CounterMetricFamily(f"collective_{name}", text, labels=labels), rows)
 
 
@@ -158,7 +159,7 @@ def _home(report: Report) -> Iterator[Metric]:
 def _nodes(report: Report) -> Iterator[Metric]:
     nodes = report["nodes"]
 
-    def rows(key: str) -> list[tuple[Sequence[str], object]]:
+    def rows(key: str) -> Rows:
         return [((node["address"],), node.get(key)) for node in nodes]
 
     yield _gauge("node_up", "1 while the storage node answers", ("node",), rows("answers"))
@@ -175,7 +176,7 @@ def _nodes(report: Report) -> Iterator[Metric]:
 def _members(report: Report) -> Iterator[Metric]:
     peers = [peer for peer in report["peers"] if peer["state"] != "invited"]
 
-    def rows(key: str) -> list[tuple[Sequence[str], object]]:
+    def rows(key: str) -> Rows:
         return [((peer["member"],), peer.get(key)) for peer in peers]
 
     yield _gauge("member_up", "1 while the member's home answers", ("member",), rows("connected"))
@@ -183,13 +184,14 @@ def _members(report: Report) -> Iterator[Metric]:
     yield _gauge("member_entries_behind", "Changes that it does not have yet", ("member",), rows("entries_behind"))
     # a member that lacks nothing has a value too: the end of a transfer shows as 0
     left = {row["member"]: row for row in report["transfers"]}
-    for key, name, text in (
-        ("files", "transfer_left_files", "Files that the member still has to get a copy of"),
-        ("left_bytes", "transfer_left_bytes", "Their size"),
-    ):
-        yield _gauge(
-            name, text, ("member",), [((peer["member"],), left.get(peer["member"], {}).get(key, 0)) for peer in peers]
-        )
+
+    def missing(key: str) -> Rows:
+        return [((peer["member"],), left.get(peer["member"], {}).get(key, 0)) for peer in peers]
+
+    yield _gauge(
+        "transfer_left_files", "Files that the member still has to get a copy of", ("member",), missing("files")
+    )
+    yield _gauge("transfer_left_bytes", "Their size", ("member",), missing("left_bytes"))
 
 
 def _answer_times(times: AnswerTimes) -> Metric:
@@ -227,10 +229,10 @@ def _stores(report: Report) -> Iterator[Metric]:
     stores = report["datastores"]
     labels = ("datastore", "owner")
 
-    def rows(key: str) -> list[tuple[Sequence[str], object]]:
+    def rows(key: str) -> Rows:
         return [((store["path"], store["owner"]), store.get(key)) for store in stores]
 
-    def spread(key: str) -> list[tuple[Sequence[str], object]]:
+    def spread(key: str) -> Rows:
         return [
             ((store["path"], store["owner"], name), count)
             for store in stores

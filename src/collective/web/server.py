@@ -1,6 +1,6 @@
 """The web application: who may ask, and which pages there are.
 
-A page lives in a module of its own, which adds its routes to the application here. Every answer goes through
+Metrics and dashboard have modules of their own, which add their routes here. Every answer goes through
 `_guarded`: a browser that was led here by another site's name for this machine (DNS rebinding) is refused.
 """
 
@@ -16,7 +16,6 @@ from aiohttp.typedefs import Handler, Middleware
 from collective.core.errors import CollectiveError, codes_of
 from collective.web.dashboard.pages import add_dashboard
 from collective.web.metrics import add_metrics
-from collective.web.probes import add_probes
 from collective.web.sources import Sources
 
 REQUEST_BYTES = 64 << 10  # nothing large is ever sent here
@@ -27,10 +26,9 @@ HOST_CHARACTERS_SHOWN = 100
 def make_application(sources: Sources, names: Set[str]) -> web.Application:
     """All pages. `names`: as in `HttpListener`, in lower case."""
     application = web.Application(middlewares=[_guarded(names)], client_max_size=REQUEST_BYTES)
-    add_probes(application, sources)
+    _add_probes(application, sources)
     add_metrics(application, sources)
-    if sources.dashboard is not None:
-        add_dashboard(application, sources, sources.dashboard)
+    add_dashboard(application, sources)
     return application
 
 
@@ -81,3 +79,18 @@ def is_own_name(host: str, names: Set[str]) -> bool:
     except ValueError:
         return False
     return True
+
+
+def _add_probes(application: web.Application, sources: Sources) -> None:
+    """For containers, service managers and load balancers. `/healthz`: 200 while the process answers. `/readyz`: 200
+    when it serves its home, else 503 with the reason."""
+
+    async def alive(request: web.Request) -> web.Response:
+        return web.Response(text="ok\n")
+
+    async def ready(request: web.Request) -> web.Response:
+        reason = sources.not_ready()
+        return web.Response(text=f"{reason}\n", status=503) if reason else web.Response(text="ready\n")
+
+    application.router.add_get("/healthz", alive)
+    application.router.add_get("/readyz", ready)

@@ -2,40 +2,53 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from dataclasses import dataclass
 from typing import Any
 
+from collective.core.clock import Clock
 from collective.net.paths.choice import PathView
 from collective.transfer.peers.answer_times import PathTimes
 
 Report = Mapping[str, Any]
 """The status document (`health/report`): the same that `collective status --json` prints."""
-
-
-@dataclass(frozen=True)
-class DashboardSources:
-    """What the dashboard needs beside the report.
-
-    `token` is what the link to it has, "" while there is none. `access` gives invites, grants, how far copies have come
-    (`health/access_document`) and what mounts say of themselves. `now` in seconds since 1970.
-    """
-
-    token: Callable[[], str]
-    access: Callable[[], Awaitable[Mapping[str, Any]]]
-    now: Callable[[], float]
+FRESH_SECONDS = 4.0  # below the 5 s in which a page is brought up to date
 
 
 @dataclass(frozen=True)
 class Sources:
-    """`report` may be asked as often as one likes: who asks within a few seconds gets the same answer.
+    """`report` and `access` may be called as often as one likes, see `SharedReport`.
 
-    `not_ready` is why the coordinator cannot serve its home yet, "" when it can.
+    `not_ready` says why the coordinator cannot serve its home yet, "" when it can. `token` is the secret in the
+    dashboard's link, "" while there is none. `access` gives invites, grants, the progress of copies
+    (`health/access_document`) and what mounts say of themselves.
     """
 
     report: Callable[[], Awaitable[Report]]
     not_ready: Callable[[], str]
-    dashboard: DashboardSources | None = None  # without it there is no page at `/`
+    token: Callable[[], str]
+    access: Callable[[], Awaitable[Report]]
+    now: Callable[[], float]  # seconds since 1970
     answer_times: Callable[[], Mapping[tuple[str, str], PathTimes]] = dict  # by member and kind of path
     paths: Callable[[], Iterable[tuple[str, PathView]]] = tuple  # to each member's coordinator
     calls: Callable[[], Mapping[tuple[str, str], int]] = dict  # answered, by method and result
+
+
+class SharedReport:
+    """Shares one result of `look` among all callers within a few seconds: in a home with millions of files it takes up
+    to a second."""
+
+    def __init__(self, look: Callable[[], Awaitable[Report]], clock: Clock) -> None:
+        self._look = look
+        self._clock = clock
+        self._gate = asyncio.Lock()
+        self._made_at = -FRESH_SECONDS
+        self._report: Report = {}
+
+    async def __call__(self) -> Report:
+        async with self._gate:
+            if not self._report or self._clock.monotonic() - self._made_at >= FRESH_SECONDS:
+                self._report = await self._look()
+                self._made_at = self._clock.monotonic()
+            return self._report

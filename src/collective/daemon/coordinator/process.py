@@ -29,13 +29,12 @@ from collective.daemon.own_addresses import watch_addresses
 from collective.daemon.runtime import ready
 from collective.daemon.service_manager import unit_start_line
 from collective.health.access_document import access_document
-from collective.health.shared_report import SharedReport
 from collective.net.data.guests import GuestService
 from collective.net.data.server import DataServer
 from collective.net.endpoints import NetworkEndpoint, parse_host_port, reached_from_here
 from collective.net.listeners import ports_named_by
 from collective.net.rpc.server import RpcServer
-from collective.web import DashboardSources, Sources
+from collective.web import SharedReport, Sources
 from collective.wire import feed_pb2, lane_pb2
 
 NODE_START_SECONDS = 20.0
@@ -271,16 +270,15 @@ def _sources(parts: CoordinatorServices, server: RpcServer) -> Sources:
         document = await asyncio.to_thread(access_document, context.catalog.reader, context.clock.wall(), sent)
         return {**document, "mounts": context.home.read_mounts()}
 
-    dashboard = DashboardSources(
-        token=lambda: dashboard_token(context.home), access=SharedReport(access, context.clock), now=context.clock.wall
-    )
     return Sources(
         report=SharedReport(parts.status.look, context.clock),
         not_ready=not_ready,
+        token=lambda: dashboard_token(context.home),
+        access=SharedReport(access, context.clock),
+        now=context.clock.wall,
         answer_times=parts.gossip.answer_times.all,
         paths=lambda: [row for row in context.paths.to_members() if row[0] != context.own.member_domain],
         calls=lambda: dict(server.answered),
-        dashboard=dashboard,
     )
 
 

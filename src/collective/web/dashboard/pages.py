@@ -14,7 +14,7 @@ from collective.core.errors import CollectiveError
 from collective.web.dashboard.access import Access
 from collective.web.dashboard.speeds import Speeds
 from collective.web.dashboard.view import View, make_view
-from collective.web.sources import DashboardSources, Sources
+from collective.web.sources import Sources
 
 SECTIONS = ("answer", "transfers", "stores", "homes", "disks", "mounts", "grants", "invites")  # macros of sections.html
 LOOK_SECONDS = 5.0
@@ -32,10 +32,9 @@ HEADERS = {
 class Dashboard:
     """The handlers of one home's dashboard."""
 
-    def __init__(self, sources: Sources, more: DashboardSources) -> None:
+    def __init__(self, sources: Sources) -> None:
         self._sources = sources
-        self._more = more
-        self._access = Access(more.token)
+        self._access = Access(sources.token)
         self._speeds = Speeds()
         self._closing = asyncio.Event()
         self._watchers = 0
@@ -48,7 +47,8 @@ class Dashboard:
     async def page(self, request: web.Request) -> web.Response:
         """The whole page, which needs no script to be read."""
         if "token" in request.query and (welcome := self._access.greet(request)) is not None:
-            return self._with_headers(welcome)
+            welcome.headers.update(HEADERS)
+            return welcome
         if not self._access.is_allowed(request):
             return self._html(self._templates.get_template("stranger.html").render(), 401)
         view = await self._look()
@@ -59,16 +59,14 @@ class Dashboard:
         name = request.match_info["name"]
         if name not in FILES:
             raise web.HTTPNotFound
-        return self._with_headers(web.Response(text=_text(name), content_type=FILES[name], charset="utf-8"))
+        return web.Response(text=_text(name), content_type=FILES[name], charset="utf-8", headers=HEADERS)
 
     async def events(self, request: web.Request) -> web.StreamResponse:
         """Server-sent events: every few seconds the sections that changed."""
         if not self._access.is_allowed(request):
-            return self._with_headers(
-                web.Response(status=401, text="open the link that `collective dashboard` prints\n")
-            )
+            return web.Response(status=401, text="open the link that `collective dashboard` prints\n", headers=HEADERS)
         if self._watchers >= MOST_WATCHERS:
-            return self._with_headers(web.Response(status=503, text="too many pages are open\n"))
+            return web.Response(status=503, text="too many pages are open\n", headers=HEADERS)
         stream = web.StreamResponse(headers={**HEADERS, "Content-Type": "text/event-stream", "X-Accel-Buffering": "no"})
         self._watchers += 1
         try:
@@ -101,29 +99,25 @@ class Dashboard:
         self._closing.set()
 
     async def _look(self) -> View:
-        report, access = await self._sources.report(), await self._more.access()
+        report, access = await self._sources.report(), await self._sources.access()
         speeds = self._speeds.note(access["copies"], asyncio.get_running_loop().time())
-        return make_view(report, access, speeds, self._more.now())
+        return make_view(report, access, speeds, self._sources.now())
 
     def _sections(self, view: View) -> dict[str, Markup]:
         """The parts of the page that change, by the id of their place in it."""
         return {name: getattr(self._macros, name)(view) for name in SECTIONS}
 
     def _html(self, text: str, status: int = 200) -> web.Response:
-        return self._with_headers(web.Response(status=status, text=text, content_type="text/html", charset="utf-8"))
-
-    def _with_headers(self, response: web.Response) -> web.Response:
-        response.headers.update(HEADERS)
-        return response
+        return web.Response(status=status, text=text, content_type="text/html", charset="utf-8", headers=HEADERS)
 
 
 def _text(name: str) -> str:
     return resources.files(__package__).joinpath(name).read_text(encoding="utf-8")
 
 
-def add_dashboard(application: web.Application, sources: Sources, more: DashboardSources) -> None:
+def add_dashboard(application: web.Application, sources: Sources) -> None:
     """`/`, and what belongs to it below `/dashboard/`."""
-    dashboard = Dashboard(sources, more)
+    dashboard = Dashboard(sources)
     application.router.add_get("/", dashboard.page)
     application.router.add_get("/dashboard/events", dashboard.events)
     application.router.add_get("/dashboard/{name}", dashboard.file)
