@@ -12,7 +12,7 @@ from collective.daemon.own_addresses import NetworkNews
 
 IN_A_NETWORK_OF_ITS_OWN = """
 import subprocess
-from collective.daemon.network_news import NetworkNews
+from collective.daemon.own_addresses import NetworkNews
 
 news = NetworkNews()
 seen = [news.came()]

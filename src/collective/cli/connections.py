@@ -12,7 +12,7 @@ from collective.daemon.runtime import SystemClock
 from collective.wire import control_pb2
 
 Paths = list[dict[str, Any]]
-ADDRESSES = ("lan", "direct", "vpn")  # what homes tell of themselves
+ADDRESSES = ("lan", "direct", "vpn")  # the kinds of path that homes publish themselves
 
 
 async def ask_paths(home: HomeFolder, member: str = "") -> dict[str, Paths]:
@@ -38,7 +38,7 @@ def _document(path: control_pb2.MemberPath) -> dict[str, Any]:
 
 
 def path_lines(paths: Paths) -> Iterator[str]:
-    """One for each path, a star marks the one in use. Lines that other homes help with stand there when they work."""
+    """A line for each path; a star marks the one in use. Paths through other homes are listed only while they work."""
     paths = [path for path in paths if path["type"] in ADDRESSES or path["in_use"] or not path["reason"]]
     width = max((len(path["endpoint"]) for path in paths), default=0)
     for path in paths:

@@ -135,7 +135,7 @@ def coordinator(
 
 
 def _start_line(context: click.Context) -> str:
-    """The command with the options that were typed, those left out that are for one start alone."""
+    """The command with the options that were typed, except those that apply to one start only."""
     words = ["coordinator"]
     for parameter in context.command.params:
         name = parameter.name or ""
@@ -161,8 +161,8 @@ def _place(address: str, default_port: int = DEFAULT_PORT) -> str:
 
 
 def _beside(address: str, step: int, given: str) -> str:
-    """HOST:PORT as `given`; what is left out of it is that of `address`, with the port `step` above. A free port, when
-    that of `address` is free too."""
+    """HOST:PORT as `given`. It defaults to the host of `address` and to its port plus `step`, or to port 0 (any free
+    one) where `address` has port 0."""
     host, port = parse_host_port(address)
     port = port + step if port else 0
     return _place(given, port) if given else join_host_port(host, port)

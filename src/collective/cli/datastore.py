@@ -25,6 +25,7 @@ from collective.health.store_safety import BACKUP_WITHIN
 from collective.wire import control_pb2, feed_pb2
 
 FOLDER_SECONDS = 300.0  # a folder with many files becomes a DataStore in a minute
+ADOPT_SECONDS = 3600.0  # a million files
 
 
 strategy_option = click.option(
@@ -43,7 +44,6 @@ overflow_option = click.option(
     default=None,
     help="While less than a tenth of this home's storage is free, the files opened longest ago move to other homes.",
 )
-ADOPT_SECONDS = 3600.0  # a million files
 
 
 @click.group()

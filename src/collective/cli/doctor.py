@@ -70,7 +70,7 @@ async def _look(home: Home) -> list[Check]:
 
 
 def _is_here(node: dict[str, Any]) -> bool:
-    """The carried node is on this machine; another's disk is its own machine's affair."""
+    """Whether it is the coordinator's own node: the disks of the others are on other machines."""
     return str(node["address"]).startswith("node-01@")
 
 

@@ -159,26 +159,25 @@ def join(
         where = "At the home that admits members"
         say(f"Wrote {request_file}. {where}: collective federation bundle {names}")
         return
-    more: dict[str, list[str]] = {}  # what only an invite tells
+    readable: list[str] = []
     confirmed_by = ""
     if bundle_file is not None:
         joined = admitted_home(home, SystemClock(), _read(bundle_file), reachable, open_ports=open_ports)
     else:
         from collective.cli.join_by_invite import join_by_invite  # loads all that a coordinator is made of
 
-        joined, sent, more["readable"] = run(
+        joined, sent, readable = run(
             join_by_invite(home, invite, via, member, reachable, open_ports=open_ports, yes=yes)
         )
         # an attempt that is resumed keeps the options that it began with
         reachable, open_ports = list(sent.endpoints) if sent.endpoints_told else None, sent.open_ports
         confirmed_by = sent.confirmed_by
     if wants_json():
-        print_json(
-            {"federation": joined.federation_domain, "member": joined.member_domain, "home": str(home.path), **more}
-        )
+        document = {"federation": joined.federation_domain, "member": joined.member_domain, "home": str(home.path)}
+        print_json({**document, "readable": readable} if invite else document)
         return
     say(f"This home is {member_identity(joined.member_domain)} of {joined.federation_domain} now.")
-    if readable := more.get("readable"):
+    if readable:
         say(f"It may read {', '.join(readable)}.")
     if confirmed_by:
         say(f"Access begins when {member_identity(confirmed_by)} has confirmed it is you:")
@@ -196,9 +195,9 @@ def _read(path: Path) -> bytes:
 
 
 class NewFile:
-    """A private file for an answer that cannot be had twice: there, with room, before the question is asked.
+    """A private file for a reply that is given only once. It is created, with room, before the request is sent.
 
-    As a context: what was not written when it ends in an error is taken away again.
+    As a context manager it removes the file when the block fails.
     """
 
     ROOM_BYTES = 4 << 20

@@ -88,7 +88,7 @@ async def join_by_invite(
 
 
 def _interrupted(home: Home, keys: InviteKeys, member: str) -> admission_pb2.PendingJoin | None:
-    """The request that was sent with this code before; another name is another request."""
+    """The request that an interrupted attempt sent with this code and this name, if there is one."""
     pending = kept_request(home)
     if pending is None:
         return None
@@ -133,7 +133,7 @@ def _show(offer: Offer) -> None:
 
 
 def _ask_name(offer: Offer, asks: bool) -> str:
-    """What a person calls this home; without one it is called as its machine. Raises: click.UsageError."""
+    """Ask the person for this home's name; in a script it is the host name. Raises: click.UsageError."""
     federation = offer.terms.federation_domain
     if not asks:
         machine = socket.gethostname().partition(".")[0]

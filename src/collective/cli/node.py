@@ -138,7 +138,7 @@ def node(
 
 
 def parse_labels(pairs: Iterable[str]) -> dict[str, str]:
-    """What is no pair is named, and ends no node that has started with it so far."""
+    """Parse KEY=VALUE pairs. A malformed one gets a note and no error, so that a node configured with it starts."""
     found = {}
     for pair in pairs:
         key, equals, value = (part.strip() for part in pair.partition("="))
@@ -152,8 +152,8 @@ def parse_labels(pairs: Iterable[str]) -> dict[str, str]:
 def _with_configuration(
     given: NodeSettings, home: HomeFolder, config_file: Path | None, has_path: bool
 ) -> NodeSettings:
-    """What was not said on the command line: from the file, or as the node was enrolled."""
-    from collective.chunks.placement import label_warnings  # a separate node's alone, both
+    """Fill in what the command line left out: from the file, or as the node was enrolled."""
+    from collective.chunks.placement import label_warnings  # only a separate node needs these
     from collective.daemon.config import config_warnings, load_node_config
 
     enrolled = home.path / "node.json"
@@ -177,7 +177,7 @@ def _with_configuration(
 
 
 def _carried_name(home: HomeFolder) -> str:
-    """The machine whose certificate and key were carried here, where there is one alone; else the usual name."""
+    """The name of the certificate and key that were copied here, if there is just one pair; else the default name."""
     names = {path.stem for path in home.identity.glob("*.key") if path.with_suffix(".crt").exists()}
     return names.pop() if len(names) == 1 else NODE_NAME
 

@@ -52,7 +52,9 @@ def setup() -> None:
     home = current_home()
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
         raise Refused("recovery words are shown to a person only", "type this command in a terminal")
-    if _has_words(home):
+    with closing(_reader(home)) as reader:
+        has_words = key_backup(reader, reader.own_domain) is not None
+    if has_words:
         question = "This home has recovery words. New ones take their place, and the old ones open nothing more. Go on?"
         if not confirmed(question):
             raise Refused("nothing was changed")
@@ -74,7 +76,9 @@ def setup() -> None:
     call(home, admission_pb2.SetRecoveryKeyRequest(words_key=public), admission_pb2.SetRecoveryKeyReply)
     home.note_words_checked(SystemClock().wall())
     say("Done. After a loss a friend types `collective recovery allow NAME`, and you `collective recover`.")
-    if not _others(home):
+    with closing(_reader(home)) as reader:
+        is_alone = all(one.removed or one.domain == reader.own_domain for one in reader.members())
+    if is_alone:
         note("no other home keeps your keys yet: until a friend joins, keep a copy of this home's whole folder")
 
 
@@ -218,13 +222,3 @@ def _reader(home: Home) -> Reader:
     if not home.database.exists():
         raise Misconfigured(f"there is no home with a database at {home.path}", "name it with --home")
     return Reader.open(home.database, home.config().federation.member_domain)
-
-
-def _has_words(home: Home) -> bool:
-    with closing(_reader(home)) as reader:
-        return key_backup(reader, reader.own_domain) is not None
-
-
-def _others(home: Home) -> list[str]:
-    with closing(_reader(home)) as reader:
-        return [one.domain for one in reader.members() if not one.removed and one.domain != reader.own_domain]

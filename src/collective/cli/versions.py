@@ -137,7 +137,7 @@ def pending(discarded: tuple[str, ...], every: bool, more: tuple[str, ...], dry_
 
 
 def _versions_of(home: Home, path: bytes, owner: str) -> list[control_pb2.FileVersion]:
-    """What a file was, newest first."""
+    """The versions of a file, newest first."""
     request = control_pb2.ListVersionsRequest(path=path, owner=owner)
     return list(call(home, request, control_pb2.ListVersionsReply).versions)
 

@@ -268,7 +268,7 @@ class Home(HomeFolder):
     # ------------------------------------------------------------ peers.json
 
     def saved_peers(self) -> dict[str, list[feed_pb2.Endpoint]]:
-        """Endpoints learned earlier. A broken file is an empty book: everything in it is learned again."""
+        """Endpoints learned earlier. Raises: Misconfigured when the file is broken."""
         try:
             document = json.loads((self.path / "peers.json").read_text())
             return {

@@ -147,7 +147,7 @@ async def _ask_first(places: Sequence[str], question: bytes) -> admission_pb2.Gu
 
 
 async def _introduce(home: Home, domain: str, places: Sequence[str]) -> None:
-    """Hand over what this home says of itself to who admitted it: no member can dial it yet, and perhaps never."""
+    """Send this home's first entries to the home that admitted it: no member can dial it yet, and perhaps never."""
     with contextlib.closing(Reader.open(home.database, domain)) as reader:
         feed = next(member.feed_id for member in reader.members() if member.domain == domain)
         entries = reader.entries_after(feed, 0, max_bytes=ENTRIES_BYTES, max_entries=ENTRIES_COUNT)

@@ -17,15 +17,15 @@ MAX_ADDRESSES = 8  # each costs a peer the time of a dial while none answers
 SHARED_ADDRESSES = ipaddress.ip_network("100.64.0.0/10")  # RFC 6598; what Tailscale gives out
 TUNNEL = "65534"  # ARPHRD_NONE: an interface without a cable or radio of its own, as WireGuard has
 INTERFACES = Path("/sys/class/net")
-
-Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 GROUPS = 0x1 | 0x10 | 0x40 | 0x100 | 0x400  # links, addresses and routes of both families; linux/rtnetlink.h, RTMGRP_*
 MOST_MESSAGES = 64  # read in one look; those that are left are news at the next
-MESSAGE_BYTES = 16  # their headers: what they say is looked up by who asked
+MESSAGE_BYTES = 16  # their headers: the caller looks up what changed
+
+Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 
 
 def own_addresses(host: str) -> list[tuple[str, str]]:
-    """(type, address) for who listens on `host`; nothing where that is this machine's alone, or a name.
+    """(type, address) of a server that listens on `host`; nothing where that is loopback or a name.
 
     IPv6 only where there is nothing else: its addresses change by themselves, every day on many machines. Bridges to
     containers and virtual machines are left out, unless the way out leads through them.

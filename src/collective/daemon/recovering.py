@@ -11,7 +11,6 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 
 from cryptography import x509
-from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from collective.admission.join_by_code import Offer, request_to_recover
 from collective.admission.key_backup import furnish_again, open_backup
@@ -46,10 +45,10 @@ async def recover_home(
         raise Refused("this code brings no lost home back", "a friend makes one: collective recovery allow NAME")
 
     def is_right(words: tuple[str, ...]) -> bool:
-        return _public(recovery_key(words)) == terms.words_key
+        return recovery_key(words).public_key().public_bytes_raw() == terms.words_key
 
     words_key = recovery_key(ask_words(offer, is_right))
-    if _public(words_key) != terms.words_key:
+    if words_key.public_key().public_bytes_raw() != terms.words_key:
         raise Refused(
             "these are not the recovery words of this home", "look for a newer list: only the last one counts"
         )
@@ -68,7 +67,3 @@ async def recover_home(
         made_home.note_lost_machine(backup.machine_keys)
         made_home.note_words_checked(clock.wall())
     return terms.member_domain
-
-
-def _public(key: X25519PrivateKey) -> bytes:
-    return key.public_key().public_bytes_raw()

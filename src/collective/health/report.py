@@ -195,7 +195,7 @@ class StatusService:
         return found
 
     def _asleep(self, nodes: Sequence[NodeRecord]) -> frozenset[str]:
-        """Who may be away; this home's copies too, when only such nodes of it are."""
+        """The machines that may be off at times, and this home itself while only such nodes of it are off."""
         silent = {str(node.address) for node in nodes if node.status is None}
         return self.sleepers | ({self.own.member_domain} if silent and silent <= self.sleepers else frozenset())
 

@@ -227,7 +227,7 @@ class _Put:
     # ------------------------------------------------------------ contents
 
     async def _encrypt(self, portion: list[LocalFile]) -> list[_Ready]:
-        """What the commit needs of each; those that cannot be stored are left to the failures."""
+        """Encrypt and upload the files of a portion. Those that cannot be stored are added to the failures."""
         large = [file for file in portion if file.size_bytes > INLINE_LIMIT_BYTES]
         async with AsyncExitStack() as stack:
             upload = None
@@ -352,7 +352,7 @@ class _Put:
     async def _remove_sources(
         self, removal: SourceRemoval, files: list[LocalFile], reply: control_pb2.CommitReply
     ) -> None:
-        """Of what was just committed, as soon as it is held where it was asked for."""
+        """Remove the sources of what was just committed, as soon as it has reached the level that was asked for."""
         if reply.staged:
             removal.keep(files, "its new owner has not taken it yet")
             return

@@ -245,7 +245,7 @@ async def _watch_home(home: HomeFolder, catalog: Catalog) -> None:
 
 
 async def _report_refusals(parts: CoordinatorServices) -> None:
-    """Say it once, to whoever started a machine that all others refuse."""
+    """Log once that all other members refuse this machine, for the person who started it."""
     while not (reasons := parts.refusals()):
         await sleep_about(IDLE_SECONDS)
     for reason in reasons:

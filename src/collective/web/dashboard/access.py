@@ -25,7 +25,7 @@ class Access:
         return bool(token) and _same(brought, _cookie_value(token))
 
     def greet(self, request: web.Request) -> web.Response | None:
-        """For who comes with the right link: the cookie, and the way to the address without the token."""
+        """Give a visitor with the right link the cookie, and redirect to the address without the token."""
         token = self._token()
         if not token or not _same(request.query.get("token", ""), token):
             return None
