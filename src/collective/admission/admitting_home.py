@@ -7,9 +7,12 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from cryptography import x509
+from google.protobuf.message import Message
 
+from collective.catalog import Catalog
 from collective.core.observe import Observer
-from collective.wire import feed_pb2
+from collective.identity import root_hash
+from collective.wire import admission_pb2, feed_pb2
 
 
 @dataclass(frozen=True)
@@ -24,3 +27,25 @@ class AdmittingHome:
     endpoints: Callable[[], Iterable[feed_pb2.Endpoint]]
     observer: Observer
     after_change: Callable[[], None]
+
+    async def publish(self, catalog: Catalog, change: Message) -> None:
+        """Append a change to this home's member feed. Raises: Misconfigured in recovery mode."""
+        await catalog.write(lambda: catalog.writer.publish(change))
+        self.after_change()
+
+    def new_terms(self, catalog: Catalog, lifetime_seconds: int, max_uses: int = 1) -> admission_pb2.InviteTerms:
+        """The terms that every code of this home has; the caller adds what the code is for."""
+        return admission_pb2.InviteTerms(
+            root_hash=root_hash(self.root),
+            federation_domain=self.federation_domain,
+            inviter=catalog.own_domain,
+            expires_milliseconds=int((catalog.clock.wall() + lifetime_seconds) * 1000),
+            max_uses=max_uses,
+        )
+
+    def code_reply(self, code: str, terms: admission_pb2.InviteTerms) -> admission_pb2.CreateInviteReply:
+        """A new code as its command shows it, with the addresses at which it can be redeemed."""
+        places = [endpoint.lane for endpoint in self.endpoints() if endpoint.lane]
+        return admission_pb2.CreateInviteReply(
+            code=code, places=places, expires_milliseconds=terms.expires_milliseconds
+        )

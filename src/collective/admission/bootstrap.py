@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Iterable
+from contextlib import closing
 from pathlib import Path
 
 from cryptography import x509
-from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from collective.admission.member_keys import HomeKeys, furnish, open_home_keys
 from collective.catalog import Catalog, Member, member_feed_id
@@ -17,7 +18,6 @@ from collective.identity import (
     MemberAuthority,
     RootAuthority,
     ensure_private_directory,
-    load_certificate,
     save_certificate,
     save_private_key,
 )
@@ -55,22 +55,13 @@ def admit(writer: str, member_domain: str, ca: x509.Certificate) -> feed_pb2.Roo
     )
 
 
-def first_entries(home_keys: HomeKeys, endpoints: Iterable[feed_pb2.Endpoint]) -> list[feed_pb2.MemberOperation]:
-    """What a member feed begins with: the signing certificate, then the member record."""
-    keys = home_keys.keys
-    return [
-        feed_pb2.MemberOperation(
-            id=operation_id(keys.member_domain),
-            signing_key=feed_pb2.SigningKey(certificate=keys.signing_certificate.public_bytes(Encoding.DER)),
-        ),
-        feed_pb2.MemberOperation(
-            id=operation_id(keys.member_domain),
-            card=feed_pb2.Card(
-                wrapping_key=keys.wrapping_key.public_key().public_bytes(Encoding.Raw, PublicFormat.Raw),
-                endpoints=endpoints,
-            ),
-        ),
-    ]
+def begin_member_feed(catalog: Catalog, endpoints: Iterable[feed_pb2.Endpoint]) -> None:
+    """Write the first entry of a new member's feed: the signing certificate, then the member record."""
+    keys = catalog.writer.own
+    catalog.writer.publish(
+        feed_pb2.SigningKey(certificate=keys.signing_certificate.public_bytes(Encoding.DER)),
+        feed_pb2.Card(wrapping_key=keys.wrapping_key.public_key().public_bytes_raw(), endpoints=endpoints),
+    )
 
 
 def found_federation(
@@ -100,12 +91,9 @@ def found_federation(
     save_certificate(directory / "member-ca.crt", ca)
     save_private_key(directory / "member-ca.key", ca_key)
     home_keys = open_home_keys(directory)
-    catalog = open_catalog(home_keys, load_certificate(directory / "root-ca.crt"))
-    try:
+    with closing(open_catalog(home_keys, root.certificate)) as catalog:
         catalog.writer.append_root([admit(member_domain, member_domain, ca)])
-        catalog.writer.append_member(first_entries(home_keys, endpoints))
+        begin_member_feed(catalog, endpoints)
         for path, strategy, replicas in datastores:
             create_datastore(catalog.writer, path, strategy, replicas, {})
-    finally:
-        catalog.close()
     return home_keys

@@ -15,7 +15,7 @@ from collective.catalog.enrolments import add_enrolment, find_enrolment, use_enr
 from collective.catalog.invites import Invitation
 from collective.core.address import parse_address
 from collective.core.errors import Conflict, Misconfigured, Refused
-from collective.identity import ComponentKind, MemberAuthority, load_certificate, read_identity, root_hash
+from collective.identity import ComponentKind, MemberAuthority, load_certificate, read_identity
 from collective.identity.invite_code import check_join_signature, new_invite
 from collective.identity.renewal import can_renew, member_authority, renew_ended
 from collective.identity.trust import certified_key_hash
@@ -44,21 +44,13 @@ class EnrolmentService:
         name = parse_address(f"{component.name}@{self.catalog.own_domain}").local_part
         if name in ("coord", "signing", "card") or self._is_certified(name):
             raise Conflict(f"{name} is a name of this home already", "choose another name")
-        terms = admission_pb2.InviteTerms(
-            root_hash=root_hash(self.home.root),
-            federation_domain=self.home.federation_domain,
-            inviter=self.catalog.own_domain,
-            expires_milliseconds=int((self.catalog.clock.wall() + LIFETIME_SECONDS) * 1000),
-            max_uses=1,
-            component=admission_pb2.ComponentTerms(name=name, kind=component.kind, capabilities=component.capabilities),
+        terms = self.home.new_terms(self.catalog, LIFETIME_SECONDS)
+        terms.component.CopyFrom(
+            admission_pb2.ComponentTerms(name=name, kind=component.kind, capabilities=component.capabilities)
         )
         code, invite = new_invite(terms)
         await self.catalog.change(add_enrolment, invite, name)
-        return admission_pb2.CreateInviteReply(
-            code=code,
-            places=[endpoint.lane for endpoint in self.home.endpoints() if endpoint.lane],
-            expires_milliseconds=terms.expires_milliseconds,
-        )
+        return self.home.code_reply(code, terms)
 
     def find(self, id_: bytes) -> Invitation | None:
         """The code with that id, when it is one of this home's."""
@@ -82,11 +74,7 @@ class EnrolmentService:
             capabilities=frozenset(component.capabilities) or None,
         )
         self.home.observer.event("machine.enrolled", machine=component.name, kind=component.kind)
-        return admission_pb2.Enrolment(
-            certificate=leaf.public_bytes(Encoding.DER),
-            member_ca_certificate=authority.certificate.public_bytes(Encoding.DER),
-            coordinator=self.home.endpoints(),
-        )
+        return self._enrolment(leaf, authority)
 
     def renew(self, request: admission_pb2.RenewEnded) -> admission_pb2.Enrolment:
         """The next certificate of a machine that was off for too long. Raises: Refused, Misconfigured."""
@@ -97,6 +85,9 @@ class EnrolmentService:
         if self._is_revoked(leaf):
             raise Refused("this machine was revoked", "enrol it anew: collective enroll token")
         self.home.observer.event("certificate.renewed", component=str(read_identity(leaf).address))
+        return self._enrolment(leaf, authority)
+
+    def _enrolment(self, leaf: x509.Certificate, authority: MemberAuthority) -> admission_pb2.Enrolment:
         return admission_pb2.Enrolment(
             certificate=leaf.public_bytes(Encoding.DER),
             member_ca_certificate=authority.certificate.public_bytes(Encoding.DER),
@@ -106,9 +97,7 @@ class EnrolmentService:
     def _is_certified(self, name: str) -> bool:
         """Whether a machine that was certified by hand has that name, and was not revoked."""
         path = self.home.identity_directory / f"{name}.crt"
-        if not path.exists():
-            return False
-        return not self._is_revoked(load_certificate(path))
+        return path.exists() and not self._is_revoked(load_certificate(path))
 
     def _is_revoked(self, certificate: x509.Certificate) -> bool:
         return (self.catalog.own_domain, certified_key_hash(certificate)) in self.catalog.reader.revoked_keys()

@@ -6,12 +6,12 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 
 from collective.admission.admitting_home import AdmittingHome
-from collective.admission.bootstrap import name_is_taken, operation_id
+from collective.admission.bootstrap import name_is_taken
 from collective.catalog import Catalog
 from collective.catalog.invites import Invitation, confirm_member, invites_of, unconfirmed_members, withdraw
 from collective.core.address import member_identity, named_member, parse_address, parse_pattern
 from collective.core.errors import Conflict, Refused
-from collective.identity import check_member_domain, root_hash
+from collective.identity import check_member_domain
 from collective.identity.invite_code import new_invite
 from collective.net.methods import Caller
 from collective.wire import admission_pb2, feed_pb2
@@ -36,20 +36,10 @@ class InviteCommands:
         """A code that admits one home, or a few. It is shown once and kept nowhere."""
         terms = self._terms(request)
         code, invite = new_invite(terms)
-        own_domain = self.catalog.own_domain
-
-        def append() -> None:
-            self.catalog.writer.append_member([feed_pb2.MemberOperation(id=operation_id(own_domain), invite=invite)])
-
-        await self.catalog.write(append)
-        self.home.after_change()
-        places = [endpoint.lane for endpoint in self.home.endpoints() if endpoint.lane]
-        return admission_pb2.CreateInviteReply(
-            code=code,
-            places=places,
-            expires_milliseconds=terms.expires_milliseconds,
-            notes=[*self._reach_notes(), *self._pattern_notes(terms)],
-        )
+        await self.home.publish(self.catalog, invite)
+        reply = self.home.code_reply(code, terms)
+        reply.notes.extend([*self._reach_notes(), *self._pattern_notes(terms)])
+        return reply
 
     async def list(self, caller: Caller, request: admission_pb2.ListInvitesRequest) -> admission_pb2.ListInvitesReply:
         """This home's own, newest first."""
@@ -65,8 +55,7 @@ class InviteCommands:
     ) -> admission_pb2.ConfirmMemberReply:
         """Give a new member the access that its invite names and that waits for this home's yes."""
         domain = named_member(request.member_domain, self.home.federation_domain)
-        written: list[feed_pb2.Grant] = []
-        await self.catalog.write(lambda: written.extend(confirm_member(self.catalog.writer, domain)))
+        written = await self.catalog.write(lambda: confirm_member(self.catalog.writer, domain))
         self.home.after_change()
         return admission_pb2.ConfirmMemberReply(
             grants=[admission_pb2.InviteGrant(path=grant.path, rights=grant.rights) for grant in written]
@@ -100,7 +89,7 @@ class InviteCommands:
             raise Refused("there are no rights to confirm later", "name them: --datastores /media:read")
         if for_domain and uses > 1:
             raise Refused("an invite for one name is good for one home")
-        own = {store.path for store in self.catalog.reader.datastores() if store.owner == self.catalog.own_domain}
+        own = {store.path for store in self.catalog.reader.own_datastores()}
         for grant in request.grants:
             if grant.path not in own:
                 paths = ", ".join(sorted(path.decode(errors="replace") for path in own))
@@ -108,16 +97,10 @@ class InviteCommands:
                     f"{grant.path.decode(errors='replace')} is no DataStore of this home",
                     f"yours are {paths}" if own else "make one: collective datastore create /media",
                 )
-        return admission_pb2.InviteTerms(
-            root_hash=root_hash(self.home.root),
-            federation_domain=self.home.federation_domain,
-            inviter=self.catalog.own_domain,
-            grants=request.grants,
-            expires_milliseconds=int((self.catalog.clock.wall() + lifetime) * 1000),
-            max_uses=uses,
-            for_domain=for_domain,
-            confirm=request.confirm,
-        )
+        terms = self.home.new_terms(self.catalog, lifetime, uses)
+        terms.grants.extend(request.grants)
+        terms.for_domain, terms.confirm = for_domain, request.confirm
+        return terms
 
     def _free_domain(self, name: str) -> str:
         domain = named_member(name, self.home.federation_domain)

@@ -9,6 +9,7 @@ creates the member CA's key too and puts it into the bundle, with a warning: for
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from typing import TypeVar
@@ -26,7 +27,7 @@ from cryptography.hazmat.primitives.serialization import (
 from google.protobuf.message import DecodeError
 
 from collective.admission.admitting_home import AdmittingHome
-from collective.admission.bootstrap import OpenCatalog, admit, first_entries, name_is_taken
+from collective.admission.bootstrap import OpenCatalog, admit, begin_member_feed, name_is_taken
 from collective.admission.member_keys import HomeKeys, furnish, open_home_keys
 from collective.catalog import Catalog
 from collective.core.address import member_identity, named_member, validate_label
@@ -37,7 +38,6 @@ from collective.identity import (
     TrustStore,
     check_member_domain,
     ensure_private_directory,
-    load_certificate,
     load_private_key,
     save_certificate,
     save_private_key,
@@ -143,27 +143,23 @@ class OfflineJoinService:
         `judge` runs in the transaction that admits: it raises, or names what is written with the admission.
         Raises: Refused, Conflict.
         """
-        admitted: list[x509.Certificate] = []
 
-        def admit_or_find() -> None:
+        def admit_or_find() -> x509.Certificate:
             with self.catalog.database.change():
-                for member in self.catalog.reader.members():
-                    if member.domain == domain:
-                        if member.removed or _public(member.ca_certificate) != _public(csr):
-                            raise name_is_taken(member)
-                        admitted.append(member.ca_certificate)
-                        return
+                members = {member.domain: member for member in self.catalog.reader.members()}
+                if (member := members.get(domain)) is not None:
+                    if member.removed or _public(member.ca_certificate) != _public(csr):
+                        raise name_is_taken(member)
+                    return member.ca_certificate
                 operations = judge()
-                check_member_domain(
-                    domain, self.home.federation_domain, [one.domain for one in self.catalog.reader.members()]
-                )
+                check_member_domain(domain, self.home.federation_domain, members)
                 ca = self._root().sign_member(domain, csr, self.catalog.clock.wall())
                 self.catalog.writer.append_root([*operations, admit(self.catalog.own_domain, domain, ca)])
-                admitted.append(ca)
+                return ca
 
-        await self.catalog.write(admit_or_find)
+        admitted = await self.catalog.write(admit_or_find)
         self.home.after_change()
-        return admitted[0]
+        return admitted
 
     def _root(self) -> RootAuthority:
         return RootAuthority.load(self.home.identity_directory)
@@ -201,15 +197,12 @@ def join_with_bundle(
     save_certificate(directory / "member-ca.crt", ca)
     furnish(directory, MemberAuthority(ca, key, root), now)
     home_keys = open_home_keys(directory)
-    catalog = open_catalog(home_keys, load_certificate(directory / "root-ca.crt"))
-    try:
+    with closing(open_catalog(home_keys, root)) as catalog:
         for entry in bundle.root_entries:
             catalog.receiver.receive(entry)
         if bundle.member_domain not in {member.domain for member in catalog.reader.members() if not member.removed}:
             raise Corrupt("the bundle's root feed does not admit the member it is for")
-        catalog.writer.append_member(first_entries(home_keys, endpoints))
-    finally:
-        catalog.close()
+        begin_member_feed(catalog, endpoints)
     return home_keys, bundle
 
 

@@ -14,7 +14,6 @@ from dataclasses import dataclass
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from collective.admission.admitting_home import AdmittingHome
-from collective.admission.bootstrap import operation_id
 from collective.admission.key_backup import backed_up_keys, make_backup
 from collective.admission.offline_join import parse_form, read_csr
 from collective.catalog import Catalog, Member
@@ -23,7 +22,6 @@ from collective.catalog.invites import Invitation
 from collective.catalog.key_backups import key_backup
 from collective.core.address import member_identity, named_member
 from collective.core.errors import Conflict, NotFound, Refused
-from collective.identity import root_hash
 from collective.identity.invite_code import check_join_signature, new_invite
 from collective.net.methods import Caller
 from collective.wire import admission_pb2, feed_pb2
@@ -43,9 +41,8 @@ class RecoveryService:
         self, caller: Caller, request: admission_pb2.SetRecoveryKeyRequest
     ) -> admission_pb2.SetRecoveryKeyReply:
         """Back this home's keys up for whoever has the words of this public key; those before open nothing newer."""
-        own = self.catalog.own_domain
-        backup = make_backup(backed_up_keys(self.home.identity_directory), request.words_key, own)
-        await self._append(feed_pb2.MemberOperation(id=operation_id(own), key_backup=backup))
+        backup = make_backup(backed_up_keys(self.home.identity_directory), request.words_key, self.catalog.own_domain)
+        await self.home.publish(self.catalog, backup)
         return admission_pb2.SetRecoveryKeyReply()
 
     async def allow(
@@ -69,14 +66,8 @@ class RecoveryService:
                 f"the home of {identity} answers, so it is not lost; its owner sees that you were asked",
                 "if it was stolen or is to move to another machine, it has to be switched off first",
             )
-        terms = admission_pb2.InviteTerms(
-            root_hash=root_hash(self.home.root),
-            federation_domain=self.home.federation_domain,
-            inviter=self.catalog.own_domain,
-            expires_milliseconds=int((self.catalog.clock.wall() + LIFETIME_SECONDS) * 1000),
-            max_uses=1,
-            recovery=admission_pb2.RecoveryTerms(member_domain=member.domain, words_key=backup.words_key),
-        )
+        terms = self.home.new_terms(self.catalog, LIFETIME_SECONDS)
+        terms.recovery.CopyFrom(admission_pb2.RecoveryTerms(member_domain=member.domain, words_key=backup.words_key))
         code, invite = new_invite(terms)
 
         def keep() -> None:
@@ -85,11 +76,7 @@ class RecoveryService:
 
         await self.catalog.write(keep)
         await self._notify(member.domain)
-        return admission_pb2.CreateInviteReply(
-            code=code,
-            places=[endpoint.lane for endpoint in self.home.endpoints() if endpoint.lane],
-            expires_milliseconds=terms.expires_milliseconds,
-        )
+        return self.home.code_reply(code, terms)
 
     async def hand_out(
         self, found: Invitation, join: admission_pb2.SignedJoin, arrived: float
@@ -126,13 +113,5 @@ class RecoveryService:
         notice = feed_pb2.RecoveryNotice(
             member_domain=domain, wall_milliseconds=int(self.catalog.clock.wall() * 1000), refused=refused
         )
-        id_ = operation_id(self.catalog.own_domain)
-        await self._append(feed_pb2.MemberOperation(id=id_, recovery_notice=notice))
+        await self.home.publish(self.catalog, notice)
         self.home.observer.event("recovery.refused" if refused else "recovery.allowed", member=domain)
-
-    async def _append(self, operation: feed_pb2.MemberOperation) -> None:
-        def append() -> None:
-            self.catalog.writer.append_member([operation])
-
-        await self.catalog.write(append)
-        self.home.after_change()

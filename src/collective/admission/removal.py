@@ -11,6 +11,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from typing import Protocol
 
+from google.protobuf.message import Message
+
 from collective.admission.admitting_home import AdmittingHome
 from collective.admission.bootstrap import operation_id
 from collective.admission.offline_join import OfflineJoinService
@@ -70,29 +72,24 @@ class RemovalService:
         is_node = self.nodes.is_node(address)
         if request.dry_run:
             return await self.nodes.consequences(address) if is_node else control_pb2.RevokeMachineReply()
-        await self._revoke(request, hash_, address)
+        await self.catalog.write(lambda: self._revoke(request, hash_, address))
+        self.home.after_change()
+        self.home.observer.event("machine.revoked", machine=request.name)
         if is_node:
             await self.nodes.withdraw(address)
         return control_pb2.RevokeMachineReply()
 
-    async def _revoke(self, request: control_pb2.RevokeMachineRequest, hash_: bytes, address: str) -> None:
-        def withdraw() -> None:
-            revocation = feed_pb2.Revocation(public_key_hash=hash_, reason=request.reason)
-            operations = [feed_pb2.MemberOperation(id=operation_id(self.catalog.own_domain), revocation=revocation)]
-            own = next(member for member in self.catalog.reader.members() if member.domain == self.catalog.own_domain)
-            if own.card is not None and any(node.address == address for node in own.card.nodes):
-                card = feed_pb2.Card()
-                card.CopyFrom(own.card)
-                del card.nodes[:]
-                card.nodes.extend(node for node in own.card.nodes if node.address != address)
-                operations.append(feed_pb2.MemberOperation(id=operation_id(self.catalog.own_domain), card=card))
-            with self.catalog.database.change():
-                self.catalog.writer.append_member(operations)
-                forget_enrolment(self.catalog.writer, request.name)
-
-        await self.catalog.write(withdraw)
-        self.home.after_change()
-        self.home.observer.event("machine.revoked", machine=request.name)
+    def _revoke(self, request: control_pb2.RevokeMachineRequest, hash_: bytes, address: str) -> None:
+        changes: list[Message] = [feed_pb2.Revocation(public_key_hash=hash_, reason=request.reason)]
+        card = self.catalog.reader.own_member_record()
+        others = [node for node in card.nodes if node.address != address]
+        if len(others) < len(card.nodes):
+            del card.nodes[:]
+            card.nodes.extend(others)
+            changes.append(card)
+        with self.catalog.database.change():
+            self.catalog.writer.publish(*changes)
+            forget_enrolment(self.catalog.writer, request.name)
 
     def _domain(self, member: str) -> str:
         domain = named_member(member, self.home.federation_domain)

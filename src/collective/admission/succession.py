@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from collective.admission.bootstrap import operation_id
 from collective.admission.invite_commands import InviteCommands
 from collective.core.address import named_member
 from collective.core.errors import Refused
@@ -37,27 +36,19 @@ class SuccessionService:
                 "the federation's root key was in the stolen home: whoever has it can admit members",
                 "found a new federation with your friends, and bring this home's files there",
             )
-        invite = await self.invites.create(
-            caller,
-            admission_pb2.CreateInviteRequest(
-                for_domain=request.successor,
-                lifetime_seconds=INVITE_SECONDS,
-                grants=[
-                    admission_pb2.InviteGrant(path=store.path, rights=EVERY_RIGHT)
-                    for store in catalog.reader.datastores()
-                    if store.owner == own and not store.is_deleted
-                ],
-            ),
+        grants = [
+            admission_pb2.InviteGrant(path=store.path, rights=EVERY_RIGHT)
+            for store in catalog.reader.own_datastores()
+            if not store.is_deleted
+        ]
+        asked = admission_pb2.CreateInviteRequest(
+            for_domain=request.successor, lifetime_seconds=INVITE_SECONDS, grants=grants
         )
+        invite = await self.invites.create(caller, asked)
         notice = feed_pb2.RecoveryNotice(
             member_domain=own,
-            wall_milliseconds=int(self.invites.catalog.clock.wall() * 1000),
+            wall_milliseconds=int(catalog.clock.wall() * 1000),
             successor=named_member(request.successor, self.invites.home.federation_domain),
         )
-
-        def append() -> None:
-            catalog.writer.append_member([feed_pb2.MemberOperation(id=operation_id(own), recovery_notice=notice)])
-
-        await self.invites.catalog.write(append)
-        self.invites.home.after_change()
+        await self.invites.home.publish(catalog, notice)
         return invite

@@ -16,7 +16,7 @@ from dataclasses import dataclass, field
 from shlex import quote
 
 from collective.catalog import store_keys
-from collective.catalog.datastores import begin_feed, check_free, definition_of, grant, operation_id
+from collective.catalog.datastores import begin_feed, check_free, definition_of, grant
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import lose
 from collective.catalog.models import DataStore
@@ -45,7 +45,7 @@ def adopt_datastore(writer: FeedWriter, old: DataStore, path: bytes, now: float)
     with writer.database.change():
         definition = definition_of(writer, new.feed_id)
         definition.adopted_whole = True
-        writer.append_member([feed_pb2.MemberOperation(id=operation_id(writer), datastore=definition)])
+        writer.publish(definition)
         for given in writer.reader.grants(old.feed_id):
             _grant_again(writer, old, new, given, now)
 

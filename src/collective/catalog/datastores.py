@@ -34,10 +34,6 @@ HOSTS_AT_LEAST = 2  # with room for copies or not, so that names survive like by
 MADE_AT = "made_at"  # in a renamed DataStore's metadata: its first path, at which a configuration may still name it
 
 
-def operation_id(writer: FeedWriter) -> feed_pb2.OperationId:
-    return feed_pb2.OperationId(writer=writer.own_domain, random=os.urandom(16))
-
-
 def create_datastore(
     writer: FeedWriter,
     path: bytes,
@@ -93,12 +89,7 @@ def begin_feed(
     check_definition(definition)
     wrapping_key = writer.own.wrapping_key.public_key().public_bytes_raw()
     wrap = store_keys.wrap_for(feed_id, key, writer.own_domain, wrapping_key)
-    writer.append_member(
-        [
-            feed_pb2.MemberOperation(id=operation_id(writer), datastore=definition),
-            feed_pb2.MemberOperation(id=operation_id(writer), key_wrap=wrap),
-        ]
-    )
+    writer.publish(definition, wrap)
     store_keys.keep_key(writer, feed_id, key)
     block = feed_pb2.NumberLease(member_domain=writer.own_domain, first=first_number, count=BLOCK_COUNT)
     writer.append_store(feed_id, start=writer.store_start(), leases=[block])
@@ -134,12 +125,7 @@ def rename_datastore(writer: FeedWriter, path: bytes, new_path: bytes, *, may_mo
             for grant in writer.reader.grants_of(writer.own_domain)
             if path_covers(grant.path, path) and not path_covers(grant.path, new_path)
         ]
-        writer.append_member(
-            [
-                feed_pb2.MemberOperation(id=operation_id(writer), datastore=definition),
-                *(feed_pb2.MemberOperation(id=operation_id(writer), grant=grant) for grant in grants),
-            ]
-        )
+        writer.publish(definition, *grants)
         return writer.reader.store(store.feed_id)
 
 
@@ -244,7 +230,7 @@ def _change_settings(
     change_limits(definition, limits)
     check_definition(definition)
     if definition.SerializeToString(deterministic=True) != before:
-        writer.append_member([feed_pb2.MemberOperation(id=operation_id(writer), datastore=definition)])
+        writer.publish(definition)
     return writer.reader.store(store.feed_id)
 
 
@@ -276,7 +262,7 @@ def grant(
         granted_by=granted_by,
     )
     check_grant(made)
-    writer.append_member([feed_pb2.MemberOperation(id=operation_id(writer), grant=made)])
+    writer.publish(made)
     return next(grant for grant in writer.reader.grants(covered[0].feed_id) if grant.id == made.id)
 
 
@@ -314,9 +300,7 @@ def maintain(writer: FeedWriter, now: float) -> bool:
         if writer.own_is_admitted() and not writer.own_feed_is_unverified():
             wraps = store_keys.missing_wraps(writer, now)
             if wraps:
-                writer.append_member(
-                    [feed_pb2.MemberOperation(id=operation_id(writer), key_wrap=wrap) for wrap in wraps]
-                )
+                writer.publish(*wraps)
                 changed = True
     return changed
 
@@ -337,21 +321,14 @@ def _tend_own(writer: FeedWriter, store: DataStore, now: float) -> bool:
     if list(store.hosts) == hosts and not rotate:
         return False
     definition = definition_of(writer, store.feed_id)
-    del definition.hosts[:]
-    definition.hosts.extend(hosts)
-    operations = []
+    definition.hosts[:] = hosts
+    wraps = []
     if rotate:
         key = os.urandom(KEY_BYTES)
         definition.key_name = store_keys.keep_key(writer, store.feed_id, key)
-        readers = list(store_keys.readers_of(writer, store, now))
-        operations += [
-            feed_pb2.MemberOperation(
-                id=operation_id(writer), key_wrap=store_keys.wrap_for(store.feed_id, key, domain, wrapping_key)
-            )
-            for domain, wrapping_key in readers
-        ]
-    operations.append(feed_pb2.MemberOperation(id=operation_id(writer), datastore=definition))
-    writer.append_member(operations)
+        for domain, wrapping_key in store_keys.readers_of(writer, store, now):
+            wraps.append(store_keys.wrap_for(store.feed_id, key, domain, wrapping_key))
+    writer.publish(*wraps, definition)
     return True
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import os
 from collections.abc import Iterable, Sequence, Set
 
 from collective.catalog.feeds.writer import FeedWriter
@@ -163,8 +162,7 @@ def _state(writer: FeedWriter, store_id: bytes, *, gained: Iterable[bytes] = (),
             followed_seq=head.seq,
         )
         _add_unnamed(writer, holding, head, new, gone)
-        operation_id = feed_pb2.OperationId(writer=writer.own_domain, random=os.urandom(16))
-        writer.append_member([feed_pb2.MemberOperation(id=operation_id, holding=holding)])
+        writer.publish(holding)
     return True
 
 

@@ -14,7 +14,6 @@ from typing import Any
 
 from google.protobuf.message import DecodeError
 
-from collective.catalog.datastores import operation_id
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.queries.reader import Reader
 from collective.core.address import member_identity
@@ -75,8 +74,7 @@ def withdraw(writer: FeedWriter, invite_id: bytes) -> None:
     with writer.database.change():
         if not writer.database.rows("SELECT 1 FROM invites WHERE owner = ? AND id = ?", writer.own_domain, invite_id):
             raise NotFound("this home made no such invite", "`collective federation invite list` shows them")
-        change = feed_pb2.Invite(id=invite_id, withdrawn=True)
-        writer.append_member([feed_pb2.MemberOperation(id=operation_id(writer), invite=change)])
+        writer.publish(feed_pb2.Invite(id=invite_id, withdrawn=True))
 
 
 def check_usable(reader: Reader, found: Invitation, domain: str, arrived_milliseconds: float) -> None:
@@ -156,7 +154,7 @@ def _without_grants(reader: Reader) -> list[tuple[Invitation, str]]:
 def _give(writer: FeedWriter, due: Iterable[tuple[Invitation, str]]) -> list[feed_pb2.Grant]:
     grants = [grant for found, domain in due for grant in _promised(writer, found, domain)]
     if grants:
-        writer.append_member([feed_pb2.MemberOperation(id=operation_id(writer), grant=grant) for grant in grants])
+        writer.publish(*grants)
     return grants
 
 

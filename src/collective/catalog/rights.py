@@ -7,11 +7,11 @@ be passed on: two members could otherwise keep each other's access alive.
 
 from __future__ import annotations
 
+import os
 from collections.abc import Iterable, Sequence
 
-from collective.catalog.datastores import operation_id
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.invites import give_promised
+from collective.catalog.invites import GRANT_ID_BYTES, give_promised
 from collective.catalog.models import DataStore
 from collective.catalog.permissions import Verdict, judge, path_covers
 from collective.core.address import FederatedAddress, member_domain, parse_address, parse_pattern
@@ -45,21 +45,21 @@ def revoke(
                 f"{pattern} was granted nothing like that in {path.decode(errors='replace')}",
                 "`collective datastore show` lists the grants of a DataStore",
             )
-        operations = []
+        changes: list[feed_pb2.Grant | feed_pb2.GrantWithdrawal] = []
         left = [grant for grant in all_grants if grant not in found]
         for grant in found:
-            operations.append(_withdrawal(writer, grant))
+            changes.append(feed_pb2.GrantWithdrawal(grant_id=grant.id))
             kept = [right for right in grant.rights if rights and right not in rights]
             if kept:
                 rest = feed_pb2.Grant()
                 rest.CopyFrom(grant)
-                rest.id = operations[-1].id.random  # fresh
+                rest.id = os.urandom(GRANT_ID_BYTES)
                 rest.rights[:] = kept
-                operations.append(feed_pb2.MemberOperation(id=operation_id(writer), grant=rest))
+                changes.append(rest)
                 left.append(rest)
         if not giver:
             _check_really_lost(writer, left, found, rights, pattern, now)
-        writer.append_member(operations)
+        writer.publish(*changes)
         return found
 
 
@@ -139,7 +139,7 @@ def _withdraw_lapsed_shares(writer: FeedWriter, now: float) -> bool:
 
     Where a giver's own right had an end, what was passed on gets the same one instead: this clock may be wrong.
     """
-    operations = []
+    changes: list[feed_pb2.Grant | feed_pb2.GrantWithdrawal] = []
     grants = writer.reader.grants_of(writer.own_domain)
     ends = {grant.valid_until_milliseconds for grant in grants} - {0}
     for grant in grants:
@@ -148,13 +148,13 @@ def _withdraw_lapsed_shares(writer: FeedWriter, now: float) -> bool:
             continue
         end = max((end for end in ends if _may_pass_on(writer, giver, grant, end / 1000 - 1)), default=0)
         if not end:
-            operations.append(_withdrawal(writer, grant))
+            changes.append(feed_pb2.GrantWithdrawal(grant_id=grant.id))
         elif not 0 < grant.valid_until_milliseconds <= end:
             grant.valid_until_milliseconds = end
-            operations.append(feed_pb2.MemberOperation(id=operation_id(writer), grant=grant))
-    if operations:
-        writer.append_member(operations)
-    return bool(operations)
+            changes.append(grant)
+    if changes:
+        writer.publish(*changes)
+    return bool(changes)
 
 
 def _may_pass_on(writer: FeedWriter, giver: FederatedAddress, grant: feed_pb2.Grant, now: float) -> bool:
@@ -164,11 +164,6 @@ def _may_pass_on(writer: FeedWriter, giver: FederatedAddress, grant: feed_pb2.Gr
         writer.reader.may(giver, right, grant.feed_id, folder or b"", now=now).allowed
         for right in (feed_pb2.SHARE, *grant.rights)
     )
-
-
-def _withdrawal(writer: FeedWriter, grant: feed_pb2.Grant) -> feed_pb2.MemberOperation:
-    withdrawal = feed_pb2.GrantWithdrawal(grant_id=grant.id)
-    return feed_pb2.MemberOperation(id=operation_id(writer), grant_withdrawal=withdrawal)
 
 
 def _shown_path(writer: FeedWriter, grant: feed_pb2.Grant) -> bytes:

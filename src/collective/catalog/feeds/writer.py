@@ -15,6 +15,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
+from google.protobuf.message import Message
 
 from collective.catalog.entries.entry import MAX_OPERATIONS, build_entry, parse_entry, position_of
 from collective.catalog.entries.head_files import FolderHeadKeeper
@@ -36,6 +37,8 @@ from collective.core.observe import SILENT, Observer
 from collective.wire import feed_pb2
 
 ChooseHosts = Callable[[bytes, int, Sequence[str]], Sequence[str]]
+# each kind of message has one field in a member operation
+_MEMBER_FIELDS: dict[object, str] = {one.message_type: one.name for one in feed_pb2.MemberOperation.DESCRIPTOR.fields}
 
 
 @dataclass(frozen=True)
@@ -262,6 +265,18 @@ class FeedWriter:
                 position = self._append(feed_id, self.own.signing_key, body)
         return position
 
+    def publish(self, *changes: Message) -> None:
+        """Append changes (definitions, grants, wraps and so on) to the own member feed, each under a new operation id.
+
+        Raises: Misconfigured in recovery mode.
+        """
+        self.append_member([self._member_operation(change) for change in changes])
+
+    def _member_operation(self, change: Message) -> feed_pb2.MemberOperation:
+        operation = feed_pb2.MemberOperation(id=feed_pb2.OperationId(writer=self.own_domain, random=os.urandom(16)))
+        getattr(operation, _MEMBER_FIELDS[change.DESCRIPTOR]).CopyFrom(change)
+        return operation
+
     def append_store(
         self,
         store_id: bytes,
@@ -321,10 +336,7 @@ class FeedWriter:
                 body = feed_pb2.MemberBody(epoch_start=start)
                 if not previous.seq:
                     certificate = self.own.signing_certificate.public_bytes(Encoding.DER)
-                    body.operations.add(
-                        id=feed_pb2.OperationId(writer=self.own_domain, random=os.urandom(16)),
-                        signing_key=feed_pb2.SigningKey(certificate=certificate),
-                    )
+                    body.operations.append(self._member_operation(feed_pb2.SigningKey(certificate=certificate)))
             else:
                 body = feed_pb2.StorePublic(epoch_start=start)
                 if not previous.seq:
