@@ -73,12 +73,12 @@ def release_replaced(writer: FeedWriter) -> None:
         except NotFound:
             continue
         if writer.reader.could_adopt(heir.owner, old, feed_pb2.DELETE):
-            with writer.database.change() as connection:
-                connection.execute(
-                    "UPDATE versions SET released = 1 WHERE feed_id = ? AND NOT released"
-                    " AND version_id IN (SELECT version_id FROM versions WHERE feed_id = ?)",
-                    (old.feed_id, heir.feed_id),
-                )
+            writer.database.execute(
+                "UPDATE versions SET released = 1 WHERE feed_id = ? AND NOT released"
+                " AND version_id IN (SELECT version_id FROM versions WHERE feed_id = ?)",
+                old.feed_id,
+                heir.feed_id,
+            )
 
 
 def _begun(writer: FeedWriter, old: DataStore) -> DataStore | None:

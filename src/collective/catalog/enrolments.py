@@ -53,8 +53,7 @@ def enrolled_key(reader: Reader, name: str) -> bytes | None:
 
 def forget_enrolment(writer: FeedWriter, name: str) -> None:
     """Let another machine have the name."""
-    with writer.database.change() as connection:
-        connection.execute("DELETE FROM enrolments WHERE name = ?", (name,))
+    writer.database.execute("DELETE FROM enrolments WHERE name = ?", name)
 
 
 def _names_on_record(writer: FeedWriter) -> set[str]:

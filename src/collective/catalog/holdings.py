@@ -44,8 +44,7 @@ _LOST_HERE = (
 
 def put_pages(writer: FeedWriter, names_and_pages: dict[bytes, bytes]) -> None:
     """Keep pages under their names (the caller has checked them)."""
-    with writer.database.change() as connection:
-        connection.executemany("INSERT OR IGNORE INTO pages VALUES (?, ?)", list(names_and_pages.items()))
+    writer.database.execute_many("INSERT OR IGNORE INTO pages VALUES (?, ?)", list(names_and_pages.items()))
 
 
 # ---------------------------------------------------------------- statements
@@ -85,7 +84,7 @@ def restate_holdings(writer: FeedWriter, *, lazily: bool = False, as_first_host:
     if not writer.own_is_admitted() or writer.own_feed_is_unverified():
         return False
     ((epoch,),) = writer.database.rows("SELECT epoch_number FROM feeds WHERE feed_id = ?", writer.own_member_feed())
-    ((compared,),) = writer.database.rows("SELECT value FROM meta WHERE key = 'statements_compared'")
+    compared = writer.database.meta("statements_compared")
     rows = writer.database.rows(
         "SELECT f.feed_id, d.owner = ?1, coalesce(h.followed_seq < f.seq OR h.epoch_number < f.epoch_number, 1)"
         " FROM feeds f JOIN datastores d USING (feed_id) LEFT JOIN holdings h ON h.feed_id = f.feed_id"
@@ -110,8 +109,7 @@ def restate_holdings(writer: FeedWriter, *, lazily: bool = False, as_first_host:
                 if gained or lost or not is_own:
                     stated = _state(writer, store_id, gained=gained, lost=lost) or stated
     if epoch != compared:
-        with writer.database.change() as connection:
-            connection.execute("UPDATE meta SET value = ? WHERE key = 'statements_compared'", (epoch,))
+        writer.database.set_meta("statements_compared", epoch)
     return stated
 
 

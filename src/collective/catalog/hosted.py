@@ -6,12 +6,9 @@ tells others how much room is left.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collective.catalog.feeds.writer import FeedWriter
-    from collective.catalog.models import Member
-    from collective.catalog.queries.reader import Reader
+from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.models import Member
+from collective.catalog.queries.reader import Reader
 
 _KEY = "hosted_bytes"
 STEP = 20  # a member record is written anew when the room on it is wrong by one part in so many …
@@ -26,14 +23,13 @@ def hosted_here(writer: FeedWriter) -> int:
 
 def counted_here(writer: FeedWriter) -> int | None:
     """The last count, with what arrived since."""
-    return writer.database.value("SELECT value FROM meta WHERE key = ?", _KEY)
+    return writer.database.meta(_KEY)
 
 
 def note_counted(writer: FeedWriter, found_bytes: int, before: int | None) -> None:
     """So much was found on the nodes by a count that began when `counted_here` was `before`."""
     arrived_bytes = (counted_here(writer) or 0) - (before or 0)
-    with writer.database.change() as connection:
-        connection.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", (_KEY, found_bytes + arrived_bytes))
+    writer.database.set_meta(_KEY, found_bytes + arrived_bytes)
 
 
 def note_arrived(writer: FeedWriter, size_bytes: int) -> None:

@@ -97,13 +97,11 @@ def check_usable(reader: Reader, found: Invitation, domain: str, arrived_millise
 def note_arrival(writer: FeedWriter, request: bytes, now_milliseconds: int) -> int:
     """When a request to join arrived here first, in milliseconds since 1970; now, if it is the first time."""
     hash_ = sha256(request).digest()
-    with writer.database.change() as connection:
-        connection.execute(
-            "DELETE FROM join_arrivals WHERE milliseconds < ?", (now_milliseconds - ARRIVALS_KEPT_MILLISECONDS,)
-        )
-        connection.execute("INSERT OR IGNORE INTO join_arrivals VALUES (?, ?)", (hash_, now_milliseconds))
-        row = connection.execute("SELECT milliseconds FROM join_arrivals WHERE hash = ?", (hash_,)).fetchone()
-    return int(row[0])
+    database, oldest = writer.database, now_milliseconds - ARRIVALS_KEPT_MILLISECONDS
+    with database.change():
+        database.execute("DELETE FROM join_arrivals WHERE milliseconds < ?", oldest)
+        database.execute("INSERT OR IGNORE INTO join_arrivals VALUES (?, ?)", hash_, now_milliseconds)
+        return database.value("SELECT milliseconds FROM join_arrivals WHERE hash = ?", hash_)
 
 
 def give_promised(writer: FeedWriter) -> bool:

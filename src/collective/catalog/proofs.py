@@ -5,10 +5,11 @@ Nothing here is signed or sent: each owner's home asks for itself, and keeps wha
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Sequence
-from typing import Any, NamedTuple
+from collections.abc import Iterable, Iterator
+from typing import NamedTuple
 
 from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.state.stores import note_change
 
 ROWS_AT_ONCE = 4096
 
@@ -61,7 +62,7 @@ def note_examined(writer: FeedWriter, domain: str, examined: Examined) -> None:
             "INSERT OR REPLACE INTO examined_members VALUES (?, ?, ?)",
             (domain, int(examined.asked_until * 1000), examined.failed),
         )
-        _note_change(connection)
+        note_change(connection)
 
 
 def unproven_copies(writer: FeedWriter, domain: str, after: Version, limit: int) -> list[Unproven]:
@@ -76,7 +77,7 @@ def unproven_copies(writer: FeedWriter, domain: str, after: Version, limit: int)
         *after,
         limit,
     )
-    return [Unproven((store, version), float(at) if at is not None else None) for store, version, at in rows]
+    return [Unproven((store, version), at) for store, version, at in rows]
 
 
 def note_shown(writer: FeedWriter, domain: str, versions: Iterable[Version]) -> None:
@@ -86,7 +87,7 @@ def note_shown(writer: FeedWriter, domain: str, versions: Iterable[Version]) -> 
             "DELETE FROM unproven_copies WHERE domain = ? AND feed_id = ? AND version_id = ?",
             [(domain, *version) for version in versions],
         )
-        _note_change(connection)
+        note_change(connection)
 
 
 def note_missed(writer: FeedWriter, domain: str, missed: Iterable[tuple[Version, float]]) -> None:
@@ -100,7 +101,7 @@ def note_missed(writer: FeedWriter, domain: str, missed: Iterable[tuple[Version,
             )
             if not known.rowcount:
                 connection.execute("INSERT INTO unproven_copies VALUES (?, ?, ?, ?)", (*key, place))
-        _note_change(connection)
+        note_change(connection)
 
 
 def missed_members(writer: FeedWriter, version: Version) -> frozenset[str]:
@@ -118,7 +119,7 @@ def copies_in_order(writer: FeedWriter, domain: str) -> Iterator[tuple[Version, 
     for store in writer.reader.own_datastores():
         after: bytes | None = b""
         while after is not None:
-            rows: Sequence[tuple[Any, ...]] = writer.database.rows(
+            rows = writer.database.rows(
                 "SELECT version_id, size_bytes FROM copies WHERE feed_id = ? AND version_id > ? AND domain = ?"
                 " AND held AND NOT released ORDER BY version_id LIMIT ?",
                 store.feed_id,
@@ -128,8 +129,3 @@ def copies_in_order(writer: FeedWriter, domain: str) -> Iterator[tuple[Version, 
             )
             yield from (((store.feed_id, version), size_bytes) for version, size_bytes in rows)
             after = rows[-1][0] if len(rows) == ROWS_AT_ONCE else None
-
-
-def _note_change(connection: object) -> None:
-    """Wake who waits for copies."""
-    connection.execute("UPDATE meta SET value = value + 1 WHERE key = 'changes'")  # type: ignore[attr-defined]

@@ -439,29 +439,25 @@ class Batch:
 
     def _record(self, id_: feed_pb2.OperationId, kept: Kept) -> None:
         path = self._view.path(kept.parent)
-        with self._writer.database.change() as connection:
-            connection.execute(
-                "INSERT OR REPLACE INTO conflicts (at_ms, feed_id, writer, random, wanted, kept, name, reason)"
-                " VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
-                (
-                    int(self._now * 1000),
-                    self._store.feed_id,
-                    self._domain,
-                    id_.random,
-                    kept.wanted,
-                    path + b"/" + kept.name if path else kept.name,
-                    kept.name,
-                    kept.reason,
-                ),
-            )
+        self._writer.database.execute(
+            "INSERT OR REPLACE INTO conflicts (at_ms, feed_id, writer, random, wanted, kept, name, reason)"
+            " VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
+            int(self._now * 1000),
+            self._store.feed_id,
+            self._domain,
+            id_.random,
+            kept.wanted,
+            path + b"/" + kept.name if path else kept.name,
+            kept.name,
+            kept.reason,
+        )
         self._had_conflicts = True
 
     def _forget_old(self) -> None:
         """Delete the oldest conflict reports, with the redirects that belong to them."""
-        with self._writer.database.change() as connection:
-            connection.execute(
-                "DELETE FROM conflicts WHERE number <= (SELECT max(number) FROM conflicts) - ?", (MAX_CONFLICTS,)
-            )
+        self._writer.database.execute(
+            "DELETE FROM conflicts WHERE number <= (SELECT max(number) FROM conflicts) - ?", MAX_CONFLICTS
+        )
         self._resolver.forget_old_redirects()
 
     def _told_before(self, staged: submit_pb2.StagedOperation) -> Outcome:

@@ -123,31 +123,22 @@ class ConflictResolver:
         return next((number for (number,) in rows if self._view.node(number) is not None), None)
 
     def _add_inode_redirect(self, inode: int, content: bytes, to: int, *, forget: bytes = b"") -> None:
-        with self._feeds.database.change() as connection:
-            key = (self._view.store.feed_id, self._writer, inode)
-            if forget:
-                connection.execute(
-                    "DELETE FROM inode_detours WHERE feed_id = ? AND writer = ? AND inode = ? AND content = ?",
-                    (*key, forget),
-                )
-            connection.execute(
-                "INSERT OR REPLACE INTO inode_detours VALUES (?, ?, ?, ?, ?, ?)",
-                (*key, content, to, int(self._now * 1000)),
-            )
+        database, key = self._feeds.database, (self._view.store.feed_id, self._writer, inode)
+        if forget:
+            statement = "DELETE FROM inode_detours WHERE feed_id = ? AND writer = ? AND inode = ? AND content = ?"
+            database.execute(statement, *key, forget)
+        statement = "INSERT OR REPLACE INTO inode_detours VALUES (?, ?, ?, ?, ?, ?)"
+        database.execute(statement, *key, content, to, int(self._now * 1000))
 
     def _add_name_redirect(self, parent: int, name: bytes, inode: int, to: tuple[int, bytes]) -> None:
-        with self._feeds.database.change() as connection:
-            connection.execute(
-                "INSERT OR REPLACE INTO name_detours VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
-                (self._view.store.feed_id, self._writer, parent, name, inode, *to, int(self._now * 1000)),
-            )
+        row = (self._view.store.feed_id, self._writer, parent, name, inode, *to, int(self._now * 1000))
+        self._feeds.database.execute("INSERT OR REPLACE INTO name_detours VALUES (?, ?, ?, ?, ?, ?, ?, ?)", *row)
 
     def forget_old_redirects(self) -> None:
         """Delete old redirects. A writer that returns after so long gets one more conflict file, and loses nothing."""
         before_ms = int((self._now - REDIRECT_SECONDS) * 1000)
-        with self._feeds.database.change() as connection:
-            for table in ("name_detours", "inode_detours"):
-                connection.execute(f"DELETE FROM {table} WHERE at_ms < ?", (before_ms,))
+        for table in ("name_detours", "inode_detours"):
+            self._feeds.database.execute(f"DELETE FROM {table} WHERE at_ms < ?", before_ms)
 
     # ------------------------------------------------------------ other places
 

@@ -76,8 +76,7 @@ def was_lost(writer: FeedWriter, store: int, number: int) -> bool:
 
 def add_numbers(writer: FeedWriter, store_id: bytes, numbers: range) -> None:
     """Put numbers that were leased to this home in stock."""
-    with writer.database.change() as connection:
-        connection.execute("INSERT INTO number_stock VALUES (?, ?, ?)", (store_id, numbers.start, len(numbers)))
+    writer.database.execute("INSERT INTO number_stock VALUES (?, ?, ?)", store_id, numbers.start, len(numbers))
 
 
 def stock_count(writer: FeedWriter, store_id: bytes) -> int:

@@ -132,8 +132,7 @@ def _enqueue_one(writer: FeedWriter, store_id: bytes, staged: submit_pb2.StagedO
 
 def _note_queued(writer: FeedWriter) -> None:
     """Let every reader look again."""
-    with writer.database.change() as connection:
-        connection.execute("UPDATE meta SET value = value + 1 WHERE key IN ('staged', 'changes')")
+    writer.database.execute("UPDATE meta SET value = value + 1 WHERE key IN ('staged', 'changes')")
 
 
 def stores_with_work(writer: FeedWriter) -> list[bytes]:
@@ -202,15 +201,14 @@ def note_outcomes(writer: FeedWriter, numbers: Sequence[int], outcomes: Sequence
 
 
 def _set_refused(writer: FeedWriter, number: int, operation: feed_pb2.TreeOperation, reason: str) -> None:
-    with writer.database.change() as connection:
-        _set_state(writer, number, REFUSED, reason)
-        if operation.WhichOneof("change") not in _KEEPS_CONTENT:
-            connection.execute("UPDATE staged SET shown = 0 WHERE number = ?", (number,))
+    """Inside a change."""
+    _set_state(writer, number, REFUSED, reason)
+    if operation.WhichOneof("change") not in _KEEPS_CONTENT:
+        writer.database.execute("UPDATE staged SET shown = 0 WHERE number = ?", number)
 
 
 def _set_state(writer: FeedWriter, number: int, state: str, reason: str) -> None:
-    with writer.database.change() as connection:
-        connection.execute("UPDATE staged SET state = ?, reason = ? WHERE number = ?", (state, reason, number))
+    writer.database.execute("UPDATE staged SET state = ?, reason = ? WHERE number = ?", state, reason, number)
 
 
 def send_again(writer: FeedWriter, store_id: bytes) -> int:
@@ -218,10 +216,8 @@ def send_again(writer: FeedWriter, store_id: bytes) -> int:
 
     Sending twice changes nothing, so this may be done whenever the owner comes back.
     """
-    with writer.database.change() as connection:
-        return connection.execute(
-            "UPDATE staged SET state = ? WHERE feed_id = ? AND state = ?", (WAITING, store_id, DONE)
-        ).rowcount
+    statement = "UPDATE staged SET state = ? WHERE feed_id = ? AND state = ?"
+    return writer.database.execute(statement, WAITING, store_id, DONE)
 
 
 def pending(writer: FeedWriter, limit: int = 1000) -> list[Pending]:
@@ -311,12 +307,9 @@ def _is_of_a_gone_file(writer: FeedWriter, store: DataStore, raw: bytes) -> bool
 
 def discard(writer: FeedWriter, numbers: Iterable[int]) -> int:
     """Drop refused changes for good; how many there were. Others than refused ones stay."""
-    with writer.database.change() as connection:
-        dropped = 0
-        for number in numbers:
-            dropped += connection.execute(
-                "DELETE FROM staged WHERE number = ? AND state = ?", (number, REFUSED)
-            ).rowcount
+    with writer.database.change():
+        statement = "DELETE FROM staged WHERE number = ? AND state = ?"
+        dropped = sum(writer.database.execute(statement, number, REFUSED) for number in numbers)
         if dropped:
             _note_queued(writer)
         return dropped

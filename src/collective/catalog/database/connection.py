@@ -20,7 +20,7 @@ import os
 import secrets
 import sqlite3
 import threading
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import Any
@@ -160,6 +160,24 @@ class Database:
             for finish in self.after_commit:
                 finish()
 
+    def execute(self, statement: str, *values: object) -> int:
+        """One statement as a `change`; how many rows it changed."""
+        with self.change() as connection:
+            return connection.execute(statement, values).rowcount
+
+    def execute_many(self, statement: str, rows: Iterable[Sequence[object]]) -> None:
+        """One statement for each row of values, as one `change`."""
+        with self.change() as connection:
+            connection.executemany(statement, rows)
+
+    def meta(self, key: str) -> int | None:
+        """The number that the table `meta` has under a key."""
+        return self.value("SELECT value FROM meta WHERE key = ?", key)
+
+    def set_meta(self, key: str, value: int) -> None:
+        """Keep a number under a key, as a `change`."""
+        self.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", key, value)
+
     def watch(
         self,
         functions: Mapping[str, tuple[int, Callable[..., None]]],
@@ -262,10 +280,11 @@ def database_error(error: sqlite3.Error | OSError, path: Path) -> CollectiveErro
     SQLite says "disk I/O error" of everything but ENOSPC (a spent quota, a disk gone read-only, a bad sector), so
     where it could not write the disk is asked once more, with a file of its own.
     """
-    return _kind_of(error, path, f"the database {path} cannot be used").local()
+    return _kind_of(error, path).local()
 
 
-def _kind_of(error: sqlite3.Error | OSError, path: Path, what: str) -> CollectiveError:
+def _kind_of(error: sqlite3.Error | OSError, path: Path) -> CollectiveError:
+    what = f"the database {path} cannot be used"
     if isinstance(error, OSError):
         return disk_error(error, what)
     code = _code(error)

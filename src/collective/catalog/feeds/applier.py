@@ -83,7 +83,7 @@ class EntryApplier:
         number = self._store_entry(connection, entry, feed, kind, owner)
         self.change_tables(connection, entry, kind, owner, number, is_new=is_new)
         applying.note_stamp(connection, header.lamport)
-        connection.execute("UPDATE meta SET value = value + 1 WHERE key = 'changes'")
+        applying.note_change(connection)
 
     def change_tables(
         self,
@@ -221,7 +221,7 @@ class EntryApplier:
             if size >= shadow_tree.BYTES_PER_SLICE:
                 break
         if done:
-            connection.execute("UPDATE meta SET value = value + 1 WHERE key = 'changes'")
+            applying.note_change(connection)
         return done
 
     def waits_to_be_opened(self, feed_id: bytes) -> bool:

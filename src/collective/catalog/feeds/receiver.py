@@ -21,7 +21,7 @@ from collective.catalog.feeds.rollback import go_back, is_made, unapply
 from collective.catalog.feeds.rollback_check import FOREIGN
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.state.epochs import entry_standing_at, is_folded, keep_abandoned, last_kept_seq
-from collective.catalog.state.stores import epoch_start_of
+from collective.catalog.state.stores import epoch_start_of, note_change
 from collective.core.errors import Conflict
 from collective.wire import feed_pb2
 
@@ -214,5 +214,5 @@ class FeedReceiver:
         with self._database.change() as connection:
             connection.execute("INSERT OR IGNORE INTO forks VALUES (?, ?, ?)", (header.feed_id, header.seq, entry.raw))
             connection.execute("UPDATE feeds SET forked = 1 WHERE feed_id = ?", (header.feed_id,))
-            connection.execute("UPDATE meta SET value = value + 1 WHERE key = 'changes'")
+            note_change(connection)
         self._writer.observer.event("catalog.fork", feed=header.feed_id.hex(), seq=header.seq)

@@ -70,7 +70,7 @@ def unapply(applier: EntryApplier, connection: sqlite3.Connection, feed: Feed, k
         shadow_tree.forget(connection, feed.tree)
         connection.execute("DELETE FROM epochs WHERE feed = ?", (feed.id,))
         connection.execute("DELETE FROM feeds WHERE id = ?", (feed.id,))
-    connection.execute("UPDATE meta SET value = value + 1 WHERE key = 'changes'")
+    applying.note_change(connection)
     applying.note_joined(connection)
     return len(gone)
 

@@ -24,6 +24,7 @@ from typing import TYPE_CHECKING
 from collective.catalog.database.connection import database_error, open_for_reading
 from collective.catalog.entries.chain_rules import FeedState
 from collective.catalog.feeds.contacts import had_no_friends, known_contacts, never_connected
+from collective.catalog.state.stores import note_change
 from collective.core.address import member_identity
 from collective.core.errors import Misconfigured
 from collective.wire import feed_pb2
@@ -101,7 +102,7 @@ def record_unverified(writer: FeedWriter, feed_id: bytes, reason: str) -> None:
         connection.execute("INSERT OR REPLACE INTO doubts VALUES (?, ?)", (feed_id, reason))
         # numbers in stock may have been handed out in what is lost; other owners lease fresh ones meanwhile
         connection.execute("DELETE FROM number_stock")
-        connection.execute("UPDATE meta SET value = value + 1 WHERE key = 'changes'")
+        note_change(connection)
 
 
 def is_returning(database: Path) -> bool:

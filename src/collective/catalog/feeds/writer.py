@@ -205,8 +205,7 @@ class FeedWriter:
         if feed is not None and not self.writes(feed.kind, feed.owner):  # another home signs the root feed now
             self._announced.pop(feed_id, None)
             self._unkept.pop(feed_id, None)
-            with self.database.change() as connection:
-                connection.execute("DELETE FROM doubts WHERE feed_id = ?", (feed_id,))
+            self.database.execute("DELETE FROM doubts WHERE feed_id = ?", feed_id)
             return
         self._announced[feed_id] = feed.head.seq if feed else 0
 

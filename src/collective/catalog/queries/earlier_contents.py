@@ -11,15 +11,13 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Iterator, Set
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
+from collective.catalog.models import DataStore
+from collective.catalog.queries.reader import Reader
 from collective.core.layout import decode_page
 from collective.core.sizes import KIB, MIB
 from collective.wire import feed_pb2
-
-if TYPE_CHECKING:
-    from collective.catalog.models import DataStore
-    from collective.catalog.queries.reader import Reader
 
 COMPARED_BYTES = 64 * KIB  # smaller ones are not compared: they may be many, and matter little
 COMPARED_AT_MOST = 20_000  # files that are there, beside all earlier contents: half a second

@@ -94,7 +94,7 @@ class Reader:
 
     def policy_epoch(self) -> int:
         """Grows when a member lost a right to read; earlier tickets are void."""
-        return self.database.value("SELECT value FROM meta WHERE key = 'policy_epoch'") or 1
+        return self.database.meta("policy_epoch") or 1
 
     # ------------------------------------------------------------ members and DataStores
 

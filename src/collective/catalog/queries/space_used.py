@@ -9,16 +9,14 @@ from __future__ import annotations
 import shlex
 import stat
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
 
+from collective.catalog.database.connection import Database
+from collective.catalog.models import DataStore
 from collective.catalog.queries.earlier_contents import earlier_contents, member_of, small_earlier_bytes
 from collective.catalog.queries.reader import Reader
 from collective.core.address import member_identity
 from collective.core.sizes import format_size
-
-if TYPE_CHECKING:
-    from collective.catalog.database.connection import Database
-    from collective.catalog.models import DataStore
 
 FEW_ENTRIES = 16  # after which earlier contents are counted anew …
 CONTENTS_PER_ENTRY = 100  # … or after one for so many of them: counting 100 takes a millisecond
@@ -78,11 +76,10 @@ def note_overwritten(database: Database, store_id: bytes, sizes: Mapping[int, in
     """Keep how large files were (inode -> bytes) that a member overwrites who did not make them, for when their earlier
     contents are gone."""
     if sizes:
-        with database.change() as connection:
-            connection.executemany(
-                "INSERT OR REPLACE INTO overwritten_sizes VALUES (?, ?, ?)",
-                [(store_id, inode, size) for inode, size in sizes.items()],
-            )
+        database.execute_many(
+            "INSERT OR REPLACE INTO overwritten_sizes VALUES (?, ?, ?)",
+            [(store_id, inode, size) for inode, size in sizes.items()],
+        )
 
 
 def _grown_by_others(reader: Reader, store: DataStore) -> list[tuple[Any, ...]]:

@@ -8,19 +8,15 @@ of them (`FollowReply.keeps_nothing`): what it had was returned, and is signed a
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import TYPE_CHECKING
 
 from collective.catalog.feeds.contacts import never_connected
+from collective.catalog.feeds.writer import FeedWriter
 from collective.wire import feed_pb2
-
-if TYPE_CHECKING:
-    from collective.catalog.feeds.writer import FeedWriter
 
 
 def note_unanswered(writer: FeedWriter, domains: Iterable[str]) -> None:
     """Record the members without whose answers an epoch is opened. Inside a change."""
-    with writer.database.change() as connection:
-        connection.executemany("INSERT OR IGNORE INTO unanswered VALUES (?)", [(domain,) for domain in domains])
+    writer.database.execute_many("INSERT OR IGNORE INTO unanswered VALUES (?)", [(domain,) for domain in domains])
 
 
 def unanswered(writer: FeedWriter) -> list[str]:
@@ -34,8 +30,7 @@ def unanswered(writer: FeedWriter) -> list[str]:
 
 def note_late_answer(writer: FeedWriter, domain: str) -> None:
     """The member no longer has entries that this home lacks."""
-    with writer.database.change() as connection:
-        connection.execute("DELETE FROM unanswered WHERE domain = ?", (domain,))
+    writer.database.execute("DELETE FROM unanswered WHERE domain = ?", domain)
 
 
 def keeps_nothing_of(writer: FeedWriter, domain: str, heads: Mapping[bytes, feed_pb2.Position]) -> bool:

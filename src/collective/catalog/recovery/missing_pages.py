@@ -3,23 +3,18 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    from collective.catalog.feeds.writer import FeedWriter
-    from collective.catalog.queries.reader import Reader
+from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.queries.reader import Reader
 
 
 def want_pages(writer: FeedWriter, wanted: bool = True) -> None:
     """Note that pages may be missing, or that none is any more."""
-    with writer.database.change() as connection:
-        connection.execute("UPDATE meta SET value = ? WHERE key = 'pages_wanted'", (wanted,))
+    writer.database.set_meta("pages_wanted", wanted)
 
 
 def pages_wanted(reader: Reader) -> bool:
     """Whether pages may be missing."""
-    row = reader.database.row("SELECT value FROM meta WHERE key = 'pages_wanted'")
-    return bool(row and row[0])
+    return bool(reader.database.meta("pages_wanted"))
 
 
 def missing_pages(reader: Reader, store_id: bytes, version_id: bytes) -> list[bytes]:

@@ -3,18 +3,15 @@
 from __future__ import annotations
 
 import os
-from typing import TYPE_CHECKING
 
 from collective.catalog.entries.chain_rules import FeedState
 from collective.catalog.feeds.contacts import begin_contacts
 from collective.catalog.feeds.rollback_check import ALL_FEEDS, awaited, excused, lists_no_others, not_responded
+from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.recovery.late_answers import note_unanswered
 from collective.catalog.recovery.missing_pages import want_pages
 from collective.catalog.recovery.returned_rights import note_returned_rights
 from collective.wire import feed_pb2
-
-if TYPE_CHECKING:
-    from collective.catalog.feeds.writer import FeedWriter
 
 
 def open_epochs(writer: FeedWriter) -> bool:

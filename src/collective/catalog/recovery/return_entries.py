@@ -8,12 +8,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
+from collective.catalog.feeds.writer import FeedWriter
 from collective.core.sizes import MIB
-
-if TYPE_CHECKING:
-    from collective.catalog.feeds.writer import FeedWriter
 
 MAX_PARCEL_BYTES = MIB  # beside one entry, which may be as large
 MAX_PARCEL_ENTRIES = 256
@@ -69,8 +67,7 @@ def _superseded_of(owner: str, feed_id: bytes, epoch: int, rows: Sequence[tuple[
 
 def note_returned(writer: FeedWriter, superseded: SupersededEntries) -> None:
     """The owner has stored them durably."""
-    with writer.database.change() as connection:
-        connection.executemany(
-            "UPDATE abandoned SET handed_epoch = ? WHERE feed_id = ? AND hash = ?",
-            [(superseded.epoch_number, superseded.feed_id, hash_) for hash_ in superseded.hashes],
-        )
+    writer.database.execute_many(
+        "UPDATE abandoned SET handed_epoch = ? WHERE feed_id = ? AND hash = ?",
+        [(superseded.epoch_number, superseded.feed_id, hash_) for hash_ in superseded.hashes],
+    )

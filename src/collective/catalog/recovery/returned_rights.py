@@ -7,13 +7,9 @@ would lock out all others after every loss, so the owner is asked to look at the
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from collective.catalog.entries.chain_rules import FeedState
+from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.queries.reader import Reader
-
-if TYPE_CHECKING:
-    from collective.catalog.feeds.writer import FeedWriter
 
 ENOUGH_MEMBERS = 2  # every change of rights goes to all members: that two lack the same one is unlikely
 
@@ -27,14 +23,11 @@ def note_returned_rights(writer: FeedWriter) -> None:
         is_whole = (kept.epoch_number, kept.seq) <= (head.epoch_number, head.seq)
     else:
         is_whole = len(writer.member_responses.answered) >= ENOUGH_MEMBERS
-    if is_whole:
-        return
-    with writer.database.change() as connection:
-        now = int(writer.clock.wall())
-        connection.execute("INSERT OR REPLACE INTO meta VALUES ('rights_returned', ?)", (now,))
+    if not is_whole:
+        writer.database.set_meta("rights_returned", int(writer.clock.wall()))
 
 
 def rights_returned_at(reader: Reader) -> int | None:
     """When rights were had back that may not be the last ones, in seconds since 1970; None when there are none."""
-    row = reader.database.row("SELECT value FROM meta WHERE key = 'rights_returned'")
-    return row[0] if row is not None and reader.grants_of(reader.own_domain) else None
+    returned_at = reader.database.meta("rights_returned")
+    return returned_at if returned_at is not None and reader.grants_of(reader.own_domain) else None

@@ -9,19 +9,16 @@ What the others had signed meanwhile comes back as superseded entries, and is si
 from __future__ import annotations
 
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from collective.catalog.entries.entry import parse_entry
+from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.recovery.new_epochs import open_epoch
 from collective.catalog.state.stores import parse_body
 from collective.core.errors import Misconfigured, NotFound, Refused
 from collective.identity import unwrap_key, wrap_key
 from collective.wire import feed_pb2
-
-if TYPE_CHECKING:
-    from collective.catalog.feeds.writer import FeedWriter
 
 KEY_NAME = b"root"
 

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from collective.catalog.feeds.rollback_check import mend
+from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.recovery.late_answers import unanswered
 from collective.catalog.retention.running_time import DAY_SECONDS, running_seconds
-
-if TYPE_CHECKING:
-    from collective.catalog.feeds.writer import FeedWriter
 
 
 def deletion_waits_for(writer: FeedWriter) -> list[str]:
@@ -36,11 +34,10 @@ def chains(writer: FeedWriter) -> frozenset[tuple[Any, ...]]:
 
 def is_round_due(writer: FeedWriter) -> bool:
     """Whether this home ran for a day since it last compared its nodes with what is needed."""
-    row = writer.database.row("SELECT value FROM meta WHERE key = 'deletion_round'")
-    return row is None or running_seconds(writer) - row[0] >= DAY_SECONDS
+    last = writer.database.meta("deletion_round")
+    return last is None or running_seconds(writer) - last >= DAY_SECONDS
 
 
 def note_round(writer: FeedWriter) -> None:
     """It did just now."""
-    with writer.database.change() as connection:
-        connection.execute("UPDATE meta SET value = ? WHERE key = 'deletion_round'", (running_seconds(writer),))
+    writer.database.set_meta("deletion_round", running_seconds(writer))

@@ -16,17 +16,15 @@ from __future__ import annotations
 
 from collections.abc import Container, Iterator, Set
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
 
 from collective.catalog.entries.entry import parse_entry
+from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.retention.surplus_copies import Version, is_surplus_here
 from collective.catalog.state.stores import parse_store_public
 from collective.core.errors import NotFound
 from collective.core.layout import ids_in_page
 from collective.wire import feed_pb2, submit_pb2
-
-if TYPE_CHECKING:
-    from collective.catalog.feeds.writer import FeedWriter
 
 VERSIONS_AT_ONCE = 512  # some 10 ms between two rests
 RELEASED_PER_ROUND = 100_000  # whose lists are in memory; the others come when these are done

@@ -9,15 +9,13 @@ A file counts as opened when programs read it through this home's mounts, or whe
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
+from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.models import DataStore
 from collective.catalog.retention.pins import is_pinned
 from collective.core.sizes import MIB
 from collective.wire import feed_pb2
-
-if TYPE_CHECKING:
-    from collective.catalog.feeds.writer import FeedWriter
-    from collective.catalog.models import DataStore
 
 OVERFLOW = "overflow"  # in a DataStore's metadata: "yes"
 LEAST_BYTES = MIB  # smaller ones give little room, and are what media servers look at most

@@ -6,14 +6,12 @@ not placed, so their owner makes no fewer elsewhere.
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
+from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.models import DataStore, Node
 from collective.catalog.retention.popular import POPULAR
 from collective.catalog.tree.operations import ROOT_NUMBER
-
-if TYPE_CHECKING:
-    from collective.catalog.feeds.writer import FeedWriter
-    from collective.catalog.models import DataStore, Node
 
 _KEY = "pin "  # then the store's number and the inode's, in `meta`
 _CONTENTS_BELOW = (
@@ -34,14 +32,12 @@ class Pinned(NamedTuple):
 
 def pin(writer: FeedWriter, node: Node) -> None:
     """Keep a file, or all that is and comes below a folder. May be repeated."""
-    with writer.database.change() as connection:
-        connection.execute("INSERT OR REPLACE INTO meta VALUES (?, 1)", (_key(writer, node),))
+    writer.database.set_meta(_key(writer, node), 1)
 
 
 def unpin(writer: FeedWriter, node: Node) -> bool:
     """Keep it no longer for this reason; False when it had no pin itself."""
-    with writer.database.change() as connection:
-        return connection.execute("DELETE FROM meta WHERE key = ?", (_key(writer, node),)).rowcount > 0
+    return writer.database.execute("DELETE FROM meta WHERE key = ?", _key(writer, node)) > 0
 
 
 def _key(writer: FeedWriter, node: Node) -> str:

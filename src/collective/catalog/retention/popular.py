@@ -10,13 +10,11 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from sqlite3 import Connection
+from typing import NamedTuple
 
-if TYPE_CHECKING:
-    from sqlite3 import Connection
-
-    from collective.catalog.feeds.writer import FeedWriter
-    from collective.catalog.models import DataStore
+from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.models import DataStore
 
 FREE_PART = 5  # one part in so many of the nodes' room stays free of popular copies
 PAUSE_SECONDS = 6 * 3600  # a film that ends after midnight was not watched on two days
@@ -145,5 +143,4 @@ def forget_other_stores(writer: FeedWriter, stores: Collection[int]) -> None:
 
 def _forget(writer: FeedWriter, keys: Sequence[str]) -> None:
     if keys:
-        with writer.database.change() as connection:
-            connection.executemany("DELETE FROM meta WHERE key = ?", [(key,) for key in keys])
+        writer.database.execute_many("DELETE FROM meta WHERE key = ?", [(key,) for key in keys])

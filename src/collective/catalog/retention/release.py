@@ -12,19 +12,16 @@ from __future__ import annotations
 import json
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from collective.catalog.feeds.rollback_check import mend
+from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.models import DataStore
 from collective.catalog.queries.past_tree import inodes_at
 from collective.catalog.recovery.late_answers import unanswered
 from collective.catalog.retention.running_time import DAY_SECONDS
 from collective.catalog.state.epochs import seq_of_age
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 from collective.wire import feed_pb2
-
-if TYPE_CHECKING:
-    from collective.catalog.feeds.writer import FeedWriter
-    from collective.catalog.models import DataStore
 
 AT_ONCE = 256  # contents in one entry and one turn of the writer thread: 20 ms here, and at every follower
 SCANNED_AT_ONCE = 4096

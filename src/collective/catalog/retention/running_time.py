@@ -6,21 +6,17 @@ at least as old as the note. Running time that a crash loses makes contents youn
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
+from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.models import DataStore
 from collective.catalog.queries.earlier_contents import earlier_contents
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
-
-if TYPE_CHECKING:
-    from collective.catalog.feeds.writer import FeedWriter
-    from collective.catalog.models import DataStore
 
 DAY_SECONDS = 86_400
 
 
 def running_seconds(writer: FeedWriter) -> int:
     """How long this home's coordinator has run, in all its lives."""
-    return writer.database.value("SELECT value FROM meta WHERE key = 'running_seconds'") or 0
+    return writer.database.meta("running_seconds") or 0
 
 
 def note_running(writer: FeedWriter, seconds: int) -> int:

@@ -11,13 +11,10 @@ The owner's own copy goes in this way too where files may leave its home (retent
 from __future__ import annotations
 
 from collections.abc import Container, Sequence
-from typing import TYPE_CHECKING
 
+from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import lose
 from collective.catalog.retention.pins import is_pinned
-
-if TYPE_CHECKING:
-    from collective.catalog.feeds.writer import FeedWriter
 
 Version = tuple[bytes, bytes]
 """(store id, version id)."""

@@ -9,14 +9,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
+from itertools import islice
 
+from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.retention.needed_chunks import Chunks, Unneeded
 from collective.catalog.retention.running_time import DAY_SECONDS, running_seconds
 from collective.core.layout import ids_in_page
-
-if TYPE_CHECKING:
-    from collective.catalog.feeds.writer import FeedWriter
 
 LISTED_SECONDS = DAY_SECONDS  # a net against our own mistakes, unless space is short
 UNLISTED_SECONDS = 7 * DAY_SECONDS  # an upload that was begun and is still to be committed
@@ -47,29 +45,19 @@ def note_found(
         after = rows[-1][0]
         needed = [row for row in rows if chunks.size_of(row[0]) is None]
         if needed:
-            with writer.database.change() as connection:
-                connection.executemany("DELETE FROM unneeded_chunks WHERE chunk_id = ?", needed)
+            writer.database.execute_many("DELETE FROM unneeded_chunks WHERE chunk_id = ?", needed)
         yield
-    waiting: list[tuple[bytes, int, int, bool]] = []
-    for id_, size_bytes in left:
-        waiting.append((id_, now, size_bytes, id_ in found.listed))
-        if len(waiting) == ROWS_PER_SLICE:
-            _keep(writer, waiting)
-            waiting.clear()
-            yield
-    _keep(writer, waiting)
-    with writer.database.change() as connection:
-        connection.execute("DELETE FROM unneeded_chunks WHERE deleted AND since <= ?", (now - UNLISTED_SECONDS,))
-
-
-def _keep(writer: FeedWriter, rows: list[tuple[bytes, int, int, bool]]) -> None:
-    with writer.database.change() as connection:
-        connection.executemany(
+    unneeded = ((id_, now, size_bytes, id_ in found.listed) for id_, size_bytes in left)
+    while batch := list(islice(unneeded, ROWS_PER_SLICE)):
+        writer.database.execute_many(
             "INSERT INTO unneeded_chunks (chunk_id, since, size_bytes, was_listed) VALUES (?, ?, ?, ?)"
             " ON CONFLICT DO UPDATE SET since = CASE deleted WHEN 0 THEN since ELSE excluded.since END, deleted = 0,"
             " was_listed = max(was_listed, excluded.was_listed)",
-            rows,
+            batch,
         )
+        if len(batch) == ROWS_PER_SLICE:
+            yield
+    writer.database.execute("DELETE FROM unneeded_chunks WHERE deleted AND since <= ?", now - UNLISTED_SECONDS)
 
 
 _MAY_GO = (

@@ -5,18 +5,14 @@ due --blocks written--> stored here --laid out as two versions--> an entry of th
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
 from blake3 import blake3
 
 from collective.catalog.database.connection import open_for_reading
+from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.state import stores as applying
 from collective.catalog.state.snapshot_blocks import PUBLIC_TABLES, TREE_TABLES, blocks_of, keep_blocks
 from collective.core.errors import NotFound
 from collective.wire import feed_pb2
-
-if TYPE_CHECKING:
-    from collective.catalog.feeds.writer import FeedWriter
 
 _PUBLIC_KEY_CONTEXT = "collective 2026 public snapshot key 1"
 

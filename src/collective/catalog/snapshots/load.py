@@ -4,18 +4,15 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
+from collective.catalog.entries.chain_rules import Feed
 from collective.catalog.entries.entry import ParsedEntry, parse_entry
+from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.state import shadow_tree
 from collective.catalog.state.epochs import epochs_of, keep_abandoned
 from collective.catalog.state.snapshot_blocks import load_public, read_head, stored_blocks
-from collective.catalog.state.stores import note_stamp
+from collective.catalog.state.stores import note_change, note_stamp
 from collective.core.errors import Conflict, Corrupt, NotFound
-
-if TYPE_CHECKING:
-    from collective.catalog.entries.chain_rules import Feed
-    from collective.catalog.feeds.writer import FeedWriter
 
 
 def start_from(
@@ -91,7 +88,7 @@ def _start(
         if entry.header.seq > on_chain.get(entry.header.epoch_id, 0):
             keep_abandoned(connection, entry)
     note_stamp(connection, head.base_lamport)
-    connection.execute("UPDATE meta SET value = value + 1 WHERE key = 'changes'")
+    note_change(connection)
 
 
 def open_base(writer: FeedWriter, store_id: bytes) -> Iterator[None]:
@@ -111,7 +108,7 @@ def open_base(writer: FeedWriter, store_id: bytes) -> Iterator[None]:
                 return  # un-applied meanwhile
             shadow_tree.show(writer.database, connection, feed.id, tree)
             connection.execute("UPDATE feeds SET opened_seq = ? WHERE id = ?", (feed.dropped_seq, feed.id))
-            connection.execute("UPDATE meta SET value = value + 1 WHERE key = 'changes'")
+            note_change(connection)
     finally:
         writer.database.unfinished_trees.discard(tree)
 

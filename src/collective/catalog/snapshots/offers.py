@@ -7,18 +7,15 @@ wherever they come from.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from typing import TYPE_CHECKING
 
 from collective.catalog.entries.entry import parse_entry
 from collective.catalog.feeds.contacts import never_connected
+from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.state.epochs import meeting_seq
 from collective.catalog.state.stores import parse_body
 from collective.core.address import FederatedAddress
 from collective.core.errors import Corrupt
 from collective.wire import feed_pb2
-
-if TYPE_CHECKING:
-    from collective.catalog.feeds.writer import FeedWriter
 
 WORTH_ENTRIES = 1000  # behind by less, entries are as quick
 

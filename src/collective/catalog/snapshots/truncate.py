@@ -5,13 +5,9 @@ The blocks of that snapshot stay in the database: a rollback to a later entry re
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
-
+from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.state.snapshot_blocks import stored_blocks
 from collective.core.errors import Conflict, NotFound
-
-if TYPE_CHECKING:
-    from collective.catalog.feeds.writer import FeedWriter
 
 SWEPT_PER_SLICE = 64  # entries or blocks: some megabytes
 

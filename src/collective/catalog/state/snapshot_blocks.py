@@ -14,6 +14,7 @@ import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
+from itertools import islice
 from typing import Any
 
 from google.protobuf.message import DecodeError
@@ -254,23 +255,12 @@ def keep_blocks(
     database: Database, store_id: bytes, base_seq: int, blocks: Iterable[bytes], *, encrypted: bool
 ) -> None:
     """Store the blocks of one part, a few in each change, in place of any there."""
-    with database.change() as connection:
-        connection.execute(
-            "DELETE FROM snapshot_blocks WHERE feed_id = ? AND base_seq = ? AND sealed = ?",
-            (store_id, base_seq, encrypted),
-        )
-    batch: list[tuple[bytes, int, int, int, bytes]] = []
-    for number, block in enumerate(blocks):
-        batch.append((store_id, base_seq, int(encrypted), number, block))
-        if len(batch) == BLOCKS_PER_CHANGE:
-            _insert(database, batch)
-    _insert(database, batch)
-
-
-def _insert(database: Database, batch: list[tuple[bytes, int, int, int, bytes]]) -> None:
-    with database.change() as connection:
-        connection.executemany("INSERT INTO snapshot_blocks VALUES (?, ?, ?, ?, ?)", batch)
-    batch.clear()
+    database.execute(
+        "DELETE FROM snapshot_blocks WHERE feed_id = ? AND base_seq = ? AND sealed = ?", store_id, base_seq, encrypted
+    )
+    rows = ((store_id, base_seq, encrypted, number, block) for number, block in enumerate(blocks))
+    while batch := list(islice(rows, BLOCKS_PER_CHANGE)):
+        database.execute_many("INSERT INTO snapshot_blocks VALUES (?, ?, ?, ?, ?)", batch)
 
 
 def stored_blocks(

@@ -194,6 +194,11 @@ def note_joined(connection: sqlite3.Connection) -> None:
     connection.execute("UPDATE meta SET value = value + 1 WHERE key = 'joined'")
 
 
+def note_change(connection: sqlite3.Connection) -> None:
+    """Raise the change counter, which wakes all who wait for the catalogue."""
+    connection.execute("UPDATE meta SET value = value + 1 WHERE key = 'changes'")
+
+
 def note_stamp(connection: sqlite3.Connection, lamport: int) -> None:
     """Let this home's Lamport clock follow an entry's stamp, unless that lies far beyond everything seen."""
     connection.execute(
