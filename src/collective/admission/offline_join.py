@@ -200,7 +200,7 @@ def join_with_bundle(
     with closing(open_catalog(home_keys, root)) as catalog:
         for entry in bundle.root_entries:
             catalog.receiver.receive(entry)
-        if bundle.member_domain not in {member.domain for member in catalog.reader.members() if not member.removed}:
+        if bundle.member_domain not in catalog.reader.active_members():
             raise Corrupt("the bundle's root feed does not admit the member it is for")
         begin_member_feed(catalog, endpoints)
     return home_keys, bundle

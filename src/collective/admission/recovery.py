@@ -103,8 +103,8 @@ class RecoveryService:
             raise Refused(
                 "a home cannot recover itself", "type this at a friend's home: collective recovery allow NAME"
             )
-        member = next((one for one in self.catalog.reader.members() if one.domain == domain), None)
-        if member is None or member.removed:
+        member = self.catalog.reader.active_members().get(domain)
+        if member is None:
             raise NotFound(f"{member_identity(domain)} is no member", "`collective federation members` lists them")
         return member
 

@@ -93,15 +93,14 @@ class RemovalService:
 
     def _domain(self, member: str) -> str:
         domain = named_member(member, self.home.federation_domain)
-        standing = {one.domain: one.removed for one in self.catalog.reader.members()}
-        if domain not in standing:
-            raise NotFound(f"{domain} is no member", "`collective federation members` lists them")
-        if standing[domain]:
+        if domain in self.catalog.reader.removed_members():
             raise Refused(f"{domain} was removed already")
+        if domain not in self.catalog.reader.active_members():
+            raise NotFound(f"{domain} is no member", "`collective federation members` lists them")
         return domain
 
     def _means(self, domain: str) -> Iterator[str]:
-        others = [one.domain for one in self.catalog.reader.members() if not one.removed and one.domain != domain]
+        others = self.catalog.reader.active_members().keys() - {domain}
         for store in self.catalog.reader.datastores():
             path = store.path.decode(errors="replace")
             if store.owner == domain:

@@ -83,7 +83,7 @@ def release_replaced(writer: FeedWriter) -> None:
 
 def _begun(writer: FeedWriter, old: DataStore) -> DataStore | None:
     """This home's DataStore that an adoption before began. Raises: Conflict."""
-    removed = {member.domain for member in writer.reader.members() if member.removed}
+    removed = writer.reader.removed_members()
     for store in writer.reader.datastores():
         if store.adopts != old.feed_id or store.owner in removed or not _may_have_adopted(writer, store, old):
             continue
@@ -114,9 +114,8 @@ def _begin(writer: FeedWriter, old: DataStore, path: bytes, now: float) -> DataS
     check_free(writer, path, may_move=True)
     definition = definition_of(writer, old.feed_id)
     definition.path, definition.adopts, definition.adopted_whole = path, old.feed_id, False
-    removed = {member.domain for member in writer.reader.members() if member.removed}
-    row = writer.database.row("SELECT next_number FROM store_numbers WHERE store = ?", old.store_number)
-    first = row[0] if row else ROOT_NUMBER + 1  # the numbers of before stay those of the same files
+    removed = writer.reader.removed_members()
+    first = writer.reader.next_number(old.store_number)  # the numbers of before stay those of the same files
     new = begin_feed(writer, definition, set(old.hosts) - removed - {writer.own_domain}, first)
     for (before,) in writer.database.rows("SELECT key FROM keys WHERE feed_id = ?", old.feed_id):
         store_keys.keep_key(writer, new.feed_id, before)
@@ -127,7 +126,7 @@ def _check_may_adopt(writer: FeedWriter, old: DataStore, now: float) -> None:
     reader, shown, whose = writer.reader, _text(old.path), member_identity(old.owner)
     if old.owner == writer.own_domain:
         raise Refused(f"{shown} is a DataStore of yours")
-    if not any(member.removed for member in reader.members() if member.domain == old.owner):
+    if old.owner not in reader.removed_members():
         raise Refused(
             f"{whose} is a member, and {shown} stays that member's DataStore",
             "it can be adopted when its owner was removed: collective federation remove",
@@ -147,14 +146,7 @@ def _grant_again(writer: FeedWriter, old: DataStore, new: DataStore, given: feed
         return
     inside = given.path[len(old.path) :] if given.path.startswith(old.path + b"/") else b""
     try:
-        grant(
-            writer,
-            new.path + inside,
-            list(given.rights),
-            given.subject,
-            valid_until=given.valid_until_milliseconds,
-            granted_by="",
-        )
+        grant(writer, new.path + inside, list(given.rights), given.subject, valid_until=given.valid_until_milliseconds)
     except (NotFound, Refused):  # the folder is gone
         return
 
@@ -216,8 +208,7 @@ class _Copying:
             and database.has("SELECT 1 FROM inodes WHERE store = ? AND number = ?", tree, number)
         )
         if is_there:
-            link = feed_pb2.Link(inode=number, parent=folder, name=name)
-            self._add(creator, "", ctime_ns, link=link)
+            self._add(creator, "", ctime_ns, link=feed_pb2.Link(inode=number, parent=folder, name=name))
             return
         create = feed_pb2.Create(
             parent=folder,
@@ -228,9 +219,8 @@ class _Copying:
             gid=gid,
             rdev=rdev,
             mtime_nanoseconds=mtime_ns,
+            symlink_target=target,
         )
-        if target is not None:
-            create.symlink_target = target
         if stored is not None:
             create.content.CopyFrom(feed_pb2.Content.FromString(stored))
             self._lay_out(create.content.version_id)
@@ -245,12 +235,9 @@ class _Copying:
 
     def _lay_out(self, version_id: bytes) -> None:
         """The version as it is, held by those who hold it."""
-        known = "SELECT 1 FROM versions WHERE feed_id = ? AND version_id = ?"
-        if not version_id or version_id in self.layouts:
-            return
-        if self.writer.database.has(known, self.new.feed_id, version_id):
-            return
         reader, own = self.writer.reader, self.writer.own_domain
+        if not version_id or version_id in self.layouts or reader.has_version(self.new.feed_id, version_id):
+            return
         layout = reader.committed_layout(self.old.feed_id, version_id)
         holders = reader.holders(self.old.feed_id, version_id)
         holders.sort(key=lambda domain: domain != own)
@@ -266,8 +253,7 @@ class _Copying:
         if before is None or before[:2] == (self.writer.database.row(query, self._tree(), folder) or ())[:2]:
             return
         mode, mtime_ns, ctime_ns, creator = before
-        attributes = {"mode": stat.S_IMODE(mode), "mtime_nanoseconds": mtime_ns}
-        change = feed_pb2.SetAttributes(inode=folder, **attributes)
+        change = feed_pb2.SetAttributes(inode=folder, mode=stat.S_IMODE(mode), mtime_nanoseconds=mtime_ns)
         self._add(creator, "", ctime_ns, set_attributes=change)
 
     def _add(self, creator: str, actor: str, time_ns: int, **change: object) -> None:

@@ -12,7 +12,6 @@ import threading
 from collections.abc import Container, Iterable
 
 from collective.catalog.feeds.writer import FeedWriter
-from collective.core.address import FederatedAddress
 from collective.core.layout import ids_in_page
 from collective.wire import feed_pb2
 
@@ -56,9 +55,8 @@ class ChunkOrigins:
             for number, store_id, version_id, layout, is_here in rows:
                 self._last = number, store_id, version_id
                 if is_here:
-                    for name in feed_pb2.Layout.FromString(layout).pages:
-                        page = self._writer.reader.page(name)
-                        self._add(store_id, ids_in_page(page) if page is not None else ())
+                    for page in self._writer.reader.pages_of(feed_pb2.Layout.FromString(layout)):
+                        self._add(store_id, ids_in_page(page))
             return len(rows) == VERSIONS_AT_ONCE
 
     def note(self, store_id: bytes, chunk_ids: Iterable[bytes]) -> None:
@@ -88,12 +86,12 @@ class ChunkOrigins:
     def _may_name(self, member: str, store_id: bytes, origin: bytes, now: float) -> bool:
         reader = self._writer.reader
         if origin == store_id:
-            return reader.may(FederatedAddress("coord", member), feed_pb2.READ, store_id, now=now).allowed
+            return reader.may_read(member, store_id, now)
         owners = {store.feed_id: store.owner for store in reader.datastores()}
         if owners.get(origin) == member:
             return True  # he made a folder of it a DataStore
         # who takes over what a removed member left goes on with the same chunks
-        return all(one.removed for one in reader.members() if one.domain == owners.get(origin))
+        return owners.get(origin) not in reader.active_members()
 
 
 def _key(chunk_id: bytes) -> int:

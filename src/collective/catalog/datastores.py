@@ -21,7 +21,7 @@ from collective.catalog.state.invites import awaiting_confirmation
 from collective.catalog.state.validation import check_datastore_path, check_definition, check_grant
 from collective.catalog.tree.namespace import free_prefix, marked
 from collective.catalog.tree.operations import ROOT_NUMBER
-from collective.core.address import FederatedAddress, member_identity, parse_pattern
+from collective.core.address import member_identity, parse_pattern
 from collective.core.errors import Conflict, Misconfigured, NotFound, Refused
 from collective.wire import control_pb2, feed_pb2
 
@@ -97,6 +97,14 @@ def begin_feed(
     return writer.reader.store(feed_id)
 
 
+def own_datastore_at(writer: FeedWriter, path: bytes) -> DataStore:
+    """Raises: NotFound."""
+    for store in writer.reader.own_datastores():
+        if store.path == path:
+            return store
+    raise NotFound(f"there is no DataStore of yours at {_text(path)}")
+
+
 def rename_datastore(writer: FeedWriter, path: bytes, new_path: bytes, *, may_move: bool = False) -> DataStore:
     """Let an own DataStore stand at another path, where the same members have the same rights in it. `may_move` as in
     `create_datastore`.
@@ -105,11 +113,8 @@ def rename_datastore(writer: FeedWriter, path: bytes, new_path: bytes, *, may_mo
     """
     check_datastore_path(new_path)
     with writer.database.change():
-        own = writer.reader.own_datastores()
-        store = next((one for one in own if one.path == path), None)
-        if store is None:
-            raise NotFound(f"there is no DataStore of yours at {_text(path)}")
-        own.remove(store)
+        store = own_datastore_at(writer, path)
+        own = [other for other in writer.reader.own_datastores() if other.feed_id != store.feed_id]
         if any(other.path == new_path for other in own):
             raise Conflict(
                 f"{_text(new_path)} is a DataStore of yours already",
@@ -183,7 +188,7 @@ def _text(path: bytes) -> str:
 def hosts_for(writer: FeedWriter, feed_id: bytes, replicas: int) -> list[str]:
     """Copies go to hosts alone, so members with room for some come first; the others can pass the history on."""
     left_out = {writer.own_domain, *awaiting_confirmation(writer.database)}
-    others = [member for member in writer.reader.members() if not member.removed and member.domain not in left_out]
+    others = [member for member in writer.reader.active_members().values() if member.domain not in left_out]
     wanted = len(writer.choose_hosts(feed_id, replicas, [member.domain for member in others]))
     use = {member.domain: _use_as_host(writer, member) for member in others}
     hosts: list[str] = []
@@ -270,15 +275,15 @@ def _encrypted_folder(writer: FeedWriter, path: bytes, rights: list[int]) -> tup
     """The DataStore that a folder lies in, and the folder as a grant names it."""
     inside = [store for store in writer.reader.own_datastores() if path_covers(store.path, path)]
     if not inside:
-        raise NotFound(f"there is no DataStore of yours at or below {path.decode(errors='replace')}")
+        raise NotFound(f"there is no DataStore of yours at or below {_text(path)}")
     store = max(inside, key=lambda one: len(one.path))
     if feed_pb2.READ in rights:
         raise Refused(
-            f"{path.decode(errors='replace')} is a folder inside {store.path.decode()}",
+            f"{_text(path)} is a folder inside {store.path.decode()}",
             "READ is given per DataStore; make a DataStore of the folder, or grant the whole",
         )
     if not writer.reader.tree.resolve(path, writer.own_domain).is_directory:
-        raise Refused(f"{path.decode(errors='replace')} is no folder")
+        raise Refused(f"{_text(path)} is no folder")
     key = writer.reader.store_key(store.key_name)
     if key is None:
         raise Misconfigured("the DataStore's key is missing here")
@@ -290,11 +295,10 @@ def maintain(writer: FeedWriter, now: float) -> bool:
 
     Keys for us are opened; own DataStores get their hosts, a new key when a member lost READ, and missing wraps.
     """
-    with writer.database.change():
+    with writer.database.change() as connection:
         changed = store_keys.open_wraps(writer) > 0
         for store in writer.reader.datastores():
-            with writer.database.change() as connection:
-                changed = writer.applier.open_waiting(connection, store.feed_id) > 0 or changed
+            changed = writer.applier.open_waiting(connection, store.feed_id) > 0 or changed
             if store.owner == writer.own_domain and not writer.is_unverified(store.feed_id):
                 changed = _tend_own(writer, store, now) or changed
         if writer.own_is_admitted() and not writer.own_feed_is_unverified():
@@ -310,7 +314,7 @@ def _tend_own(writer: FeedWriter, store: DataStore, now: float) -> bool:
         return False
     hosts = hosts_for(writer, store.feed_id, store.replicas)
     # homes that hold copies, or are to, follow the feed: it says when they may be deleted
-    there = {member.domain for member in writer.reader.members() if not member.removed}
+    there = writer.reader.active_members()
     placed = copy_totals(writer.reader, "domain", store_id=store.feed_id)
     awaiting = {domain for domain, copies in placed.items() if copies.missing and domain in there}
     held_by = [
@@ -334,11 +338,6 @@ def _tend_own(writer: FeedWriter, store: DataStore, now: float) -> bool:
 
 def _somebody_lost_read(writer: FeedWriter, store: DataStore, now: float) -> bool:
     """Whether the current key was wrapped for a member that may not read any more."""
-    rows = writer.database.rows(
-        "SELECT DISTINCT recipient FROM wraps WHERE feed_id = ? AND key_name = ?", store.feed_id, store.key_name
-    )
-    return any(
-        not writer.reader.may(FederatedAddress("coord", recipient), feed_pb2.READ, store.feed_id, now=now).allowed
-        for (recipient,) in rows
-        if recipient != writer.own_domain
-    )
+    query = "SELECT DISTINCT recipient FROM wraps WHERE feed_id = ? AND key_name = ? AND recipient <> ?"
+    recipients = writer.database.column(query, store.feed_id, store.key_name, writer.own_domain)
+    return not all(writer.reader.may_read(recipient, store.feed_id, now) for recipient in recipients)

@@ -6,7 +6,7 @@ contents they may delete. Until then the deletion can be undone.
 
 from __future__ import annotations
 
-from collective.catalog.datastores import rename_datastore
+from collective.catalog.datastores import own_datastore_at, rename_datastore
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DELETED, DataStore
 from collective.catalog.tree.operations import ROOT_NUMBER
@@ -18,9 +18,7 @@ ID_DIGITS = 8
 def delete_datastore(writer: FeedWriter, path: bytes) -> DataStore:
     """Delete an own DataStore without files. Raises: NotFound, Conflict (there are files)."""
     with writer.database.change():
-        store = next((one for one in writer.reader.own_datastores() if one.path == path), None)
-        if store is None:
-            raise NotFound(f"there is no DataStore of yours at {path.decode(errors='replace')}")
+        store = own_datastore_at(writer, path)
         query = "SELECT 1 FROM links WHERE store = ? AND parent = ? LIMIT 1"
         if writer.database.has(query, store.store_number, ROOT_NUMBER):
             raise Conflict(f"{path.decode(errors='replace')} holds files", "delete them too: --recursive")

@@ -13,7 +13,8 @@ def add_enrolment(writer: FeedWriter, invite: feed_pb2.Invite, name: str) -> Non
     """Keep a code's public half. One for the same name that was not used gives way. Raises: Conflict (name in use)."""
     with writer.database.change() as connection:
         used = "SELECT 1 FROM enrolments WHERE name = ? AND public_key IS NOT NULL"
-        if connection.execute(used, (name,)).fetchone() or name in _names_on_record(writer):
+        nodes = {node.address.partition("@")[0] for node in writer.reader.own_member_record().nodes}
+        if writer.database.has(used, name) or name in nodes:
             hint = f"choose another name, or end that one: collective enroll revoke {name}"
             raise Conflict(f"{name} is a machine of this home already", hint)
         connection.execute("DELETE FROM enrolments WHERE name = ?", (name,))
@@ -47,14 +48,9 @@ def use_enrolment(writer: FeedWriter, id_: bytes, public_key: bytes, now_millise
 
 def enrolled_key(reader: Reader, name: str) -> bytes | None:
     """The public key (DER) of the machine that was enrolled under a name."""
-    row = reader.database.row("SELECT public_key FROM enrolments WHERE name = ?", name)
-    return row[0] if row and row[0] is not None else None
+    return reader.database.value("SELECT public_key FROM enrolments WHERE name = ?", name)
 
 
 def forget_enrolment(writer: FeedWriter, name: str) -> None:
     """Let another machine have the name."""
     writer.database.execute("DELETE FROM enrolments WHERE name = ?", name)
-
-
-def _names_on_record(writer: FeedWriter) -> set[str]:
-    return {card.address.partition("@")[0] for card in writer.reader.own_member_record().nodes}

@@ -26,9 +26,13 @@ _LIVE = (
     " AND v.version_id IN (s.public_version, s.sealed_version)))"
 )
 # whether this home (?1) says that a version v is whole here; who wrote it says so by the entry (docs/protocol/feeds.md)
-_STATED_HERE = (
+STATED_HERE = (
     "coalesce((SELECT s.held FROM stated_copies s WHERE s.feed_id = v.feed_id AND s.domain = ?1"
     " AND s.version_id = v.version_id), v.writer = ?1)"
+)
+# whether a version v is placed on this home (?1)
+PLACED_HERE = (
+    "EXISTS (SELECT 1 FROM placements p WHERE p.feed_id = v.feed_id AND p.version_id = v.version_id AND p.domain = ?1)"
 )
 # versions that are to be here (home ?1) and were lost: in own DataStores found among what is missing here, which is
 # little however many files left; in those of others, where all may still be to come, among what was stated as lost
@@ -92,8 +96,7 @@ def restate_holdings(writer: FeedWriter, *, lazily: bool = False, as_first_host:
         writer.own_domain,
     )
     stated = False
-    for feed_id, is_own, is_behind in rows:
-        store_id = feed_id
+    for store_id, is_own, is_behind in rows:
         if epoch == compared and (is_own or not is_behind):
             continue
         store = writer.reader.store(store_id)
@@ -115,20 +118,20 @@ def restate_holdings(writer: FeedWriter, *, lazily: bool = False, as_first_host:
 
 def _unpublished(writer: FeedWriter, store_id: bytes) -> tuple[list[bytes], list[bytes]]:
     """(held here and not stated, stated and not held here): after the own feed went back to an earlier entry."""
-    gained = writer.database.rows(
+    gained = writer.database.column(
         "SELECT h.version_id FROM held h LEFT JOIN stated_copies s ON s.feed_id = h.feed_id AND s.domain = ?"
         " AND s.version_id = h.version_id WHERE h.feed_id = ? AND s.held IS NOT 1",
         writer.own_domain,
         store_id,
     )
-    lost = writer.database.rows(
+    lost = writer.database.column(
         "SELECT s.version_id FROM stated_copies s LEFT JOIN held h USING (feed_id, version_id)"
         " WHERE s.feed_id = ? AND s.domain = ? AND s.held AND h.version_id IS NULL AND NOT EXISTS (SELECT 1"
         " FROM versions v WHERE v.feed_id = s.feed_id AND v.version_id = s.version_id AND v.released)",
         store_id,
         writer.own_domain,
     )
-    return [version for (version,) in gained], [version for (version,) in lost]
+    return gained, lost
 
 
 def _state(writer: FeedWriter, store_id: bytes, *, gained: Iterable[bytes] = (), lost: Iterable[bytes] = ()) -> bool:
@@ -166,26 +169,17 @@ def _state(writer: FeedWriter, store_id: bytes, *, gained: Iterable[bytes] = (),
 
 def _is_stated(writer: FeedWriter, store_id: bytes, version: bytes) -> bool:
     """Whether the own feed says that a version is whole here."""
-    row = writer.database.row(
-        f"SELECT {_STATED_HERE} FROM (SELECT ?2 AS feed_id, ?3 AS version_id, coalesce((SELECT writer"
-        " FROM versions WHERE feed_id = ?2 AND version_id = ?3), '') AS writer) v",
-        writer.own_domain,
-        store_id,
-        version,
+    query = (
+        f"SELECT {STATED_HERE} FROM (SELECT ?2 AS feed_id, ?3 AS version_id, coalesce((SELECT writer"
+        " FROM versions WHERE feed_id = ?2 AND version_id = ?3), '') AS writer) v"
     )
-    return row is not None and bool(row[0])
+    return bool(writer.database.value(query, writer.own_domain, store_id, version))
 
 
 def _broken(writer: FeedWriter, store_id: bytes, limit: int = -1) -> set[bytes]:
     """Versions that this home wrote, is to hold, and stated as lost; `limit`: as many as that at most."""
-    return set(
-        writer.database.column(
-            f"SELECT l.version_id FROM {_LOST_HERE} WHERE l.feed_id = ?2 AND v.writer = ?1 LIMIT ?3",
-            writer.own_domain,
-            store_id,
-            limit,
-        )
-    )
+    query = f"SELECT l.version_id FROM {_LOST_HERE} WHERE l.feed_id = ?2 AND v.writer = ?1 LIMIT ?3"
+    return set(writer.database.column(query, writer.own_domain, store_id, limit))
 
 
 def _add_unnamed(
@@ -208,13 +202,8 @@ def _add_unnamed(
     holding.head.CopyFrom(head)
     if len(missing) > EXCEPTIONS_INLINE:
         limit = missing[EXCEPTIONS_INLINE][1]
-        row = writer.database.row(
-            "SELECT e.hash FROM entries e JOIN feeds f ON f.id = e.feed WHERE f.feed_id = ? AND e.seq = ?",
-            holding.feed_id,
-            limit - 1,
-        )
         holding.head.seq = limit - 1
-        holding.head.hash = row[0] if row is not None else b""  # a snapshot stands for that entry
+        holding.head.hash = writer.reader.entry_hash(holding.feed_id, limit - 1) or b""  # a snapshot stands for it
         missing = [pair for pair in missing if pair[1] < limit]
     holding.except_versions.extend(sorted({version for version, _ in missing}.union(broken)))
 
@@ -227,23 +216,21 @@ def versions_stated_here(
 ) -> list[tuple[bytes, bytes]]:
     """(store, version) that this home says it holds whole, in order, past one of them. `with_lost`: also those of
     `versions_lost`."""
-    stated = f"({_STATED_HERE} OR v.writer = ?1)" if with_lost else _STATED_HERE
-    rows = writer.database.rows(
+    stated = f"({STATED_HERE} OR v.writer = ?1)" if with_lost else STATED_HERE
+    return writer.database.rows(
         "SELECT v.feed_id, v.version_id FROM versions v WHERE (v.feed_id, v.version_id) > (?2, ?3) AND NOT v.released"
-        f" AND {stated} AND EXISTS (SELECT 1 FROM placements p WHERE p.feed_id = v.feed_id"
-        " AND p.version_id = v.version_id AND p.domain = ?1) ORDER BY v.feed_id, v.version_id LIMIT ?4",
+        f" AND {stated} AND {PLACED_HERE} ORDER BY v.feed_id, v.version_id LIMIT ?4",
         writer.own_domain,
         *after,
         limit,
     )
-    return [(store, version) for store, version in rows]
 
 
 def versions_lost(writer: FeedWriter, left_out: int = 0) -> list[tuple[bytes, bytes]]:
     """(store, version) that are to be here, are not whole, and are wanted from other holders; first those that one has.
     They are what this home wrote, and in its own DataStores what the writer does not have, who would else send it.
     `LOST_PER_ROUND` at most, without the first `left_out`."""
-    rows = writer.database.rows(
+    return writer.database.rows(
         f"SELECT v.feed_id, v.version_id FROM {_LOST_HERE} CROSS JOIN datastores d ON d.feed_id = v.feed_id"
         " WHERE (v.writer = ?1 OR d.owner = ?1 AND NOT EXISTS (SELECT 1 FROM copies w JOIN members m"
         " ON m.domain = w.domain AND NOT m.removed WHERE w.feed_id = v.feed_id AND w.version_id = v.version_id"
@@ -254,7 +241,6 @@ def versions_lost(writer: FeedWriter, left_out: int = 0) -> list[tuple[bytes, by
         LOST_PER_ROUND,
         left_out,
     )
-    return [(store, version) for store, version in rows]
 
 
 def members_lacking_copies(writer: FeedWriter) -> list[str]:
@@ -269,8 +255,7 @@ def members_lacking_copies(writer: FeedWriter) -> list[str]:
 _TO_SEND = (
     "SELECT m.number, v.feed_id, v.version_id, v.size_bytes FROM missing_copies m"
     " CROSS JOIN versions v USING (feed_id, version_id) CROSS JOIN datastores d USING (feed_id)"
-    f" CROSS JOIN feeds f USING (feed_id) WHERE m.domain = ?2 AND ({_STATED_HERE} OR d.owner = ?1 AND NOT EXISTS"
-    " (SELECT 1 FROM placements p WHERE p.feed_id = v.feed_id AND p.version_id = v.version_id AND p.domain = ?1)"
+    f" CROSS JOIN feeds f USING (feed_id) WHERE m.domain = ?2 AND ({STATED_HERE} OR d.owner = ?1 AND NOT {PLACED_HERE}"
     " AND EXISTS (SELECT 1 FROM copies c WHERE c.feed_id = v.feed_id AND c.version_id = v.version_id"
     f" AND c.domain NOT IN (?1, ?2) AND c.held)) AND {_LIVE}"
     " AND ?1 IN (d.owner, v.writer) AND (d.owner = ?1 OR m.domain = d.owner)"
@@ -322,12 +307,10 @@ def versions_with_chunks(writer: FeedWriter, chunk_ids: set[bytes]) -> dict[byte
         writer.own_domain,
     )
     for store_id, version_id, layout in rows:
-        version = store_id, version_id
-        for name in feed_pb2.Layout.FromString(layout).pages:
-            page = writer.reader.page(name)
-            for chunk in decode_page(page) if page is not None else ():
+        for page in writer.reader.pages_of(feed_pb2.Layout.FromString(layout)):
+            for chunk in decode_page(page):
                 if chunk.id in found:
-                    found[chunk.id].add(version)
+                    found[chunk.id].add((store_id, version_id))
     return found
 
 
@@ -348,7 +331,7 @@ def versions_off_target(
     are `gone`, which are listed, and of those that are `full` only what they hold. A copy that lacked bytes does not.
     """
     replicas = writer.reader.store(store_id).replicas
-    wanted = min(replicas, sum(not member.removed and member.domain not in gone for member in writer.reader.members()))
+    wanted = min(replicas, len(writer.reader.active_members().keys() - gone))
     rows = writer.database.rows(
         # placements are counted in the order they lie in; only what is off the target is looked at
         "SELECT v.version_id, v.size_bytes FROM (SELECT p.version_id AS off_id, count(m.domain) AS placed"
@@ -370,10 +353,10 @@ def versions_off_target(
         json.dumps(sorted(gone)),
         json.dumps(sorted(full)),
     )
-    removed = {member.domain for member in writer.reader.members() if member.removed}
+    removed = writer.reader.removed_members()
     return [
         (version, size, [one for one in writer.reader.placed_members(store_id, version) if one not in removed])
-        for version, size in ((row[0], row[1]) for row in rows)
+        for version, size in rows
     ]
 
 

@@ -63,10 +63,8 @@ def _read(reader: Reader, row: Sequence[Any]) -> Invitation:
         terms = admission_pb2.InviteTerms.FromString(invite.terms)
     except DecodeError:
         terms = admission_pb2.InviteTerms()  # admits no home
-    guests = reader.database.rows(
-        "SELECT domain FROM redemptions WHERE inviter = ? AND invite_id = ? ORDER BY seq", owner, invite.id
-    )
-    return Invitation(invite, terms, owner, bool(row[2]), tuple(domain for (domain,) in guests))
+    query = "SELECT domain FROM redemptions WHERE inviter = ? AND invite_id = ? ORDER BY seq"
+    return Invitation(invite, terms, owner, bool(row[2]), tuple(reader.database.column(query, owner, invite.id)))
 
 
 def withdraw(writer: FeedWriter, invite_id: bytes) -> None:
@@ -81,10 +79,10 @@ def check_usable(reader: Reader, found: Invitation, domain: str, arrived_millise
     """Whether a home may join with an invite under that name. Raises: Refused, each cause with its own words."""
     if found.terms.HasField("component"):
         raise Refused("this code enrols a machine of its maker's home", "there: collective enroll --token CODE")
-    standing = {member.domain: not member.removed for member in reader.members()}
-    if found.terms.inviter != found.owner or not standing.get(found.owner):
+    members = reader.active_members()
+    if found.terms.inviter != found.owner or found.owner not in members:
         raise Refused("the member who made this invite is none any more", "ask another member for an invite")
-    if not all(standing.get(guest) for guest in found.guests):
+    if not all(guest in members for guest in found.guests):
         raise Refused("a member that joined with this invite was removed", "ask for a new invite")
     if found.terms.for_domain and domain != found.terms.for_domain:
         raise Refused(f"this invite is for {found.terms.for_domain}, not for {domain}", "join under that name")
@@ -113,7 +111,7 @@ def give_promised(writer: FeedWriter) -> bool:
 
 def unconfirmed_members(reader: Reader) -> list[tuple[Invitation, str]]:
     """Who joined with an own invite and gets access when this home confirms it, with that invite."""
-    standing = {member.domain for member in reader.members() if not member.removed}
+    standing = reader.active_members()
     return [(found, domain) for found, domain in _without_grants(reader) if found.terms.confirm and domain in standing]
 
 
@@ -131,21 +129,15 @@ def confirm_member(writer: FeedWriter, domain: str) -> list[feed_pb2.Grant]:
 
 def _without_grants(reader: Reader) -> list[tuple[Invitation, str]]:
     """Own invites with each member that joined with them and has not been given their grants."""
-    rows = reader.database.rows(
-        "SELECT invite_id, domain FROM redemptions WHERE inviter = ? ORDER BY seq", reader.own_domain
-    )
-    given = {
-        (invite_id, subject)
-        for invite_id, subject in reader.database.rows(
-            "SELECT invite_id, subject FROM invite_grants WHERE owner = ?", reader.own_domain
-        )
-    }
+    database, own = reader.database, reader.own_domain
+    rows = database.rows("SELECT invite_id, domain FROM redemptions WHERE inviter = ? ORDER BY seq", own)
+    given = set(database.rows("SELECT invite_id, subject FROM invite_grants WHERE owner = ?", own))
     return [
         (found, domain)
         for invite_id, domain in rows
         if (invite_id, member_identity(domain)) not in given
         for found in find_invites(reader, invite_id)
-        if found.owner == reader.own_domain and found.terms.grants
+        if found.owner == own and found.terms.grants
     ]
 
 

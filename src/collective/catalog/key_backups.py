@@ -45,12 +45,6 @@ def homes_with_backup(writer: FeedWriter) -> list[str]:
     )
     if row is None:
         return []
-    seq, feed_id = row[0], row[1]
-    reported = writer.member_responses.heads
-    return [
-        member.domain
-        for member in writer.reader.members()
-        if not member.removed
-        and member.domain != writer.own_domain
-        and reported.get((member.domain, feed_id), 0) >= seq
-    ]
+    seq, feed_id = row
+    others = [domain for domain in writer.reader.active_members() if domain != writer.own_domain]
+    return [domain for domain in others if writer.member_responses.heads.get((domain, feed_id), 0) >= seq]

@@ -12,8 +12,7 @@ from collections.abc import Iterable, Sequence
 
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.invites import GRANT_ID_BYTES, give_promised
-from collective.catalog.models import DataStore
-from collective.catalog.permissions import Verdict, judge, path_covers
+from collective.catalog.permissions import path_covers
 from collective.core.address import FederatedAddress, member_domain, parse_address, parse_pattern
 from collective.core.errors import NotFound, Refused
 from collective.wire import feed_pb2
@@ -80,31 +79,11 @@ def _check_really_lost(
             if not path_covers(grant.path, store.path):
                 continue
             for right in set(rights or grant.rights) & set(grant.rights):
-                verdict = _judge(writer, left, store, subject, right, now)
+                verdict = writer.reader.judge(left, subject, right, store, now=now)
                 if verdict.allowed:
                     raise Refused(
                         f"{pattern} would keep that right: {verdict.reason}", "take that grant back first, or as well"
                     )
-
-
-def _judge(
-    writer: FeedWriter,
-    grants: Iterable[feed_pb2.Grant],
-    store: DataStore,
-    subject: FederatedAddress,
-    right: int,
-    now: float,
-) -> Verdict:
-    return judge(
-        grants,
-        owner=store.owner,
-        store_path=store.path,
-        subject=subject,
-        right=right,
-        now=now,
-        decrypt_sub_path=lambda encrypted: writer.reader.decrypt_sub_path(store.feed_id, encrypted),
-        federation_domain=writer.reader.federation_domain(),
-    )
 
 
 def check_may_share(
@@ -122,7 +101,7 @@ def check_may_share(
         if not writer.reader.may(giver, right, store.feed_id, inside, now=now).allowed:
             name = feed_pb2.Right.Name(feed_pb2.Right.ValueType(right))
             raise Refused(f"you do not have {name} there yourself", "only what one has can be passed on")
-    if member_domain(subject) not in {member.domain for member in writer.reader.members() if not member.removed}:
+    if member_domain(subject) not in writer.reader.active_members():
         raise Refused(f"{subject} is no member", "`collective federation members` lists them")
 
 

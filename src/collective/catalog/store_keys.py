@@ -13,7 +13,6 @@ from collective.catalog.entries.entry import key_name_of
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore
 from collective.catalog.state.stores import note_joined
-from collective.core.address import FederatedAddress
 from collective.core.errors import Corrupt
 from collective.identity import is_wrapping_key, unwrap_key, wrap_key
 from collective.wire import feed_pb2
@@ -42,21 +41,16 @@ def wrap_for(store_id: bytes, key: bytes, recipient: str, recipient_key: bytes) 
 
 def readers_of(writer: FeedWriter, store: DataStore, now: float) -> Iterator[tuple[str, bytes]]:
     """(domain, wrapping key) of every member that may read a DataStore now and whose member record has a key."""
-    for member in writer.reader.members():
-        if member.removed or member.card is None or not is_wrapping_key(member.card.wrapping_key):
-            continue
-        subject = FederatedAddress("coord", member.domain)
-        if writer.reader.may(subject, feed_pb2.READ, store.feed_id, now=now).allowed:
-            yield member.domain, member.card.wrapping_key
+    for domain, member in writer.reader.active_members().items():
+        key = member.card.wrapping_key if member.card is not None else b""
+        if is_wrapping_key(key) and writer.reader.may_read(domain, store.feed_id, now):
+            yield domain, key
 
 
 def members_without_key(writer: FeedWriter) -> list[str]:
     """Members whose member record is here and has no key that a DataStore's could be wrapped to; for people."""
-    return [
-        member.domain
-        for member in writer.reader.members()
-        if not member.removed and member.card is not None and not is_wrapping_key(member.card.wrapping_key)
-    ]
+    members = writer.reader.active_members().values()
+    return [one.domain for one in members if one.card is not None and not is_wrapping_key(one.card.wrapping_key)]
 
 
 def missing_wraps(writer: FeedWriter, now: float) -> list[feed_pb2.KeyWrap]:

@@ -136,7 +136,7 @@ def within_rights(
 
 def committed_at(writer: FeedWriter, id_: feed_pb2.OperationId) -> feed_pb2.Position | None:
     """The entry that carries an operation already."""
-    if not writer.database.has("SELECT 1 FROM operations WHERE writer = ? AND random = ?", id_.writer, id_.random):
+    if not writer.reader.is_applied(id_):
         return None
     row = writer.database.row(
         "SELECT f.epoch_number, f.epoch_id, o.seq, coalesce(e.hash, x'') FROM operations o"
@@ -155,7 +155,7 @@ def list_conflicts(writer: FeedWriter, limit: int = 100) -> list[ConflictReport]
     rows = writer.database.rows(
         "SELECT at_ms, feed_id, writer, wanted, kept, reason FROM conflicts ORDER BY number DESC LIMIT ?", limit
     )
-    return [ConflictReport(at, feed, writer, wanted, kept, reason) for at, feed, writer, wanted, kept, reason in rows]
+    return [ConflictReport(*row) for row in rows]
 
 
 @dataclass

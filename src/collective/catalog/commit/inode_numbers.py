@@ -15,7 +15,7 @@ import os
 
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.state.stores import NUMBER_GAP
-from collective.catalog.tree.operations import MAX_NUMBER, ROOT_NUMBER
+from collective.catalog.tree.operations import MAX_NUMBER
 from collective.core.errors import Full, Refused, Unreachable
 from collective.wire import feed_pb2
 
@@ -34,7 +34,7 @@ def lease_numbers(writer: FeedWriter, store_id: bytes, domain: str, count: int) 
             raise Refused(f"{store.owner} gives out that DataStore's numbers")
         _check_use(writer, store.store_number, domain)
         blocks = min(max(-(-count // BLOCK_COUNT), 1), 16)
-        first = _next_number(writer, store.store_number)
+        first = writer.reader.next_number(store.store_number)
         if first + blocks * BLOCK_COUNT > MAX_NUMBER:
             raise Full("the DataStore has given out all its inode numbers", "make another DataStore")
         lease = feed_pb2.NumberLease(member_domain=domain, first=first, count=blocks * BLOCK_COUNT)
@@ -112,7 +112,7 @@ def _numbers_of_unverified(writer: FeedWriter, store_id: bytes) -> range:
     """Numbers for use while the feed is unverified: a quarter of the gap that the next epoch will leave, from a random
     block on."""
     blocks = NUMBER_GAP // 4 // BLOCK_COUNT
-    begin = (_next_number(writer, writer.reader.store(store_id).store_number) + NUMBER_GAP // 2) // BLOCK_COUNT + 1
+    begin = (writer.reader.next_number(writer.reader.store(store_id).store_number) + NUMBER_GAP // 2) // BLOCK_COUNT + 1
     first = (begin + os.urandom(1)[0] % blocks) * BLOCK_COUNT
     return range(first, first + NUMBER_GAP // 4 - BLOCK_COUNT)
 
@@ -120,18 +120,12 @@ def _numbers_of_unverified(writer: FeedWriter, store_id: bytes) -> range:
 def block_in_gap(writer: FeedWriter, store: int, number: int) -> feed_pb2.NumberLease | None:
     """The lease, to the owner, of the block around a number that lies in a gap; None when a member may have it."""
     first = number // BLOCK_COUNT * BLOCK_COUNT
-    if not first or first + BLOCK_COUNT > _next_number(writer, store):
+    if not first or first + BLOCK_COUNT > writer.reader.next_number(store):
         return None
     overlapping = "SELECT 1 FROM number_leases WHERE store = ? AND first < ? AND first + count > ?"
     if writer.database.has(overlapping, store, first + BLOCK_COUNT, first):
         return None
     return feed_pb2.NumberLease(member_domain=writer.own_domain, first=first, count=BLOCK_COUNT)
-
-
-def _next_number(writer: FeedWriter, store: int) -> int:
-    """The lowest number never given out, as far as it is known here."""
-    row = writer.database.row("SELECT next_number FROM store_numbers WHERE store = ?", store)
-    return row[0] if row else ROOT_NUMBER + 1
 
 
 def take_some(writer: FeedWriter, store_id: bytes, count: int) -> range:

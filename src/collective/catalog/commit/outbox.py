@@ -113,7 +113,7 @@ def _enqueue_one(writer: FeedWriter, store_id: bytes, staged: submit_pb2.StagedO
         row = connection.execute("SELECT number FROM staged WHERE writer = ? AND random = ?", key).fetchone()
         if row is not None:
             return int(row[0])
-        if connection.execute("SELECT 1 FROM operations WHERE writer = ? AND random = ?", key).fetchone():
+        if writer.reader.is_applied(operation.id):
             return ALREADY_APPLIED
         put_pages(writer, dict(zip(staged.layout.pages, staged.pages, strict=True)))
         put_pages(writer, dict(zip(staged.layout.key_pages, staged.key_pages, strict=True)))

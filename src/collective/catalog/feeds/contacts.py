@@ -47,35 +47,18 @@ def note_contact(writer: FeedWriter, domain: str) -> None:
         known.add(domain)
 
 
-def known_contacts(writer: FeedWriter) -> set[str]:
-    """The members on the list; empty when there is none, or it cannot be read."""
+def known_contacts(writer: FeedWriter) -> set[str] | None:
+    """The members on the list; None when there is none, or it cannot be read."""
     try:
-        return writer.heads_kept.contacts() or set()
+        return writer.heads_kept.contacts()
     except Misconfigured:
-        return set()
+        return None
 
 
 def never_connected(writer: FeedWriter) -> set[str]:
     """Members, except removed ones, that were admitted and have neither sent nor received anything. Empty when there is
     no list, or it cannot be read."""
-    silent = {
-        member.domain
-        for member in writer.reader.members()
-        if not member.removed and member.card is None and member.domain != writer.own_domain
-    }
-    if not silent:
-        return silent
-    try:
-        kept = writer.heads_kept.contacts()
-    except Misconfigured:
-        return set()
+    silent = {domain for domain, member in writer.reader.active_members().items() if member.card is None}
+    silent.discard(writer.own_domain)
+    kept = known_contacts(writer) if silent else None
     return silent - kept - writer.member_responses.contacts if kept is not None else set()
-
-
-def had_no_friends(writer: FeedWriter) -> bool:
-    """Whether there is a list, and no other member on it."""
-    try:
-        kept = writer.heads_kept.contacts()
-    except Misconfigured:
-        return False
-    return kept is not None and not kept - {writer.own_domain}

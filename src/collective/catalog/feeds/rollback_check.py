@@ -22,8 +22,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from collective.catalog.database.connection import database_error, open_for_reading
-from collective.catalog.entries.chain_rules import FeedState
-from collective.catalog.feeds.contacts import had_no_friends, known_contacts, never_connected
+from collective.catalog.feeds.contacts import known_contacts, never_connected
 from collective.catalog.state.stores import note_change
 from collective.core.address import member_identity
 from collective.core.errors import Misconfigured
@@ -83,8 +82,7 @@ def compare_head(writer: FeedWriter, feed_id: bytes, kept: feed_pb2.Position) ->
 
 def _compare(writer: FeedWriter, feed_id: bytes, kept: feed_pb2.Position) -> bool:
     with writer.database.lock:
-        feed = writer.reader.feed(feed_id)
-        here = feed.head if feed else FeedState()
+        here = writer.reader.head(feed_id)
         ahead = (kept.epoch_number, kept.seq) > (here.epoch_number, here.seq)
         other = (kept.epoch_number, kept.seq) == (here.epoch_number, here.seq) and kept.hash != here.hash
         if feed_id in writer.member_responses.lost or not (ahead or other):
@@ -149,9 +147,8 @@ def lists_no_others(writer: FeedWriter) -> bool:
 
 def _others(writer: FeedWriter) -> set[str]:
     """Who may have received entries of this home, also who joined after its database was saved."""
-    members = {member.domain: member.removed for member in writer.reader.members()}
-    there = {domain for domain, is_removed in members.items() if not is_removed}
-    return (there | (known_contacts(writer) - members.keys())) - {writer.own_domain} - never_connected(writer)
+    known = writer.reader.active_members().keys() | (known_contacts(writer) or set())
+    return known - writer.reader.removed_members() - {writer.own_domain} - never_connected(writer)
 
 
 def excused(writer: FeedWriter) -> set[str]:
@@ -181,7 +178,7 @@ def mend(writer: FeedWriter) -> str:
     """What a person can do about unverified feeds."""
     if writer.member_responses.stopped:
         return "find the second copy of this home and stop it, then start this coordinator again"
-    if not writer.own_is_admitted() and had_no_friends(writer):
+    if not writer.own_is_admitted() and known_contacts(writer) in (set(), {writer.own_domain}):
         return (
             "no other home has what it knew: stop this one and bring back a backup of its folder; without a backup"
             " begin anew in another folder, with collective --home FOLDER federation init"

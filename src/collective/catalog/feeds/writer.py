@@ -29,7 +29,7 @@ from collective.catalog.state.datastore_claims import forget_unusable
 from collective.catalog.state.epochs import meeting_seq
 from collective.catalog.state.later_operations import apply_later_operations
 from collective.catalog.state.stores import Body
-from collective.catalog.tree.operations import MAX_NUMBER
+from collective.catalog.tree.operations import MAX_NUMBER, ROOT_NUMBER
 from collective.core.address import FederatedAddress
 from collective.core.clock import Clock
 from collective.core.errors import Full, Misconfigured, NotFound, Refused
@@ -310,14 +310,11 @@ class FeedWriter:
                 snapshots=snapshots,
             )
             encrypted = feed_pb2.StoreSealed(operations=operations, leases=leases)
-            row = self.database.row("SELECT next_number FROM store_numbers WHERE store = ?", store.store_number)
             encrypted.next_number = max(
-                [
-                    2,
-                    *([row[0]] if row else []),
-                    *(min(op.create.inode, MAX_NUMBER - 1) + 1 for op in operations if op.HasField("create")),
-                    *(lease.first + lease.count for lease in leases),
-                ]
+                ROOT_NUMBER + 1,
+                self.reader.next_number(store.store_number),
+                *(min(op.create.inode, MAX_NUMBER - 1) + 1 for op in operations if op.HasField("create")),
+                *(lease.first + lease.count for lease in leases),
             )
             return self._append(store_id, self.own.signing_key, public, encrypted.SerializeToString(), key)
 

@@ -7,7 +7,7 @@ connection. Nothing here changes anything.
 from __future__ import annotations
 
 import stat
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache
 from pathlib import Path
@@ -25,6 +25,7 @@ from collective.catalog.permissions import Verdict, judge, path_covers
 from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.queries.root_feed import RootFeed, read_root_feed
 from collective.catalog.tree.namespace import free_prefix
+from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import FederatedAddress, parse_address
 from collective.core.errors import Corrupt, NotFound
 from collective.core.layout import AES_GCM
@@ -88,6 +89,10 @@ class Reader:
             id_.random,
         )
 
+    def is_applied(self, id_: feed_pb2.OperationId) -> bool:
+        """Whether an operation is in an entry that was applied."""
+        return self.database.has("SELECT 1 FROM operations WHERE writer = ? AND random = ?", id_.writer, id_.random)
+
     def revoked_keys(self) -> list[tuple[str, bytes]]:
         """(member domain, hash of the public key) of machines that their members revoked."""
         return self.database.rows("SELECT domain, key_hash FROM revocations")
@@ -113,10 +118,18 @@ class Reader:
                 feed_id=feed_id,
                 removed=bool(removed),
                 card=feed_pb2.Card.FromString(card) if card is not None else None,
-                signing_certificate=certificate if certificate is not None else None,
+                signing_certificate=certificate,
             )
             for domain, ca, generation, feed_id, removed, card, certificate in rows
         ]
+
+    def active_members(self) -> dict[str, Member]:
+        """The members that were not removed, by domain, in the order of the member list."""
+        return {member.domain: member for member in self.members() if not member.removed}
+
+    def removed_members(self) -> set[str]:
+        """The domains of the members that were removed."""
+        return set(self.database.column("SELECT domain FROM members WHERE removed"))
 
     def own_member_record(self) -> feed_pb2.Card:
         """What this home last told the others of itself; empty before it said anything."""
@@ -126,7 +139,7 @@ class Reader:
 
     def chunk_format_of_all(self) -> int:
         """The newest chunk format that every member reads. Whoever may be given READ later counts too."""
-        return min((member.chunk_format for member in self.members() if not member.removed), default=AES_GCM)
+        return min((member.chunk_format for member in self.active_members().values()), default=AES_GCM)
 
     def datastores(self) -> list[DataStore]:
         """All DataStores that this home knows of, in the order in which they came here."""
@@ -146,14 +159,13 @@ class Reader:
     def _read_stores(self) -> list[DataStore]:
         rows = self.database.rows(
             "SELECT d.feed_id, d.owner, c.since, d.definition,"
-            " (SELECT i.store FROM inodes i WHERE i.store = f.tree AND i.number = 1 AND f.opened_seq >= f.dropped_seq),"
-            " k.name FROM datastores d"
-            " JOIN datastore_claims c ON c.feed_id = d.feed_id LEFT JOIN feeds f ON f.feed_id = d.feed_id"
-            " LEFT JOIN keys k ON k.feed_id = d.feed_id GROUP BY d.feed_id ORDER BY c.since, d.feed_id"
+            " (SELECT i.store FROM inodes i WHERE i.store = f.tree AND i.number = 1 AND f.opened_seq >= f.dropped_seq)"
+            " FROM datastores d JOIN datastore_claims c ON c.feed_id = d.feed_id"
+            " LEFT JOIN feeds f ON f.feed_id = d.feed_id ORDER BY c.since, d.feed_id"
         )
         stores: list[DataStore] = []
         prefixes: set[int] = set()
-        for feed_id, owner, since, definition_bytes, number, _ in rows:
+        for feed_id, owner, since, definition_bytes, number in rows:
             definition = feed_pb2.DataStoreDefinition.FromString(definition_bytes)
             stores.append(
                 DataStore(
@@ -167,7 +179,7 @@ class Reader:
                     inode_prefix=free_prefix(definition.inode_prefix, prefixes),
                     metadata=dict(definition.metadata),
                     readable=number is not None and self.store_key(definition.key_name) is not None,
-                    store_number=number if number is not None else 0,
+                    store_number=number or 0,
                     since=since,
                     limits=limits_of(definition),
                     adopts=definition.adopts,
@@ -195,7 +207,7 @@ class Reader:
     def could_adopt(self, member: str, store: DataStore, right: int = feed_pb2.READ) -> bool:
         """Whether a member that is there has a right in a DataStore whose owner was removed. Grants that ended since
         count: this does not change with the time."""
-        removed = set(self.database.column("SELECT domain FROM members WHERE removed"))
+        removed = self.removed_members()
         if store.owner not in removed or member in removed:
             return False
         return judge(
@@ -214,6 +226,11 @@ class Reader:
         if store is None:
             raise NotFound("there is no such DataStore here")
         return store
+
+    def next_number(self, tree: int) -> int:
+        """The lowest inode number of a tree that was never given out, as far as it is known here."""
+        number = self.database.value("SELECT next_number FROM store_numbers WHERE store = ?", tree)
+        return number if number is not None else ROOT_NUMBER + 1
 
     def grants(self, store_id: bytes) -> list[feed_pb2.Grant]:
         """The grants that count for a DataStore, ended ones included; for people.
@@ -244,17 +261,31 @@ class Reader:
         except NotFound as error:
             return Verdict(False, error.message)
         address = parse_address(subject) if isinstance(subject, str) else subject
-        removed = self.database.row("SELECT removed FROM members WHERE domain = ?", address.domain)
+        removed = bool(self.database.value("SELECT removed FROM members WHERE domain = ?", address.domain))
+        return self.judge(self.grants_of(store.owner), address, right, store, sub_path, now=now, removed=removed)
+
+    def judge(
+        self,
+        grants: Iterable[feed_pb2.Grant],
+        subject: FederatedAddress,
+        right: int,
+        store: DataStore,
+        sub_path: bytes | None = b"",
+        *,
+        now: float,
+        removed: bool = False,
+    ) -> Verdict:
+        """As `may`, by these grants alone. `removed`: the subject's member was."""
         return judge(
-            self.grants_of(store.owner),
+            grants,
             owner=store.owner,
             store_path=store.path,
             sub_path=sub_path,
-            decrypt_sub_path=lambda encrypted: self.decrypt_sub_path(store_id, encrypted),
-            subject=address,
+            decrypt_sub_path=lambda encrypted: self.decrypt_sub_path(store.feed_id, encrypted),
+            subject=subject,
             right=right,
             now=now,
-            removed=bool(removed and removed[0]),
+            removed=removed,
             federation_domain=self.federation_domain(),
         )
 
@@ -267,9 +298,17 @@ class Reader:
                 self._federation_domain = read_text_extension(authority, OID_FEDERATION_DOMAIN)
         return self._federation_domain
 
+    def may_read(self, domain: str, store_id: bytes, now: float) -> bool:
+        """Whether a member has the right to read a DataStore. `now` in seconds since 1970."""
+        return self.may(FederatedAddress("coord", domain), feed_pb2.READ, store_id, now=now).allowed
+
     def may_read_here(self, store_id: bytes, now: float) -> bool:
-        """Whether this home has the right to read a DataStore. `now` in seconds since 1970."""
-        return self.may(FederatedAddress("coord", self.own_domain), feed_pb2.READ, store_id, now=now).allowed
+        """`may_read` of this home."""
+        return self.may_read(self.own_domain, store_id, now)
+
+    def may_follow(self, domain: str, store: DataStore, now: float) -> bool:
+        """Whether a member owns, hosts or may read a DataStore."""
+        return domain == store.owner or domain in store.hosts or self.may_read(domain, store.feed_id, now)
 
     def decrypt_sub_path(self, store_id: bytes, encrypted: bytes) -> bytes | None:
         """The folder inside a DataStore that a grant names encrypted; None where the key it was encrypted under is
@@ -306,17 +345,17 @@ class Reader:
             return None
         number, kind, owner, epoch, epoch_id, seq, hash_, lamport, opened, forked, dropped, tree = row
         head = FeedState(epoch, epoch_id, seq, hash_, lamport)
-        return Feed(
-            number,
-            feed_id,
-            kind,
-            owner,
-            head,
-            opened,
-            bool(forked),
-            dropped,
-            tree,
-        )
+        return Feed(number, feed_id, kind, owner, head, opened, bool(forked), dropped, tree)
+
+    def head(self, feed_id: bytes) -> FeedState:
+        """The head of a feed; at seq 0 when nothing of it is here."""
+        feed = self.feed(feed_id)
+        return feed.head if feed is not None else FeedState()
+
+    def entry_hash(self, feed_id: bytes, seq: int) -> bytes | None:
+        """The hash of an entry on the chain here; None when it has not come, or a snapshot stands for it."""
+        query = "SELECT e.hash FROM entries e JOIN feeds f ON f.id = e.feed WHERE f.feed_id = ? AND e.seq = ?"
+        return self.database.value(query, feed_id, seq)
 
     def heads(self) -> dict[bytes, feed_pb2.Position]:
         """Feed id -> head, of every feed that is followed here."""
@@ -356,8 +395,7 @@ class Reader:
             seq,
             max_entries,
         ) as rows:
-            for number, digest, raw in rows:
-                entry = raw
+            for number, digest, entry in rows:
                 if entries and total + len(entry) > max_bytes:
                     break
                 if not _is_intact(entry, digest):
@@ -370,19 +408,10 @@ class Reader:
 
     def feeds_for(self, member_domain: str, now: float) -> set[bytes]:
         """The feeds a member may follow: root, all member feeds, and stores it owns, hosts or may READ."""
-        row = self.database.row("SELECT removed FROM members WHERE domain = ?", member_domain)
-        if row is not None and row[0]:
+        if member_domain in self.removed_members():
             return set()
         feeds = set(self.database.column("SELECT feed_id FROM feeds WHERE kind IN ('root', 'member')"))
-        subject = FederatedAddress("coord", member_domain)
-        for store in self.datastores():
-            if (
-                store.owner == member_domain
-                or member_domain in store.hosts
-                or self.may(subject, feed_pb2.READ, store.feed_id, now=now).allowed
-            ):
-                feeds.add(store.feed_id)
-        return feeds
+        return feeds | {store.feed_id for store in self.datastores() if self.may_follow(member_domain, store, now)}
 
     def in_dependency_order(self, feeds: Iterable[bytes]) -> list[bytes]:
         """Root feed, member feeds, store feeds: an entry is judged by the feeds before it."""
@@ -402,6 +431,10 @@ class Reader:
         return row is not None and member_domain in self.store(store_id).hosts
 
     # ------------------------------------------------------------ versions and holders
+
+    def has_version(self, store_id: bytes, version_id: bytes) -> bool:
+        """Whether an entry laid a version out; it may be released."""
+        return self.database.has("SELECT 1 FROM versions WHERE feed_id = ? AND version_id = ?", store_id, version_id)
 
     def committed_layout(self, store_id: bytes, version_id: bytes) -> feed_pb2.Layout:
         """The layout of a version that an entry names, never of one that is only queued. Raises: NotFound."""
@@ -458,6 +491,10 @@ class Reader:
         """A page by its name, None when it is not here."""
         return self.database.value("SELECT page FROM pages WHERE name = ?", name)
 
+    def pages_of(self, layout: feed_pb2.Layout) -> Iterator[bytes]:
+        """The pages that list a version's chunks, in order, as far as they are here."""
+        return (page for name in layout.pages if (page := self.page(name)) is not None)
+
     def pages(self, names: Sequence[bytes]) -> dict[bytes, bytes]:
         """Pages by their names, as far as they are here."""
         found: dict[bytes, bytes] = {}
@@ -475,13 +512,12 @@ class Reader:
     def holders(self, store_id: bytes, version_id: bytes) -> list[str]:
         """Who holds a version: placed there, and stated; its writer by the entry, or by having it queued here; this
         home also where it keeps a copy that is not placed here."""
-        rows = self.database.rows(
+        found = self.database.column(
             "SELECT c.domain FROM copies c JOIN members m ON m.domain = c.domain AND NOT m.removed"
             " WHERE c.feed_id = ? AND c.version_id = ? AND c.held ORDER BY c.rank",
             store_id,
             version_id,
         )
-        found = [domain for (domain,) in rows]
         kept = "SELECT 1 FROM held WHERE feed_id = ? AND version_id = ?"
         if self.own_domain not in found and self.database.has(kept, store_id, version_id):
             found.append(self.own_domain)

@@ -45,8 +45,7 @@ class UsageBook:
 
     def of(self, reader: Reader, store: DataStore) -> dict[str, int]:
         """A copy."""
-        feed = reader.feed(store.feed_id)
-        head = feed.head.hash if feed is not None else b""
+        head = reader.head(store.feed_id).hash
         known = self._known.get(store.feed_id)
         if known is None or known[0] != head:
             rows = reader.database.rows(
@@ -111,16 +110,15 @@ class EarlierBook:
 
     def of(self, reader: Reader, store: DataStore, *, exactly: bool = True) -> dict[str, int]:
         """Bytes by member domain. Reads all earlier contents at times."""
-        feed = reader.feed(store.feed_id)
-        head, seq = (feed.head.hash, feed.head.seq) if feed is not None else (b"", 0)
+        head = reader.head(store.feed_id)
         known = self._known.get(store.feed_id)
-        if known is None or (known[0] != head and (exactly or seq >= known[1])):
+        if known is None or (known[0] != head.hash and (exactly or head.seq >= known[1])):
             contents = earlier_contents(reader, store)
             found = small_earlier_bytes(reader, store)
             for content in contents:
                 found[content.member] = found.get(content.member, 0) + content.size_bytes
-            again = seq + max(FEW_ENTRIES, len(contents) // CONTENTS_PER_ENTRY)
-            known = self._known[store.feed_id] = (head, again, found)
+            again = head.seq + max(FEW_ENTRIES, len(contents) // CONTENTS_PER_ENTRY)
+            known = self._known[store.feed_id] = (head.hash, again, found)
         return known[2]
 
     def quota_left(

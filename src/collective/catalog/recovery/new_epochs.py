@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import os
 
-from collective.catalog.entries.chain_rules import FeedState
 from collective.catalog.feeds.contacts import begin_contacts
 from collective.catalog.feeds.rollback_check import ALL_FEEDS, awaited, excused, lists_no_others, not_responded
 from collective.catalog.feeds.writer import FeedWriter
@@ -24,11 +23,9 @@ def open_epochs(writer: FeedWriter) -> bool:
         return False  # a change would be judged by a tree that is not all there
     with writer.database.change() as connection:
         unverified_feeds = writer.unverified_feeds()
-        opening = [
-            feed
-            for feed in own
-            if (ALL_FEEDS in unverified_feeds or feed in unverified_feeds) and not _is_stuck(writer, feed)
-        ]
+        unverified = own if ALL_FEEDS in unverified_feeds else [feed for feed in own if feed in unverified_feeds]
+        stopped = writer.member_responses.stopped
+        opening = [feed for feed in unverified if feed not in stopped and not writer.is_forked(feed)]
         connection.executemany("DELETE FROM doubts WHERE feed_id = ?", [(feed,) for feed in (ALL_FEEDS, *opening)])
         want_pages(writer)
         if writer.own_member_feed() in opening:
@@ -51,24 +48,15 @@ def open_epochs(writer: FeedWriter) -> bool:
 def _own_feed_ids(writer: FeedWriter) -> list[bytes]:
     """Root feed where its key is, member feed, store feeds: what others judge by comes first."""
     feeds = [writer.root_feed_id] if writer.writes("root", "") else []
-    stores = writer.database.rows(
-        "SELECT feed_id FROM datastores WHERE owner = ? ORDER BY lamport, feed_id", writer.own_domain
-    )
-    return [*feeds, writer.own_member_feed(), *(store for (store,) in stores)]
-
-
-def _is_stuck(writer: FeedWriter, feed_id: bytes) -> bool:
-    feed = writer.reader.feed(feed_id)
-    return feed_id in writer.member_responses.stopped or (feed is not None and feed.forked)
+    query = "SELECT feed_id FROM datastores WHERE owner = ? ORDER BY lamport, feed_id"
+    return [*feeds, writer.own_member_feed(), *writer.database.column(query, writer.own_domain)]
 
 
 def open_epoch(writer: FeedWriter, feed_id: bytes) -> None:
     """Open the next epoch of a feed that this home writes, or takes over, on its present end; inside a change."""
-    feed = writer.reader.feed(feed_id)
-    head = feed.head if feed else FeedState()
+    head = writer.reader.head(feed_id)
     kept = writer.heads_kept.newest(feed_id)
-    row = writer.database.row("SELECT max(epoch_number) FROM abandoned WHERE feed_id = ?", feed_id)
-    left = row[0] if row and isinstance(row[0], int) else 0
+    left = writer.database.value("SELECT max(epoch_number) FROM abandoned WHERE feed_id = ?", feed_id) or 0
     number = max(1, head.epoch_number, kept.epoch_number if kept else 0, left) + 1
     writer.append_opening(
         feed_id,

@@ -83,7 +83,7 @@ def _replay_store(writer: FeedWriter, entry: ParsedEntry, public: feed_pb2.Store
             encrypted.ParseFromString(decrypt_part(entry, key))
         except (Corrupt, DecodeError):
             return True  # it never changed anything
-    operations = [operation for operation in encrypted.operations if _is_fresh(writer, operation.id)]
+    operations = [operation for operation in encrypted.operations if not writer.reader.is_applied(operation.id)]
     leases = [lease for lease in encrypted.leases if not _is_leased(writer, store, lease)]
     known = set(writer.database.column("SELECT version_id FROM versions WHERE feed_id = ?", store.feed_id))
     layouts = {layout.version_id: layout for layout in public.layouts if layout.version_id not in known}
@@ -131,10 +131,6 @@ def _is_leased(writer: FeedWriter, store: DataStore, lease: feed_pb2.NumberLease
     )
 
 
-def _is_fresh(writer: FeedWriter, id_: feed_pb2.OperationId) -> bool:
-    return not writer.database.has("SELECT 1 FROM operations WHERE writer = ? AND random = ?", id_.writer, id_.random)
-
-
 Operation = TypeVar("Operation", feed_pb2.RootOperation, feed_pb2.MemberOperation)
 
 
@@ -142,7 +138,7 @@ def _not_outdated(
     writer: FeedWriter, kind: str, entry: ParsedEntry, operations: Iterable[Operation]
 ) -> list[Operation]:
     """Those that are not on the chain, and whose subject no later operation decided. Withdrawals always count."""
-    fresh = [operation for operation in operations if _is_fresh(writer, operation.id)]
+    fresh = [operation for operation in operations if not writer.reader.is_applied(operation.id)]
     if all(_is_withdrawal(operation) or _subject(operation) is None for operation in fresh):
         return fresh
     decided = _decided_since(writer, kind, entry)

@@ -7,7 +7,6 @@ would lock out all others after every loss, so the owner is asked to look at the
 
 from __future__ import annotations
 
-from collective.catalog.entries.chain_rules import FeedState
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.queries.reader import Reader
 
@@ -17,8 +16,7 @@ ENOUGH_MEMBERS = 2  # every change of rights goes to all members: that two lack 
 def note_returned_rights(writer: FeedWriter) -> None:
     """Before the member feed's next epoch opens, inside that change."""
     feed_id = writer.own_member_feed()
-    feed, kept = writer.reader.feed(feed_id), writer.heads_kept.newest(feed_id)
-    head = feed.head if feed is not None else FeedState()
+    head, kept = writer.reader.head(feed_id), writer.heads_kept.newest(feed_id)
     if kept is not None:
         is_whole = (kept.epoch_number, kept.seq) <= (head.epoch_number, head.seq)
     else:

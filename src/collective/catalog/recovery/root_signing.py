@@ -25,7 +25,7 @@ KEY_NAME = b"root"
 
 def deputy_for(writer: FeedWriter, domain: str) -> feed_pb2.Deputy:
     """The root's key, wrapped for a member's member record. Raises: NotFound, Refused."""
-    member = next((one for one in writer.reader.members() if one.domain == domain and not one.removed), None)
+    member = writer.reader.active_members().get(domain)
     if member is None:
         raise NotFound(f"{domain} is no member", "`collective federation members` lists them")
     if member.card is None:

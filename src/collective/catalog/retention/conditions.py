@@ -10,12 +10,18 @@ from collective.catalog.recovery.late_answers import unanswered
 from collective.catalog.retention.running_time import DAY_SECONDS, running_seconds
 
 
-def deletion_waits_for(writer: FeedWriter) -> list[str]:
-    """Why nothing may be deleted from this home's nodes now, in sentences; [] when it may."""
+def rollback_waits_for(writer: FeedWriter) -> list[str]:
+    """Why entries of this home may still come back from others, in sentences; [] when none can."""
     found = []
     if writer.unverified_feeds():
         found.append(f"this home's database is older than what others received: {mend(writer)}")
     found += [f"{domain} has not answered since this home's database was set back" for domain in unanswered(writer)]
+    return found
+
+
+def deletion_waits_for(writer: FeedWriter) -> list[str]:
+    """Why nothing may be deleted from this home's nodes now, in sentences; [] when it may."""
+    found = rollback_waits_for(writer)
     rows = writer.database.rows(
         "SELECT DISTINCT f.owner FROM abandoned a JOIN feeds f USING (feed_id) JOIN members m ON m.domain = f.owner"
         " WHERE NOT m.removed AND CASE f.owner WHEN ? THEN NOT a.replayed ELSE a.handed_epoch < f.epoch_number END",

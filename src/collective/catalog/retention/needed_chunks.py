@@ -20,6 +20,7 @@ from typing import Any, Protocol
 
 from collective.catalog.entries.entry import parse_entry
 from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.holdings import PLACED_HERE, STATED_HERE
 from collective.catalog.retention.surplus_copies import Version, is_surplus_here
 from collective.catalog.state.stores import parse_store_public
 from collective.core.errors import NotFound
@@ -83,7 +84,7 @@ def find_unneeded(
 
 def _find_released(writer: FeedWriter, found: list[tuple[tuple[bytes, bytes], feed_pb2.Layout]]) -> Iterator[None]:
     """Released versions whose lists are still here: something of them may be on a node."""
-    for rows in _portions(writer, "released", writer.own_domain):
+    for rows in _portions(writer, "released"):
         for store_id, version_id, raw, *_ in rows:
             layout = feed_pb2.Layout.FromString(raw)
             if any(writer.reader.page(name) is not None for name in layout.pages[:1]):
@@ -93,18 +94,15 @@ def _find_released(writer: FeedWriter, found: list[tuple[tuple[bytes, bytes], fe
         yield
 
 
-def _portions(writer: FeedWriter, condition: str, domain: str) -> Iterator[list[tuple[Any, ...]]]:
+def _portions(writer: FeedWriter, condition: str) -> Iterator[list[tuple[Any, ...]]]:
     """Versions in order: (store, version, layout, whether this home says it holds it, is to, does, wrote it)."""
     after = (b"", b"")
     while rows := writer.database.rows(
-        "SELECT v.feed_id, v.version_id, v.layout, coalesce((SELECT s.held FROM stated_copies s"
-        " WHERE s.feed_id = v.feed_id AND s.domain = ?1 AND s.version_id = v.version_id), v.writer = ?1),"
-        " EXISTS (SELECT 1 FROM placements p WHERE p.feed_id = v.feed_id AND p.version_id = v.version_id"
-        " AND p.domain = ?1), EXISTS (SELECT 1 FROM held h WHERE h.feed_id = v.feed_id"
-        " AND h.version_id = v.version_id), v.writer = ?1"
+        f"SELECT v.feed_id, v.version_id, v.layout, {STATED_HERE}, {PLACED_HERE}, EXISTS (SELECT 1 FROM held h"
+        " WHERE h.feed_id = v.feed_id AND h.version_id = v.version_id), v.writer = ?1"
         f" FROM versions v WHERE (v.feed_id, v.version_id) > (?2, ?3) AND {condition}"
         " ORDER BY v.feed_id, v.version_id LIMIT ?4",
-        domain,
+        writer.own_domain,
         *after,
         VERSIONS_AT_ONCE,
     ):
@@ -150,8 +148,7 @@ class _Search:
             "SELECT a.feed_id, a.entry FROM abandoned a JOIN datastores d USING (feed_id)"
         ):
             for layout in parse_store_public(parse_entry(raw).public_part).layouts:
-                query = "SELECT 1 FROM versions WHERE feed_id = ? AND version_id = ?"
-                if not self._writer.database.has(query, feed_id, layout.version_id):
+                if not self._writer.reader.has_version(feed_id, layout.version_id):
                     self._keep(layout)
 
     def queued(self) -> Iterator[None]:
@@ -175,7 +172,7 @@ class _Search:
                 "SELECT layout FROM versions WHERE version_id = ? AND released", version
             ):
                 self._keep(feed_pb2.Layout.FromString(raw))
-        for rows in _portions(self._writer, "NOT released", self._writer.own_domain):
+        for rows in _portions(self._writer, "NOT released"):
             for store_id, version_id, raw, is_here, is_placed, is_held, is_written_here in rows:
                 if not (is_here or is_placed or is_held or self._pages):
                     continue

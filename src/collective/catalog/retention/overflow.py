@@ -12,8 +12,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
 from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.holdings import PLACED_HERE, STATED_HERE
 from collective.catalog.models import DataStore
 from collective.catalog.retention.pins import is_pinned
+from collective.catalog.retention.popular import keep_newest
 from collective.core.sizes import MIB
 from collective.wire import feed_pb2
 
@@ -22,13 +24,6 @@ LEAST_BYTES = MIB  # smaller ones give little room, and are what media servers l
 MOST_OPENED = 10_000  # that are remembered; the others count as opened when they were changed
 LOOKED_AT_ONCE = 1024
 _OPENED = "opened "  # then the store's number and the inode's, in `meta`; the value is when (seconds since 1970)
-_HELD_HERE = (
-    "coalesce((SELECT s.held FROM stated_copies s WHERE s.feed_id = v.feed_id AND s.domain = ?1"
-    " AND s.version_id = v.version_id), v.writer = ?1)"
-)
-_PLACED_HERE = (
-    "EXISTS (SELECT 1 FROM placements p WHERE p.feed_id = v.feed_id AND p.version_id = v.version_id AND p.domain = ?1)"
-)
 
 
 class Elsewhere(NamedTuple):
@@ -45,19 +40,12 @@ def overflows(store: DataStore) -> bool:
 
 def note_opened(writer: FeedWriter, opened: Mapping[bytes, float]) -> None:
     """Programs read these contents (version -> seconds since 1970)."""
-    with writer.database.change() as connection:
+    database = writer.database
+    with database.change():
         for version_id, now in opened.items():
-            for store, number in writer.database.rows(
-                "SELECT store, number FROM inodes WHERE version_id = ?", version_id
-            ):
-                connection.execute(
-                    "INSERT OR REPLACE INTO meta VALUES (?, ?)", (f"{_OPENED}{store} {number}", int(now))
-                )
-        connection.execute(
-            f"DELETE FROM meta WHERE key IN (SELECT key FROM meta WHERE key > '{_OPENED}' AND key < 'opened!'"
-            " ORDER BY value DESC LIMIT -1 OFFSET ?)",
-            (MOST_OPENED,),
-        )
+            for store, number in database.rows("SELECT store, number FROM inodes WHERE version_id = ?", version_id):
+                database.set_meta(f"{_OPENED}{store} {number}", int(now))
+        keep_newest(writer, _OPENED, MOST_OPENED)
 
 
 def longest_unopened(
@@ -70,7 +58,7 @@ def longest_unopened(
         "SELECT coalesce((SELECT max(max(i.ctime_ns / 1000000000, coalesce((SELECT value FROM meta"
         f" WHERE key = '{_OPENED}' || i.store || ' ' || i.number), 0))) FROM inodes i WHERE i.version_id = v.version_id"
         " AND i.store = ?3), 0) AS opened, v.version_id, v.size_bytes FROM versions v WHERE v.feed_id = ?2"
-        f" AND NOT v.released AND v.size_bytes >= ?4 AND {_HELD_HERE} AND {_PLACED_HERE} AND NOT EXISTS (SELECT 1"
+        f" AND NOT v.released AND v.size_bytes >= ?4 AND {STATED_HERE} AND {PLACED_HERE} AND NOT EXISTS (SELECT 1"
         " FROM snapshots t WHERE v.version_id IN (t.public_version, t.sealed_version)) ORDER BY opened, v.seq LIMIT ?5",
         writer.own_domain,
         store.feed_id,
@@ -85,14 +73,11 @@ def longest_unopened(
 
 def leaving_bytes(writer: FeedWriter, store: DataStore) -> int:
     """Plain bytes that are not to be here any more, and that the next round of deletion gives up."""
-    return (
-        writer.database.value(
-            "SELECT CAST(total(v.size_bytes) AS INTEGER) FROM versions v WHERE v.feed_id = ?2 AND NOT v.released"
-            f" AND {_HELD_HERE} AND NOT {_PLACED_HERE}",
-            writer.own_domain,
-            store.feed_id,
-        )
-        or 0
+    return writer.database.value(
+        "SELECT CAST(total(v.size_bytes) AS INTEGER) FROM versions v WHERE v.feed_id = ?2 AND NOT v.released"
+        f" AND {STATED_HERE} AND NOT {PLACED_HERE}",
+        writer.own_domain,
+        store.feed_id,
     )
 
 
@@ -106,7 +91,7 @@ def elsewhere(writer: FeedWriter) -> dict[bytes, Elsewhere]:
     rows = writer.database.rows(
         "SELECT v.feed_id, count(*), CAST(total(v.size_bytes) AS INTEGER) FROM stated_copies s CROSS JOIN versions v"
         " USING (feed_id, version_id) JOIN datastores d USING (feed_id) WHERE s.domain = ?1 AND s.held = 0"
-        f" AND d.owner = ?1 AND NOT v.released AND NOT {_PLACED_HERE} GROUP BY v.feed_id",
+        f" AND d.owner = ?1 AND NOT v.released AND NOT {PLACED_HERE} GROUP BY v.feed_id",
         writer.own_domain,
     )
     return {store: Elsewhere(files, size) for store, files, size in rows}

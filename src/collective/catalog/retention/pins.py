@@ -73,13 +73,12 @@ def _path(writer: FeedWriter, store: DataStore, number: int) -> bytes | None:
 
 def pinned_versions(writer: FeedWriter, one: Pinned) -> list[tuple[bytes, int]]:
     """(version id, plain bytes) of the present contents below a pin; small files have none."""
-    rows = writer.database.rows(_CONTENTS_BELOW, one.store.store_number, one.number)
-    return [(version, size) for version, size in rows]
+    return writer.database.rows(_CONTENTS_BELOW, one.store.store_number, one.number)
 
 
 def missing_versions(writer: FeedWriter, one: Pinned) -> list[tuple[bytes, int]]:
     """Those of `pinned_versions` that this home does not hold yet."""
-    rows = writer.database.rows(
+    return writer.database.rows(
         f"{_CONTENTS_BELOW} AND NOT EXISTS (SELECT 1 FROM held h WHERE h.feed_id = ?3 AND h.version_id = i.version_id)"
         " AND NOT EXISTS (SELECT 1 FROM copies c WHERE c.feed_id = ?3 AND c.version_id = i.version_id"
         " AND c.domain = ?4 AND c.held)",
@@ -88,7 +87,6 @@ def missing_versions(writer: FeedWriter, one: Pinned) -> list[tuple[bytes, int]]
         one.store.feed_id,
         writer.own_domain,
     )
-    return [(version, size) for version, size in rows]
 
 
 def is_pinned(writer: FeedWriter, version_id: bytes) -> bool:

@@ -82,11 +82,13 @@ def note_read(writer: FeedWriter, read: Mapping[bytes, float], stores: Collectio
         oldest = int(max(read.values())) - REMEMBERED_SECONDS
         connection.execute(f"DELETE FROM meta WHERE {_keys(_READ)} AND value < ?", (oldest,))
         for kind in (_READ, POPULAR):
-            connection.execute(
-                f"DELETE FROM meta WHERE key IN (SELECT key FROM meta WHERE {_keys(kind)}"
-                " ORDER BY value DESC LIMIT -1 OFFSET ?)",
-                (MOST_FILES,),
-            )
+            keep_newest(writer, kind, MOST_FILES)
+
+
+def keep_newest(writer: FeedWriter, kind: str, count: int) -> None:
+    """Of the times in `meta` whose keys begin with `kind`, delete all but the newest."""
+    older = f"SELECT key FROM meta WHERE {_keys(kind)} ORDER BY value DESC LIMIT -1 OFFSET ?"
+    writer.database.execute(f"DELETE FROM meta WHERE key IN ({older})", count)
 
 
 def _note(connection: Connection, place: str, now: int) -> None:
@@ -123,8 +125,7 @@ def popular_files(writer: FeedWriter) -> list[PopularFile]:
             store.feed_id,
             writer.own_domain,
         ):
-            place = store, version_id, size
-            found.append(PopularFile(read_at, key, *place, bool(is_here), bool(is_placed)))
+            found.append(PopularFile(read_at, key, store, version_id, size, bool(is_here), bool(is_placed)))
     return found
 
 

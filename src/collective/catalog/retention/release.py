@@ -13,11 +13,10 @@ import json
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
-from collective.catalog.feeds.rollback_check import mend
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore
 from collective.catalog.queries.past_tree import inodes_at
-from collective.catalog.recovery.late_answers import unanswered
+from collective.catalog.retention.conditions import rollback_waits_for
 from collective.catalog.retention.running_time import DAY_SECONDS
 from collective.catalog.state.epochs import seq_of_age
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
@@ -59,10 +58,7 @@ def waits_for(writer: FeedWriter, store_id: bytes) -> list[str]:
     feed = writer.reader.feed(store_id)
     if feed is None or feed.forked:
         return ["its feed has two histories: find the second copy of this home and stop it"]
-    found = []
-    if writer.unverified_feeds():
-        found.append(f"this home's database is older than what others received: {mend(writer)}")
-    found += [f"{domain} has not answered since this home's database was set back" for domain in unanswered(writer)]
+    found = rollback_waits_for(writer)
     if feed.opened_seq != feed.head.seq:
         found.append("its newest entries are still being read")
     if writer.database.has("SELECT 1 FROM abandoned WHERE feed_id = ? AND NOT replayed LIMIT 1", store_id):
@@ -78,11 +74,10 @@ def waits_for(writer: FeedWriter, store_id: bytes) -> list[str]:
 def ended(writer: FeedWriter, store: DataStore, rule: Rule, after: int, *, removed_only: bool = False) -> list[Ended]:
     """The next contents that may go, by the changes that ended them, past `after`. Within the signing transaction."""
     if rule.keep_seconds == ALL_OF_THEM:
-        feed = writer.reader.feed(store.feed_id)
-        last = feed.head.seq if feed is not None else 0
+        last = writer.reader.head(store.feed_id).seq
     else:
         last = seq_of_age(writer.reader, store.feed_id, rule.keep_seconds)
-    rows = writer.database.rows(
+    return writer.database.rows(
         "SELECT inode, replaced_change FROM history WHERE store = ?1 AND replaced_change > ?2 AND replaced_change < ?3"
         " AND (NOT ?4 OR NOT EXISTS (SELECT 1 FROM inodes i WHERE i.store = ?1 AND i.number = history.inode))"
         " ORDER BY replaced_change LIMIT ?5",
@@ -92,7 +87,6 @@ def ended(writer: FeedWriter, store: DataStore, rule: Rule, after: int, *, remov
         removed_only,
         AT_ONCE,
     )
-    return [(inode, change) for inode, change in rows]
 
 
 def _is_among_newest(writer: FeedWriter, tree: int, inode: int, change: int, newest: int) -> bool:
@@ -137,7 +131,7 @@ def inodes_below(writer: FeedWriter, store: DataStore, path: bytes) -> Iterator[
 
 def would_end(writer: FeedWriter, store: DataStore, inodes: Sequence[int] | None, *, removed_only: bool) -> GivenUp:
     """What giving up all earlier contents of these inodes (None: of all) would bring; about, where copies share one."""
-    row = writer.database.row(
+    ((contents, size_bytes),) = writer.database.rows(
         "SELECT count(*), coalesce(sum(CASE WHEN h.version_id IS NOT NULL"
         " AND NOT EXISTS (SELECT 1 FROM inodes i WHERE i.version_id = h.version_id AND i.store = ?1)"
         " AND NOT EXISTS (SELECT 1 FROM history o WHERE o.version_id = h.version_id AND o.store = ?1"
@@ -148,8 +142,7 @@ def would_end(writer: FeedWriter, store: DataStore, inodes: Sequence[int] | None
         json.dumps(inodes) if inodes is not None else None,
         removed_only,
     )
-    assert row is not None
-    return GivenUp(row[0], row[1])
+    return GivenUp(contents, size_bytes)
 
 
 # ---------------------------------------------------------------- giving up
@@ -191,7 +184,7 @@ def release_inodes(writer: FeedWriter, store_id: bytes, inodes: Sequence[int], *
             json.dumps(inodes),
             removed_only,
         )
-        return give_up(writer, store, [(inode, change) for inode, change in rows])
+        return give_up(writer, store, rows)
 
 
 def give_up(writer: FeedWriter, store: DataStore, going: Iterable[Ended]) -> GivenUp:
@@ -237,12 +230,8 @@ def _release(
     writer: FeedWriter, store: DataStore, versions: Sequence[bytes], operations: Sequence[feed_pb2.TreeOperation] = ()
 ) -> int:
     """Sign it; the plain bytes of what was released."""
-    size_bytes = 0
-    for version in versions:
-        row = writer.database.row(
-            "SELECT size_bytes FROM versions WHERE feed_id = ? AND version_id = ?", store.feed_id, version
-        )
-        size_bytes += row[0] if row is not None else 0
+    query = "SELECT size_bytes FROM versions WHERE feed_id = ? AND version_id = ?"
+    size_bytes = sum(writer.database.value(query, store.feed_id, version) or 0 for version in versions)
     releases = [feed_pb2.Release(version_id=version) for version in versions]
     writer.append_store(store.feed_id, releases=releases, operations=operations)
     return size_bytes
@@ -285,14 +274,6 @@ def release_unnamed(writer: FeedWriter, store_id: bytes, versions: Sequence[byte
         if waits_for(writer, store_id):
             return GivenUp()
         store = writer.reader.store(store_id)
-        going = [
-            version
-            for version in versions
-            if writer.database.row(
-                f"SELECT 1 FROM versions v WHERE v.feed_id = ?1 AND v.version_id = ?3 AND {_UNNAMED}",
-                store_id,
-                store.store_number,
-                version,
-            )
-        ]
+        query = f"SELECT 1 FROM versions v WHERE v.feed_id = ?1 AND v.version_id = ?3 AND {_UNNAMED}"
+        going = [version for version in versions if writer.database.has(query, store_id, store.store_number, version)]
         return GivenUp(size_bytes=_release(writer, store, going)) if going else GivenUp()

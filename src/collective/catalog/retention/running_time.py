@@ -48,7 +48,7 @@ def endings_of(writer: FeedWriter, store: DataStore) -> list[tuple[int, int]]:
     contents = sorted(earlier_contents(writer.reader, store))
     found: list[tuple[int, int]] = []
     at = 0
-    for seq, noted in [*((seq, at) for seq, at in notes), (1 << 50, now + DAY_SECONDS)]:
+    for seq, noted in [*notes, (1 << 50, now + DAY_SECONDS)]:
         size_bytes = 0
         while at < len(contents) and contents[at].ended < (seq + 1) * CHANGES_PER_SEQ:
             size_bytes += contents[at].size_bytes

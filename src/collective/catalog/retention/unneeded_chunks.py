@@ -81,14 +81,13 @@ def due(writer: FeedWriter, now_wall: float, limit: int, *, is_full: bool) -> li
 def leaving(writer: FeedWriter) -> Leaving:
     """What is on its way out."""
     now = running_seconds(writer)
-    row = writer.database.row(
+    ((size_bytes, first_due),) = writer.database.rows(
         "SELECT coalesce(sum(size_bytes), 0), min(since + CASE WHEN was_listed THEN ? ELSE ? END)"
         " FROM unneeded_chunks WHERE NOT deleted",
         LISTED_SECONDS,
         UNLISTED_SECONDS,
     )
-    assert row is not None
-    return Leaving(row[0], max(0, row[1] - now) if row[1] is not None else 0)
+    return Leaving(size_bytes, max(0, first_due - now) if first_due is not None else 0)
 
 
 def note_deleted(writer: FeedWriter, chunk_ids: Iterable[bytes], needed: Iterable[bytes]) -> None:
@@ -139,9 +138,8 @@ def chunks_of(writer: FeedWriter, versions: Iterable[tuple[bytes, bytes]]) -> se
 
 
 def _ids(writer: FeedWriter, store_id: bytes, version_id: bytes) -> Iterator[bytes]:
-    for name in writer.reader.committed_layout(store_id, version_id).pages:
-        page = writer.reader.page(name)
-        yield from ids_in_page(page) if page is not None else ()
+    for page in writer.reader.pages_of(writer.reader.committed_layout(store_id, version_id)):
+        yield from ids_in_page(page)
 
 
 def note_long_uploads(writer: FeedWriter, ends_milliseconds: Iterable[int], now_wall: float) -> None:

@@ -6,14 +6,14 @@ wherever they come from.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from dataclasses import dataclass
 
-from collective.catalog.entries.entry import parse_entry
+from collective.catalog.entries.entry import ParsedEntry, parse_entry
 from collective.catalog.feeds.contacts import never_connected
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.state.epochs import meeting_seq
-from collective.catalog.state.stores import parse_body
-from collective.core.address import FederatedAddress
+from collective.catalog.state.stores import parse_store_public
 from collective.core.errors import Corrupt
 from collective.wire import feed_pb2
 
@@ -46,11 +46,11 @@ def offer_for(
     )
     if row is None:
         return None
-    dropped, base = row[0], row[1]
+    dropped, base, entry = row
     start = meeting_seq(writer.reader, feed_id, theirs)
     if start >= base or (start >= dropped and (entries_wanted or base - start < WORTH_ENTRIES)):
         return None
-    return bytes(row[2])
+    return entry
 
 
 def offer_in(writer: FeedWriter, raw: bytes) -> Offer | None:
@@ -62,30 +62,19 @@ def offer_in(writer: FeedWriter, raw: bytes) -> Offer | None:
     kind, owner = writer.applier.verify(entry)
     if kind != "store":
         raise Corrupt("a snapshot was offered of a feed that has none")
-    public = parse_body(kind, entry.public_part)
-    assert isinstance(public, feed_pb2.StorePublic)
+    offer = next(_offers(entry, owner), None)
+    feed = writer.reader.feed(entry.header.feed_id)
+    return offer if offer is not None and (feed is None or feed.head.seq < offer.base_seq) else None
+
+
+def _offers(entry: ParsedEntry, owner: str) -> Iterator[Offer]:
+    """The snapshots that an entry points to and lays out."""
+    public = parse_store_public(entry.public_part)
     layouts = {layout.version_id: layout for layout in public.layouts}
     for pointer in public.snapshots:
-        if pointer.public_version not in layouts or pointer.sealed_version not in layouts:
-            continue
-        feed = writer.reader.feed(entry.header.feed_id)
-        if feed is not None and feed.head.seq >= pointer.base.seq:
-            return None
-        return _offer(entry.header, owner, pointer, layouts)
-    return None
-
-
-def _offer(
-    header: feed_pb2.Header, owner: str, pointer: feed_pb2.SnapshotPointer, layouts: dict[bytes, feed_pb2.Layout]
-) -> Offer:
-    return Offer(
-        store_id=header.feed_id,
-        owner=owner,
-        base_seq=pointer.base.seq,
-        public=layouts[pointer.public_version],
-        encrypted=layouts[pointer.sealed_version],
-        key_name=header.key_name,
-    )
+        if pointer.public_version in layouts and pointer.sealed_version in layouts:
+            parts = layouts[pointer.public_version], layouts[pointer.sealed_version]
+            yield Offer(entry.header.feed_id, owner, pointer.base.seq, *parts, entry.header.key_name)
 
 
 def unopened_offers(writer: FeedWriter) -> list[Offer]:
@@ -103,14 +92,7 @@ def unopened_offers(writer: FeedWriter) -> list[Offer]:
 
 
 def _stored(raw: bytes, owner: str, base_seq: int) -> Offer | None:
-    entry = parse_entry(raw)
-    public = parse_body("store", entry.public_part)
-    assert isinstance(public, feed_pb2.StorePublic)
-    layouts = {layout.version_id: layout for layout in public.layouts}
-    for pointer in public.snapshots:
-        if pointer.base.seq == base_seq and {pointer.public_version, pointer.sealed_version} <= set(layouts):
-            return _offer(entry.header, owner, pointer, layouts)
-    return None
+    return next((offer for offer in _offers(parse_entry(raw), owner) if offer.base_seq == base_seq), None)
 
 
 def droppable(writer: FeedWriter, now: float) -> list[Offer]:
@@ -125,8 +107,7 @@ def droppable(writer: FeedWriter, now: float) -> list[Offer]:
     )
     known = {store.feed_id for store in writer.reader.datastores()}
     found: dict[bytes, Offer] = {}
-    for feed_id, owner, base, raw in rows:
-        store_id = feed_id
+    for store_id, owner, base, raw in rows:
         if store_id in found or store_id not in known or writer.is_unverified(store_id):
             continue
         offer = _stored(raw, owner, base)
@@ -136,7 +117,7 @@ def droppable(writer: FeedWriter, now: float) -> list[Offer]:
 
 
 def _is_held(writer: FeedWriter, offer: Offer) -> bool:
-    members = sum(not member.removed for member in writer.reader.members())
+    members = len(writer.reader.active_members())
     target = min(max(writer.reader.store(offer.store_id).replicas, 1), members)
     return all(
         len(writer.reader.holders(offer.store_id, layout.version_id)) >= target
@@ -148,17 +129,8 @@ def _all_past(writer: FeedWriter, offer: Offer, now: float) -> bool:
     """Whether every other unremoved follower reported a head past the base."""
     store = writer.reader.store(offer.store_id)
     silent = never_connected(writer)  # they start from the snapshot
-    for member in writer.reader.members():
-        if member.removed or member.domain == writer.own_domain or member.domain in silent:
-            continue
-        follows = member.domain in (store.owner, *store.hosts)
-        if (
-            follows
-            or writer.reader.may(
-                FederatedAddress("coord", member.domain), feed_pb2.READ, store.feed_id, now=now
-            ).allowed
-        ):
-            known_seq = writer.member_responses.heads.get((member.domain, offer.store_id))
-            if known_seq is None or known_seq < offer.base_seq:
-                return False
-    return True
+    return all(
+        writer.member_responses.heads.get((domain, offer.store_id), 0) >= offer.base_seq
+        for domain in writer.reader.active_members().keys() - silent - {writer.own_domain}
+        if writer.reader.may_follow(domain, store, now)
+    )

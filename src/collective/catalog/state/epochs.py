@@ -43,11 +43,7 @@ def entry_standing_at(reader: Reader, feed_id: bytes, epoch_id: bytes, seq: int)
     """The hash of the entry here with that epoch id and seq, None when there is none (or it was dropped)."""
     for epoch in epochs_of(reader, feed_id):
         if epoch.id == epoch_id and epoch.first_seq <= seq <= epoch.last_seq:
-            return reader.database.value(
-                "SELECT e.hash FROM entries e JOIN feeds f ON f.id = e.feed WHERE f.feed_id = ? AND e.seq = ?",
-                feed_id,
-                seq,
-            )
+            return reader.entry_hash(feed_id, seq)
     return None
 
 

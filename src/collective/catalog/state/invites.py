@@ -39,10 +39,7 @@ def apply_redemption(connection: sqlite3.Connection, change: feed_pb2.Redemption
 
 def awaiting_confirmation(database: Database) -> set[str]:
     """Domains of members that joined with an invite whose maker still has to say that it is them, at whatever home."""
-    given = {
-        (owner, invite_id, subject)
-        for owner, invite_id, subject in database.rows("SELECT owner, invite_id, subject FROM invite_grants")
-    }
+    given = set(database.rows("SELECT owner, invite_id, subject FROM invite_grants"))
     found = set()
     for domain, owner, invite_id, invite in database.rows(
         "SELECT r.domain, i.owner, i.id, i.invite FROM redemptions r JOIN invites i"
