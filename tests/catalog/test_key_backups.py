@@ -8,7 +8,7 @@ import pytest
 from support.catalogs import TestFederation, rebuild, state_of
 
 from collective.catalog import Catalog
-from collective.catalog.state.later_operations import apply_later_operations
+from collective.catalog.feeds.upgrades import finish_upgrade
 from collective.catalog.tree.operations import LATER_VERSION
 from collective.wire import feed_pb2
 
@@ -59,6 +59,6 @@ def test_a_backup_that_came_before_an_update_counts_after_it(federation: TestFed
         connection.execute("DELETE FROM key_backups")
         connection.execute("INSERT INTO refused VALUES (?, ?, 0, ?)", (tree, seq, LATER_VERSION))
         connection.execute("UPDATE meta SET value = 1 WHERE key = 'read_later_operations'")
-        apply_later_operations(connection)
+    finish_upgrade(bob.writer.applier)
     assert backup_at(bob) == b"keys"
     assert bob.database.rows("SELECT * FROM refused") == []

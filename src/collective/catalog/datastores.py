@@ -13,11 +13,11 @@ from collective.catalog.entries.entry import encrypt_sub_path, key_name_of, stor
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import holds_copies
 from collective.catalog.hosted import offered_by
+from collective.catalog.invites import awaiting_confirmation
 from collective.catalog.limits import change_limits
 from collective.catalog.models import DataStore, Member
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.copy_totals import copy_totals
-from collective.catalog.state.invites import awaiting_confirmation
 from collective.catalog.state.validation import check_datastore_path, check_definition, check_grant
 from collective.catalog.tree.namespace import free_prefix, marked
 from collective.catalog.tree.operations import ROOT_NUMBER
@@ -187,7 +187,7 @@ def _text(path: bytes) -> str:
 
 def hosts_for(writer: FeedWriter, feed_id: bytes, replicas: int) -> list[str]:
     """Copies go to hosts alone, so members with room for some come first; the others can pass the history on."""
-    left_out = {writer.own_domain, *awaiting_confirmation(writer.database)}
+    left_out = {writer.own_domain, *awaiting_confirmation(writer.reader)}
     others = [member for member in writer.reader.active_members().values() if member.domain not in left_out]
     wanted = len(writer.choose_hosts(feed_id, replicas, [member.domain for member in others]))
     use = {member.domain: _use_as_host(writer, member) for member in others}

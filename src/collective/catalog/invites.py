@@ -7,10 +7,9 @@ Whether an invite is still valid is judged in the transaction that records its u
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable
 from dataclasses import dataclass
 from hashlib import sha256
-from typing import Any
 
 from google.protobuf.message import DecodeError
 
@@ -48,23 +47,23 @@ def find_invites(reader: Reader, invite_id: bytes) -> list[Invitation]:
     rows = reader.database.rows(
         "SELECT owner, invite, withdrawn FROM invites WHERE id = ? ORDER BY seq LIMIT 4", invite_id
     )
-    return [_read(reader, row) for row in rows]
+    return [_read(reader, *row) for row in rows]
 
 
 def invites_of(reader: Reader, owner: str) -> list[Invitation]:
     """A member's, oldest first."""
     rows = reader.database.rows("SELECT owner, invite, withdrawn FROM invites WHERE owner = ? ORDER BY seq", owner)
-    return [_read(reader, row) for row in rows]
+    return [_read(reader, *row) for row in rows]
 
 
-def _read(reader: Reader, row: Sequence[Any]) -> Invitation:
-    owner, invite = row[0], feed_pb2.Invite.FromString(row[1])
+def _read(reader: Reader, owner: str, raw: bytes, withdrawn: int) -> Invitation:
+    invite = feed_pb2.Invite.FromString(raw)
     try:
         terms = admission_pb2.InviteTerms.FromString(invite.terms)
     except DecodeError:
         terms = admission_pb2.InviteTerms()  # admits no home
     query = "SELECT domain FROM redemptions WHERE inviter = ? AND invite_id = ? ORDER BY seq"
-    return Invitation(invite, terms, owner, bool(row[2]), tuple(reader.database.column(query, owner, invite.id)))
+    return Invitation(invite, terms, owner, bool(withdrawn), tuple(reader.database.column(query, owner, invite.id)))
 
 
 def withdraw(writer: FeedWriter, invite_id: bytes) -> None:
@@ -105,14 +104,14 @@ def note_arrival(writer: FeedWriter, request: bytes, now_milliseconds: int) -> i
 def give_promised(writer: FeedWriter) -> bool:
     """Write the grants that own invites promised to members that joined with them; whether there were any. Grants that
     wait for a confirmation are left out."""
-    due = [(found, domain) for found, domain in _without_grants(writer.reader) if not found.terms.confirm]
-    return bool(_give(writer, due))
+    waiting = _without_grants(writer.reader, writer.own_domain)
+    return bool(_give(writer, [(found, domain) for found, domain in waiting if not found.terms.confirm]))
 
 
 def unconfirmed_members(reader: Reader) -> list[tuple[Invitation, str]]:
     """Who joined with an own invite and gets access when this home confirms it, with that invite."""
-    standing = reader.active_members()
-    return [(found, domain) for found, domain in _without_grants(reader) if found.terms.confirm and domain in standing]
+    members, waiting = reader.active_members(), _without_grants(reader, reader.own_domain)
+    return [(found, domain) for found, domain in waiting if found.terms.confirm and domain in members]
 
 
 def confirm_member(writer: FeedWriter, domain: str) -> list[feed_pb2.Grant]:
@@ -127,18 +126,25 @@ def confirm_member(writer: FeedWriter, domain: str) -> list[feed_pb2.Grant]:
         return _give(writer, waiting)
 
 
-def _without_grants(reader: Reader) -> list[tuple[Invitation, str]]:
-    """Own invites with each member that joined with them and has not been given their grants."""
-    database, own = reader.database, reader.own_domain
-    rows = database.rows("SELECT invite_id, domain FROM redemptions WHERE inviter = ? ORDER BY seq", own)
-    given = set(database.rows("SELECT invite_id, subject FROM invite_grants WHERE owner = ?", own))
-    return [
-        (found, domain)
-        for invite_id, domain in rows
-        if (invite_id, member_identity(domain)) not in given
-        for found in find_invites(reader, invite_id)
-        if found.owner == own and found.terms.grants
+def awaiting_confirmation(reader: Reader) -> set[str]:
+    """Domains of members that joined with an invite whose maker still has to say that it is them, at whatever home."""
+    return {domain for found, domain in _without_grants(reader) if found.terms.confirm}
+
+
+def _without_grants(reader: Reader, inviter: str | None = None) -> list[tuple[Invitation, str]]:
+    """Invites, of one member or of all, with each member that joined with them and has not been given their grants."""
+    given = set(reader.database.rows("SELECT owner, invite_id, subject FROM invite_grants"))
+    rows = reader.database.rows(
+        "SELECT i.owner, i.invite, i.withdrawn, i.id, r.domain FROM redemptions r JOIN invites i"
+        " ON i.owner = r.inviter AND i.id = r.invite_id WHERE ?1 IS NULL OR i.owner = ?1 ORDER BY r.seq",
+        inviter,
+    )
+    waiting = [
+        (_read(reader, owner, invite, withdrawn), domain)
+        for owner, invite, withdrawn, invite_id, domain in rows
+        if (owner, invite_id, member_identity(domain)) not in given
     ]
+    return [(found, domain) for found, domain in waiting if found.terms.grants]
 
 
 def _give(writer: FeedWriter, due: Iterable[tuple[Invitation, str]]) -> list[feed_pb2.Grant]:

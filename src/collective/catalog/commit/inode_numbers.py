@@ -4,9 +4,9 @@ A block is leased once, in the feed, and belongs to its member for ever: what wa
 its number. Numbers that get lost on the way (a mount that dies with some in hand) are never used; 2^40 last.
 
 In recovery mode nothing can be leased, and which numbers the lost entries gave out is not known. A new epoch leaves a
-gap of 2^24 above every number before it (`apply.open_numbers`); what is created in recovery mode is numbered from the
-third quarter of that gap, beginning at a random block: neither what was lost nor another doubt on the same database
-comes there. Such a block is leased in the entry that first uses it.
+gap of 2^24 above every number before it (`state.stores.open_numbers`). What is created in recovery mode is numbered
+from the third quarter of that gap, beginning at a random block, so that it meets neither the lost entries' numbers nor
+those of another recovery of the same database. Such a block is leased in the entry that first uses it.
 """
 
 from __future__ import annotations

@@ -46,6 +46,18 @@ class FeedState:
     hash: bytes = b""
     lamport: int = 0
 
+    @classmethod
+    def after(cls, entry: ParsedEntry) -> FeedState:
+        """The head when this entry is the newest."""
+        header = entry.header
+        return cls(header.epoch_number, header.epoch_id, header.seq, entry.hash, header.lamport)
+
+    @classmethod
+    def at_base(cls, snapshot: feed_pb2.SnapshotHead) -> FeedState:
+        """The head when a snapshot stands for all entries."""
+        base = snapshot.base
+        return cls(base.epoch_number, base.epoch_id, base.seq, base.hash, snapshot.base_lamport)
+
     def position(self) -> feed_pb2.Position:
         return feed_pb2.Position(epoch_number=self.epoch_number, epoch_id=self.epoch_id, seq=self.seq, hash=self.hash)
 
@@ -118,10 +130,8 @@ def check_follows(head: FeedState, entry: ParsedEntry, epoch_start: feed_pb2.Epo
             raise Corrupt("a feed's first epoch is not opened")
         return
     if epoch_start is not None and header.epoch_number > head.epoch_number:
-        if head.seq and (epoch_start.base.epoch_number, epoch_start.base.epoch_id) != (
-            head.epoch_number,
-            head.epoch_id,
-        ):
+        base = epoch_start.base
+        if head.seq and (base.epoch_number, base.epoch_id) != (head.epoch_number, head.epoch_id):
             raise Corrupt(f"entry {header.seq} opens an epoch on a base that is not the head it follows")
     elif epoch_start is not None or header.epoch_id != head.epoch_id:
         raise Corrupt(f"entry {header.seq} names another epoch under the same number")

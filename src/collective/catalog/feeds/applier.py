@@ -8,13 +8,14 @@ stands, whatever it says: what cannot be done of it is skipped (catalog/state/at
 from __future__ import annotations
 
 import sqlite3
+from collections.abc import Sequence
 from functools import partial
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from collective.catalog.entries.chain_rules import Feed, FeedState, check_follows
+from collective.catalog.entries.chain_rules import FeedState, check_follows
 from collective.catalog.entries.entry import ParsedEntry, parse_entry, root_feed_id, verify_signature
 from collective.catalog.queries.reader import Reader
 from collective.catalog.state import shadow_tree
@@ -29,6 +30,8 @@ from collective.catalog.state.members import (
 )
 from collective.core.errors import Corrupt, Misconfigured, NotFound
 from collective.wire import feed_pb2
+
+Operation = feed_pb2.RootOperation | feed_pb2.MemberOperation
 
 
 class EntryApplier:
@@ -80,7 +83,14 @@ class EntryApplier:
         kind, owner = self.verify(entry)
         feed = self.reader.feed(header.feed_id)
         check_follows(feed.head if feed else FeedState(), entry, applying.epoch_start_of(entry, kind))
-        number = self._store_entry(connection, entry, feed, kind, owner)
+        if feed is None:
+            number = applying.add_feed(connection, header.feed_id, kind, owner)
+            applying.note_joined(connection)
+        else:
+            number = feed.id
+        applying.set_head(connection, number, FeedState.after(entry))
+        connection.execute("INSERT INTO entries VALUES (?, ?, ?, ?)", (number, header.seq, entry.hash, entry.raw))
+        note_entry(connection, number, header)
         self.change_tables(connection, entry, kind, owner, number, is_new=is_new)
         applying.note_stamp(connection, header.lamport)
         applying.note_change(connection)
@@ -99,109 +109,45 @@ class EntryApplier:
         header = entry.header
         body = applying.parse_body(kind, entry.public_part)
         if entry.public_part and not body.ByteSize():
-            self._skipped(connection, number, header.seq, 0, "its public part cannot be decoded")
-        if body.HasField("epoch_start"):
-            cut_statements(connection, header.feed_id, header.epoch_number, body.epoch_start.base.seq)
-        if isinstance(body, feed_pb2.RootBody):
-            for index, root_operation in enumerate(body.operations):
-                if self._fresh(connection, number, header.seq, index, root_operation.id):
-                    apply_root = partial(
-                        apply_root_operation,
-                        connection,
-                        root_operation,
-                        header.seq,
-                        self.federation_domain,
-                        self.root_certificate,
-                    )
-                    self._skipped(connection, number, header.seq, index, attempt(connection, apply_root))
-            applying.note_joined(connection)  # the member list's order is who was first
-        elif isinstance(body, feed_pb2.MemberBody):
-            for index, operation in enumerate(body.operations):
-                if self._fresh(connection, number, header.seq, index, operation.id):
-                    apply = partial(
-                        apply_member_operation,
-                        connection,
-                        owner,
-                        operation,
-                        header.seq,
-                        header.lamport,
-                        self.reader.own_domain,
-                    )
-                    self._skipped(connection, number, header.seq, index, attempt(connection, apply))
-                    if operation.HasField("datastore"):
-                        applying.note_joined(connection)
-        else:
-            self._change_by_store(connection, header, body, owner)
+            applying.record_refusal(connection, number, header.seq, 0, "its public part cannot be decoded")
+        if isinstance(body, feed_pb2.StorePublic):
+            self.change_by_public_part(connection, header, body, owner)
             opened = connection.execute("SELECT opened_seq FROM feeds WHERE id = ?", (number,)).fetchone()
             if opened == (header.seq - 1,):  # else others wait before it, and are opened in turns of their own
                 self.open_waiting(connection, header.feed_id, is_new=is_new)
+            return
+        _note_epoch(connection, header, body)
+        operations: Sequence[Operation] = body.operations
+        for index, operation in enumerate(operations):
+            reason = applying.APPLIED_BEFORE
+            if applying.absorb(connection, operation.id, number, header.seq):
+                reason = attempt(connection, partial(self._apply_operation, connection, operation, header, owner))
+                if operation.WhichOneof("change") == "datastore":
+                    applying.note_joined(connection)
+            if reason:
+                applying.record_refusal(connection, number, header.seq, index, reason)
+        if kind == "root":
+            applying.note_joined(connection)  # the member list's order is who was first
 
-    def change_by_public_part(self, connection: sqlite3.Connection, entry: ParsedEntry, owner: str) -> None:
-        """Apply the public part of a store's entry; inside a transaction."""
-        body = applying.parse_store_public(entry.public_part)
-        if body.HasField("epoch_start"):
-            cut_statements(connection, entry.header.feed_id, entry.header.epoch_number, body.epoch_start.base.seq)
-        self._change_by_store(connection, entry.header, body, owner)
+    def _apply_operation(
+        self, connection: sqlite3.Connection, operation: Operation, header: feed_pb2.Header, owner: str
+    ) -> str:
+        if isinstance(operation, feed_pb2.MemberOperation):
+            return apply_member_operation(connection, owner, operation, header, self.reader.own_domain)
+        return apply_root_operation(connection, operation, header.seq, self.federation_domain, self.root_certificate)
 
-    def _change_by_store(
+    def change_by_public_part(
         self, connection: sqlite3.Connection, header: feed_pb2.Header, body: feed_pb2.StorePublic, owner: str
     ) -> None:
-        if header.seq == 1:
-            self._check_start(body, owner)
-        applying.apply_store_public(connection, header.feed_id, body, header.seq)
+        """Apply the public part of a store's entry; inside a transaction.
 
-    def _check_start(self, body: feed_pb2.StorePublic, owner: str) -> None:
-        """That a store feed's first entry begins a feed of its owner; else there is none yet. Raises: Corrupt."""
-        row = self.database.row("SELECT feed_id FROM members WHERE domain = ?", owner)
-        if row is None or row[0] != body.start.member_feed_id:
+        Raises: Corrupt when the first entry does not begin a feed of its owner; there is no such feed then.
+        """
+        _note_epoch(connection, header, body)
+        query = "SELECT feed_id FROM members WHERE domain = ?"
+        if header.seq == 1 and self.database.value(query, owner) != body.start.member_feed_id:
             raise Corrupt("a store feed names another owner than its definition")
-
-    @staticmethod
-    def _fresh(connection: sqlite3.Connection, feed: int, seq: int, index: int, id_: feed_pb2.OperationId) -> bool:
-        if applying.absorb(connection, id_, feed, seq):
-            return True
-        applying.record_refusal(connection, feed, seq, index, "applied before")
-        return False
-
-    @staticmethod
-    def _skipped(connection: sqlite3.Connection, feed: int, seq: int, index: int, reason: str) -> None:
-        if reason:
-            applying.record_refusal(connection, feed, seq, index, reason)
-
-    def _store_entry(
-        self, connection: sqlite3.Connection, entry: ParsedEntry, feed: Feed | None, kind: str, owner: str
-    ) -> int:
-        header = entry.header
-        opened = header.seq if kind != "store" else (feed.opened_seq if feed else 0)
-        if feed is None:
-            cursor = connection.execute(
-                "INSERT INTO feeds (feed_id, kind, owner, epoch_number, epoch_id, seq, hash, lamport, opened_seq)"
-                " VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?)",
-                (
-                    header.feed_id,
-                    kind,
-                    owner,
-                    header.epoch_number,
-                    header.epoch_id,
-                    header.seq,
-                    entry.hash,
-                    header.lamport,
-                    opened,
-                ),
-            )
-            number = cursor.lastrowid or 0
-            connection.execute("UPDATE feeds SET tree = id WHERE id = ?", (number,))
-            applying.note_joined(connection)
-        else:
-            number = feed.id
-            connection.execute(
-                "UPDATE feeds SET epoch_number = ?, epoch_id = ?, seq = ?, hash = ?, lamport = ?, opened_seq = ?"
-                " WHERE id = ?",
-                (header.epoch_number, header.epoch_id, header.seq, entry.hash, header.lamport, opened, number),
-            )
-        connection.execute("INSERT INTO entries VALUES (?, ?, ?, ?)", (number, header.seq, entry.hash, entry.raw))
-        note_entry(connection, number, header)
-        return number
+        applying.apply_store_public(connection, header.feed_id, body, header.seq)
 
     def open_waiting(self, connection: sqlite3.Connection, store_id: bytes, *, is_new: bool = False) -> int:
         """Apply encrypted parts in order, as far as their keys are here; returns how many. One slice at a time."""
@@ -236,3 +182,8 @@ class EntryApplier:
             return False
         entry = parse_entry(row[0])
         return not entry.encrypted_part or self.reader.store_key(entry.header.key_name) is not None
+
+
+def _note_epoch(connection: sqlite3.Connection, header: feed_pb2.Header, body: applying.Body) -> None:
+    if body.HasField("epoch_start"):
+        cut_statements(connection, header.feed_id, header.epoch_number, body.epoch_start.base.seq)

@@ -59,7 +59,7 @@ class FeedReceiver:
         entry = parse_entry(raw)
         with self._database.lock:
             feed = self._reader.feed(entry.header.feed_id)
-            standing = entry_standing_at(self._reader, entry.header.feed_id, entry.header.epoch_id, entry.header.seq)
+            standing = self._standing_for(entry)
             if standing == entry.hash or is_folded(self._reader, entry.header):
                 return False
             kind, owner = self._applier.verify(entry)
@@ -69,10 +69,9 @@ class FeedReceiver:
                 if self._writer.writes(kind, owner) and not self._takes_back(feed, entry):
                     assert feed is not None
                     if kind != "root" or not self._is_of_another_home(feed, entry):
-                        return self._own_came(feed, entry, kind, standing)
+                        return self._own_came(feed, entry, standing)
                     if entry.header.epoch_number <= feed.head.epoch_number:
-                        with self._database.change() as connection:
-                            keep_abandoned(connection, entry)
+                        self._set_aside(entry)
                         return False
                 return self._take(feed, entry, kind, owner, standing, at_once=at_once)
             except Fork:
@@ -110,8 +109,7 @@ class FeedReceiver:
                 return False
             case Step.LEFT:
                 if own or kind == "root":  # of which the next epoch may go on from there
-                    with self._database.change() as connection:
-                        keep_abandoned(connection, entry)
+                    self._set_aside(entry)
                 return False
             case Step.UNAPPLY:
                 assert feed is not None
@@ -170,14 +168,12 @@ class FeedReceiver:
         count = unapply(self._applier, connection, feed, kept_seq)
         self._writer.observer.event("catalog.unapplied", feed=feed.feed_id.hex(), kept=kept_seq, entries=count)
 
-    def _own_came(self, feed: Feed | None, entry: ParsedEntry, kind: str, standing: bytes | None) -> bool:
+    def _own_came(self, feed: Feed, entry: ParsedEntry, standing: bytes | None) -> bool:
         """Handle a verified entry of an own verified feed that is not on the chain here."""
-        assert feed is not None
         if standing is not None:
             raise Fork(f"another process signed entry {entry.header.seq} of feed {feed.feed_id.hex()[:12]}")
         if entry.header.epoch_number < feed.head.epoch_number:
-            with self._database.change() as connection:
-                keep_abandoned(connection, entry)
+            self._set_aside(entry)
             return False
         self._writer.mark_unverified(feed.feed_id, FOREIGN)
         raise Conflict(
@@ -198,14 +194,16 @@ class FeedReceiver:
                 raise Conflict(f"feed {entry.header.feed_id.hex()[:12]} is not written here")
             if not self._writer.is_unverified(entry.header.feed_id):
                 self.receive(raw)
-                return
-            if (
-                entry_standing_at(self._reader, entry.header.feed_id, entry.header.epoch_id, entry.header.seq)
-                == entry.hash
-            ):
-                return
-            with self._database.change() as connection:
-                keep_abandoned(connection, entry)
+            elif self._standing_for(entry) != entry.hash:
+                self._set_aside(entry)
+
+    def _standing_for(self, entry: ParsedEntry) -> bytes | None:
+        """The hash of the entry that is here in the place which this one claims."""
+        return entry_standing_at(self._reader, entry.header.feed_id, entry.header.epoch_id, entry.header.seq)
+
+    def _set_aside(self, entry: ParsedEntry) -> None:
+        with self._database.change() as connection:
+            keep_abandoned(connection, entry)
 
     def _keep_fork(self, entry: ParsedEntry) -> None:
         """Keep an entry that contradicts the chain, and the one that is here, as evidence; the feed is taken no

@@ -10,7 +10,7 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterator
 
-from collective.catalog.entries.chain_rules import Feed
+from collective.catalog.entries.chain_rules import Feed, FeedState
 from collective.catalog.entries.entry import parse_entry
 from collective.catalog.feeds.applier import EntryApplier
 from collective.catalog.state import shadow_tree
@@ -18,7 +18,6 @@ from collective.catalog.state import stores as applying
 from collective.catalog.state.epochs import keep_abandoned, note_entry
 from collective.catalog.state.snapshot_blocks import load_public, read_head, stored_blocks
 from collective.core.errors import Conflict
-from collective.wire import feed_pb2
 
 
 def go_back(applier: EntryApplier, feed_id: bytes, kept_seq: int) -> Iterator[None]:
@@ -51,20 +50,16 @@ def unapply(applier: EntryApplier, connection: sqlite3.Connection, feed: Feed, k
             f" {feed.dropped_seq} that stands for its entries here",
             "its owner started from a copy that is too old; the newest copy of its database mends it",
         )
-    gone = [
-        parse_entry(raw)
-        for (raw,) in connection.execute(
-            "SELECT entry FROM entries WHERE feed = ? AND seq > ? ORDER BY seq", (feed.id, kept_seq)
-        ).fetchall()
-    ]
-    for entry in gone:
-        keep_abandoned(connection, entry)
+    gone = applier.database.column(
+        "SELECT entry FROM entries WHERE feed = ? AND seq > ? ORDER BY seq", feed.id, kept_seq
+    )
+    for raw in gone:
+        keep_abandoned(connection, parse_entry(raw))
     connection.execute("DELETE FROM entries WHERE feed = ? AND seq > ?", (feed.id, kept_seq))
     _forget(connection, feed)
-    if kept_seq and feed.kind == "store":
-        _show_earlier(applier, connection, feed, kept_seq)
-        _rebuild(applier, connection, feed)
-    elif kept_seq:
+    if kept_seq:
+        if feed.kind == "store":
+            _show_earlier(applier, connection, feed, kept_seq)
         _rebuild(applier, connection, feed)
     else:
         shadow_tree.forget(connection, feed.tree)
@@ -90,15 +85,8 @@ def _forget(connection: sqlite3.Connection, feed: Feed) -> None:
     connection.execute(f"DELETE FROM wraps WHERE {stores}", (feed.owner,))
     for table in ("datastores", "grants", "invites", "invite_grants"):
         connection.execute(f"DELETE FROM {table} WHERE owner = ?", (feed.owner,))
-    for table in (
-        "revocations",
-        "signing_keys",
-        "cards",
-        "stated_copies",
-        "holdings",
-        "key_backups",
-        "recovery_notices",
-    ):
+    by_domain = ("revocations", "signing_keys", "cards", "stated_copies", "holdings", "key_backups", "recovery_notices")
+    for table in by_domain:
         connection.execute(f"DELETE FROM {table} WHERE domain = ?", (feed.owner,))
 
 
@@ -121,56 +109,22 @@ def _show_earlier(applier: EntryApplier, connection: sqlite3.Connection, feed: F
 def _rebuild(applier: EntryApplier, connection: sqlite3.Connection, feed: Feed) -> None:
     """Load the snapshot if entries were deleted, then apply the remaining entries one by one. Of a store only their
     public parts: its tree exists already."""
-    header, hash_ = feed_pb2.Header(), b""
+    head = FeedState()
     if feed.dropped_seq:
         load_public(applier.reader, connection, feed.id, feed.feed_id, feed.dropped_seq)
         first = next(stored_blocks(connection, feed.feed_id, feed.dropped_seq, encrypted=False))
-        head = read_head(first, feed.feed_id, encrypted=False)
-        header.epoch_number, header.epoch_id, header.seq = head.base.epoch_number, head.base.epoch_id, head.base.seq
-        header.lamport, hash_ = head.base_lamport, head.base.hash
+        head = FeedState.at_base(read_head(first, feed.feed_id, encrypted=False))
     else:
         connection.execute("DELETE FROM epochs WHERE feed = ?", (feed.id,))
     for (raw,) in connection.execute(
         "SELECT entry FROM entries WHERE feed = ? AND seq > ? ORDER BY seq", (feed.id, feed.dropped_seq)
     ):
         entry = parse_entry(raw)
-        header, hash_ = entry.header, entry.hash
-        note_entry(connection, feed.id, header)
+        head = FeedState.after(entry)
+        note_entry(connection, feed.id, entry.header)
         if feed.kind == "store":
-            applier.change_by_public_part(connection, entry, feed.owner)
+            public = applying.parse_store_public(entry.public_part)
+            applier.change_by_public_part(connection, entry.header, public, feed.owner)
         else:
             applier.change_tables(connection, entry, feed.kind, feed.owner, feed.id)
-    opened = connection.execute("SELECT opened_seq FROM feeds WHERE id = ?", (feed.id,)).fetchone()
-    connection.execute(
-        "UPDATE feeds SET epoch_number = ?, epoch_id = ?, seq = ?, hash = ?, lamport = ?, opened_seq = ? WHERE id = ?",
-        (
-            header.epoch_number,
-            header.epoch_id,
-            header.seq,
-            hash_,
-            header.lamport,
-            header.seq if feed.kind != "store" else opened[0],
-            feed.id,
-        ),
-    )
-
-
-def rederive(applier: EntryApplier) -> None:
-    """Rebuild the derived tables of all stores from their entries, after a migration that asks for it."""
-    with applier.database.change() as connection:
-        (asked,) = connection.execute("SELECT value FROM meta WHERE key = 'rederive'").fetchone()
-        if not asked:
-            return
-        for feed, store_id in connection.execute("SELECT id, feed_id FROM feeds WHERE kind = 'store'").fetchall():
-            applying.forget_public(connection, feed, store_id)
-            for _, raw in connection.execute("SELECT seq, entry FROM entries WHERE feed = ? ORDER BY seq", (feed,)):
-                entry = parse_entry(raw)
-                note_entry(connection, feed, entry.header)
-                public = applying.parse_store_public(entry.public_part)
-                applying.apply_store_public(connection, store_id, public, entry.header.seq)
-            shadow_tree.show(applier.database, connection, feed, shadow_tree.begin(applier.database))
-            connection.execute("UPDATE feeds SET opened_seq = 0 WHERE id = ?", (feed,))
-            while applier.open_waiting(connection, store_id):
-                continue
-        connection.execute("UPDATE meta SET value = 0 WHERE key = 'rederive'")
-        applying.note_joined(connection)
+    applying.set_head(connection, feed.id, head)

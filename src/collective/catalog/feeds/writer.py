@@ -22,18 +22,15 @@ from collective.catalog.entries.head_files import FolderHeadKeeper
 from collective.catalog.feeds import rollback_check
 from collective.catalog.feeds.applier import EntryApplier
 from collective.catalog.feeds.contacts import begin_contacts
-from collective.catalog.feeds.rollback import rederive
+from collective.catalog.feeds.upgrades import finish_upgrade
 from collective.catalog.queries.space_used import EarlierBook, UsageBook
-from collective.catalog.state.copies import reread_statements
-from collective.catalog.state.datastore_claims import forget_unusable
 from collective.catalog.state.epochs import meeting_seq
-from collective.catalog.state.later_operations import apply_later_operations
 from collective.catalog.state.stores import Body
 from collective.catalog.tree.operations import MAX_NUMBER, ROOT_NUMBER
 from collective.core.address import FederatedAddress
 from collective.core.clock import Clock
 from collective.core.errors import Full, Misconfigured, NotFound, Refused
-from collective.core.observe import SILENT, Observer
+from collective.core.observe import Observer
 from collective.wire import feed_pb2
 
 ChooseHosts = Callable[[bytes, int, Sequence[str]], Sequence[str]]
@@ -63,8 +60,8 @@ class FeedWriter:
         own: OwnKeys,
         heads: FolderHeadKeeper,
         clock: Clock,
-        observer: Observer = SILENT,
-        choose_hosts: ChooseHosts = lambda feed, replicas, others: list(others),
+        observer: Observer,
+        choose_hosts: ChooseHosts,
     ) -> None:
         self.applier = applier
         self.reader = applier.reader
@@ -85,11 +82,7 @@ class FeedWriter:
         self._keeps_later = False
         self.database.after_commit.append(self._committed)
         self.database.after_rollback.append(self._unannounced.clear)
-        rederive(applier)
-        with self.database.change() as connection:
-            forget_unusable(connection, self.own_domain)
-            reread_statements(connection)
-            apply_later_operations(connection)
+        finish_upgrade(applier)
         for feed_id, position in self.reader.heads().items():
             if self.is_own(feed_id):
                 self._announced[feed_id] = position.seq
@@ -143,7 +136,6 @@ class FeedWriter:
             del self._unkept[feed_id]
 
     # ------------------------------------------------------------ own feeds
-
     def own_member_feed(self) -> bytes:
         """Raises: NotFound before the root feed admitted this member."""
         feed_id = self.database.value("SELECT feed_id FROM members WHERE domain = ?", self.own_domain)
@@ -369,7 +361,7 @@ class FeedWriter:
                 previous = feed.head.position() if feed else feed_pb2.Position()
                 if not previous.seq:
                     previous = feed_pb2.Position(epoch_number=1, epoch_id=os.urandom(16))
-            (clock,) = connection.execute("SELECT value FROM meta WHERE key = 'lamport'").fetchone()
+            clock = self.database.meta("lamport") or 0
             lamport = max(clock, feed.head.lamport if feed else 0)  # that of an older version's entry may lie far on
             entry = build_entry(
                 key,

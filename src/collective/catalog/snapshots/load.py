@@ -5,13 +5,13 @@ from __future__ import annotations
 import sqlite3
 from collections.abc import Iterator
 
-from collective.catalog.entries.chain_rules import Feed
+from collective.catalog.entries.chain_rules import Feed, FeedState
 from collective.catalog.entries.entry import ParsedEntry, parse_entry
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.state import shadow_tree
 from collective.catalog.state.epochs import epochs_of, keep_abandoned
 from collective.catalog.state.snapshot_blocks import load_public, read_head, stored_blocks
-from collective.catalog.state.stores import note_change, note_stamp
+from collective.catalog.state.stores import add_feed, note_change, note_stamp, set_head
 from collective.core.errors import Conflict, Corrupt, NotFound
 
 
@@ -55,32 +55,13 @@ def _start(
         raise Corrupt("a snapshot has another base than the entry that names it")
     before: list[ParsedEntry] = []
     if feed is None:
-        number = (
-            connection.execute(
-                "INSERT INTO feeds (feed_id, kind, owner, epoch_number, epoch_id, seq, hash, lamport, opened_seq, tree)"
-                " VALUES (?, 'store', ?, 1, x'', 0, x'', 0, 0, ?)",
-                (store_id, owner, tree),
-            ).lastrowid
-            or 0
-        )
+        number = add_feed(connection, store_id, "store", owner, tree)
     else:
         number = feed.id
         before = _newest_epoch(connection, feed)
         connection.execute("DELETE FROM entries WHERE feed = ?", (number,))
-    connection.execute(
-        "UPDATE feeds SET epoch_number = ?, epoch_id = ?, seq = ?, hash = ?, lamport = ?, opened_seq = ?,"
-        " dropped_seq = ? WHERE id = ?",
-        (
-            head.base.epoch_number,
-            head.base.epoch_id,
-            base_seq,
-            head.base.hash,
-            head.base_lamport,
-            opened_seq,
-            base_seq,
-            number,
-        ),
-    )
+    set_head(connection, number, FeedState.at_base(head))
+    connection.execute("UPDATE feeds SET opened_seq = ?, dropped_seq = ? WHERE id = ?", (opened_seq, base_seq, number))
     load_public(writer.reader, connection, number, store_id, base_seq)
     shadow_tree.show(writer.database, connection, number, tree)
     on_chain = {epoch.id: epoch.last_seq for epoch in epochs_of(writer.reader, store_id)}

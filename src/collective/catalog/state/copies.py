@@ -1,17 +1,13 @@
 """What members state of the versions they hold, as it stands in the tables; migration-8.sql says what follows from it.
 
-by name      gained and lost versions, one word after the other; no member holds what was never named but its writer
+by name      gained and lost versions, statement after statement; only its writer holds a version that was never named
 by a head    everything placed on the member up to there, except what is named; until its first statement by name
 """
 
 from __future__ import annotations
 
 import sqlite3
-from functools import partial
 
-from collective.catalog.entries.entry import parse_entry
-from collective.catalog.state.attempts import attempt
-from collective.catalog.state.stores import parse_member_body
 from collective.catalog.state.validation import check_holding
 from collective.wire import feed_pb2
 
@@ -57,23 +53,3 @@ def apply_statement(connection: sqlite3.Connection, domain: str, change: feed_pb
         (*key, reach, change.head.epoch_number, change.head.seq, change.by_name, followed),
     )
     return ""
-
-
-def reread_statements(connection: sqlite3.Connection) -> None:
-    """Read all statements again, once after a migration: the version before did not know those by name."""
-    if connection.execute("SELECT 1 FROM meta WHERE key = 'reread_statements' AND value").fetchone() is None:
-        return
-    for feed, domain in connection.execute("SELECT id, owner FROM feeds WHERE kind = 'member'").fetchall():
-        counting: dict[bytes, list[feed_pb2.Holding]] = {}
-        for (raw,) in connection.execute("SELECT entry FROM entries WHERE feed = ? ORDER BY seq", (feed,)):
-            for operation in parse_member_body(parse_entry(raw).public_part).operations:
-                if operation.HasField("holding"):
-                    stated = counting.setdefault(operation.holding.feed_id, [])
-                    if not operation.holding.by_name:
-                        stated.clear()  # it says everything anew
-                    stated.append(operation.holding)
-        for stated in counting.values():
-            if any(statement.by_name for statement in stated):
-                for statement in stated:
-                    attempt(connection, partial(apply_statement, connection, domain, statement))
-    connection.execute("UPDATE meta SET value = 0 WHERE key = 'reread_statements'")

@@ -1,5 +1,5 @@
 """What root and member entries change: who is a member, their keys, member records, DataStores, grants, wraps,
-statements."""
+statements, invites, key backups."""
 
 from __future__ import annotations
 
@@ -12,11 +12,11 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from collective.catalog.entries.entry import member_feed_id
 from collective.catalog.state.copies import apply_statement
 from collective.catalog.state.datastore_claims import claim
-from collective.catalog.state.invites import apply_invite, apply_redemption, note_given
-from collective.catalog.state.key_backups import apply_key_backup, apply_recovery_notice
 from collective.catalog.state.validation import (
     check_definition,
     check_grant,
+    check_invite,
+    check_key_backup,
     check_key_wrap,
     known_rights,
 )
@@ -46,7 +46,9 @@ def apply_root_operation(
                 "UPDATE members SET removed = 1 WHERE domain = ?", (operation.remove_member.member_domain,)
             )
         case "redemption":
-            apply_redemption(connection, operation.redemption, seq)
+            used = operation.redemption
+            row = (used.inviter, used.invite_id, used.member_domain, seq)
+            connection.execute("INSERT OR IGNORE INTO redemptions VALUES (?, ?, ?, ?)", row)
         case "successor_root" | "deputy":
             return ""  # read from the feed itself (queries/root_feed)
         case _:
@@ -127,12 +129,17 @@ def _check_signing_certificate(certificate_der: bytes, domain: str) -> None:
 
 
 def apply_member_operation(
-    connection: sqlite3.Connection, domain: str, operation: feed_pb2.MemberOperation, seq: int, lamport: int, own: str
+    connection: sqlite3.Connection,
+    domain: str,
+    operation: feed_pb2.MemberOperation,
+    header: feed_pb2.Header,
+    own: str = "",
 ) -> str:
     """Apply one operation of a member's feed; "" or the reason why it was skipped. Only its own things change.
 
-    `own` is this home's domain. Raises: Refused, Corrupt (nothing it says can be used).
+    `header` is its entry's, `own` this home's domain. Raises: Refused, Corrupt (nothing it says can be used).
     """
+    seq = header.seq
     match operation.WhichOneof("change"):
         case "signing_key":
             _check_signing_certificate(operation.signing_key.certificate, domain)
@@ -145,7 +152,7 @@ def apply_member_operation(
                 "INSERT OR REPLACE INTO cards VALUES (?, ?)", (domain, operation.card.SerializeToString())
             )
         case "datastore":
-            return _define(connection, domain, operation.datastore, lamport, own)
+            return _define(connection, domain, operation.datastore, header.lamport, own)
         case "grant":
             return _grant(connection, domain, operation.grant, seq)
         case "grant_withdrawal":
@@ -157,7 +164,7 @@ def apply_member_operation(
         case "holding":
             return apply_statement(connection, domain, operation.holding, own)
         case "invite":
-            return apply_invite(connection, domain, operation.invite, seq)
+            _invite(connection, domain, operation.invite, seq)
         case "revocation":
             connection.execute(
                 "INSERT OR IGNORE INTO revocations VALUES (?, ?)", (domain, operation.revocation.public_key_hash)
@@ -165,9 +172,16 @@ def apply_member_operation(
         case "account":
             return ""  # kept in the feed; their behaviour comes later
         case "key_backup":
-            return apply_key_backup(connection, domain, operation.key_backup, seq)
-        case "recovery_notice":
-            return apply_recovery_notice(connection, domain, operation.recovery_notice)
+            check_key_backup(operation.key_backup)
+            connection.execute(
+                "INSERT INTO key_backups VALUES (?, ?, ?)"
+                " ON CONFLICT DO UPDATE SET seq = excluded.seq, backup = excluded.backup WHERE excluded.seq > seq",
+                (domain, seq, operation.key_backup.SerializeToString()),
+            )
+        case "recovery_notice":  # of one home about one member the latest counts
+            notice = operation.recovery_notice
+            row = (domain, validate_domain(notice.member_domain), notice.SerializeToString())
+            connection.execute("INSERT OR REPLACE INTO recovery_notices VALUES (?, ?, ?)", row)
         case _:
             return LATER_VERSION
     return ""
@@ -205,8 +219,20 @@ def _grant(connection: sqlite3.Connection, domain: str, change: feed_pb2.Grant, 
     connection.execute(
         "INSERT OR REPLACE INTO grants VALUES (?, ?, ?, ?)", (change.id, domain, seq, stored.SerializeToString())
     )
-    note_given(connection, domain, change)
+    if change.invite_id:  # so that what is withdrawn later is not given to the guest again
+        given = (domain, change.invite_id, change.subject)
+        connection.execute("INSERT OR IGNORE INTO invite_grants VALUES (?, ?, ?)", given)
     return ""
+
+
+def _invite(connection: sqlite3.Connection, domain: str, change: feed_pb2.Invite, seq: int) -> None:
+    if change.withdrawn:
+        connection.execute("UPDATE invites SET withdrawn = 1 WHERE owner = ? AND id = ?", (domain, change.id))
+        return
+    check_invite(change)
+    connection.execute(
+        "INSERT OR IGNORE INTO invites VALUES (?, ?, ?, ?, 0)", (domain, change.id, seq, change.SerializeToString())
+    )
 
 
 def _wrap(connection: sqlite3.Connection, domain: str, change: feed_pb2.KeyWrap) -> str:

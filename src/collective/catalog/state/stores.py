@@ -11,6 +11,7 @@ from typing import TypeVar
 from google.protobuf.message import DecodeError
 
 from collective.catalog.database.connection import Database
+from collective.catalog.entries.chain_rules import FeedState
 from collective.catalog.entries.entry import ParsedEntry, decrypt_part, parse_entry
 from collective.catalog.permissions import path_covers
 from collective.catalog.state.attempts import attempt
@@ -23,9 +24,31 @@ from collective.wire import feed_pb2
 _Message = TypeVar("_Message", feed_pb2.RootBody, feed_pb2.MemberBody, feed_pb2.StorePublic)
 Body = feed_pb2.RootBody | feed_pb2.MemberBody | feed_pb2.StorePublic
 
+APPLIED_BEFORE = "applied before"
 SNAPSHOTS_KEPT = 2  # the one before the newest is held by more members than the newest
 MOST_LEAP = 1 << 32  # more entries than any federation writes; so no member drives the clock to its end
 NUMBER_GAP = 1 << 24  # far above what one lost tail can have given out; 65,536 such gaps fit
+
+
+def add_feed(connection: sqlite3.Connection, feed_id: bytes, kind: str, owner: str, tree: int | None = None) -> int:
+    """Make the row of a feed, to be given its head in the same transaction; its number. That is its tree's too, unless
+    one was built for it."""
+    cursor = connection.execute(
+        "INSERT INTO feeds (feed_id, kind, owner, epoch_number, epoch_id, seq, hash, lamport, opened_seq)"
+        " VALUES (?, ?, ?, 1, x'', 0, x'', 0, 0)",
+        (feed_id, kind, owner),
+    )
+    connection.execute("UPDATE feeds SET tree = coalesce(?, id) WHERE id = ?", (tree, cursor.lastrowid))
+    return cursor.lastrowid or 0
+
+
+def set_head(connection: sqlite3.Connection, feed: int, head: FeedState) -> None:
+    """Move a feed's head. Only store feeds have encrypted parts: all others are opened up to their heads."""
+    connection.execute(
+        "UPDATE feeds SET epoch_number = ?1, epoch_id = ?2, seq = ?3, hash = ?4, lamport = ?5,"
+        " opened_seq = CASE kind WHEN 'store' THEN opened_seq ELSE ?3 END WHERE id = ?6",
+        (head.epoch_number, head.epoch_id, head.seq, head.hash, head.lamport, feed),
+    )
 
 
 def absorb(connection: sqlite3.Connection, operation_id: feed_pb2.OperationId, tree: int, seq: int) -> bool:
@@ -50,17 +73,9 @@ def apply_store_public(connection: sqlite3.Connection, store_id: bytes, public: 
     for layout in public.layouts:
         if not _is_usable(layout):
             continue
-        cursor = connection.execute(
-            "INSERT OR IGNORE INTO versions VALUES (?, ?, ?, ?, 0, ?, ?)",
-            (
-                store_id,
-                layout.version_id,
-                seq,
-                layout.size_bytes,
-                layout.SerializeToString(),
-                layout.members[0] if layout.members else "",
-            ),
-        )
+        writer = layout.members[0] if layout.members else ""
+        row = (store_id, layout.version_id, seq, layout.size_bytes, layout.SerializeToString(), writer)
+        cursor = connection.execute("INSERT OR IGNORE INTO versions VALUES (?, ?, ?, ?, 0, ?, ?)", row)
         if not cursor.rowcount:  # it was there before
             _take_back(connection, store_id, layout.version_id)
         placed[layout.version_id] = _placements(store_id, layout.version_id, layout.members)
@@ -106,19 +121,6 @@ def _placements(store_id: bytes, version_id: bytes, members: Iterable[str]) -> l
     return [(store_id, version_id, domain, rank) for rank, domain in enumerate(dict.fromkeys(members))]
 
 
-def apply_encrypted_part(
-    connection: sqlite3.Connection, tree: int, entry: ParsedEntry, store_key: bytes, *, is_new: bool = False
-) -> None:
-    """Tree operations in order, each once; what readers see. A part that says nothing usable is skipped whole.
-
-    `is_new`: this home is just making the entry. Then the error is raised, and nothing is signed.
-    """
-    apply = partial(_apply_encrypted, connection, tree, entry, store_key)
-    reason = apply() if is_new else attempt(connection, apply)
-    if reason:
-        record_refusal(connection, tree, entry.header.seq, 0, reason)
-
-
 def _ensure_root(connection: sqlite3.Connection, tree: int, entry: ParsedEntry) -> None:
     """Whatever a store's first entry says, its tree begins: nothing could be listed around one without a root."""
     query = "SELECT 1 FROM inodes WHERE store = ? AND number = ?"
@@ -133,14 +135,12 @@ def _time_ns(entry: ParsedEntry) -> int:
 
 
 def _apply_encrypted(connection: sqlite3.Connection, tree: int, entry: ParsedEntry, store_key: bytes) -> str:
+    """Tree operations in order, each once; what readers see. Answers as `attempt` wants it."""
     encrypted = feed_pb2.StoreSealed.FromString(decrypt_part(entry, store_key))
     time_ns, seq = _time_ns(entry), entry.header.seq
     tables = InodeTables(connection, tree, seq, time_ns)
     for index, operation in enumerate(encrypted.operations):
-        if not absorb(connection, operation.id, tree, seq):
-            record_refusal(connection, tree, seq, index, "applied before")
-            continue
-        reason = tables.apply(operation, index)
+        reason = tables.apply(operation, index) if absorb(connection, operation.id, tree, seq) else APPLIED_BEFORE
         if reason:
             record_refusal(connection, tree, seq, index, reason)
     tables.write()
@@ -234,7 +234,8 @@ def open_entry(
 ) -> bool:
     """Apply the encrypted part of a store's next entry to a tree; False when its key is not here. Inside a change.
 
-    `is_new`: this home is just making it. Raises: Corrupt (the disk did not give the entry back as it was signed).
+    A part that says nothing usable is skipped whole. `is_new`: this home is just making the entry; then the error is
+    raised, and nothing is signed. Raises: Corrupt (the disk did not give the entry back as it was signed).
     """
     entry = parse_entry(raw)
     if entry.encrypted_part:
@@ -243,7 +244,9 @@ def open_entry(
             return False
         _check_stored(connection, entry)
         _ensure_root(connection, tree, entry)
-        apply_encrypted_part(connection, tree, entry, row[0], is_new=is_new)
+        apply = partial(_apply_encrypted, connection, tree, entry, row[0])
+        if reason := (apply() if is_new else attempt(connection, apply)):
+            record_refusal(connection, tree, entry.header.seq, 0, reason)
         return True
     _ensure_root(connection, tree, entry)
     public = parse_store_public(entry.public_part)

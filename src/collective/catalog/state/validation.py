@@ -6,6 +6,8 @@ skips the same operations. Each raises Refused with the reason.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 from google.protobuf.message import Message
 
 from collective.catalog.limits import check_limits
@@ -15,8 +17,8 @@ from collective.core.layout import CHUNKS_PER_PAGE, MAX_CHUNK_SIZE_BYTES, Versio
 from collective.core.sizes import KIB
 from collective.wire import feed_pb2
 
-ID_BYTES = 16  # of versions and grants
-HASH_BYTES = 32  # of feeds, keys and pages, by their ids
+ID_BYTES = 16  # of versions, grants and invites
+HASH_BYTES = 32  # of the ids of feeds, keys and pages; of public keys and tags
 MAX_PATH_BYTES = 1024  # of a DataStore
 MAX_REPLICAS = 16
 MAX_INODE_PREFIX = (1 << 24) - 1
@@ -24,6 +26,8 @@ MAX_STATEMENT_BYTES = 256 * KIB  # of a definition or grant, with much metadata:
 MAX_TRASH_SECONDS = 100 * 366 * 86_400
 LAST_MOMENT_MILLISECONDS = 253_402_300_799_999  # the end of the year 9999: later ones are no dates
 MAX_WRAP_BYTES = 256  # an encapsulated key, an encrypted one and its tag are 80
+MAX_TERMS_BYTES = 8192  # of an invite
+MAX_BACKUP_BYTES = 4096  # several times what the keys of one home take
 MAX_COUNT = (1 << 63) - 1  # what a column holds
 STRATEGIES = frozenset({feed_pb2.MEDIA, feed_pb2.BACKUP, feed_pb2.HYBRID})
 RIGHTS = frozenset({feed_pb2.READ, feed_pb2.WRITE, feed_pb2.DELETE, feed_pb2.SHARE})
@@ -88,6 +92,19 @@ def check_key_wrap(wrap: feed_pb2.KeyWrap) -> None:
         raise Refused(f"a wrapped key of {len(wrap.wrapped)} bytes")
 
 
+def check_invite(invite: feed_pb2.Invite) -> None:
+    """An id, a public key, a tag, and terms."""
+    lengths = len(invite.id), len(invite.public_key), len(invite.tag)
+    if lengths != (ID_BYTES, HASH_BYTES, HASH_BYTES) or not 0 < len(invite.terms) <= MAX_TERMS_BYTES:
+        raise Refused("a broken invite")
+
+
+def check_key_backup(backup: feed_pb2.KeyBackup) -> None:
+    """A home's keys, encrypted to a public key."""
+    if len(backup.words_key) != HASH_BYTES or not 0 < len(backup.encrypted) <= MAX_BACKUP_BYTES:
+        raise Refused("a key backup that no home can open")
+
+
 def check_holding(holding: feed_pb2.Holding) -> None:
     """A statement about versions that can exist."""
     _check_ids("a DataStore's feed", [holding.feed_id], HASH_BYTES)
@@ -108,8 +125,8 @@ def check_layout(layout: feed_pb2.Layout) -> None:
         raise Refused("a version lists other chunks than its size asks for")
 
 
-def _check_ids(what: str, ids: object, size: int) -> None:
-    for id_ in ids:  # type: ignore[attr-defined]
+def _check_ids(what: str, ids: Iterable[bytes], size: int) -> None:
+    for id_ in ids:
         if len(id_) != size:
             raise Refused(f"{what} is named by {len(id_)} bytes instead of {size}")
 
