@@ -12,8 +12,9 @@ takes, and whether a content is still the one that he wrote.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 
-from collective.catalog.commit.preconditions import View
+from collective.catalog.commit.preconditions import View, changed_inode, named_places
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import Node
 from collective.catalog.permissions import Verdict
@@ -66,13 +67,10 @@ class WritersRights:
 
     def _subject(self, actor: str) -> FederatedAddress:
         """The component that asked, as its own coordinator tells; anything else counts as the coordinator."""
-        try:
-            address = parse_address(actor)
-        except Refused:
-            address = None
-        if address is None or address.domain != self._domain:
-            return FederatedAddress("coord", self._domain)
-        return address
+        with suppress(Refused):
+            if (address := parse_address(actor)).domain == self._domain:
+                return address
+        return FederatedAddress("coord", self._domain)
 
     def _needed(self, operation: feed_pb2.TreeOperation) -> list[tuple[int, int]]:
         """(right, number of the directory it is needed in)."""
@@ -91,12 +89,8 @@ class WritersRights:
                 if replaced is not None and replaced.number != rename.inode:
                     return needed + self._taking(rename.to_parent, replaced)
                 return [*needed, (feed_pb2.WRITE, rename.to_parent)]
-            case "set_content":
-                return self._at(operation.set_content.inode)
-            case "set_attributes":
-                return self._at(operation.set_attributes.inode)
             case _:
-                return self._at(operation.set_xattr.inode)
+                return self._at(changed_inode(operation))
 
     def _at(self, number: int) -> list[tuple[int, int]]:
         place = self._view.place(number)
@@ -113,13 +107,12 @@ class WritersRights:
         if self.may_read(operation.actor):
             return True
         if expectation.HasField("link"):
-            return (expectation.link.parent, expectation.link.name) in _places(operation)
+            return (expectation.link.parent, expectation.link.name) in named_places(operation)
         number = expectation.content.inode
         if number in self.wrote:
             return True
-        query = "SELECT content_actor FROM inodes WHERE store = ? AND number = ?"
-        row = self._writer.database.row(query, self._view.store.store_number, number)
-        return row is not None and row[0].endswith(f"@{self._domain}")
+        actor = content_actor(self._writer, self._view, number)
+        return actor is not None and actor.endswith(f"@{self._domain}")
 
     def _taking(self, parent: int, node: Node | None) -> list[tuple[int, int]]:
         needed = [(int(feed_pb2.WRITE), parent)]
@@ -135,22 +128,12 @@ class WritersRights:
         if whole.allowed:
             return _ALLOWED
         path = self._view.path(self._living(directory) or ROOT_NUMBER)
-        inside = (
-            self._writer.reader.may(subject, right, self._view.store.feed_id, path, now=self._now) if path else whole
-        )
-        return _ALLOWED if inside.allowed else whole
+        if path and self._writer.reader.may(subject, right, self._view.store.feed_id, path, now=self._now).allowed:
+            return _ALLOWED
+        return whole
 
 
-def _places(operation: feed_pb2.TreeOperation) -> list[tuple[int, bytes]]:
-    """(parent, name) of the names that a change gives or takes."""
-    match operation.WhichOneof("change"):
-        case "create":
-            return [(operation.create.parent, operation.create.name)]
-        case "link":
-            return [(operation.link.parent, operation.link.name)]
-        case "unlink":
-            return [(operation.unlink.parent, operation.unlink.name)]
-        case "rename":
-            rename = operation.rename
-            return [(rename.from_parent, rename.from_name), (rename.to_parent, rename.to_name)]
-    return []
+def content_actor(writer: FeedWriter, view: View, number: int) -> str | None:
+    """The component that wrote an inode's committed content; None when no entry has the inode."""
+    query = "SELECT content_actor FROM inodes WHERE store = ? AND number = ?"
+    return writer.database.value(query, view.store.store_number, number)

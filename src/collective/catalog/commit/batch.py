@@ -77,12 +77,7 @@ class ConflictReport:
 
 
 def writer_and_owner(
-    store: DataStore,
-    version_id: bytes,
-    encrypted_bytes: int,
-    writer: str,
-    /,
-    earlier: Mapping[str, int] = NO_MEMBERS,
+    store: DataStore, version_id: bytes, encrypted_bytes: int, writer: str, /, earlier: Mapping[str, int] = NO_MEMBERS
 ) -> list[str]:
     """The least placement: its writer, and the owner."""
     return list(dict.fromkeys([writer, store.owner]))
@@ -290,8 +285,8 @@ class Batch:
         return self._conflict(staged, kept.reason, kept.name)
 
     def _conflict(self, staged: submit_pb2.StagedOperation, reason: str, name: bytes) -> Outcome:
-        """Its name is made of what its writer called it; of a content that became a file, of that of the file that was
-        there."""
+        """The outcome of a change that was kept under another name. Where a content became a file, that name derives
+        from the existing file's, so only a writer who may read is told it."""
         is_told = not staged.operation.HasField("set_content") or self._rights.may_read(staged.operation.actor)
         return Outcome(outcome=submit_pb2.CONFLICT, reason=reason, name=name if is_told else b"")
 

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 
 from collective.catalog.commit.inode_numbers import take_number
 from collective.catalog.commit.preconditions import Obstacle, View, Violation, token_of
+from collective.catalog.commit.reserved_names import new_name
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.tree.namespace import conflict_name
 from collective.catalog.tree.operations import ROOT_NUMBER
@@ -145,64 +146,47 @@ class ConflictResolver:
     def resolve(self, operation: feed_pb2.TreeOperation, obstacle: Obstacle) -> Kept | None:
         """Give an operation another place, in place; None when it must be refused."""
         kind = operation.WhichOneof("change")
-        kept = None
         if obstacle.violation in (Violation.NAME_TAKEN, Violation.PARENT_GONE):
-            match kind:
-                case "create":
-                    create = operation.create
-                    kept = self._elsewhere(operation, create.parent, create.name, create.inode, obstacle)
-                    if kept is not None:
-                        create.parent, create.name = kept.parent, kept.name
-                case "link":
-                    link = operation.link
-                    kept = self._elsewhere(operation, link.parent, link.name, link.inode, obstacle)
-                    if kept is not None:
-                        link.parent, link.name = kept.parent, kept.name
-                case "rename":
-                    rename = operation.rename
-                    kept = self._elsewhere(operation, rename.to_parent, rename.to_name, rename.inode, obstacle)
-                    if kept is not None:
-                        rename.to_parent, rename.to_name = kept.parent, kept.name
-                        rename.flags = rename.replaced_inode = 0
-            return kept
+            return self._elsewhere(operation, obstacle)
         if kind == "set_content" and obstacle.violation is Violation.CONTENT_CHANGED:
             return self._beside(operation, obstacle)
         if kind == "set_content" and obstacle.violation is Violation.INODE_GONE:
             return self._recreated(operation, obstacle)
         return None
 
-    def _elsewhere(
-        self, operation: feed_pb2.TreeOperation, parent: int, name: bytes, inode: int, obstacle: Obstacle
-    ) -> Kept | None:
-        """A conflict name, in the nearest existing folder, for what should have been called (parent, name)."""
-        living = self.living(parent)
-        if living is None:
+    def _elsewhere(self, operation: feed_pb2.TreeOperation, obstacle: Obstacle) -> Kept | None:
+        """Let a create, link or rename give a conflict name, in the nearest existing folder."""
+        wanted = new_name(operation)
+        if wanted is None or (parent := self.living(wanted[0])) is None:
             return None
-        kept = Kept(self._wanted_path(parent, name), living, self._free_name(living, name, operation), obstacle.reason)
+        name = self._free_name(parent, wanted[1], operation)
+        change = getattr(operation, str(operation.WhichOneof("change")))
+        if operation.HasField("rename"):
+            change.to_parent, change.to_name = parent, name
+            change.flags = change.replaced_inode = 0
+        else:
+            change.parent, change.name = parent, name
         del operation.expectations[:]
-        self._add_name_redirect(parent, name, inode, (kept.parent, kept.name))
-        return kept
+        self._add_name_redirect(*wanted, change.inode, (parent, name))
+        return Kept(self._wanted_path(*wanted), parent, name, obstacle.reason)
 
     def _beside(self, operation: feed_pb2.TreeOperation, obstacle: Obstacle) -> Kept | None:
         """Turn the new content into a file of its own beside the one that was changed."""
-        change = feed_pb2.SetContent()
-        change.CopyFrom(operation.set_content)
+        change = operation.set_content
         node, place = self._view.node(change.inode), self._view.place(change.inode)
         if node is None or place is None:
             return None
         like = feed_pb2.Create(mode=node.mode, uid=node.uid, gid=node.gid)
-        return self._new_file(operation, change, place, like, token_of(change.content), obstacle)
+        return self._new_file(operation, place, like, token_of(change.content), obstacle)
 
     def _recreated(self, operation: feed_pb2.TreeOperation, obstacle: Obstacle) -> Kept | None:
-        change = feed_pb2.SetContent()
-        change.CopyFrom(operation.set_content)
-        place = self._stood(change.inode) or (ROOT_NUMBER, b"nameless %d" % change.inode)
-        return self._new_file(operation, change, place, feed_pb2.Create(mode=stat.S_IFREG | 0o644), b"", obstacle)
+        inode = operation.set_content.inode
+        place = self._stood(inode) or (ROOT_NUMBER, b"nameless %d" % inode)
+        return self._new_file(operation, place, feed_pb2.Create(mode=stat.S_IFREG | 0o644), b"", obstacle)
 
     def _new_file(
         self,
         operation: feed_pb2.TreeOperation,
-        change: feed_pb2.SetContent,
         place: tuple[int, bytes],
         like: feed_pb2.Create,
         token: bytes,
@@ -214,17 +198,14 @@ class ConflictResolver:
             return None
         number = take_number(self._feeds, self._view.store.feed_id)
         name = self._free_name(parent, place[1], operation)
-        made = feed_pb2.Create(
-            parent=parent,
-            name=name,
-            inode=number,
-            mtime_nanoseconds=change.mtime_nanoseconds if change.HasField("mtime_nanoseconds") else None,
-            content=change.content,
+        change = operation.set_content
+        self._add_inode_redirect(change.inode, token, number)
+        mtime_ns = change.mtime_nanoseconds if change.HasField("mtime_nanoseconds") else None
+        like.MergeFrom(
+            feed_pb2.Create(parent=parent, name=name, inode=number, mtime_nanoseconds=mtime_ns, content=change.content)
         )
-        like.MergeFrom(made)
         operation.create.CopyFrom(like)
         del operation.expectations[:]
-        self._add_inode_redirect(change.inode, token, number)
         return Kept(self._wanted_path(*place), parent, name, obstacle.reason)
 
     # ------------------------------------------------------------ places
@@ -239,13 +220,9 @@ class ConflictResolver:
 
     def _stood(self, number: int) -> tuple[int, bytes] | None:
         """The place of an inode: the present one, or the last one."""
+        query = "SELECT parent, name FROM gone WHERE store = ? AND inode = ?"
         found = self._view.place(number) or self._view.place_before(number)
-        if found is not None:
-            return found
-        row = self._feeds.database.row(
-            "SELECT parent, name FROM gone WHERE store = ? AND inode = ?", self._view.store.store_number, number
-        )
-        return (row[0], row[1]) if row is not None else None
+        return found or self._feeds.database.row(query, self._view.store.store_number, number)
 
     def living(self, number: int) -> int | None:
         """The directory itself, or the nearest existing one above its last place; the top for an unknown number; None
@@ -262,13 +239,7 @@ class ConflictResolver:
 
     def _wanted_path(self, parent: int, name: bytes) -> bytes:
         names = [name]
-        number = parent
-        for _ in range(MAX_WALK):
-            if number == ROOT_NUMBER:
-                break
-            place = self._stood(number)
-            if place is None:
-                break
+        while parent != ROOT_NUMBER and len(names) <= MAX_WALK and (place := self._stood(parent)) is not None:
+            parent = place[0]
             names.append(place[1])
-            number = place[0]
         return b"/".join(reversed(names))

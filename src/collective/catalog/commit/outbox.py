@@ -20,6 +20,7 @@ from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
+from collective.catalog.commit.preconditions import changed_inode, named_places
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import put_pages
 from collective.catalog.models import DataStore
@@ -232,18 +233,8 @@ def pending(writer: FeedWriter, limit: int = 1000) -> list[Pending]:
     for number, feed_id, state, reason, since, raw in rows:
         store = writer.reader.store(feed_id)
         operation = submit_pb2.StagedOperation.FromString(raw).operation
-        listed.append(
-            Pending(
-                number=number,
-                store_id=store.feed_id,
-                owner=store.owner,
-                path=changed_path(writer.reader.tree, store, operation),
-                change=change_word(operation),
-                state=state,
-                reason=reason,
-                since_milliseconds=since,
-            )
-        )
+        path = changed_path(writer.reader.tree, store, operation)
+        listed.append(Pending(number, feed_id, store.owner, path, change_word(operation), state, reason, since))
     return listed
 
 
@@ -271,21 +262,10 @@ def change_word(operation: feed_pb2.TreeOperation) -> str:
 
 def changed_path(tree: Paths, store: DataStore, operation: feed_pb2.TreeOperation) -> bytes:
     """The path in the joined tree of what an operation makes, moves, removes or changes."""
-    match operation.WhichOneof("change"):
-        case "create":
-            return tree.path_of(store, operation.create.parent) + b"/" + operation.create.name
-        case "link":
-            return tree.path_of(store, operation.link.parent) + b"/" + operation.link.name
-        case "unlink":
-            return tree.path_of(store, operation.unlink.parent) + b"/" + operation.unlink.name
-        case "rename":
-            return tree.path_of(store, operation.rename.to_parent) + b"/" + operation.rename.to_name
-        case "set_content":
-            return tree.path_of(store, operation.set_content.inode)
-        case "set_attributes":
-            return tree.path_of(store, operation.set_attributes.inode)
-        case _:
-            return tree.path_of(store, operation.set_xattr.inode)
+    if places := named_places(operation):
+        parent, name = places[-1]
+        return tree.path_of(store, parent) + b"/" + name
+    return tree.path_of(store, changed_inode(operation))
 
 
 def needless_changes(writer: FeedWriter, store: DataStore) -> list[int]:

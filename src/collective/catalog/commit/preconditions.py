@@ -1,6 +1,6 @@
 """Whether a change still fits the tree: what its writer expected, and what every change needs.
 
-`find_obstacle` returns the first violation, with the error number that a file system gives for it. The caller of an
+`find_obstacle` returns the first violation, with the error number that a file system gives for it. The caller of a
 compare-and-set change gets that error; all other changes are settled by catalog/commit/conflicts.
 """
 
@@ -39,6 +39,23 @@ NUMBER_FIELDS: dict[type[Message], tuple[str, ...]] = {  # that hold inode numbe
 def token_of(content: feed_pb2.Content) -> bytes:
     """What an expectation names a content by: its version, or the hash of what lies inline."""
     return content.version_id or blake3(content.inline).digest()
+
+
+def named_places(operation: feed_pb2.TreeOperation) -> list[tuple[int, bytes]]:
+    """(parent, name) of the names that a change takes or gives, in that order."""
+    match operation.WhichOneof("change"):
+        case "create" | "link" | "unlink" as kind:
+            change = getattr(operation, kind)
+            return [(change.parent, change.name)]
+        case "rename":
+            rename = operation.rename
+            return [(rename.from_parent, rename.from_name), (rename.to_parent, rename.to_name)]
+    return []
+
+
+def changed_inode(operation: feed_pb2.TreeOperation) -> int:
+    """The inode whose content or attributes a change sets; 0 for all other changes."""
+    return operation.set_content.inode or operation.set_attributes.inode or operation.set_xattr.inode
 
 
 class View:
@@ -179,10 +196,8 @@ def find_obstacle(view: View, operation: feed_pb2.TreeOperation, knows: Knows = 
             found = _inode(view, operation.set_content.inode)
             if found is None and not stat.S_ISREG(view.node(operation.set_content.inode).mode):  # type: ignore[union-attr]
                 found = _obstacle(Violation.HOPELESS, errno.EISDIR, "only a file has content")
-        case "set_attributes":
-            found = _inode(view, operation.set_attributes.inode)
-        case "set_xattr":
-            found = _inode(view, operation.set_xattr.inode)
+        case "set_attributes" | "set_xattr":
+            found = _inode(view, changed_inode(operation))
         case _:
             found = _obstacle(Violation.HOPELESS, errno.EOPNOTSUPP, "a change of a later version")
     return found or _unexpected(view, operation, knows)

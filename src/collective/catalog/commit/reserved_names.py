@@ -6,7 +6,7 @@ import errno
 from collections.abc import Container, Mapping
 from types import MappingProxyType
 
-from collective.catalog.commit.preconditions import Obstacle, Violation
+from collective.catalog.commit.preconditions import Obstacle, Violation, named_places
 from collective.wire import feed_pb2
 
 ReservedNames = Mapping[tuple[int, bytes], tuple[str, bytes]]
@@ -17,14 +17,8 @@ NOTHING_RESERVED: ReservedNames = MappingProxyType({})
 
 def new_name(operation: feed_pb2.TreeOperation) -> tuple[int, bytes] | None:
     """(inode number of the directory, name) under which an operation puts something, if it does."""
-    match operation.WhichOneof("change"):
-        case "create":
-            return operation.create.parent, operation.create.name
-        case "link":
-            return operation.link.parent, operation.link.name
-        case "rename":
-            return operation.rename.to_parent, operation.rename.to_name
-    return None
+    places = named_places(operation)
+    return places[-1] if places and not operation.HasField("unlink") else None
 
 
 def find_reservation(

@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import stat
 
+from collective.catalog.commit.authorization import content_actor
 from collective.catalog.commit.preconditions import View
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import Node
@@ -36,9 +37,7 @@ class StoreRules:
         self._used = (
             writer.files_by_member.of(writer.reader, view.store) if limits.quota_bytes or limits.member_quotas else None
         )
-        self._is_compare_and_set = (
-            True  # whose bytes they are: who changes another's file grows it, or takes his own back
-        )
+        self._is_exact = True  # whether `_used` still says whose bytes they are: not once another's file was changed
         self._overwritten: dict[int, int] = {}  # files that their creators had written last -> bytes
 
     def refuse(self, operation: feed_pb2.TreeOperation) -> Refusal | None:
@@ -61,22 +60,17 @@ class StoreRules:
 
     def committed(self) -> None:
         """The changes that were not refused are in the feed. Inside the change that put them there."""
-        note_overwritten(self._writer.database, self._view.store.feed_id, self._overwritten)
-        feed = self._writer.reader.feed(self._view.store.feed_id)
-        if (
-            self._used is not None
-            and feed is not None
-            and (self._is_compare_and_set or not self._view.store.limits.member_quotas)
-        ):
-            self._writer.files_by_member.note(feed.feed_id, feed.head.hash, self._used)
+        store = self._view.store
+        note_overwritten(self._writer.database, store.feed_id, self._overwritten)
+        if self._used is not None and (self._is_exact or not store.limits.member_quotas):
+            self._writer.files_by_member.note(store.feed_id, self._writer.reader.head(store.feed_id).hash, self._used)
 
     def _note_overwritten(self, number: int) -> None:
         node = self._view.node(number)
         if node is None or node.creator == self._domain or number in self._overwritten:
             return
-        query = "SELECT content_actor FROM inodes WHERE store = ? AND number = ?"
-        row = self._writer.database.row(query, self._view.store.store_number, number)
-        if row is not None and member_of(row[0]) in ("", node.creator):
+        actor = content_actor(self._writer, self._view, number)
+        if actor is not None and member_of(actor) in ("", node.creator):
             self._overwritten[number] = node.size_bytes
 
     def _growth(self, operation: feed_pb2.TreeOperation) -> tuple[str, int]:
@@ -87,12 +81,12 @@ class StoreRules:
             case "set_content":
                 node = self._view.node(operation.set_content.inode)
                 more = operation.set_content.content.size_bytes - (node.size_bytes if node is not None else 0)
-                self._is_compare_and_set &= _creator(node) == self._domain
+                self._is_exact &= _creator(node) == self._domain
                 return self._domain if more >= 0 else _creator(node), more
             case "set_xattr":
                 change = operation.set_xattr
                 before = self._view.xattr(change.inode, change.name)
-                self._is_compare_and_set &= _creator(self._view.node(change.inode)) == self._domain
+                self._is_exact &= _creator(self._view.node(change.inode)) == self._domain
                 after = 0 if change.removed else len(change.name) + len(change.value)
                 return self._domain, after - (len(change.name) + len(before) if before is not None else 0)
             case "unlink":

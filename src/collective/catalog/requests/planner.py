@@ -16,7 +16,7 @@ from blake3 import blake3
 from collective.catalog.commit.inode_numbers import add_numbers, take_some
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore, Inline, Node
-from collective.catalog.tree.namespace import NUMBER_BITS
+from collective.catalog.tree.namespace import located
 from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER
 from collective.core.address import validate_name
 from collective.core.errors import Conflict, NotFound
@@ -35,29 +35,30 @@ class Plan:
     staged: list[submit_pb2.StagedOperation] = field(default_factory=list)
 
 
-def expected_content(writer: FeedWriter, node: Node) -> feed_pb2.Expectation:
-    """The expectation that a file has its present content."""
-    expected = feed_pb2.ExpectedContent(inode=node.number, version_id=node.version_id or b"")
-    if node.version_id is None:
-        content = writer.reader.tree.content(node)
-        assert isinstance(content, Inline)
-        expected.inline_hash = blake3(content.data).digest()
-    return feed_pb2.Expectation(content=expected)
-
-
 def shown_path(path: bytes) -> str:
     return path.decode(errors="replace")
+
+
+def locate(writer: FeedWriter, path: bytes, owner: str) -> tuple[DataStore, list[bytes]]:
+    """The DataStore that a path lies in, and the names inside it. `owner`: a member domain, or empty for a path of the
+    joined tree. Raises: NotFound."""
+    store, rest = writer.reader.tree.datastore_at(path, owner or None)
+    return store, [name for name in rest.split(b"/") if name]
 
 
 def check_removal_sent(writer: FeedWriter, store: DataStore, number: int, path: bytes, owner: str) -> None:
     """Raises: Conflict when an inode was removed here and its owner, who keeps removed files, has not received that
     yet."""
-    row = writer.database.row("SELECT 1 FROM inodes WHERE store = ? AND number = ?", store.store_number, number)
-    if row is not None and writer.reader.tree.find(path, owner or None) is None:
+    if committed_mode(writer, store, number) is not None and writer.reader.tree.find(path, owner or None) is None:
         raise Conflict(
             f"{shown_path(path)} was removed here, and {store.owner} has not received that yet",
             "nothing of it is lost: restore it when `collective pending` does not list it any more",
         )
+
+
+def committed_mode(writer: FeedWriter, store: DataStore, number: int) -> int | None:
+    """The mode of an inode as the entries have it; None when it is not there."""
+    return writer.database.value("SELECT mode FROM inodes WHERE store = ? AND number = ?", store.store_number, number)
 
 
 class Planner:
@@ -65,9 +66,11 @@ class Planner:
 
     def __init__(self, writer: FeedWriter, store: DataStore, id_: feed_pb2.OperationId, actor: str, now: float) -> None:
         self.writer = writer
+        self.tree = writer.reader.tree
         self.store = store
         self._random = id_.random
         self._actor = actor
+        self.now = now
         self._time_ns = int(now * 1e9)
         self.staged: list[submit_pb2.StagedOperation] = []
         self.made: dict[tuple[int, bytes], int] = {}  # (directory, name) -> number of what this plan creates
@@ -99,13 +102,19 @@ class Planner:
         number, self._numbers = self._numbers[0], self._numbers[1:]
         return number
 
-    def ino(self, number: int) -> int:
-        return self.store.inode_prefix << NUMBER_BITS | number
+    def expected_content(self, node: Node) -> feed_pb2.Expectation:
+        """The expectation that a file has its present content."""
+        expected = feed_pb2.ExpectedContent(inode=node.number, version_id=node.version_id or b"")
+        if node.version_id is None:
+            content = self.tree.content(node)
+            assert isinstance(content, Inline)
+            expected.inline_hash = blake3(content.data).digest()
+        return feed_pb2.Expectation(content=expected)
 
     def child(self, parent: int, name: bytes) -> Node | None:
         """The node that has a name now."""
         try:
-            return self.writer.reader.tree.lookup(self.ino(parent), name)
+            return self.tree.lookup(located(self.store, parent), name)
         except NotFound:
             return None
 
@@ -125,12 +134,17 @@ class Planner:
         self.add(link=feed_pb2.Link(inode=number, parent=parent, name=name), expectations=[nothing])
         self.made[parent, name] = number
 
+    def set_content(self, file: Node, content: feed_pb2.Content, mtime_ns: int | None) -> None:
+        """Replace a file's content, unless it changes meanwhile."""
+        change = feed_pb2.SetContent(inode=file.number, content=content, mtime_nanoseconds=mtime_ns)
+        self.add(set_content=change, expectations=[self.expected_content(file)])
+
     def unlink(self, change: feed_pb2.Unlink) -> None:
         """Take a name away. Another member may hear of that long after it, and have changed the file: then it stays."""
         lost = self.child(change.parent, change.name) if self.store.owner != self.writer.own_domain else None
         expectations = []
         if lost is not None and stat.S_ISREG(lost.mode) and lost.link_count == 1:
-            expectations.append(expected_content(self.writer, lost))
+            expectations.append(self.expected_content(lost))
         self.add(unlink=change, expectations=expectations)
 
     def directory(self, names: list[bytes], *, make: bool) -> int:
@@ -164,6 +178,15 @@ class Planner:
         standing = self.child(parent, names[-1])
         return self.made.get((parent, names[-1])) or (standing.number if standing is not None else None)
 
+    def existing(self, path: bytes, names: list[bytes]) -> tuple[int, Node]:
+        """(parent, node) at a path that must be there. Raises: NotFound, Conflict."""
+        parent = self.directory(names[:-1], make=False)
+        node = self.child(parent, names[-1])
+        if node is None:
+            raise NotFound(f"there is no {shown_path(path)}")
+        self.same_store(path, node)
+        return parent, node
+
     def same_store(self, name: bytes, node: Node) -> None:
         """Raises: Conflict when a name leads into another DataStore."""
         if node.store_id != self.store.feed_id:
@@ -184,19 +207,19 @@ class Planner:
 
     def not_inside(self, moved: Node, directory: int) -> None:
         """Raises: Conflict when the directory is the moved one or lies below it."""
-        ino: int | None = self.ino(directory)
+        ino: int | None = located(self.store, directory)
         for _ in range(MAX_DEPTH):
             if ino is None or not moved.is_directory:
                 return
             if ino == moved.ino:
                 raise Conflict("a folder cannot go into itself")
-            place = self.writer.reader.tree.place_of(ino)
+            place = self.tree.place_of(ino)
             ino = place[0] if place is not None else None
 
     def pages(self, directory: Node) -> Iterator[list[tuple[bytes, Node]]]:
         """All of a directory. Raises: Conflict when something in it leads to another DataStore."""
         after = b""
-        while page := self.writer.reader.tree.list(directory.ino, after, PAGE_NAMES):
+        while page := self.tree.list(directory.ino, after, PAGE_NAMES):
             after = page[-1][0]
             for name, child in page:
                 self.same_store(name, child)

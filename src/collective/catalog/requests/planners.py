@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Generator
+from collections.abc import Callable, Generator, Iterator
+from typing import Any
 
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.requests import path_changes, puts, removed, versions
-from collective.catalog.requests.planner import Plan
+from collective.catalog.requests.planner import Plan, Planner, locate
 from collective.wire import control_pb2, feed_pb2
 
 PathChange = (
@@ -19,14 +20,17 @@ PathChange = (
     | control_pb2.RestoreVersion
     | control_pb2.RestoreRemoved
 )
-_PLANNERS: dict[type, Callable[..., Plan | path_changes.Steps]] = {
+# Each takes the planner, the names of the request's path inside its DataStore, and the request.
+_AT_ONCE: dict[type, Callable[[Planner, list[bytes], Any], None]] = {
     control_pb2.PutFile: puts.plan_put,
     control_pb2.PutMany: puts.plan_put_many,
-    control_pb2.RemovePath: path_changes.plan_remove,
     control_pb2.MovePath: path_changes.plan_move,
     control_pb2.MakeDirectory: path_changes.plan_directory,
-    control_pb2.CopyPath: path_changes.plan_copy,
     control_pb2.RestoreVersion: versions.plan_restore,
+}
+_IN_STEPS: dict[type, Callable[[Planner, list[bytes], Any], Iterator[None]]] = {
+    control_pb2.RemovePath: path_changes.plan_remove,
+    control_pb2.CopyPath: path_changes.plan_copy,
     control_pb2.RestoreRemoved: removed.plan_restore_removed,
 }
 
@@ -38,5 +42,19 @@ def planning(
 
     In steps of a fraction of a second, between which the catalogue may change.
     """
-    planned = _PLANNERS[type(change)](writer, id_, change, actor, now=writer.clock.wall())
-    return planned if isinstance(planned, Plan) else (yield from planned)
+    if type(change) in _IN_STEPS:
+        plan, names = _begin(writer, id_, change, actor)
+        yield from _IN_STEPS[type(change)](plan, names, change)
+        return plan.plan()
+    with writer.database.change():
+        plan, names = _begin(writer, id_, change, actor)
+        _AT_ONCE[type(change)](plan, names, change)
+        return plan.plan()
+
+
+def _begin(
+    writer: FeedWriter, id_: feed_pb2.OperationId, change: PathChange, actor: str
+) -> tuple[Planner, list[bytes]]:
+    path = change.source if isinstance(change, control_pb2.MovePath | control_pb2.CopyPath) else change.path
+    store, names = locate(writer, path, change.owner)
+    return Planner(writer, store, id_, actor, writer.clock.wall()), names

@@ -4,46 +4,30 @@ from __future__ import annotations
 
 import stat
 
-from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import Inline, Node
-from collective.catalog.requests.path_changes import begin
-from collective.catalog.requests.planner import Plan, Planner, expected_content, shown_path
+from collective.catalog.requests.planner import Planner, locate, shown_path
 from collective.core.errors import Conflict, NotFound, Refused
 from collective.wire import control_pb2, feed_pb2
 
 NEW_FILE_MODE = 0o644
 
 
-def plan_put(
-    writer: FeedWriter, id_: feed_pb2.OperationId, request: control_pb2.PutFile, actor: str, *, now: float
-) -> Plan:
-    """Create a file or replace its content. Raises: Conflict, NotFound, Refused, Unreachable (no numbers)."""
-    with writer.database.change():
-        plan, names = begin(writer, request.path, request.owner, id_, actor, now)
-        _put(plan, names, request)
-        return plan.plan()
-
-
-def plan_put_many(
-    writer: FeedWriter, id_: feed_pb2.OperationId, request: control_pb2.PutMany, actor: str, *, now: float
-) -> Plan:
+def plan_put_many(plan: Planner, names: list[bytes], request: control_pb2.PutMany) -> None:
     """Have all of them there. What is there already as asked changes nothing, so the same request can be planned again
     after a part of it was done. Raises: as `plan_put`, for the first that cannot be."""
-    with writer.database.change():
-        plan, _ = begin(writer, request.path, request.owner, id_, actor, now)
-        for file in request.files:
-            _put(plan, _names_in(plan, file.path, request.owner), file)
-        return plan.plan()
+    for file in request.files:
+        plan_put(plan, _names_in(plan, file.path, request.owner), file)
 
 
 def _names_in(plan: Planner, path: bytes, owner: str) -> list[bytes]:
-    store, rest = plan.writer.reader.tree.datastore_at(path, owner or None)
+    store, names = locate(plan.writer, path, owner)
     if store.feed_id != plan.store.feed_id:
         raise Refused(f"{shown_path(path)} lies in another DataStore", "put it by itself")
-    return [name for name in rest.split(b"/") if name]
+    return names
 
 
-def _put(plan: Planner, names: list[bytes], request: control_pb2.PutFile) -> None:
+def plan_put(plan: Planner, names: list[bytes], request: control_pb2.PutFile) -> None:
+    """Create a file or replace its content. Raises: Conflict, NotFound, Refused, Unreachable (no numbers)."""
     kind = stat.S_IFMT(request.mode) or stat.S_IFREG
     if kind == stat.S_IFDIR:
         _put_folder(plan, names, request)
@@ -53,8 +37,7 @@ def _put(plan: Planner, names: list[bytes], request: control_pb2.PutFile) -> Non
     parent, name = plan.directory(names[:-1], make=request.make_parents), names[-1]
     standing = plan.child(parent, name)
     if standing is not None and standing.is_directory:
-        inside = f"to put it inside write {shown_path(request.path)}/; else choose another name"
-        hint = inside if stat.S_ISDIR(standing.mode) else "choose another name, or remove it"
+        hint = f"to put it inside write {shown_path(request.path)}/; else choose another name"
         raise Conflict(f"{shown_path(request.path)} is there and is not a file", hint)
     if request.same_file:
         _put_name(plan, parent, name, standing, request)
@@ -69,7 +52,9 @@ def _put(plan: Planner, names: list[bytes], request: control_pb2.PutFile) -> Non
     if standing is None:
         _create(plan, parent, name, kind, request)
     else:
-        _replace_content(plan, standing, request)
+        _set_attributes(plan, standing, request)
+        plan.set_content(standing, request.content, _mtime_ns(request))
+        _add_layout(plan, request)
 
 
 def _create(plan: Planner, parent: int, name: bytes, kind: int, request: control_pb2.PutFile) -> None:
@@ -82,13 +67,6 @@ def _create(plan: Planner, parent: int, name: bytes, kind: int, request: control
     _add_layout(plan, request)
     for xattr in request.xattrs:
         plan.add(set_xattr=feed_pb2.SetXattr(inode=number, name=xattr.name, value=xattr.value))
-
-
-def _replace_content(plan: Planner, standing: Node, request: control_pb2.PutFile) -> None:
-    _set_attributes(plan, standing, request)
-    change = feed_pb2.SetContent(inode=standing.number, content=request.content, mtime_nanoseconds=_mtime_ns(request))
-    plan.add(set_content=change, expectations=[expected_content(plan.writer, standing)])
-    _add_layout(plan, request)
 
 
 def _add_layout(plan: Planner, request: control_pb2.PutFile) -> None:
@@ -110,7 +88,7 @@ def _set_attributes(plan: Planner, standing: Node, request: control_pb2.PutFile)
 def _other_xattrs(plan: Planner, standing: Node, request: control_pb2.PutFile) -> list[control_pb2.Xattr]:
     if not request.xattrs:
         return []
-    there = plan.writer.reader.tree.xattrs(standing.ino)
+    there = plan.tree.xattrs(standing.ino)
     return [xattr for xattr in request.xattrs if there.get(xattr.name) != xattr.value]
 
 
@@ -167,7 +145,7 @@ def _is_as_asked(plan: Planner, standing: Node, kind: int, request: control_pb2.
         return True
     if request.content.version_id or standing.version_id:
         return standing.version_id == request.content.version_id
-    content = plan.writer.reader.tree.content(standing)
+    content = plan.tree.content(standing)
     return isinstance(content, Inline) and content.data == request.content.inline
 
 

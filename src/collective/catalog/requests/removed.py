@@ -16,8 +16,15 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore, Node
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.past_tree import PastTree, held_names
-from collective.catalog.requests.path_changes import Id, Steps, begin, copy_node
-from collective.catalog.requests.planner import PAGE_NAMES, Planner, check_removal_sent, shown_path
+from collective.catalog.requests.path_changes import copy_node
+from collective.catalog.requests.planner import (
+    PAGE_NAMES,
+    Planner,
+    check_removal_sent,
+    committed_mode,
+    locate,
+    shown_path,
+)
 from collective.catalog.requests.second_names import PAUSE_NS, bring_names_alone, bring_second_names
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.errors import Conflict, NotFound
@@ -90,14 +97,14 @@ def _missing(writer: FeedWriter, store: DataStore) -> Iterator[tuple[bytes, _Gon
     for parent, *row in _gone_rows(
         writer, store, "EXISTS (SELECT 1 FROM inodes p WHERE p.store = g.store AND p.number = g.parent)", "g.parent"
     ):
-        number = parent
-        if number not in folders:
-            folders[number] = _path_in(writer, store, number) if number != ROOT_NUMBER else b""
-        waiting = [(folders[number], tuple(row))]
+        if parent not in folders:
+            folders[parent] = _path_in(writer, store, parent) if parent != ROOT_NUMBER else b""
+        waiting = [(folders[parent], tuple(row))]
         while waiting:
             folder, item = waiting.pop()
             name, gone, *_, standing = item
-            if standing is None or not (_is_folder(writer, store, standing) and held_names(writer.reader, store, gone)):
+            is_folder = standing is not None and stat.S_ISDIR(committed_mode(writer, store, standing) or 0)
+            if not (is_folder and held_names(writer.reader, store, gone)):
                 yield folder, item
                 continue
             inside = b"/".join(filter(None, [folder, name]))
@@ -110,24 +117,17 @@ def _gone_rows(
 ) -> list[tuple[Any, ...]]:
     """Newest first. Not files whose name another file has now: they are its earlier versions."""
     standing = f"(SELECT l.inode FROM links l WHERE l.store = g.store AND l.parent = {folder_now} AND l.name = g.name)"
-    return list(
-        writer.database.rows(
-            f"SELECT g.parent, g.name, g.inode, h.replaced_ns, h.actor, h.content, h.size_bytes, {standing}"
-            f" FROM gone g {_KEPT} WHERE g.store = ?1 AND {condition} AND ({standing} IS NULL"
-            " OR EXISTS (SELECT 1 FROM gone i WHERE i.store = g.store AND i.parent = g.inode) OR EXISTS"
-            f" (SELECT 1 FROM inodes n WHERE n.store = g.store AND n.number = {standing} AND (n.mode & 61440) = 16384))"
-            " ORDER BY g.change DESC LIMIT ?3",
-            store.store_number,
-            store.feed_id,
-            MAX_LISTED,
-            *more,
-        )
+    return writer.database.rows(
+        f"SELECT g.parent, g.name, g.inode, h.replaced_ns, h.actor, h.content, h.size_bytes, {standing}"
+        f" FROM gone g {_KEPT} WHERE g.store = ?1 AND {condition} AND ({standing} IS NULL"
+        " OR EXISTS (SELECT 1 FROM gone i WHERE i.store = g.store AND i.parent = g.inode) OR EXISTS"
+        f" (SELECT 1 FROM inodes n WHERE n.store = g.store AND n.number = {standing} AND (n.mode & 61440) = 16384))"
+        " ORDER BY g.change DESC LIMIT ?3",
+        store.store_number,
+        store.feed_id,
+        MAX_LISTED,
+        *more,
     )
-
-
-def _is_folder(writer: FeedWriter, store: DataStore, number: int) -> bool:
-    row = writer.database.row("SELECT mode FROM inodes WHERE store = ? AND number = ?", store.store_number, number)
-    return row is not None and stat.S_ISDIR(row[0])
 
 
 def _path_in(writer: FeedWriter, store: DataStore, folder: int) -> bytes:
@@ -137,7 +137,7 @@ def _path_in(writer: FeedWriter, store: DataStore, folder: int) -> bytes:
 
 def _below(writer: FeedWriter, store: DataStore, number: int) -> tuple[int, int]:
     """(files, plain bytes) that went with an inode, itself included."""
-    row = writer.database.row(
+    ((files, size_bytes),) = writer.database.rows(
         "WITH RECURSIVE below(n) AS (VALUES(?3) UNION SELECT g.inode FROM gone g JOIN below ON g.parent = n"
         " WHERE g.store = ?1) SELECT count(*), coalesce(sum(h.size_bytes), 0) FROM below JOIN gone g"
         f" ON g.store = ?1 AND g.inode = n {_KEPT}"
@@ -146,8 +146,7 @@ def _below(writer: FeedWriter, store: DataStore, number: int) -> tuple[int, int]
         store.feed_id,
         number,
     )
-    assert row is not None
-    return row[0], row[1]
+    return files, size_bytes
 
 
 # ---------------------------------------------------------------- bringing back
@@ -163,26 +162,22 @@ class _Removal:
     at_ns: int
 
 
-def plan_restore_removed(
-    writer: FeedWriter, id_: Id, request: control_pb2.RestoreRemoved, actor: str, *, now: float
-) -> Steps:
+def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2.RestoreRemoved) -> Iterator[None]:
     """Bring back what was removed at a path, or last from inside the folder that stands there; in place or elsewhere.
 
     What stands in its place stays, and is not touched. Raises: NotFound (nothing is kept), Conflict.
     """
-    plan, names = begin(writer, request.path, request.owner, id_, actor, now)
-    to_names = names
+    writer, to_names = plan.writer, names
     if request.destination:
-        target, rest = writer.reader.tree.datastore_at(request.destination, request.owner or None)
+        target, to_names = locate(writer, request.destination, request.owner)
         if target.feed_id != plan.store.feed_id:
             raise Conflict("what was removed is restored within its DataStore", "restore it there and copy it")
-        to_names = [name for name in rest.split(b"/") if name]
     try:
-        starts = _stood_at(writer, plan, request, names)
+        starts = _stood_at(plan, request, names)
     except NotFound:
-        yield from bring_names_alone(writer, plan, names, to_names)
+        yield from bring_names_alone(plan, names, to_names)
         if plan.staged:
-            return plan.plan()
+            return
         raise
     found = False
     for start in starts:  # the newest of which something is missing
@@ -201,20 +196,20 @@ def plan_restore_removed(
             except NotFound:  # it stood there under another name of a folder above
                 continue
             found = True
-            yield from _bring_tree(writer, plan, past, then, to_names, made, brought)
+            yield from _bring_tree(plan, past, then, to_names, made, brought)
         if plan.staged:
             first = _first_of_last_go(removals)
             going = first.change, max(removal.change for removal in removals)
             elsewhere, since_ns = bool(request.destination), first.at_ns - PAUSE_NS
-            yield from bring_second_names(writer, plan, going, brought, made, since_ns=since_ns, elsewhere=elsewhere)
-            return plan.plan()
-    yield from bring_names_alone(writer, plan, names, to_names)
+            yield from bring_second_names(plan, going, brought, made, since_ns=since_ns, elsewhere=elsewhere)
+            return
+    yield from bring_names_alone(plan, names, to_names)
     if plan.staged:
-        return plan.plan()
+        return
     if not found:
         check_removal_sent(writer, plan.store, starts[0], request.path, request.owner)
         raise NotFound(
-            f"nothing that was removed at {shown_path(request.path)} is kept", _where_else(writer, plan, request.path)
+            f"nothing that was removed at {shown_path(request.path)} is kept", _where_else(plan, request.path)
         )
     raise Conflict(
         f"everything that was removed at {shown_path(request.path)} stands there again, or something else does",
@@ -223,17 +218,11 @@ def plan_restore_removed(
 
 
 def _bring_tree(
-    writer: FeedWriter,
-    plan: Planner,
-    past: PastTree,
-    then: Node,
-    names: list[bytes],
-    made: set[int],
-    brought: dict[int, int],
+    plan: Planner, past: PastTree, then: Node, names: list[bytes], made: set[int], brought: dict[int, int]
 ) -> Iterator[None]:
     """Make what a tree held and nothing stands for; `made`: the folders that the plan makes; `brought`: all that
     it makes, and the folders that stand there, by the numbers that they had."""
-    with writer.database.change():
+    with plan.writer.database.change():
         parent = plan.directory(names[:-1], make=True) if names else ROOT_NUMBER
         waiting = [(then, _bring(plan, past, then, parent, names[-1], made, brought) if names else ROOT_NUMBER)]
     while waiting:
@@ -242,13 +231,13 @@ def _bring_tree(
         while number and folder.is_directory and (page := past.list(folder.ino, after, PAGE_NAMES)):
             after = page[-1][0]
             yield
-            with writer.database.change():
+            with plan.writer.database.change():
                 waiting += [(child, _bring(plan, past, child, number, name, made, brought)) for name, child in page]
 
 
-def _stood_at(writer: FeedWriter, plan: Planner, request: control_pb2.RestoreRemoved, names: list[bytes]) -> list[int]:
+def _stood_at(plan: Planner, request: control_pb2.RestoreRemoved, names: list[bytes]) -> list[int]:
     """What stands at its path, then what stood there before, the newest first. Raises: NotFound, Conflict."""
-    path = request.path
+    writer, path = plan.writer, request.path
     found = [ROOT_NUMBER]
     for depth, name in enumerate(names, 1):
         found = [
@@ -264,7 +253,7 @@ def _stood_at(writer: FeedWriter, plan: Planner, request: control_pb2.RestoreRem
             )
         ][:MAX_AT_ONE_PATH]
         if not found:
-            raise NotFound(f"nothing ever stood at {plan.shown(names[:depth])}", _where_else(writer, plan, path))
+            raise NotFound(f"nothing ever stood at {plan.shown(names[:depth])}", _where_else(plan, path))
     standing = writer.reader.tree.find(path, request.owner or None)
     if standing is None or standing.number != found[0] or standing.is_directory:
         return found
@@ -277,9 +266,9 @@ def _stood_at(writer: FeedWriter, plan: Planner, request: control_pb2.RestoreRem
     return folders
 
 
-def _where_else(writer: FeedWriter, plan: Planner, path: bytes) -> str:
+def _where_else(plan: Planner, path: bytes) -> str:
     """The remedy when nothing was removed at a path: a file manager's trash may hold it, or a deleted DataStore."""
-    trashed = writer.database.row(
+    trashed = plan.writer.database.row(
         "SELECT t.name FROM links t JOIN links f ON f.store = t.store AND f.parent = t.inode AND f.name = ?"
         " JOIN links n ON n.store = f.store AND n.parent = f.inode AND n.name = ?"
         " WHERE t.store = ? AND t.parent = ? AND substr(t.name, 1, 7) = ?",
@@ -293,7 +282,7 @@ def _where_else(writer: FeedWriter, plan: Planner, path: bytes) -> str:
         held = plan.shown([trashed[0], b"files", path.rpartition(b"/")[2]])
         move = f"collective mv {quote(held)} {quote(shown_path(path))}"
         return f"a file manager's trash has that name; put it back there, or: {move}"
-    own = writer.reader.own_datastores()
+    own = plan.writer.reader.own_datastores()
     for store in own:
         if store.is_deleted and path_covers(store.path_before, path):
             shown = shown_path(store.path_before)

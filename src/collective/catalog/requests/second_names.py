@@ -5,14 +5,13 @@ Only the entries that removed these names have them.
 
 from __future__ import annotations
 
+import stat
 from collections.abc import Generator, Iterator, Mapping, Set
 
 from google.protobuf.message import DecodeError
 
 from collective.catalog.entries.entry import decrypt_part, parse_entry
-from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.models import DataStore
-from collective.catalog.requests.planner import Planner
+from collective.catalog.requests.planner import Planner, committed_mode
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.errors import Conflict, Corrupt, NotFound
@@ -21,10 +20,10 @@ from collective.wire import feed_pb2
 PAUSE_NS = 600 * 10**9  # what was removed with longer ones between was not removed together
 
 ENTRIES_BEFORE = 16  # the removal of a name that was not a file's last is noted nowhere else: it may be the first
+_ENTRIES = "FROM entries e JOIN feeds f ON f.id = e.feed WHERE f.feed_id = ?"
 
 
 def bring_second_names(
-    writer: FeedWriter,
     plan: Planner,
     changes: tuple[int, int],
     brought: Mapping[int, int],
@@ -43,13 +42,14 @@ def bring_second_names(
     """
     first, last = (change // CHANGES_PER_SEQ for change in changes)
     seq = max(0, first - ENTRIES_BEFORE)
-    while seq and any(_is_lost(plan, one, brought, since_ns) for one in _operations(writer, plan.store, seq) or []):
+    while seq and any(_is_lost(plan, one, brought, since_ns) for one in _operations(plan, seq) or []):
         seq = max(0, seq - ENTRIES_BEFORE)  # many such names went before the first file that had no other
         yield
-    while seq < last and (found := _entry_after(writer, plan.store, seq)) is not None:
-        seq, operations = found
+    next_entry = f"SELECT min(e.seq) {_ENTRIES} AND e.seq > ?"
+    while seq < last and (seq := plan.writer.database.value(next_entry, plan.store.feed_id, seq) or 0):
+        operations = _operations(plan, seq) or []
         yield
-        with writer.database.change():
+        with plan.writer.database.change():
             for operation in operations:
                 name = operation.unlink
                 number = brought.get(name.inode) if operation.HasField("unlink") else None
@@ -62,7 +62,7 @@ def bring_second_names(
                     plan.link(number, parent, name.name)
 
 
-def bring_names_alone(writer: FeedWriter, plan: Planner, names: list[bytes], to_names: list[bytes]) -> Iterator[None]:
+def bring_names_alone(plan: Planner, names: list[bytes], to_names: list[bytes]) -> Iterator[None]:
     """Link files that have other names still: under the name at a path, restored as `to_names`, or under those that
     went last from inside the folder that stands there. An entry at each step."""
     try:
@@ -72,10 +72,10 @@ def bring_names_alone(writer: FeedWriter, plan: Planner, names: list[bytes], to_
         return
     found: list[feed_pb2.Unlink] = []
     if standing is None and to_names:
-        found = yield from _removed_names(writer, plan.store, {parent}, names[-1])
+        found = yield from _removed_names(plan, {parent}, names[-1])
     elif standing is not None and names == to_names:
-        found = yield from _removed_names(writer, plan.store, _folders_in(writer, plan.store, standing))
-    with writer.database.change():
+        found = yield from _removed_names(plan, _folders_in(plan, standing))
+    with plan.writer.database.change():
         for name in found:
             parent, free = name.parent, name.name
             if names != to_names:
@@ -85,7 +85,7 @@ def bring_names_alone(writer: FeedWriter, plan: Planner, names: list[bytes], to_
 
 
 def _removed_names(
-    writer: FeedWriter, store: DataStore, folders: Set[int], wanted: bytes | None = None
+    plan: Planner, folders: Set[int], wanted: bytes | None = None
 ) -> Generator[None, None, list[feed_pb2.Unlink]]:
     """Names that went last from `folders`, of files that have others still, the newest first; or the `wanted` one.
 
@@ -93,18 +93,15 @@ def _removed_names(
     """
     found: list[feed_pb2.Unlink] = []
     last_ns = 0
-    row = writer.database.row(
-        "SELECT max(e.seq) FROM entries e JOIN feeds f ON f.id = e.feed WHERE f.feed_id = ?", store.feed_id
-    )
-    seq = row[0] if row and row[0] is not None else 0
-    while seq and (operations := _operations(writer, store, seq)) is not None:
+    seq = plan.writer.database.value(f"SELECT max(e.seq) {_ENTRIES}", plan.store.feed_id) or 0
+    while seq and (operations := _operations(plan, seq)) is not None:
         seq -= 1
         yield
         for operation in reversed(operations):
             name = operation.unlink
             if not operation.HasField("unlink") or name.parent not in folders or wanted not in (None, name.name):
                 continue
-            if not _is_file(writer, store, name.inode):
+            if not _is_file(plan, name.inode):
                 continue
             if found and last_ns - operation.time_nanoseconds > PAUSE_NS:
                 return found
@@ -115,13 +112,13 @@ def _removed_names(
     return found
 
 
-def _folders_in(writer: FeedWriter, store: DataStore, number: int) -> set[int]:
+def _folders_in(plan: Planner, number: int) -> set[int]:
     """The numbers of a folder and of all below it."""
-    below = writer.database.column(
+    below = plan.writer.database.column(
         "WITH RECURSIVE below(n) AS (VALUES(?2) UNION SELECT l.inode FROM links l JOIN below ON l.parent = n"
         " JOIN inodes i ON i.store = l.store AND i.number = l.inode WHERE l.store = ?1 AND (i.mode & 61440) = 16384)"
         " SELECT n FROM below",
-        store.store_number,
+        plan.store.store_number,
         number,
     )
     return set(below)
@@ -133,46 +130,28 @@ def _is_lost(plan: Planner, operation: feed_pb2.TreeOperation, brought: Mapping[
         operation.HasField("unlink")
         and operation.unlink.parent in brought
         and operation.time_nanoseconds >= since_ns
-        and _is_file(plan.writer, plan.store, operation.unlink.inode)
+        and _is_file(plan, operation.unlink.inode)
     )
 
 
-def _is_file(writer: FeedWriter, store: DataStore, number: int) -> bool:
+def _is_file(plan: Planner, number: int) -> bool:
     """Whether an inode is there and no folder."""
-    query = "SELECT 1 FROM inodes WHERE store = ? AND number = ? AND (mode & 61440) <> 16384"
-    return writer.database.has(query, store.store_number, number)
+    mode = committed_mode(plan.writer, plan.store, number)
+    return mode is not None and not stat.S_ISDIR(mode)
 
 
 def _is_free(plan: Planner, parent: int, name: bytes) -> bool:
     """Whether a folder is there, and nothing of that name in it."""
-    query = "SELECT 1 FROM inodes WHERE store = ? AND number = ?"
-    there = plan.writer.database.has(query, plan.store.store_number, parent)
-    return there and plan.child(parent, name) is None
+    return committed_mode(plan.writer, plan.store, parent) is not None and plan.child(parent, name) is None
 
 
-def _entry_after(writer: FeedWriter, store: DataStore, seq: int) -> tuple[int, list[feed_pb2.TreeOperation]] | None:
-    """(seq, operations) of the next entry that is here."""
-    row = writer.database.row(
-        "SELECT min(e.seq) FROM entries e JOIN feeds f ON f.id = e.feed WHERE f.feed_id = ? AND e.seq > ?",
-        store.feed_id,
-        seq,
-    )
-    if row is None or row[0] is None:
-        return None
-    return row[0], _operations(writer, store, row[0]) or []
-
-
-def _operations(writer: FeedWriter, store: DataStore, seq: int) -> list[feed_pb2.TreeOperation] | None:
+def _operations(plan: Planner, seq: int) -> list[feed_pb2.TreeOperation] | None:
     """What an entry changed; None when it is not here."""
-    row = writer.database.row(
-        "SELECT e.entry FROM entries e JOIN feeds f ON f.id = e.feed WHERE f.feed_id = ? AND e.seq = ?",
-        store.feed_id,
-        seq,
-    )
-    if row is None:
+    query = f"SELECT e.entry {_ENTRIES} AND e.seq = ?"
+    if (raw := plan.writer.database.value(query, plan.store.feed_id, seq)) is None:
         return None
-    entry = parse_entry(row[0])
-    key = writer.reader.store_key(entry.header.key_name) if entry.encrypted_part else None
+    entry = parse_entry(raw)
+    key = plan.writer.reader.store_key(entry.header.key_name) if entry.encrypted_part else None
     if key is None:
         return []
     try:

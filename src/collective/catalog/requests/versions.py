@@ -13,14 +13,14 @@ from shlex import quote
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore, Node
 from collective.catalog.queries.past_tree import inodes_at
-from collective.catalog.requests.planner import Plan, Planner, check_removal_sent, expected_content, shown_path
+from collective.catalog.requests.planner import Planner, check_removal_sent, locate, shown_path
 from collective.core.errors import Conflict, NotFound
 from collective.wire import control_pb2, feed_pb2
 
 
 def list_versions(writer: FeedWriter, path: bytes, owner: str = "") -> list[control_pb2.FileVersion]:
     """Newest first, the current one at the top. Raises: NotFound when nothing ever stood there."""
-    store, names = _split(writer, path, owner)
+    store, names = locate(writer, path, owner)
     node = writer.reader.tree.find(path, owner or None)
     found = _of_current(writer, store, node) if node is not None and stat.S_ISREG(node.mode) else []
     for inode in _inodes_at(writer, store, names, node):
@@ -61,11 +61,6 @@ def _was_no_file(content: bytes | None) -> bool:
     return bool(mode) and not stat.S_ISREG(mode)
 
 
-def _split(writer: FeedWriter, path: bytes, owner: str) -> tuple[DataStore, list[bytes]]:
-    store, rest = writer.reader.tree.datastore_at(path, owner or None)
-    return store, [name for name in rest.split(b"/") if name]
-
-
 def _of_current(writer: FeedWriter, store: DataStore, node: Node) -> list[control_pb2.FileVersion]:
     row = writer.database.row(
         "SELECT content_change, content_actor, version_id, mtime_ns FROM inodes WHERE store = ? AND number = ?",
@@ -83,35 +78,28 @@ def _inodes_at(writer: FeedWriter, store: DataStore, names: list[bytes], node: N
     return sorted(inodes_at(writer.reader, store, names) | ({node.number} if node is not None else set()))
 
 
-def plan_restore(
-    writer: FeedWriter, id_: feed_pb2.OperationId, request: control_pb2.RestoreVersion, actor: str, *, now: float
-) -> Plan:
+def plan_restore(plan: Planner, names: list[bytes], request: control_pb2.RestoreVersion) -> None:
     """Bring a version back: over what stands there (which becomes a version itself), or to another path.
 
     `seq` 0: the newest that is not current and not empty. Folders that are gone are made. Raises: NotFound, Conflict,
     Unreachable.
     """
-    with writer.database.change():
-        store, names = _split(writer, request.path, request.owner)
-        content, mtime_ns = _content(writer, store, names, request)
-        if request.destination:
-            to_store, names = _split(writer, request.destination, request.owner)
-            if to_store.feed_id != store.feed_id:
-                raise Conflict("a version is restored within its DataStore", "restore it there and copy it")
-        if not names:
-            raise Conflict(f"{shown_path(request.destination or request.path)} is a DataStore, not a file")
-        plan = Planner(writer, store, id_, actor, now)
-        parent = plan.directory(names[:-1], make=True)
-        standing = plan.child(parent, names[-1]) if not plan.staged else None
-        if standing is None:
-            plan.create(parent, names[-1], stat.S_IFREG | 0o644, mtime_nanoseconds=mtime_ns, content=content)
-            return plan.plan()
-        plan.same_store(names[-1], standing)
-        if not stat.S_ISREG(standing.mode):
-            raise Conflict(f"{plan.shown(names)} is there and is not a file", "restore it under another name")
-        change = feed_pb2.SetContent(inode=standing.number, content=content, mtime_nanoseconds=mtime_ns)
-        plan.add(set_content=change, expectations=[expected_content(writer, standing)])
-        return plan.plan()
+    content, mtime_ns = _content(plan.writer, plan.store, names, request)
+    if request.destination:
+        to_store, names = locate(plan.writer, request.destination, request.owner)
+        if to_store.feed_id != plan.store.feed_id:
+            raise Conflict("a version is restored within its DataStore", "restore it there and copy it")
+    if not names:
+        raise Conflict(f"{shown_path(request.destination or request.path)} is a DataStore, not a file")
+    parent = plan.directory(names[:-1], make=True)
+    standing = plan.child(parent, names[-1]) if not plan.staged else None
+    if standing is None:
+        plan.create(parent, names[-1], stat.S_IFREG | 0o644, mtime_nanoseconds=mtime_ns, content=content)
+        return
+    plan.same_store(names[-1], standing)
+    if not stat.S_ISREG(standing.mode):
+        raise Conflict(f"{plan.shown(names)} is there and is not a file", "restore it under another name")
+    plan.set_content(standing, content, mtime_ns)
 
 
 def _content(
