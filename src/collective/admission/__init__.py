@@ -13,7 +13,7 @@ from collective.admission.enrolment import EnrolmentService
 from collective.admission.invite_commands import InviteCommands
 from collective.admission.invite_service import InviteService
 from collective.admission.leave import Goodbye, LeaveService
-from collective.admission.member_keys import HomeKeys, furnish, open_home_keys
+from collective.admission.member_keys import HomeKeys, open_home_keys
 from collective.admission.offline_join import OfflineJoinService, join_with_bundle, make_join_request
 from collective.admission.recovery import RecoveryService
 from collective.admission.removal import RemovalService
@@ -33,7 +33,6 @@ __all__ = [
     "RemovalService",
     "SuccessionService",
     "found_federation",
-    "furnish",
     "join_with_bundle",
     "make_join_request",
     "open_home_keys",

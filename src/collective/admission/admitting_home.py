@@ -10,6 +10,7 @@ from cryptography import x509
 from google.protobuf.message import Message
 
 from collective.catalog import Catalog
+from collective.core.address import named_member
 from collective.core.observe import Observer
 from collective.identity import root_hash
 from collective.wire import admission_pb2, feed_pb2
@@ -27,6 +28,10 @@ class AdmittingHome:
     endpoints: Callable[[], Iterable[feed_pb2.Endpoint]]
     observer: Observer
     after_change: Callable[[], None]
+
+    def domain_of(self, member: str) -> str:
+        """The domain of a member that a user named by its name, domain or identity. Raises: Refused."""
+        return named_member(member, self.federation_domain)
 
     async def publish(self, catalog: Catalog, change: Message) -> None:
         """Append a change to this home's member feed. Raises: Misconfigured in recovery mode."""

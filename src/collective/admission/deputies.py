@@ -10,7 +10,7 @@ from collective.admission.bootstrap import operation_id
 from collective.admission.offline_join import OfflineJoinService
 from collective.catalog import Catalog
 from collective.catalog.recovery.root_signing import deputy_for, root_key_of, take_over
-from collective.core.address import member_identity, named_member
+from collective.core.address import member_identity
 from collective.core.errors import Refused
 from collective.identity import save_private_key
 from collective.net.methods import Caller
@@ -32,7 +32,7 @@ class DeputyService:
     async def add(self, caller: Caller, request: control_pb2.AddDeputyRequest) -> control_pb2.AddDeputyReply:
         """Give a member's home the root's key, for good. Raises: Refused, NotFound."""
         self.admission.check_signs()
-        domain = named_member(request.member, self.home.federation_domain)
+        domain = self.home.domain_of(request.member)
         if domain == self.catalog.own_domain:
             raise Refused("this home has the root key itself", "name another member")
 

@@ -9,7 +9,7 @@ from collective.admission.admitting_home import AdmittingHome
 from collective.admission.bootstrap import name_is_taken
 from collective.catalog import Catalog
 from collective.catalog.invites import Invitation, confirm_member, invites_of, unconfirmed_members, withdraw
-from collective.core.address import member_identity, named_member, parse_address, parse_pattern
+from collective.core.address import member_identity, parse_address, parse_pattern
 from collective.core.errors import Conflict, Refused
 from collective.identity import check_member_domain
 from collective.identity.invite_code import new_invite
@@ -54,7 +54,7 @@ class InviteCommands:
         self, caller: Caller, request: admission_pb2.ConfirmMemberRequest
     ) -> admission_pb2.ConfirmMemberReply:
         """Give a new member the access that its invite names and that waits for this home's yes."""
-        domain = named_member(request.member_domain, self.home.federation_domain)
+        domain = self.home.domain_of(request.member_domain)
         written = await self.catalog.write(lambda: confirm_member(self.catalog.writer, domain))
         self.home.after_change()
         return admission_pb2.ConfirmMemberReply(
@@ -103,7 +103,7 @@ class InviteCommands:
         return terms
 
     def _free_domain(self, name: str) -> str:
-        domain = named_member(name, self.home.federation_domain)
+        domain = self.home.domain_of(name)
         known = {member.domain: member for member in self.catalog.reader.members()}
         if domain in known and not known[domain].removed:
             whom = member_identity(domain)

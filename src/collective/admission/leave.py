@@ -11,6 +11,7 @@ removes it. Others show its state as `left` instead of `dead` (gossip/membership
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass
 
@@ -84,19 +85,14 @@ class LeaveService:
         held = holdings.held_here(self.catalog.writer)
         yield from _own_words(each for each in held if each.owner == self.catalog.own_domain)
         yield from _foreign_words(each for each in held if each.owner != self.catalog.own_domain)
-        waiting: dict[str, int] = {}
-        for change in self._waiting():
-            waiting[change.owner] = waiting.get(change.owner, 0) + 1
+        waiting = Counter(change.owner for change in self._waiting())
         for owner, count in sorted(waiting.items()):
             yield f"not arrived at {member_identity(owner)}, until you come back: {format_count(count, 'change')}"
         if unsent := self.unsent():
             yield f"in no other home, until you come back: {format_count(unsent, 'change')} made in this home's mounts"
         if self.catalog.writer.writes("root", ""):
-            until = (
-                "until you return, or a deputy takes over"
-                if self.catalog.reader.root_state().deputies
-                else "until you return"
-            )
+            deputy = ", or a deputy takes over" if self.catalog.reader.root_state().deputies else ""
+            until = f"until you return{deputy}"
             yield f"the federation's root key lies in this home: no member can be admitted or removed {until}"
         yield "the others show this home as left and stop looking for it; nothing is deleted, here or there"
 

@@ -60,7 +60,7 @@ class MemberSecrets:
 
 def furnish(directory: Path, authority: MemberAuthority, now: float, secrets: MemberSecrets | None = None) -> None:
     """Issue everything one home needs into `directory` (made 0700), with fresh secrets unless a lost home's are given.
-    The member CA's own files must be there already.
+    The files of the root and the member CA are the caller's to write.
 
     Raises: Misconfigured when the home is furnished already.
     """

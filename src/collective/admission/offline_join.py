@@ -18,12 +18,7 @@ from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
-from cryptography.hazmat.primitives.serialization import (
-    Encoding,
-    NoEncryption,
-    PrivateFormat,
-    load_pem_private_key,
-)
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
 from google.protobuf.message import DecodeError
 
 from collective.admission.admitting_home import AdmittingHome
@@ -93,12 +88,12 @@ class OfflineJoinService:
         notes: list[str] = []
         if request.join_request:
             asked = parse_form(admission_pb2.JoinRequest(), request.join_request, "join request")
-            domain = self._domain(asked.member_domain or asked.member_name)
-            if request.member and self._domain(request.member) != domain:
+            domain = self.home.domain_of(asked.member_domain or asked.member_name)
+            if request.member and self.home.domain_of(request.member) != domain:
                 raise Refused(f"the request is for {domain}, not for {request.member}")
             csr = read_csr(asked)
         else:
-            domain = self._domain(request.member)
+            domain = self.home.domain_of(request.member)
             made_here, csr = MemberAuthority.create_request(domain)
             notes.append(
                 f"the bundle carries the private key of {domain}'s CA: its reader can act as that member;"
@@ -148,7 +143,7 @@ class OfflineJoinService:
             with self.catalog.database.change():
                 members = {member.domain: member for member in self.catalog.reader.members()}
                 if (member := members.get(domain)) is not None:
-                    if member.removed or _public(member.ca_certificate) != _public(csr):
+                    if member.removed or member.ca_certificate.public_key() != csr.public_key():
                         raise name_is_taken(member)
                     return member.ca_certificate
                 operations = judge()
@@ -163,9 +158,6 @@ class OfflineJoinService:
 
     def _root(self) -> RootAuthority:
         return RootAuthority.load(self.home.identity_directory)
-
-    def _domain(self, member: str) -> str:
-        return named_member(member, self.home.federation_domain)
 
 
 def join_with_bundle(
@@ -186,7 +178,7 @@ def join_with_bundle(
             "use it with the --home for which `join --request` was typed",
         )
     key = _member_key(bundle) if bundle.member_ca_key else load_private_key(key_path)
-    if not isinstance(key, Ed25519PrivateKey) or _public(ca) != key.public_key().public_bytes_raw():
+    if not isinstance(key, Ed25519PrivateKey) or ca.public_key() != key.public_key():
         raise Refused(
             "the bundle is for another home: its member CA is not for the key that lies here",
             "use the bundle that answers this home's own request",
@@ -234,11 +226,6 @@ def _member_key(bundle: admission_pb2.Bundle) -> PrivateKeyTypes:
         return load_pem_private_key(bundle.member_ca_key, None)
     except (ValueError, TypeError) as error:
         raise Corrupt("the key in the bundle is broken", "have the bundle carried here again") from error
-
-
-def _public(holder: x509.Certificate | x509.CertificateSigningRequest) -> bytes:
-    from_holder = holder.public_key()
-    return from_holder.public_bytes_raw() if hasattr(from_holder, "public_bytes_raw") else b""
 
 
 def parse_form(message: _Form, raw: bytes, what: str) -> _Form:

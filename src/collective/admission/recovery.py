@@ -20,7 +20,7 @@ from collective.catalog import Catalog, Member
 from collective.catalog.enrolments import add_enrolment, forget_enrolment, use_enrolment
 from collective.catalog.invites import Invitation
 from collective.catalog.key_backups import key_backup
-from collective.core.address import member_identity, named_member
+from collective.core.address import member_identity
 from collective.core.errors import Conflict, NotFound, Refused
 from collective.identity.invite_code import check_join_signature, new_invite
 from collective.net.methods import Caller
@@ -98,7 +98,7 @@ class RecoveryService:
         )
 
     def _member(self, name: str) -> Member:
-        domain = named_member(name, self.home.federation_domain)
+        domain = self.home.domain_of(name)
         if domain == self.catalog.own_domain:
             raise Refused(
                 "a home cannot recover itself", "type this at a friend's home: collective recovery allow NAME"

@@ -18,7 +18,6 @@ from collective.admission.bootstrap import operation_id
 from collective.admission.offline_join import OfflineJoinService
 from collective.catalog import Catalog
 from collective.catalog.enrolments import enrolled_key, forget_enrolment
-from collective.core.address import named_member
 from collective.core.errors import NotFound, Refused
 from collective.identity import load_certificate
 from collective.identity.trust import certified_key_hash, key_hash
@@ -92,7 +91,7 @@ class RemovalService:
             forget_enrolment(self.catalog.writer, request.name)
 
     def _domain(self, member: str) -> str:
-        domain = named_member(member, self.home.federation_domain)
+        domain = self.home.domain_of(member)
         if domain in self.catalog.reader.removed_members():
             raise Refused(f"{domain} was removed already")
         if domain not in self.catalog.reader.active_members():

@@ -10,7 +10,6 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from collective.admission.invite_commands import InviteCommands
-from collective.core.address import named_member
 from collective.core.errors import Refused
 from collective.net.methods import Caller
 from collective.wire import admission_pb2, feed_pb2
@@ -48,7 +47,7 @@ class SuccessionService:
         notice = feed_pb2.RecoveryNotice(
             member_domain=own,
             wall_milliseconds=int(catalog.clock.wall() * 1000),
-            successor=named_member(request.successor, self.invites.home.federation_domain),
+            successor=self.invites.home.domain_of(request.successor),
         )
         await self.invites.home.publish(catalog, notice)
         return invite

@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from cryptography.x509.oid import ExtendedKeyUsageOID, NameOID
 
 from collective.core.address import member_identity, parse_address, validate_domain
-from collective.core.errors import Conflict, Misconfigured, Refused
+from collective.core.errors import Conflict, Refused
 from collective.identity.certificates import (
     OID_FEDERATION_DOMAIN,
     OID_MEMBER_DOMAIN,
@@ -30,7 +30,7 @@ from collective.identity.certificates import (
     federation_extensions,
     read_text_extension,
 )
-from collective.identity.keys import generate_signing_key, load_private_key, load_trust_anchor
+from collective.identity.keys import generate_signing_key, load_key_of, load_trust_anchor
 
 DAY_SECONDS = 86400.0
 ROOT_SECONDS = 5 * 365.25 * DAY_SECONDS
@@ -77,10 +77,8 @@ class RootAuthority:
     def load(cls, directory: Path) -> RootAuthority:
         """Of a folder with `root-ca.crt` and `root-ca.key`. Raises: Misconfigured when one is missing, the key is open
         to others, or the two do not belong together."""
-        certificate, key = load_trust_anchor(directory), load_private_key(directory / "root-ca.key")
-        if not isinstance(key, Ed25519PrivateKey) or key.public_key() != certificate.public_key():
-            raise Misconfigured(f"{directory}/root-ca.key is not the key of root-ca.crt")
-        return cls(certificate, key)
+        certificate = load_trust_anchor(directory)
+        return cls(certificate, load_key_of(certificate, directory / "root-ca.key", Ed25519PrivateKey))
 
     @property
     def federation_domain(self) -> str:
@@ -117,12 +115,13 @@ class RootAuthority:
 
     def _member_certificate(self, domain: str, key: Ed25519PublicKey, now: float, begins: float) -> x509.Certificate:
         builder = _builder(_name(f"{domain} member CA"), key, begins, math.inf, now, self.certificate)
-        builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
-        builder = builder.add_extension(_ca_usage(), critical=True)
-        constraints = x509.NameConstraints([x509.DNSName(domain), x509.RFC822Name(domain)], None)
-        builder = builder.add_extension(constraints, critical=True)
-        builder = _add_all(builder, federation_extensions(self.federation_domain, domain))
-        return _add_key_ids(builder, key, self.key.public_key()).sign(self.key, None)
+        extensions = [
+            x509.BasicConstraints(ca=True, path_length=0),
+            _usage(ca=True),
+            x509.NameConstraints([x509.DNSName(domain), x509.RFC822Name(domain)], None),
+            *federation_extensions(self.federation_domain, domain),
+        ]
+        return _sign(builder, extensions + _key_ids(key, self.key), self.key)
 
 
 @dataclass(frozen=True)
@@ -162,17 +161,15 @@ class MemberAuthority:
         validate_domain(address.dns_name())
         begins = _begin(self.certificate)
         builder = _builder(_name(str(address)), public_key, begins, now + lifetime_seconds, now, self.certificate)
-        builder = builder.add_extension(x509.BasicConstraints(ca=False, path_length=None), critical=True)
-        builder = builder.add_extension(_leaf_usage(), critical=True)
+        extensions = [x509.BasicConstraints(ca=False, path_length=None), _usage(ca=False)]
         if kind is not ComponentKind.SIGNING:
-            usages = [ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]
-            builder = builder.add_extension(x509.ExtendedKeyUsage(usages), critical=False)
+            extensions.append(x509.ExtendedKeyUsage([ExtendedKeyUsageOID.SERVER_AUTH, ExtendedKeyUsageOID.CLIENT_AUTH]))
         names = [x509.RFC822Name(str(address)), x509.DNSName(address.dns_name())]
-        builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
+        extensions.append(x509.SubjectAlternativeName(names))
         federation = read_text_extension(self.certificate, OID_FEDERATION_DOMAIN)
         granted = DEFAULT_CAPABILITIES[kind] if capabilities is None else capabilities
-        builder = _add_all(builder, federation_extensions(federation, self.member_domain, kind, address, granted))
-        return _add_key_ids(builder, public_key, self.key.public_key()).sign(self.key, None)
+        extensions += federation_extensions(federation, self.member_domain, kind, address, granted)
+        return _sign(builder, extensions + _key_ids(public_key, self.key), self.key)
 
     def issue_signing(self, public_key: Ed25519PublicKey, now: float) -> x509.Certificate:
         """The certificate of the key that signs this member's feeds; it lives as long as the CA."""
@@ -200,10 +197,8 @@ def _end(certificate: x509.Certificate) -> float:
 
 def _root_certificate(domain: str, key: Ed25519PrivateKey, begins: float, ends: float) -> x509.Certificate:
     builder = _builder(_name(f"{domain} federation root"), key.public_key(), begins, ends, begins)
-    builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=1), critical=True)
-    builder = _add_all(builder, federation_extensions(domain)).add_extension(_ca_usage(), critical=True)
-    builder = builder.add_extension(x509.SubjectKeyIdentifier.from_public_key(key.public_key()), critical=False)
-    return builder.sign(key, None)
+    extensions = [x509.BasicConstraints(ca=True, path_length=1), *federation_extensions(domain), _usage(ca=True)]
+    return _sign(builder, [*extensions, x509.SubjectKeyIdentifier.from_public_key(key.public_key())], key)
 
 
 def _name(common_name: str) -> x509.Name:
@@ -238,26 +233,26 @@ def _builder(
     )
 
 
-def _add_all(
-    builder: x509.CertificateBuilder, extensions: Iterable[x509.UnrecognizedExtension]
-) -> x509.CertificateBuilder:
+def _sign(
+    builder: x509.CertificateBuilder, extensions: Iterable[x509.ExtensionType], key: Ed25519PrivateKey
+) -> x509.Certificate:
+    """The extensions that limit what a certificate may do are critical, all others are not."""
     for extension in extensions:
-        builder = builder.add_extension(extension, critical=False)
-    return builder
+        is_limit = isinstance(extension, x509.BasicConstraints | x509.KeyUsage | x509.NameConstraints)
+        builder = builder.add_extension(extension, critical=is_limit)
+    return builder.sign(key, None)
 
 
-def _add_key_ids(
-    builder: x509.CertificateBuilder,
-    public_key: EllipticCurvePublicKey | Ed25519PublicKey,
-    issuer_key: Ed25519PublicKey,
-) -> x509.CertificateBuilder:
-    builder = builder.add_extension(x509.SubjectKeyIdentifier.from_public_key(public_key), critical=False)
-    return builder.add_extension(x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer_key), critical=False)
+def _key_ids(key: EllipticCurvePublicKey | Ed25519PublicKey, issuer: Ed25519PrivateKey) -> list[x509.ExtensionType]:
+    return [
+        x509.SubjectKeyIdentifier.from_public_key(key),
+        x509.AuthorityKeyIdentifier.from_issuer_public_key(issuer.public_key()),
+    ]
 
 
-def _usage(*, sign: bool, ca: bool) -> x509.KeyUsage:
+def _usage(*, ca: bool) -> x509.KeyUsage:
     return x509.KeyUsage(
-        digital_signature=sign,
+        digital_signature=not ca,
         content_commitment=False,
         key_encipherment=False,
         data_encipherment=False,
@@ -267,11 +262,3 @@ def _usage(*, sign: bool, ca: bool) -> x509.KeyUsage:
         encipher_only=False,
         decipher_only=False,
     )
-
-
-def _ca_usage() -> x509.KeyUsage:
-    return _usage(sign=False, ca=True)
-
-
-def _leaf_usage() -> x509.KeyUsage:
-    return _usage(sign=True, ca=False)

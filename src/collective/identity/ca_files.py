@@ -29,6 +29,7 @@ from collective.identity.keys import (
     ensure_private_directory,
     generate_leaf_key,
     load_certificate,
+    load_key_of,
     load_private_key,
     save_certificate,
     save_private_key,
@@ -199,7 +200,7 @@ def _load_authority(directory: Path, member: str) -> MemberAuthority:
         if key_path.name == "root-ca.key" or not certificate_path.exists():
             continue
         certificate = load_certificate(certificate_path)
-        found[read_text_extension(certificate, OID_MEMBER_DOMAIN)] = (certificate, certificate_path, key_path)
+        found[read_text_extension(certificate, OID_MEMBER_DOMAIN)] = (certificate, key_path)
     root_certificate = load_certificate(directory / FIRST_ROOT) if found else None
     if root_certificate is None:
         raise Misconfigured(
@@ -212,11 +213,8 @@ def _load_authority(directory: Path, member: str) -> MemberAuthority:
     matching = [known for known in found if domain in (known, _label(known))]
     if len(matching) != 1:
         raise Refused(f"{directory.absolute()} holds the CAs of {', '.join(found)}, not one of {member}")
-    certificate, certificate_path, key_path = found[matching[0]]
-    key = load_private_key(key_path)
-    if not isinstance(key, Ed25519PrivateKey) or key.public_key() != certificate.public_key():
-        raise Misconfigured(f"{key_path} is not the key of {certificate_path}")
-    return MemberAuthority(certificate, key, root_certificate)
+    certificate, key_path = found[matching[0]]
+    return MemberAuthority(certificate, load_key_of(certificate, key_path, Ed25519PrivateKey), root_certificate)
 
 
 def _load_request(path: Path) -> x509.CertificateSigningRequest:

@@ -12,7 +12,6 @@ from enum import StrEnum
 
 from cryptography import x509
 from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.serialization import Encoding
 
 from collective.core.address import FederatedAddress, parse_address, validate_domain
 from collective.core.errors import Corrupt, Refused
@@ -49,7 +48,7 @@ class PeerIdentity:
 
 
 def encode_text(text: str) -> bytes:
-    """A DER UTF8String (X.690 8.23), up to 65,535 bytes."""
+    """A DER UTF8String (X.690 8.23), up to 65,535 bytes. Not by `cryptography.hazmat.asn1`: its import takes 13 ms."""
     raw = text.encode()
     if len(raw) < 0x80:
         length = bytes([len(raw)])
@@ -180,6 +179,4 @@ def shown_fingerprint(certificate: x509.Certificate) -> str:
 
 def root_hash(certificate: x509.Certificate) -> bytes:
     """H(root): SHA-256 of the root certificate's DER; what binds a join to one federation."""
-    digest = hashes.Hash(hashes.SHA256())
-    digest.update(certificate.public_bytes(Encoding.DER))
-    return digest.finalize()
+    return fingerprint(certificate)

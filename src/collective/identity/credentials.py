@@ -10,12 +10,12 @@ from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from collective.core.errors import Misconfigured, Refused
+from collective.core.errors import Refused
 from collective.identity.certificates import PeerIdentity, read_identity
 from collective.identity.keys import (
     check_private_directory,
     load_certificate,
-    load_private_key,
+    load_key_of,
     load_trust_anchor,
     save_certificate,
     save_private_key,
@@ -43,9 +43,7 @@ class Credentials:
         """
         check_private_directory(directory)
         certificate = load_certificate(directory / f"{name}.crt")
-        key = load_private_key(directory / f"{name}.key")
-        if not isinstance(key, EllipticCurvePrivateKey) or key.public_key() != certificate.public_key():
-            raise Misconfigured(f"{directory / name}.key is not the key of {name}.crt")
+        key = load_key_of(certificate, directory / f"{name}.key", EllipticCurvePrivateKey)
         return cls(certificate, key, load_certificate(directory / "member-ca.crt"), load_trust_anchor(directory))
 
     def save(self, directory: Path, name: str) -> None:

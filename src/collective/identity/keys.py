@@ -6,18 +6,14 @@ import os
 import stat
 from pathlib import Path
 from shlex import quote
+from typing import TypeVar
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
-from cryptography.hazmat.primitives.serialization import (
-    Encoding,
-    NoEncryption,
-    PrivateFormat,
-    load_pem_private_key,
-)
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_pem_private_key
 
 from collective.core.disk_errors import disk_error
 from collective.core.errors import Misconfigured
@@ -28,6 +24,7 @@ FIRST_ROOT = "root-ca.crt"  # names the federation and its feeds, and stays
 CURRENT_ROOT = "root-ca-current.crt"  # the same root, signed again; absent before that
 
 PrivateKey = Ed25519PrivateKey | EllipticCurvePrivateKey | X25519PrivateKey
+_Key = TypeVar("_Key", bound=Ed25519PrivateKey | EllipticCurvePrivateKey)
 
 
 def generate_signing_key() -> Ed25519PrivateKey:
@@ -117,6 +114,14 @@ def load_private_key(path: Path) -> PrivateKey:
         raise Misconfigured(f"{path} holds no private key that can be read") from error
     if not isinstance(key, Ed25519PrivateKey | EllipticCurvePrivateKey | X25519PrivateKey):
         raise Misconfigured(f"{path} holds a key of a type that is not used here")
+    return key
+
+
+def load_key_of(certificate: x509.Certificate, path: Path, kind: type[_Key] | tuple[type[_Key], ...]) -> _Key:
+    """The private key that a certificate is for. Raises: Misconfigured as `load_private_key`, and for another key."""
+    key = load_private_key(path)
+    if not isinstance(key, kind) or key.public_key() != certificate.public_key():
+        raise Misconfigured(f"{path} is not the key of {path.stem}.crt")
     return key
 
 

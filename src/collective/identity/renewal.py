@@ -13,25 +13,21 @@ from cryptography.hazmat.primitives.asymmetric.ec import ECDSA, EllipticCurvePri
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.hashes import SHA256
 
-from collective.core.errors import Misconfigured, Refused
+from collective.core.errors import Refused
 from collective.identity.authority import DAY_SECONDS, LEAF_SECONDS, MemberAuthority, RootAuthority
 from collective.identity.certificates import read_identity
 from collective.identity.keys import (
     CURRENT_ROOT,
     load_certificate,
-    load_private_key,
+    load_key_of,
     load_trust_anchor,
     save_certificate,
 )
 
 RENEWAL_CONTEXT = b"collective renew 1\0"
 RENEWED_SECONDS = LEAF_SECONDS / 3  # left of a certificate's time: a month, in which something can be mended
-AUTHORITIES = (
-    "member-ca",
-    "root-ca",
-    "root-ca-current",
-    "signing",
-)  # no component's; the dates of `signing` do not count
+# certificates that are no component's; the dates of `signing` do not count
+AUTHORITIES = ("member-ca", "root-ca", "root-ca-current", "signing")
 
 
 def is_due(certificate: x509.Certificate, now: float) -> bool:
@@ -154,7 +150,6 @@ def _is_newer(one: x509.Certificate, other: x509.Certificate) -> bool:
 
 def member_authority(directory: Path) -> MemberAuthority:
     """The member CA of a home's identity folder. Raises: Misconfigured."""
-    certificate, key = load_certificate(directory / "member-ca.crt"), load_private_key(directory / "member-ca.key")
-    if not isinstance(key, Ed25519PrivateKey) or key.public_key() != certificate.public_key():
-        raise Misconfigured(f"{directory}/member-ca.key is not the key of member-ca.crt")
+    certificate = load_certificate(directory / "member-ca.crt")
+    key = load_key_of(certificate, directory / "member-ca.key", Ed25519PrivateKey)
     return MemberAuthority(certificate, key, load_trust_anchor(directory))
