@@ -39,8 +39,7 @@ class Catalog:
     """Holds the parts that functions take: `reader` answers queries, `writer` appends to this home's feeds, `receiver`
     takes the entries of others. One process at a time; thread-safe.
 
-    Services of a coordinator take it whole: they `change` it, and wait by `notifier` for what others
-    change.
+    Services of a coordinator take it whole: they `change` it, and wait by `notifier` for what others change.
     """
 
     def __init__(

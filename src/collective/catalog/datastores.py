@@ -291,7 +291,7 @@ def _encrypted_folder(writer: FeedWriter, path: bytes, rights: list[int]) -> tup
 
 
 def maintain(writer: FeedWriter, now: float) -> bool:
-    """Background care; whether anything was appended or opened. `now` in seconds since 1970.
+    """Background maintenance; whether anything was appended or opened. `now` in seconds since 1970.
 
     Keys for us are opened; own DataStores get their hosts, a new key when a member lost READ, and missing wraps.
     """
@@ -300,7 +300,7 @@ def maintain(writer: FeedWriter, now: float) -> bool:
         for store in writer.reader.datastores():
             changed = writer.applier.open_waiting(connection, store.feed_id) > 0 or changed
             if store.owner == writer.own_domain and not writer.is_unverified(store.feed_id):
-                changed = _tend_own(writer, store, now) or changed
+                changed = _maintain_own(writer, store, now) or changed
         if writer.own_is_admitted() and not writer.own_feed_is_unverified():
             wraps = store_keys.missing_wraps(writer, now)
             if wraps:
@@ -309,7 +309,7 @@ def maintain(writer: FeedWriter, now: float) -> bool:
     return changed
 
 
-def _tend_own(writer: FeedWriter, store: DataStore, now: float) -> bool:
+def _maintain_own(writer: FeedWriter, store: DataStore, now: float) -> bool:
     if writer.own_feed_is_unverified() or store.is_being_adopted:
         return False
     hosts = hosts_for(writer, store.feed_id, store.replicas)

@@ -127,10 +127,9 @@ class StoreCounts:
     def newest_complete(self, copies: int, members: Iterable[str]) -> float | None:
         """When the newest file was changed that these members hold so often, in seconds since 1970 by its writer's
         clock; None: there is none. Small files lie in the history itself, which every reader has."""
-        asked, newest = frozenset(members), self.newest_small_ns
-        for holders, group in self.copies.items():
-            if len(holders & asked) >= copies:
-                newest = _newer(newest, group.newest_ns)
+        asked = frozenset(members)
+        complete = [group.newest_ns for holders, group in self.copies.items() if len(holders & asked) >= copies]
+        newest = _newest([self.newest_small_ns, *complete])
         return newest / 1e9 if newest is not None else None
 
 
@@ -235,12 +234,10 @@ class FileCounts:
                 assert isinstance(part, bytes)
                 rows += self._database.rows(query, *values, part, part + LAST_ID)
                 known.versions.pop(part, None)
-        known_holders: dict[object, frozenset[str]] = {}
-        for first, domains, live, files, newest in rows:
+        known_holders: dict[str, frozenset[str]] = {}  # one set for all parts that have these holders
+        for part, domains, live, files, newest in rows:
             holders = known_holders.setdefault(domains, frozenset(domains.split()))
-            group = holders, live, files, None if newest is None else newest
-            part = first
-            known.versions[part] = (*known.versions.get(part, ()), group)
+            known.versions[part] = (*known.versions.get(part, ()), (holders, live, files, newest))
 
     def _count_inodes(self, known: _Known, parts: Collection[bytes | int] | None) -> None:
         if parts is None or len(parts) > max(LEAST_ONE_BY_ONE, len(known.inodes) // 8):
@@ -254,8 +251,7 @@ class FileCounts:
                 rows += self._database.rows(_INODES.format(which=_IN_ROW), known.tree, *limits)
                 known.inodes.pop(part, None)
         for number, files, size_bytes, newest in rows:
-            newest_ns = None if newest is None else newest
-            known.inodes[number] = files, int(float(size_bytes)), newest_ns
+            known.inodes[number] = files, int(size_bytes), newest
 
     def _sum(self, store_id: bytes, known: _Known) -> StoreCounts:
         copies: defaultdict[frozenset[str], Copies] = defaultdict(Copies)
@@ -264,21 +260,18 @@ class FileCounts:
                 group = copies[holders]
                 group.live += live
                 group.files += files
-                if newest is not None:
-                    group.newest_ns = _newer(group.newest_ns, newest)
+                if newest is not None and (group.newest_ns is None or newest > group.newest_ns):
+                    group.newest_ns = newest
         query = _VERSIONS.format(held=_OF_SNAPSHOTS, no="NOT ", tree=_OF_TREE, newest="NULL")
-        for _, domains, versions, _files, _newest in self._database.rows(query, store_id, known.tree):
+        for _, domains, versions, *_ in self._database.rows(query, store_id, known.tree):
             copies[frozenset(domains.split())].live += versions
-        newest_small: int | None = None
-        for _, _, changed in known.inodes.values():
-            newest_small = _newer(newest_small, changed)
         return StoreCounts(
             files=sum(count for count, _, _ in known.inodes.values()),
             size_bytes=sum(size_bytes for _, size_bytes, _ in known.inodes.values()),
             copies=dict(copies),
-            newest_small_ns=newest_small,
+            newest_small_ns=_newest(changed for _, _, changed in known.inodes.values()),
         )
 
 
-def _newer(one: int | None, other: int | None) -> int | None:
-    return max(one, other) if one is not None and other is not None else other if one is None else one
+def _newest(times: Iterable[int | None]) -> int | None:
+    return max((time for time in times if time is not None), default=None)

@@ -61,8 +61,10 @@ def offered_by(reader: Reader, member: Member) -> int:
     """The most that others may still store at a member: what is on its way may be there already for the greater part,
     and of a home of an earlier version nobody knows how much its own files take."""
     card = member.card
-    if card is None or card.HasField("free_bytes"):
-        return card.free_bytes if card is not None else 0
+    if card is None:
+        return 0
+    if card.HasField("free_bytes"):
+        return card.free_bytes
     capacity = sum(node.capacity_bytes for node in card.nodes)
     return min(capacity, card.pledge_bytes) - reader.hosted_bytes(member.domain)
 

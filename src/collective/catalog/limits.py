@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
 from collective.catalog.models import StoreLimits
 from collective.core.address import member_identity
 from collective.core.errors import Refused
@@ -34,11 +32,7 @@ def change_limits(definition: feed_pb2.DataStoreDefinition, wanted: control_pb2.
     for field in ("keep_seconds", "keep_versions", "append_only", "quota_bytes"):
         if wanted.HasField(field):
             setattr(definition, field, getattr(wanted, field))
-    _set_quotas(definition, wanted.member_quotas)
-
-
-def _set_quotas(definition: feed_pb2.DataStoreDefinition, quotas: Mapping[str, int]) -> None:
-    for domain, quota_bytes in quotas.items():
+    for domain, quota_bytes in wanted.member_quotas.items():
         if quota_bytes:
             definition.member_quotas[domain] = quota_bytes
         elif domain in definition.member_quotas:

@@ -1,4 +1,4 @@
-"""Background care of a home's catalogue: each function does what is due, and says whether anything changed."""
+"""Background maintenance of a home's catalogue: each function does what is due, and says whether anything changed."""
 
 from __future__ import annotations
 

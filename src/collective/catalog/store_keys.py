@@ -48,7 +48,7 @@ def readers_of(writer: FeedWriter, store: DataStore, now: float) -> Iterator[tup
 
 
 def members_without_key(writer: FeedWriter) -> list[str]:
-    """Members whose member record is here and has no key that a DataStore's could be wrapped to; for people."""
+    """Members whose record is here and has no usable wrapping key; for people."""
     members = writer.reader.active_members().values()
     return [one.domain for one in members if one.card is not None and not is_wrapping_key(one.card.wrapping_key)]
 

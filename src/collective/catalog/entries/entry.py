@@ -2,7 +2,7 @@
 
     hash      = BLAKE3-256 in its own context over the length-framed header, public part and encrypted part
     signature = Ed25519 over a tag and the hash
-    encrypted    = AES-256-GCM under HKDF-SHA256(DataStore key, salt), the header's bytes as associated data
+    encrypted = AES-256-GCM under HKDF-SHA256(DataStore key, salt), the header's bytes as associated data
 
 The header carries the hash of the public part, so that the encrypted part is bound to it too.
 """
@@ -69,7 +69,7 @@ def operation_hash(operation_id: feed_pb2.OperationId) -> bytes:
 
 @dataclass(frozen=True)
 class ParsedEntry:
-    """An entry's parts; `raw` is what arrived, `header_bytes` what the hash and the encrypt cover."""
+    """An entry's parts; `raw` is what arrived, `header_bytes` what the hash and the encryption cover."""
 
     raw: bytes
     header_bytes: bytes

@@ -53,16 +53,11 @@ class ChangedFolders:
         return changed
 
     def _look(self, store: DataStore, seq: int) -> _Seen:
-        rows = self._reader.database.rows(
-            "SELECT number, mtime_ns FROM inodes WHERE store = ? AND mode & ? = ?",
-            store.store_number,
-            stat.S_IFMT(0xFFFF),
-            stat.S_IFDIR,
-        )
-        (last,) = self._reader.database.row(
-            "SELECT ifnull(max(content_change), 0) FROM inodes WHERE store = ?", store.store_number
-        ) or (0,)
-        return _Seen(seq, last, dict(rows))
+        database, tree = self._reader.database, store.store_number
+        folders = "SELECT number, mtime_ns FROM inodes WHERE store = ? AND mode & ? = ?"
+        dates = dict(database.rows(folders, tree, stat.S_IFMT(0xFFFF), stat.S_IFDIR))
+        last = database.value("SELECT ifnull(max(content_change), 0) FROM inodes WHERE store = ?", tree)
+        return _Seen(seq, last, dates)
 
     def _compare(self, store: DataStore, root_length: int, before: _Seen, now: _Seen) -> set[bytes]:
         """Paths below the DataStore's root, which is empty; each begins with a slash."""
@@ -72,12 +67,9 @@ class ChangedFolders:
 
         fresh = {inner(number) for number in now.dates if number not in before.dates}
         changed = {inner(number) for number, date in now.dates.items() if before.dates.get(number, date) != date}
-        rows = self._reader.database.rows(
-            "SELECT number FROM inodes WHERE store = ? AND content_change > ?",
-            store.store_number,
-            before.content_change,
-        )
-        changed |= {_folder(inner(number)) for (number,) in rows}
+        query = "SELECT number FROM inodes WHERE store = ? AND content_change > ?"
+        written = self._reader.database.column(query, store.store_number, before.content_change)
+        changed |= {_folder(inner(number)) for number in written}
         made_in = {_folder(folder) for folder in fresh}
         return {folder for folder in fresh if _folder(folder) not in fresh} | (changed - made_in - fresh)
 

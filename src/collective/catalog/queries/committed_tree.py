@@ -51,31 +51,31 @@ class CommittedTree:
             if best is None or len(shown) > best[0]:
                 best = (len(shown), store, path[len(shown) :].strip(b"/"))
         if best is None:
-            shown_path = path.decode(errors="replace")
-            if path == b"/":
-                raise NotFound("/ is the whole library, not a DataStore", "name one of those in it: collective ls")
-            deleted = self._deleted_at(path) if owner in (None, self._own_domain) else ""
-            if deleted:
-                raise NotFound(
+            raise self._in_no_datastore(path, owner)
+        return best[1], best[2]
+
+    def _in_no_datastore(self, path: bytes, owner: str | None) -> NotFound:
+        """The error for such a path, with what the user may have meant."""
+        if path == b"/":
+            return NotFound("/ is the whole library, not a DataStore", "name one of those in it: collective ls")
+        for store in self._stores if owner in (None, self._own_domain) else ():
+            if store.is_deleted and store.owner == self._own_domain and path_covers(store.path_before, path):
+                deleted = store.path_before.decode(errors="replace")
+                return NotFound(
                     f"the DataStore {deleted} was deleted",
                     f"to bring it back: collective datastore delete {quote(deleted)} --undo;"
                     f" for a new one: collective datastore create {quote(deleted)}",
                 )
-            from difflib import get_close_matches  # a millisecond that no other command waits for
+        from difflib import get_close_matches  # a millisecond that no other command waits for
 
-            known = [store.path.decode(errors="replace") for store in self._stores if owner in (None, store.owner)]
-            near = get_close_matches(f"/{shown_path.split('/')[1]}", known, n=1)
-            meant = f"is {near[0]} meant? Else " if near else ""
-            raise NotFound(
-                f"{shown_path} lies in no DataStore" + (f" of {owner}" if owner else ""),
-                f"{meant}make one: collective datastore create {quote(shown_path.rsplit('/', 1)[0] or shown_path)}",
-            )
-        return best[1], best[2]
-
-    def _deleted_at(self, path: bytes) -> str:
-        """Where the own DataStore stood that a path lay in; "": none."""
-        own = (store for store in self._stores if store.is_deleted and store.owner == self._own_domain)
-        return next((one.path_before.decode(errors="replace") for one in own if path_covers(one.path_before, path)), "")
+        shown_path = path.decode(errors="replace")
+        known = [store.path.decode(errors="replace") for store in self._stores if owner in (None, store.owner)]
+        near = get_close_matches(f"/{shown_path.split('/')[1]}", known, n=1)
+        meant = f"is {near[0]} meant? Else " if near else ""
+        return NotFound(
+            f"{shown_path} lies in no DataStore" + (f" of {owner}" if owner else ""),
+            f"{meant}make one: collective datastore create {quote(shown_path.rsplit('/', 1)[0] or shown_path)}",
+        )
 
     def shown_path(self, store: DataStore) -> bytes:
         """Where a DataStore stands in the joined tree."""

@@ -67,20 +67,18 @@ def earlier_contents(reader: Reader, store: DataStore) -> list[EarlierContent]:
     return found
 
 
-def small_earlier_bytes(reader: Reader, store: DataStore) -> dict[str, int]:
+def small_earlier_bytes(reader: Reader, store: DataStore) -> Counter[str]:
     """Bytes of the earlier contents that lie in the feed itself, by the domain of who wrote them."""
-    found: dict[str, int] = {}
-    for actor, size in reader.database.rows(
-        "SELECT actor, sum(size_bytes) FROM history WHERE store = ? AND version_id IS NULL GROUP BY actor",
-        store.store_number,
-    ):
-        found[member_of(actor)] = found.get(member_of(actor), 0) + size
+    found: Counter[str] = Counter()
+    query = "SELECT actor, sum(size_bytes) FROM history WHERE store = ? AND version_id IS NULL GROUP BY actor"
+    for actor, size in reader.database.rows(query, store.store_number):
+        found[member_of(actor)] += size
     return found
 
 
-def member_of(actor: object) -> str:
+def member_of(actor: str) -> str:
     """The member domain of the component that an entry names."""
-    return str(actor).rpartition("@")[2]
+    return actor.rpartition("@")[2]
 
 
 class _Row(NamedTuple):

@@ -66,9 +66,10 @@ class PastTree:
     def content(self, node: Node) -> Inline | VersionReference:
         """Where the file's content of that time is. Raises: NotFound (given up since)."""
         store = self._store_of(node.ino)
-        content = self._content_then(store, node.number) if store is not None else None
-        if content is None:
+        then = self._row_then(store, node.number, self._last_change(store)) if store is not None else None
+        if then is None:
             return self._reader.tree.content(node)
+        content = then[0]
         return VersionReference.of(node.store_id or b"", content) if content.version_id else Inline(content.inline)
 
     def xattrs(self, ino: int) -> dict[bytes, bytes]:
@@ -108,7 +109,7 @@ class PastTree:
         return found
 
     def _standing(self, store: DataStore, folder: int, last: int) -> dict[bytes, Node]:
-        """The node that exists now and existed then."""
+        """What stands in a folder now and existed then, by name."""
         found: dict[bytes, Node] = {}
         made = dict(
             self._reader.database.rows(
@@ -167,10 +168,8 @@ class PastTree:
 
     def _attributes(self, store: DataStore, number: int) -> feed_pb2.InodeAttributes:
         """Attributes of a file that was removed with a later content than the one asked for."""
-        row = self._reader.database.row(
-            "SELECT content FROM history WHERE store = ? AND inode = ? AND removed", store.store_number, number
-        )
-        content = feed_pb2.Content.FromString(row[0]) if row and row[0] is not None else feed_pb2.Content()
+        query = "SELECT content FROM history WHERE store = ? AND inode = ? AND removed"
+        content = feed_pb2.Content.FromString(self._reader.database.value(query, store.store_number, number) or b"")
         return content.removed if content.HasField("removed") else feed_pb2.InodeAttributes(mode=FILE_MODE)
 
     def _is_known(self, store: DataStore, number: int) -> bool:
@@ -191,11 +190,6 @@ class PastTree:
         if row is None:
             return None
         return feed_pb2.Content.FromString(row[0] or b""), row[1], row[2]
-
-    def _content_then(self, store: DataStore, number: int) -> feed_pb2.Content | None:
-        """None: the present one."""
-        then = self._row_then(store, number, self._last_change(store))
-        return then[0] if then is not None else None
 
     def _last_change(self, store: DataStore) -> int:
         if store.feed_id not in self._last_changes:
@@ -241,14 +235,13 @@ def place_in_feed(reader: Reader, store: DataStore, at_ns: int) -> int:
             last = middle - 1
     if first > feed.dropped_seq or not feed.dropped_seq:
         return first * CHANGES_PER_SEQ + CHANGES_PER_SEQ - 1
-    row = reader.database.row(
+    change = reader.database.value(
         "SELECT max((SELECT coalesce(max(content_change), 0) FROM inodes WHERE store = ?1 AND ctime_ns <= ?2),"
         " (SELECT coalesce(max(replaced_change), 0) FROM history WHERE store = ?1 AND replaced_ns <= ?2))",
         store.store_number,
         at_ns,
     )
-    assert row is not None
-    return min(int(row[0]), feed.dropped_seq * CHANGES_PER_SEQ + CHANGES_PER_SEQ - 1)
+    return min(change, feed.dropped_seq * CHANGES_PER_SEQ + CHANGES_PER_SEQ - 1)
 
 
 def _wall_ns(reader: Reader, feed: int, seq: int) -> int:

@@ -311,8 +311,7 @@ class Reader:
         return domain == store.owner or domain in store.hosts or self.may_read(domain, store.feed_id, now)
 
     def decrypt_sub_path(self, store_id: bytes, encrypted: bytes) -> bytes | None:
-        """The folder inside a DataStore that a grant names encrypted; None where the key it was encrypted under is
-        not."""
+        """The folder inside a DataStore that a grant names encrypted; None when this home lacks the key."""
         for (key,) in self.database.rows("SELECT key FROM keys WHERE feed_id = ?", store_id):
             opened = decrypt_sub_path(key, store_id, encrypted)
             if opened is not None:

@@ -116,7 +116,7 @@ class EarlierBook:
             contents = earlier_contents(reader, store)
             found = small_earlier_bytes(reader, store)
             for content in contents:
-                found[content.member] = found.get(content.member, 0) + content.size_bytes
+                found[content.member] += content.size_bytes
             again = head.seq + max(FEW_ENTRIES, len(contents) // CONTENTS_PER_ENTRY)
             known = self._known[store.feed_id] = (head.hash, again, found)
         return known[2]

@@ -38,7 +38,7 @@ def replay(writer: FeedWriter, now: float) -> bool:
         writer.writes("root", ""),
         ENTRIES_PER_ROUND,
     )
-    waiting: set[object] = set()
+    waiting: set[bytes] = set()
     done = False
     for feed_id, epoch, seq, hash_, raw, kind in rows:
         if feed_id in waiting or writer.is_unverified(feed_id) or writer.is_forked(feed_id):
@@ -116,7 +116,7 @@ class _Again(Batch):
 
 
 def _report_refused(writer: FeedWriter, store: DataStore, operation: feed_pb2.TreeOperation, reason: str) -> None:
-    """Report an operation that is no longer possible (a removal of what was changed since), and keep the evidence."""
+    """Report an operation that is no longer possible, such as the removal of what was changed since."""
     kind = operation.WhichOneof("change") or ""
     writer.observer.event(
         "catalog.replay_refused", store=store.feed_id.hex(), writer=operation.id.writer, change=kind, reason=reason
@@ -124,11 +124,8 @@ def _report_refused(writer: FeedWriter, store: DataStore, operation: feed_pb2.Tr
 
 
 def _is_leased(writer: FeedWriter, store: DataStore, lease: feed_pb2.NumberLease) -> bool:
-    return writer.database.has(
-        "SELECT 1 FROM number_leases WHERE store = ? AND first = ?",
-        store.store_number,
-        min(lease.first, MAX_NUMBER),
-    )
+    query = "SELECT 1 FROM number_leases WHERE store = ? AND first = ?"
+    return writer.database.has(query, store.store_number, min(lease.first, MAX_NUMBER))
 
 
 Operation = TypeVar("Operation", feed_pb2.RootOperation, feed_pb2.MemberOperation)

@@ -6,15 +6,14 @@ each operation is absorbed once. They stay here as evidence.
 
 from __future__ import annotations
 
-from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import Any
+from itertools import accumulate
 
 from collective.catalog.feeds.writer import FeedWriter
 from collective.core.sizes import MIB
 
-MAX_PARCEL_BYTES = MIB  # beside one entry, which may be as large
-MAX_PARCEL_ENTRIES = 256
+MAX_BATCH_BYTES = MIB  # beside one entry, which may be as large
+MAX_BATCH_ENTRIES = 256
 
 
 @dataclass(frozen=True)
@@ -38,7 +37,7 @@ def superseded_entries(writer: FeedWriter) -> list[SupersededEntries]:
     )
     found = []
     for feed_id, kind, feed_owner, epoch in feeds:
-        owner = signer if kind == "root" else str(feed_owner)
+        owner = signer if kind == "root" else feed_owner
         if owner in ("", writer.own_domain):
             continue
         rows = writer.database.rows(
@@ -46,23 +45,13 @@ def superseded_entries(writer: FeedWriter) -> list[SupersededEntries]:
             " ORDER BY epoch_number, seq LIMIT ?",
             feed_id,
             epoch,
-            MAX_PARCEL_ENTRIES,
+            MAX_BATCH_ENTRIES,
         )
-        found.append(_superseded_of(owner, feed_id, epoch, rows))
+        totals = accumulate(len(raw) for _, raw in rows)
+        count = max(1, sum(total <= MAX_BATCH_BYTES for total in totals))
+        hashes, entries = tuple(row[0] for row in rows[:count]), tuple(row[1] for row in rows[:count])
+        found.append(SupersededEntries(owner, feed_id, epoch, hashes, entries))
     return found
-
-
-def _superseded_of(owner: str, feed_id: bytes, epoch: int, rows: Sequence[tuple[Any, ...]]) -> SupersededEntries:
-    hashes: list[bytes] = []
-    entries: list[bytes] = []
-    total = 0
-    for hash_, raw in rows:
-        total += len(raw)
-        if entries and total > MAX_PARCEL_BYTES:
-            break
-        hashes.append(hash_)
-        entries.append(raw)
-    return SupersededEntries(owner, feed_id, epoch, tuple(hashes), tuple(entries))
 
 
 def note_returned(writer: FeedWriter, superseded: SupersededEntries) -> None:

@@ -24,7 +24,7 @@ KEY_NAME = b"root"
 
 
 def deputy_for(writer: FeedWriter, domain: str) -> feed_pb2.Deputy:
-    """The root's key, wrapped for a member's member record. Raises: NotFound, Refused."""
+    """The root's key, wrapped to a member's wrapping key. Raises: NotFound, Refused."""
     member = writer.reader.active_members().get(domain)
     if member is None:
         raise NotFound(f"{domain} is no member", "`collective federation members` lists them")

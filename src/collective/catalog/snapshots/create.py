@@ -5,12 +5,14 @@ due --blocks written--> stored here --laid out as two versions--> an entry of th
 
 from __future__ import annotations
 
+from contextlib import closing
+
 from blake3 import blake3
 
 from collective.catalog.database.connection import open_for_reading
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.state import stores as applying
-from collective.catalog.state.snapshot_blocks import PUBLIC_TABLES, TREE_TABLES, blocks_of, keep_blocks
+from collective.catalog.state.snapshot_blocks import FORMAT, PUBLIC_TABLES, TREE_TABLES, blocks_of, keep_blocks
 from collective.core.errors import NotFound
 from collective.wire import feed_pb2
 
@@ -35,8 +37,7 @@ def due_for_snapshot(writer: FeedWriter, every: int) -> list[bytes]:
 
 def fold(writer: FeedWriter, store_id: bytes) -> feed_pb2.Position:
     """Write the blocks of both parts at the head as it is now; the base. Others may append meanwhile."""
-    reading = open_for_reading(writer.database.path)
-    try:
+    with closing(open_for_reading(writer.database.path)) as reading:
         reading.execute("BEGIN")
         row = reading.execute(
             "SELECT id, tree, epoch_number, epoch_id, seq, hash, lamport FROM feeds"
@@ -48,12 +49,11 @@ def fold(writer: FeedWriter, store_id: bytes) -> feed_pb2.Position:
         number, tree, epoch, epoch_id, seq, hash_, lamport = row
         keys = {"feed": number, "feed_id": store_id, "store": tree, "tree": tree}
         base = feed_pb2.Position(epoch_number=epoch, epoch_id=epoch_id, seq=seq, hash=hash_)
+        head = feed_pb2.SnapshotHead(format=FORMAT, feed_id=store_id, base=base, base_lamport=lamport)
         for encrypted, tables in ((False, PUBLIC_TABLES), (True, TREE_TABLES)):
-            head = feed_pb2.SnapshotHead(format=1, feed_id=store_id, base=base, base_lamport=lamport, sealed=encrypted)
+            head.sealed = encrypted
             keep_blocks(writer.database, store_id, seq, blocks_of(reading, keys, tables, head), encrypted=encrypted)
         return base
-    finally:
-        reading.close()
 
 
 def point_to(

@@ -166,13 +166,9 @@ def _rows(table: Table, block: feed_pb2.SnapshotBlock, key: bytes | int) -> Iter
         raise Corrupt(f"a snapshot's {table.name} have other columns than this form")
     values: list[list[object]] = []
     for (_, kind), column in zip(table.columns, block.columns, strict=True):
-        listed: list[object] = (
-            list(column.integers)
-            if kind == "i"
-            else list(column.strings)
-            if kind == "b"
-            else [text.decode() for text in column.strings]
-        )
+        listed: list[object] = list(column.integers if kind == "i" else column.strings)
+        if kind == "t":
+            listed = [text.decode() for text in column.strings]
         if len(listed) != block.row_count or any(index >= block.row_count for index in column.absent):
             raise Corrupt(f"a snapshot's {table.name} have columns of different lengths")
         for index in column.absent:

@@ -13,7 +13,7 @@ import sqlite3
 import stat
 from typing import Any
 
-from collective.catalog.tree.operations import ROOT_NUMBER, Attributes, Inode, StoredContent, apply_operation
+from collective.catalog.tree.operations import ROOT_NUMBER, Attributes, Inode, StoredContent, apply_operation, bounded
 from collective.wire import feed_pb2
 
 # A change's place in its store: seq of the entry times this, plus its place in the entry (at most 1,024 operations).
@@ -94,7 +94,7 @@ class InodeTables:
         if number is not None:
             return number
         row = self._connection.execute(
-            "SELECT inode FROM links WHERE store = ? AND parent = ? AND name = ?", (self._store, _bounded(parent), name)
+            "SELECT inode FROM links WHERE store = ? AND parent = ? AND name = ?", (self._store, bounded(parent), name)
         ).fetchone()
         return int(row[0]) if row else None
 
@@ -235,7 +235,7 @@ class InodeTables:
     def forget(self, number: int, up_to_change: int) -> None:
         self._connection.execute(
             "DELETE FROM history WHERE store = ? AND inode = ? AND replaced_change <= ?",
-            (self._store, _bounded(number), min(up_to_change, (1 << 63) - 1)),
+            (self._store, bounded(number), min(up_to_change, (1 << 63) - 1)),
         )
 
 
@@ -248,8 +248,3 @@ def _columns(stored: StoredContent) -> tuple[bytes | None, bytes | None]:
         content = feed_pb2.Content.FromString(content.SerializeToString())
         content.ClearField("removed")
     return content.version_id or None, content.SerializeToString()
-
-
-def _bounded(number: int) -> int:
-    """SQLite holds 63 bits; a larger number names nothing."""
-    return number if number < 1 << 63 else -1

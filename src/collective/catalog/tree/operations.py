@@ -153,7 +153,7 @@ class _Rules:
             mode=change.mode,
             uid=change.uid,
             gid=change.gid,
-            rdev=_bounded(change.rdev),
+            rdev=bounded(change.rdev),
             link_count=2 if directory else 1,
             mtime_ns=mtime_ns,
             # a content that came after the name is the later change
@@ -332,8 +332,8 @@ class _Rules:
         self._tree.update(directory.number, changes)
 
 
-def _bounded(number: int) -> int:
-    """A column holds 63 bits."""
+def bounded(number: int) -> int:
+    """The number as SQLite, which holds 63 bits, can take it; a larger one becomes -1 and names nothing."""
     return number if number < 1 << 63 else -1
 
 

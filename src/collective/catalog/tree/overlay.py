@@ -57,8 +57,11 @@ class Overlay:
 
     def overrides_name(self, parent_ino: int, name: bytes) -> bool:
         """Whether changes that are not settled decide what stands under a name."""
+        return self.name_override(parent_ino, name) is not None
+
+    def name_override(self, parent_ino: int, name: bytes) -> NameOverride | None:
         names = self.names.get(parent_ino)
-        return names is not None and name in names.by_name
+        return names.by_name.get(name) if names is not None else None
 
     # ------------------------------------------------------------ changing
 
@@ -172,10 +175,7 @@ class Overlay:
     def standing_again(self, ino: int) -> Node | None:
         """An inode that was removed here, when the base came to give it a name that was not removed here."""
         place = self.base.place_of(ino)
-        if place is None:
-            return None
-        names = self.names.get(place[0])
-        if names is not None and place[1] in names.by_name:
+        if place is None or self.overrides_name(*place):
             return None
         try:
             return self.base.get(ino)
@@ -187,8 +187,7 @@ class Overlay:
         return override is not None and override.node is None and self.standing_again(ino) is None
 
     def lookup(self, parent_ino: int, name: bytes) -> Node:
-        names = self.names.get(parent_ino)
-        override = names.by_name.get(name) if names is not None else None
+        override = self.name_override(parent_ino, name)
         if override is None and parent_ino not in self.fresh:
             node = self.base.lookup(parent_ino, name)
             return self.get(node.ino) if node.ino in self.nodes else node
@@ -319,8 +318,7 @@ class StoreState:
         if not 0 < parent < MAX_NUMBER:
             return None
         ino = self._ino(parent)
-        names = self._overlay.names.get(ino)
-        override = names.by_name.get(name) if names is not None else None
+        override = self._overlay.name_override(ino, name)
         if override is not None:
             return override.child & (MAX_NUMBER - 1) or None
         if ino in self._overlay.fresh:
