@@ -9,6 +9,7 @@ from support.catalogs import FEDERATION, TestFederation, operation_id, put, tree
 
 from collective.catalog import Inline, datastores, maintenance
 from collective.catalog.permissions import judge
+from collective.catalog.rights import revoke
 from collective.core.address import FederatedAddress
 from collective.core.errors import Conflict, Refused
 from collective.wire import feed_pb2
@@ -314,3 +315,13 @@ def test_a_clock_that_was_ahead_takes_no_right_away(federation: TestFederation) 
     assert carol_reads()
     federation.clock.advance(31 * 86400)
     assert not carol_reads()
+
+
+def test_a_giver_takes_back_beside_a_grant_without_a_giver(federation: TestFederation) -> None:
+    """Grants of an adopted DataStore name no giver: they stay, and do not keep a member from revoking its own."""
+    alice, carol = federation.catalogs["alice"], f"carol@{FEDERATION}"
+    store = datastores.create_datastore(alice.writer, b"/media", 0, 0, {})
+    stays = datastores.grant(alice.writer, b"/media", [feed_pb2.WRITE], carol)
+    goes = datastores.grant(alice.writer, b"/media", [feed_pb2.READ], carol, granted_by=f"coord@bob.{FEDERATION}")
+    assert revoke(alice.writer, b"/media", [], carol, giver=f"bob.{FEDERATION}", now=0) == [goes]
+    assert alice.reader.grants(store.feed_id) == [stays]

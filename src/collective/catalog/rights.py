@@ -37,7 +37,7 @@ def revoke(
             if grant.subject == pattern
             and _shown_path(writer, grant) == path
             and (not rights or set(rights) & set(grant.rights))
-            and (not giver or parse_address(grant.granted_by).domain == giver)
+            and (not giver or (grant.granted_by and parse_address(grant.granted_by).domain == giver))
         ]
         if not found:
             raise NotFound(
