@@ -325,3 +325,11 @@ def test_a_giver_takes_back_beside_a_grant_without_a_giver(federation: TestFeder
     goes = datastores.grant(alice.writer, b"/media", [feed_pb2.READ], carol, granted_by=f"coord@bob.{FEDERATION}")
     assert revoke(alice.writer, b"/media", [], carol, giver=f"bob.{FEDERATION}", now=0) == [goes]
     assert alice.reader.grants(store.feed_id) == [stays]
+
+
+def test_read_on_a_folder_is_refused_whatever_the_path_is_made_of(federation: TestFederation) -> None:
+    """A DataStore's path need not be UTF-8."""
+    alice = federation.catalogs["alice"]
+    datastores.create_datastore(alice.writer, b"/m\xe9dia", 0, 0, {})
+    with pytest.raises(Refused, match="is a folder inside"):
+        datastores.grant(alice.writer, b"/m\xe9dia/films", [feed_pb2.READ], f"bob@{FEDERATION}")

@@ -279,7 +279,7 @@ def _encrypted_folder(writer: FeedWriter, path: bytes, rights: list[int]) -> tup
     store = max(inside, key=lambda one: len(one.path))
     if feed_pb2.READ in rights:
         raise Refused(
-            f"{_text(path)} is a folder inside {store.path.decode()}",
+            f"{_text(path)} is a folder inside {_text(store.path)}",
             "READ is given per DataStore; make a DataStore of the folder, or grant the whole",
         )
     if not writer.reader.tree.resolve(path, writer.own_domain).is_directory:
