@@ -67,6 +67,11 @@ class TestCertificate:
             return
         assert encode_text(text) == der
 
+    def test_a_text_that_is_too_long_is_corrupt(self) -> None:
+        """Another member's CA can put anything into a certificate."""
+        with pytest.raises(Corrupt):
+            decode_text(bytes.fromhex("0c83010000") + b"a" * 0x10000)
+
     def test_empty_texts_are_left_out(self) -> None:
         assert [extension.oid.dotted_string for extension in federation_extensions("a.b")] == [f"{ARC}.1"]
 

@@ -22,6 +22,7 @@ OID_MEMBER_DOMAIN = x509.ObjectIdentifier(f"{_ARC}.2")
 OID_COMPONENT_TYPE = x509.ObjectIdentifier(f"{_ARC}.3")
 OID_FEDERATED_ADDRESS = x509.ObjectIdentifier(f"{_ARC}.4")
 OID_CAPABILITIES = x509.ObjectIdentifier(f"{_ARC}.5")
+MAX_TEXT_BYTES = 0xFFFF  # what two bytes of length can say
 _UTF8_STRING = 0x0C
 
 
@@ -66,7 +67,7 @@ def decode_text(der: bytes) -> str:
         text = der[header:].decode()
     except UnicodeDecodeError as error:
         raise Corrupt("a certificate extension is not UTF-8") from error
-    if encode_text(text) != der:
+    if len(der) - header > MAX_TEXT_BYTES or encode_text(text) != der:
         raise Corrupt("a certificate extension is not a DER UTF8String")
     return text
 
