@@ -172,7 +172,7 @@ def _writing_is_not_checked_by_the_owner(patch: pytest.MonkeyPatch) -> None:
 
 
 def _numbers_need_no_lease(patch: pytest.MonkeyPatch) -> None:
-    patch.setattr(Batch, "not_allowed", lambda self, operation, *, numbered_by_writer: self._rights.check(operation))
+    patch.setattr(Batch, "not_numbered", lambda self, operation: "")
 
 
 # ---------------------------------------------------------------- entries
@@ -287,7 +287,7 @@ def _numbers_go_on_from_the_old_copy(patch: pytest.MonkeyPatch) -> None:
 
 def _expectations_are_not_checked(patch: pytest.MonkeyPatch) -> None:
     """The last writer wins over what it never saw."""
-    patch.setattr(f"{CATALOG}.commit.preconditions._unexpected", lambda view, operation: None)
+    patch.setattr(f"{CATALOG}.commit.preconditions._unexpected", lambda view, operation, knows: None)
 
 
 def _sent_twice_is_applied_twice(patch: pytest.MonkeyPatch) -> None:

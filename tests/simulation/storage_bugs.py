@@ -29,7 +29,7 @@ def _days_do_not_count(patch: pytest.MonkeyPatch) -> None:
 def _a_release_deletes_its_chunks(patch: pytest.MonkeyPatch) -> None:
     """Whatever else lists them: nobody reads the lists of the versions that stay."""
 
-    def versions(self: Any) -> Iterator[None]:
+    def versions(self: Any, found: Any, in_step: Any) -> Iterator[None]:
         yield from ()
 
     patch.setattr(needed_chunks._Search, "versions", versions)
