@@ -4,15 +4,20 @@ from __future__ import annotations
 
 import hashlib
 import time
+from collections import Counter
 from collections.abc import Callable
 from pathlib import Path
 
+from simulation.test_growth import DOMAINS, World
 from support.homes import Federation, Home, wait_for
 from support.terminals import recovery_words_from
+
+from collective.wire import feed_pb2
 
 PHOTOS, FEW_PHOTOS = 100_000, 300
 PHOTO_BYTES = 9_000  # small, so that 100,000 fit; what costs is their number
 IN_FOLDER = 1000
+SIMULATED_PHOTOS, SIMULATED_PHOTO_BYTES = 250_000, 4_000_000  # 1 TB
 
 
 def make_photos(folder: Path, count: int) -> None:
@@ -79,4 +84,30 @@ def test_photos_survive_a_fire(
         f"{count:,} photos were in three homes after {stored:.0f} s. Then alice's home burnt, and carol's disk "
         "was lost for good. On a new machine, a code from bob and twelve words brought back all names within "
         f"{names:.0f} s, and every photo, byte for byte, within {contents:.0f} s."
+    )
+
+
+async def test_a_terabyte_of_photos(tmp_path: Path, minutes: float, told: Callable[[str], None]) -> None:
+    """Simulated among ten homes: the product places the copies and makes lost ones again; photos are entries without
+    bytes. When the friend with the most copies is lost for good, what he had is sent once, and nothing else moves."""
+    count = SIMULATED_PHOTOS if minutes > 1 else 3 * FEW_PHOTOS
+    world = World(tmp_path / "world", count, 3, feed_pb2.BACKUP, SIMULATED_PHOTO_BYTES)
+    try:
+        before = world.placed()
+        assert Counter(map(len, before.values())) == {3: count}
+        ((lost, had),) = Counter(home for homes in before.values() for home in homes - {DOMAINS[0]}).most_common(1)
+        world.gone = {lost}
+        began = time.process_time()
+        sent = await world.settle()
+        seconds = time.process_time() - began
+        assert sent == had
+        assert all(before[photo] <= homes for photo, homes in world.placed().items())
+        left = Counter(len({*world.own.reader.holders(world.store, photo)} - {lost, DOMAINS[0]}) for photo in before)
+        assert left == {2: count}, "what a fire at the owner's would leave"
+    finally:
+        world.federation.close()
+    told(
+        f"In a simulation {count:,} photos, {count * SIMULATED_PHOTO_BYTES / 1e9:,.0f} GB, lay in three of ten homes "
+        f"each. The friend with the most was lost for good: his {had:,} copies were made again elsewhere, planned in "
+        f"{seconds:.0f} s of processor time, and nothing else moved. Each photo would outlive a fire in two homes."
     )

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from random import Random
@@ -39,6 +40,11 @@ EVENTS_TOLD = 120
 
 class StoryFailed(AssertionError):
     """A checker found something; names the seed."""
+
+    @property
+    def is_mismatch(self) -> bool:
+        """Whether a call did not fit its function, where a checker should have noticed something."""
+        return bool(re.search("TypeError|AttributeError|NameError", str(self).partition("\nreplay")[0]))
 
 
 class Story:

@@ -33,6 +33,7 @@ def test_a_planted_bug_is_found_again(
     BUGS[name](monkeypatch)
     with pytest.raises(StoryFailed) as caught:
         Story(FOUND_BY[name], template, room / name).run()
+    assert not caught.value.is_mismatch, "the bug does not fit the code that it is planted in"
     print(f"{name}: {str(caught.value).splitlines()[0]}")
 
 

@@ -116,12 +116,14 @@ def test_new_files_follow_the_free_space(files: int, within: float) -> None:
 class World:
     """The first home's catalogue, with what the others said: their member records, and which copies they hold."""
 
-    def __init__(self, folder: Path, files: int, replicas: int = 2) -> None:
+    def __init__(
+        self, folder: Path, files: int, replicas: int = 2, strategy: int = feed_pb2.MEDIA, size_bytes: int = 5000
+    ) -> None:
         self.federation = TestFederation(folder)
         self.own = self.federation.add(HOMES[0])
         for number, domain in enumerate(DOMAINS[1:], 1):
             self.admit(number, domain)
-        self.store = create_datastore(self.own.writer, b"/media", feed_pb2.MEDIA, replicas, {}).feed_id
+        self.store = create_datastore(self.own.writer, b"/media", strategy, replicas, {}).feed_id
         self.choose = member_chooser(self.own, cast(Any, SimpleNamespace(all=tuple)), DOMAINS[0], frozenset(DOMAINS))
         self.gone: set[str] = set()
         self.restless: set[str] = set()
@@ -135,9 +137,9 @@ class World:
         self.now = 0.0
         store = self.own.reader.store(self.store)
         for homes, count in Counter(
-            tuple(self.choose(store, os.urandom(16), GB, DOMAINS[0])) for _ in range(files)
+            tuple(self.choose(store, os.urandom(16), size_bytes, DOMAINS[0])) for _ in range(files)
         ).items():
-            put_versions(self.own, self.store, count, homes)
+            put_versions(self.own, self.store, count, homes, size_bytes)
         self.hold_all()
 
     async def write(self, change: Callable[[], Any]) -> Any:

@@ -25,5 +25,6 @@ def test_a_mistake_in_the_rule_is_found(
 ) -> None:
     """By the seed that found it first."""
     STORAGE_BUGS[name](monkeypatch)
-    with pytest.raises(StoryFailed):
+    with pytest.raises(StoryFailed) as caught:
         StorageStory(FOUND_BY[name], template, room / name).run()
+    assert not caught.value.is_mismatch, "the bug does not fit the code that it is planted in"
