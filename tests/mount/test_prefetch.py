@@ -24,6 +24,8 @@ from collective.mount.files.prefetch import (
     FIRST_WITHOUT_ORDER,
     MOST_IN_ORDER,
     MOST_LOOKED_AT,
+    MOST_SORTED,
+    MOST_SUFFIXES,
     MOST_WITHOUT_ORDER,
     PAGE,
     Prefetcher,
@@ -249,6 +251,15 @@ def test_an_open_looks_at_few_entries(names: MemoryNames) -> None:
         names.make_file(folder.name(number), b"small")
     folder.misses((0, 1))
     assert sum(folder.listed) <= MOST_LOOKED_AT + PAGE
+
+
+@pytest.mark.parametrize("order", [range(400), shuffled(400, 1)], ids=["by name", "by inode"])
+def test_files_that_each_have_another_suffix(names: MemoryNames, order: Sequence[int]) -> None:
+    """The parts of an archive, or the messages of a Maildir: the folder is not searched again for each of them."""
+    folder = Folder(names, shuffled(400, 1), name="photos.7z.{:03}")
+    assert folder.misses(order) <= MOST_SUFFIXES + 1
+    assert folder.listed.count(MOST_SORTED + 1) <= MOST_SUFFIXES
+    assert folder.listed.count(PAGE) <= (MOST_SUFFIXES + 1) * MOST_LOOKED_AT // PAGE
 
 
 @BOTH_HOMES

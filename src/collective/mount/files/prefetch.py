@@ -35,6 +35,7 @@ PAGE = 64  # entries listed at a time
 MOST_LOOKED_AT = 512  # entries for one open: 3 ms
 MOST_SORTED = 4000  # entries: 10 ms
 MOST_SKIPPED = 7  # files between two that are opened in an order
+MOST_SUFFIXES = 12  # a program that opened so many wants all files: the parts of an archive each have their own
 
 MOST_IN_ORDER = 24
 DISTANT_IN_ORDER = 8
@@ -121,6 +122,10 @@ class _Folder:
     misses: int = 1  # in a row
     plan: _Plan | None = None
 
+    def wants(self, name: bytes) -> bool:
+        """Whether a file is of a kind that programs open here."""
+        return len(self.suffixes) >= MOST_SUFFIXES or suffix(name) in self.suffixes
+
 
 class Prefetcher:
     """For one mount. `unread` returns a file's content if it lies in chunks and was not read here lately. `now` is
@@ -150,7 +155,7 @@ class Prefetcher:
         try:
             self._choose_plan(folder, (name, node))
             if folder.plan is not None:
-                self._fetch(folder.plan, folder.suffixes)
+                self._fetch(folder.plan, folder)
         except CollectiveError:  # the folder is gone, or not readable any more
             del self._folders[parent_ino]
 
@@ -172,8 +177,8 @@ class Prefetcher:
         folder.latest.append(before[0])
         for order in ORDERS:
             folder.steps[order] = folder.steps[order] + 1 if order.follows(entry, before) else 0
-        is_other_kind = suffix(name) not in folder.suffixes
-        folder.suffixes.add(suffix(name))
+        if is_other_kind := not folder.wants(name):
+            folder.suffixes.add(suffix(name))
         folder.misses += 1
         if plan is not None:
             plan.opened += 1
@@ -206,9 +211,9 @@ class Prefetcher:
             folder.steps[order], folder.needed[order] = 0, 2 * folder.needed[order] + 1
         return None
 
-    def _fetch(self, plan: _Plan, suffixes: set[bytes]) -> None:
+    def _fetch(self, plan: _Plan, folder: _Folder) -> None:
         """Let the plan grow, and fetch what is due of it."""
-        if added := self._next_files(plan, suffixes, plan.growth()):
+        if added := self._next_files(plan, folder, plan.growth()):
             distant = {content.version_id for content in self._reader.prefetch(list(added.values()))}
             plan.files.update((name, one if one.version_id in distant else None) for name, one in added.items())
         for name in plan.due():
@@ -216,7 +221,7 @@ class Prefetcher:
             assert content is not None
             self._reader.fetch_beginning(content)
 
-    def _next_files(self, plan: _Plan, suffixes: set[bytes], count: int) -> dict[bytes, VersionReference]:
+    def _next_files(self, plan: _Plan, folder: _Folder, count: int) -> dict[bytes, VersionReference]:
         """Up to so many files behind the plan that are worth fetching."""
         found: dict[bytes, VersionReference] = {}
         for _ in range(MOST_LOOKED_AT):
@@ -224,7 +229,7 @@ class Prefetcher:
                 break
             if (entry := next(plan.rest, None)) is None:
                 plan.rest = None
-            elif has_chunks(entry[1]) and suffix(entry[0]) in suffixes and (content := self._unread(entry[1])):
+            elif has_chunks(entry[1]) and folder.wants(entry[0]) and (content := self._unread(entry[1])):
                 found[entry[0]] = content
         return found
 
