@@ -13,7 +13,7 @@ from support.clocks import ManualClock
 from collective.core.address import FederatedAddress
 from collective.core.errors import Unreachable
 from collective.net.paths.choice import KINDS, Path, PathChoice, PathRules
-from collective.net.paths.lines import Lines
+from collective.net.paths.connector import Connector
 from collective.net.paths.table import Paths
 
 LAN, DIRECT, VPN = (
@@ -128,7 +128,7 @@ def test_places_are_of_the_kind_that_was_told_or_looks_right() -> None:
 
 async def test_a_line_that_is_no_address_is_dialled_at_a_local_port() -> None:
     """gRPC takes no ready connection: it dials here, and each dial gets a line of its own."""
-    lines = Lines()
+    connector = Connector()
     far: list[socket.socket] = []
 
     async def call_back(peer: FederatedAddress, place: str) -> socket.socket:
@@ -139,10 +139,10 @@ async def test_a_line_that_is_no_address_is_dialled_at_a_local_port() -> None:
         far.append(other)
         return near
 
-    lines.add("waiting", call_back)
-    host, _, port = lines.target(BOB, "waiting/bob").rpartition(":")
-    assert lines.target(BOB, "waiting/bob") == f"{host}:{port}"
-    assert lines.target(BOB, "bob.example.org:8001") == "bob.example.org:8001"
+    connector.add("waiting", call_back)
+    host, _, port = connector.target(BOB, "waiting/bob").rpartition(":")
+    assert connector.target(BOB, "waiting/bob") == f"{host}:{port}"
+    assert connector.target(BOB, "bob.example.org:8001") == "bob.example.org:8001"
     reader, writer = await asyncio.open_connection(host, int(port))
     writer.write(b"question")
     while not far:
@@ -154,5 +154,5 @@ async def test_a_line_that_is_no_address_is_dialled_at_a_local_port() -> None:
     assert await reader.read() == b"answer"
     writer.close()
     with pytest.raises(Unreachable, match="no forwarded lines"):
-        await lines.open(BOB, "forwarded/carol")
-    await lines.close()
+        await connector.open(BOB, "forwarded/carol")
+    await connector.close()

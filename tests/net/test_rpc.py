@@ -541,7 +541,7 @@ async def test_the_place_that_connects_first(wires):
         place = f"127.0.0.1:{silent.getsockname()[1]}"
         with pytest.raises(Unreachable, match=f"does not answer at {place}$"):  # no word of how it was tried besides
             await channels.first_place(wires.peer, [place, "waiting/calls"], 0.3)
-    await channels._lines.close()
+    await channels._connector.close()
 
 
 async def test_a_line_on_which_connecting_takes_longer_than_a_call(wires):

@@ -167,7 +167,7 @@ async def open_read_side(
         await provider.ahead.close()
         await fetcher.close()
         await coordinators.channels.close()
-        await paths.lines.close()
+        await paths.connector.close()
         reader.close()
 
 

@@ -87,9 +87,9 @@ RECALL = DataMethod(lane_pb2.LANE_RECALL, lane_pb2.RecallRequest, lane_pb2.Recal
 RENEW = DataMethod(lane_pb2.LANE_RENEW, lane_pb2.RenewRequest, lane_pb2.RenewReply)
 WAIT = DataMethod(lane_pb2.LANE_WAIT, lane_pb2.WaitRequest, lane_pb2.WaitReply)
 CALL_BACK = DataMethod(lane_pb2.LANE_CALL_BACK, lane_pb2.CallBackRequest, lane_pb2.CallBackReply)
-OPEN_LINE = DataMethod(lane_pb2.LANE_OPEN_LINE, lane_pb2.OpenLineRequest, lane_pb2.OpenLineReply)
-MEET = DataMethod(lane_pb2.LANE_MEET, lane_pb2.MeetRequest, lane_pb2.MeetReply)
-MEET_BACK = DataMethod(lane_pb2.LANE_MEET_BACK, lane_pb2.MeetBackRequest, lane_pb2.MeetBackReply)
+FORWARD = DataMethod(lane_pb2.LANE_OPEN_LINE, lane_pb2.OpenLineRequest, lane_pb2.OpenLineReply)
+PUNCH_HOLE = DataMethod(lane_pb2.LANE_MEET, lane_pb2.MeetRequest, lane_pb2.MeetReply)
+PUNCH_HOLE_BACK = DataMethod(lane_pb2.LANE_MEET_BACK, lane_pb2.MeetBackRequest, lane_pb2.MeetBackReply)
 
 SUBMIT_TO_OWN = BodyMethod(lane_pb2.LANE_SUBMIT, submit_pb2.SubmitRequest, submit_pb2.SubmitReply)
 LEASE_OWN_NUMBERS = BodyMethod(

@@ -259,10 +259,12 @@ COORDINATOR_DATA: Mapping[int, Method] = {
     calls.BEGIN_UPLOAD.number: Method(OWN_PROGRAMS, "", "the DataStore's keys", "room on the nodes"),
     calls.AWAIT_LEVEL.number: Method(OWN_PROGRAMS, learns="which members hold a version"),
     calls.WAIT.number: Method(Who.COORDINATOR, "", "the address he is seen from", "a connection"),
-    calls.OPEN_LINE.number: Method(
+    calls.FORWARD.number: Method(
         Who.COORDINATOR, "that the other member waits here", "", "forwarded bytes, at a limited rate"
     ),
-    calls.MEET.number: Method(Who.COORDINATOR, "that the other member waits here", "the address that it is seen from"),
+    calls.PUNCH_HOLE.number: Method(
+        Who.COORDINATOR, "that the other member waits here", "the address that it is seen from"
+    ),
 }
 """Methods of data connections that coordinators answer."""
 

@@ -20,7 +20,7 @@ from prometheus_client.exposition import choose_encoder
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
 
 from collective.net.paths.choice import PathView
-from collective.net.paths.lines import kind_of_line
+from collective.net.paths.connector import indirect_kind
 from collective.transfer.peers.answer_times import BOUNDS_SECONDS, PathTimes
 from collective.web.dashboard.access import brings_token
 from collective.web.sources import Report, Sources
@@ -208,7 +208,7 @@ def _answer_times(times: AnswerTimes) -> Metric:
 def _paths(paths: Paths) -> Iterator[Metric]:
     """All known paths to other members. A connection that another home helps with is listed only while in use."""
     labels = ("member", "path", "endpoint")
-    shown = [(member, view) for member, view in paths if view.in_use or not kind_of_line(view.path.place)]
+    shown = [(member, view) for member, view in paths if view.in_use or not indirect_kind(view.path.place)]
     rows = [((member, view.path.kind, view.path.place), view) for member, view in shown]
     yield _gauge(
         "member_path_up",

@@ -34,7 +34,7 @@ from collective.net.data.guests import ask_first_as_guest
 from collective.net.endpoints import parse_host_port
 from collective.transfer.feeds.gossip_view import PeerState
 from collective.transfer.peers.directory import PeerDirectory
-from collective.transfer.peers.line_paths import is_line
+from collective.transfer.peers.nat_traversal import is_indirect
 from collective.wire import admission_pb2, feed_pb2
 
 ASK_ROUNDS = 5  # members that are away are asked at once and every so many minutes: a clock may be wrong
@@ -153,7 +153,7 @@ class Certificates:
         return self.catalog.writer.applier.root_certificate.public_bytes(Encoding.DER)
 
     async def _ask(self, write: Writer, domain: str, endpoints: Iterable[feed_pb2.Endpoint]) -> None:
-        places = [parse_host_port(end.lane) for end in endpoints if end.lane and not is_line(end)]
+        places = [parse_host_port(end.lane) for end in endpoints if end.lane and not is_indirect(end)]
         question = admission_pb2.GuestRequest(authorities=self.catalog.own_domain).SerializeToString()
         try:
             reply = await ask_first_as_guest(places, question, _read, (Unreachable,))

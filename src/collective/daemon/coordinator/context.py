@@ -32,7 +32,7 @@ from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.peers.client import PeerCalls, open_peer_calls
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.peers.directory import PeerDirectory
-from collective.transfer.peers.line_paths import without_lines
+from collective.transfer.peers.nat_traversal import without_indirect
 from collective.transfer.replicas.placement import member_chooser
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
@@ -160,7 +160,7 @@ class HomeContext:
         """To be closed last of all parts."""
         await self.connections.close()
         await self.coordinators.channels.close()
-        await self.paths.lines.close()
+        await self.paths.connector.close()
         await self.nodes.close()
         self.writer.close()
         self.catalog.close()
@@ -191,7 +191,7 @@ def open_context(
     carried = settings is not None and settings.storage_bytes and is_folder(settings.storage_path)
     heads.attach(nodes, frozenset({f"{CARRIED_NODE}@{own_domain}"} if carried else ()))
     connections = ConnectionPool(dial, clock, paths)
-    book = PeerDirectory(catalog.reader, without_lines(home.saved_peers()), home.save_peers)
+    book = PeerDirectory(catalog.reader, without_indirect(home.saved_peers()), home.save_peers)
     paths.known = book.kinds
     paths.blocked = PathBlocks(home.path, clock).kinds
     context = HomeContext(

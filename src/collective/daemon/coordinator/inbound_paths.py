@@ -15,11 +15,11 @@ from collective.daemon.router_ports import RouterPorts
 from collective.net.data.arrivals import Arrivals
 from collective.net.endpoints import parse_host_port
 from collective.net.port_mapping.packets import NONCE_BYTES
-from collective.transfer.peers.line_paths import LinePaths, is_line
-from collective.transfer.peers.own_lines import OwnLines
+from collective.transfer.peers.nat_traversal import NatTraversal, is_indirect
 from collective.transfer.peers.path_probes import PathProbes
+from collective.transfer.peers.reverse_client import ReverseClient
+from collective.transfer.peers.reverse_server import Pace, ReverseServer
 from collective.transfer.peers.seen_address import SeenAddresses
-from collective.transfer.peers.waiting_lines import Pace, WaitingLines
 from collective.wire import feed_pb2
 
 BOOK_SECONDS = 60.0  # until the peer directory is saved again after a failure, when nothing changes
@@ -34,7 +34,7 @@ class InboundPaths:
     places: Callable[[], Mapping[str, str]]
     arrivals: Arrivals = field(default_factory=Arrivals)
     router: RouterPorts = field(init=False)
-    waiting: WaitingLines = field(init=False)
+    waiting: ReverseServer = field(init=False)
     adopt: Callable[[socket.socket, str], None] = field(init=False)  # the data port takes over a connection
     _added: list[feed_pb2.Endpoint] = field(default_factory=list)
 
@@ -45,23 +45,23 @@ class InboundPaths:
         ).digest()
         self.router = RouterPorts(nonce, self.context.observer, self._publish, self.context.home)
         pace = Pace(self.context.config.network.forward_rate, self.context.clock)
-        self.waiting = WaitingLines(self.arrivals, pace, self.context.observer)
+        self.waiting = ReverseServer(self.arrivals, pace, self.context.observer)
 
     async def run(self, to_open: Sequence[int], own_ports: Mapping[int, str]) -> None:
         """Keep the paths open until cancelled. `to_open`: the ports that the router is to open, those of calls and data
-        first; when empty it opens none. `own_ports` are where lines end that `adopt` does not take."""
+        first; when empty it opens none. `own_ports`: where indirect connections end that `adopt` does not take."""
         context = self.context
         self.router.ports = to_open
         seen = SeenAddresses(context.coordinators, self.places, self.router.seen_at, context.clock)
-        lines = OwnLines(context.dial, self._data_ports, own_ports, self.adopt, context.clock, context.observer)
+        client = ReverseClient(context.dial, self._data_ports, own_ports, self.adopt, context.clock, context.observer)
         probes = PathProbes(context.dial, context.paths, self.places, context.clock)
-        context.paths.on_lost += [seen.lost, lambda domain: lines.doubt()]
-        context.book.lines = LinePaths(context.paths.lines, self.waiting, lines, context.clock)
+        context.paths.on_lost += [seen.lost, lambda domain: client.doubt()]
+        context.book.traversal = NatTraversal(context.paths.connector, self.waiting, client, context.clock)
         try:
             async with asyncio.TaskGroup() as group:
                 group.create_task(self.router.run(), name="router ports")
                 group.create_task(seen.run(), name="seen addresses")
-                group.create_task(lines.run(), name="own lines")
+                group.create_task(client.run(), name="reverse connections")
                 group.create_task(probes.run(), name="path probes")
                 group.create_task(
                     context.catalog.notifier.rounds(
@@ -70,7 +70,7 @@ class InboundPaths:
                     name="peer directory",
                 )
         finally:
-            context.book.lines = None
+            context.book.traversal = None
             await self.waiting.close()
 
     async def _keep_book(self) -> None:
@@ -80,7 +80,7 @@ class InboundPaths:
     def _data_ports(self) -> dict[str, list[str]]:
         """The data ports of the connected members, as they reported them."""
         return {
-            member: [end.lane for end in self.context.book.endpoints(member) if end.lane and not is_line(end)]
+            member: [end.lane for end in self.context.book.endpoints(member) if end.lane and not is_indirect(end)]
             for member in self.places()
         }
 

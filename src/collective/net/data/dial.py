@@ -14,10 +14,10 @@ from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataHandler
 from collective.net.data.server import CONNECT_SECONDS, open_data_connection
 from collective.net.endpoints import parse_host_port
-from collective.net.paths.lines import kind_of_line
+from collective.net.paths.connector import indirect_kind
 from collective.net.paths.table import Paths
 
-LINE_SECONDS = 9.0  # other homes help; one may have to dial its own line anew first
+INDIRECT_SECONDS = 9.0  # other homes help; one may have to dial its reverse connection anew first
 THIS_MACHINE = frozenset({"127.0.0.1", "::1"})  # no line there that could be cut
 
 
@@ -43,8 +43,8 @@ class Dialer:
             elif connection.was_closed_by_peer and address.local_part == "coord":  # as when that process ends
                 self.paths.lost(address.domain)
 
-        is_line = ways.is_line(place)
-        host, port = (place, 0) if kind_of_line(place) else parse_host_port(place)
+        is_indirect = ways.is_indirect(place)
+        host, port = (place, 0) if indirect_kind(place) else parse_host_port(place)
         try:
             connection = await open_data_connection(
                 host,
@@ -54,9 +54,9 @@ class Dialer:
                 clock=self.clock,
                 expected=address,
                 handlers=handlers,
-                timeout_seconds=max(self.timeout_seconds, LINE_SECONDS) if is_line else self.timeout_seconds,
-                open_line=partial(self.paths.lines.open, address, place),
-                notices_silence=is_line or host not in THIS_MACHINE,
+                timeout_seconds=max(self.timeout_seconds, INDIRECT_SECONDS) if is_indirect else self.timeout_seconds,
+                open_line=partial(self.paths.connector.open, address, place),
+                notices_silence=is_indirect or host not in THIS_MACHINE,
                 on_ended=ended,
             )
         except (Unreachable, Refused):  # no answer, or another component

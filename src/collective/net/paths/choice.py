@@ -16,8 +16,8 @@ from dataclasses import dataclass
 from random import Random
 
 KINDS = ("lan", "direct", "vpn", "opened", "waiting", "both-dial", "forwarded")
-"""In the order in which they are tried. `opened`: a port that the other home's router opened for it; `waiting`: called
-back over a connection that the other home keeps; `both-dial`: both homes dial at once; `forwarded`: by a third home."""
+"""In the order in which they are tried. `opened`: a port that the other home's router opened for it; `waiting`: a
+reverse connection of the other home; `both-dial`: hole punching; `forwarded`: by a third home."""
 
 TRY_AGAIN_SECONDS = 15.0
 LAST_TRY_SECONDS = 3600.0
@@ -32,7 +32,7 @@ MAX_PATHS = 32  # kept in mind for one component; those reported may change for 
 
 @dataclass(frozen=True, slots=True)
 class Path:
-    """One way to a component. `place`: HOST:PORT, or KIND/WORDS for a line that an opener makes (net/paths/lines)."""
+    """One way to a component. `place`: HOST:PORT, or KIND/WORDS for an indirect path (net/paths/connector)."""
 
     kind: str
     place: str

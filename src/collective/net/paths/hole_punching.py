@@ -1,4 +1,4 @@
-"""Connects two homes behind routers directly: both dial at the same time (TCP simultaneous open).
+"""TCP hole punching: two homes behind routers connect directly by dialling each other at the same time.
 
     each connects from a fresh port to a third home --it sends each the other's seen address--> both dial from that port
 
@@ -19,7 +19,7 @@ from collective.net.port_mapping.public import is_public
 
 DIAL_SECONDS = 3.0
 MOST_TRIES = 80
-PAUSE_SECONDS = 0.05  # at most, at random, so that the two meet though each refuses what comes too early
+PAUSE_SECONDS = 0.05  # at most, at random, so that two attempts cross although each router refuses an early one
 MAX_PLACE_BYTES = 64
 
 
@@ -55,7 +55,7 @@ async def receive_address(helper: socket.socket) -> tuple[str, int]:
     return host, port
 
 
-async def dial_at_once(own_port: int, host: str, port: int) -> socket.socket:
+async def punch_hole(own_port: int, host: str, port: int) -> socket.socket:
     """A connection to a home that dials this one at the same time. Raises: Unreachable."""
     family = socket.AF_INET6 if ipaddress.ip_address(host).version == 6 else socket.AF_INET
     try:

@@ -1,7 +1,7 @@
 """The path choices of one process: which place of a component is dialled first.
 
-Places are passed as text (HOST:PORT, or KIND/WORDS as in `lines`). The kind of each comes from `known`, by member and
-host, else from its address.
+Places are passed as text (HOST:PORT, or KIND/WORDS as in `connector`). The kind of each comes from `known`, by member
+and host, else from its address.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from random import Random
 from collective.core.address import FederatedAddress
 from collective.core.clock import Clock
 from collective.net.paths.choice import Path, PathChoice, PathRules, PathView
-from collective.net.paths.lines import LOCAL_LINE, Lines, kind_of_line
+from collective.net.paths.connector import LOCAL_PROXY, Connector, indirect_kind
 
 KNOWN_SECONDS = 1.0
 VPN_NETWORKS = (
@@ -24,8 +24,8 @@ VPN_NETWORKS = (
 
 
 def host_of(place: str) -> str:
-    """The host of HOST:PORT; a line that an opener makes is its own."""
-    return place if kind_of_line(place) else place.rpartition(":")[0]
+    """The host of HOST:PORT; an indirect place counts as its own host."""
+    return place if indirect_kind(place) else place.rpartition(":")[0]
 
 
 def kind_of_address(host: str) -> str:
@@ -51,7 +51,7 @@ class Paths:
     known: Callable[[str], Mapping[str, tuple[str, int]]] = lambda domain: {}
     blocked: Callable[[str], Iterable[str]] = lambda domain: ()
     on_lost: list[Callable[[str], None]] = field(default_factory=list)
-    lines: Lines = field(default_factory=Lines)
+    connector: Connector = field(default_factory=Connector)
     _ways: dict[str, Ways] = field(default_factory=dict)
     _kinds: dict[str, tuple[float, Mapping[str, tuple[str, int]]]] = field(default_factory=dict)
 
@@ -106,7 +106,7 @@ class Ways:
         paths = []
         for place in places:
             host = host_of(place)
-            kind, preference = known.get(host) or (kind_of_line(place) or kind_of_address(host), 0)
+            kind, preference = known.get(host) or (indirect_kind(place) or kind_of_address(host), 0)
             if kind not in blocked:
                 paths.append(Path(kind, place, preference))
         return [path.place for path in self._choice.order(paths, self._now())]
@@ -139,14 +139,14 @@ class Ways:
         """The result of that, None: no answer. True when the place is the one in use from now on."""
         return self._choice.tried(place, self._now(), latency_seconds)
 
-    def is_line(self, place: str) -> bool:
+    def is_indirect(self, place: str) -> bool:
         """Whether other homes help to open each connection to this place."""
-        return bool(kind_of_line(place)) or self.is_local_line(place)
+        return bool(indirect_kind(place)) or self.is_local_proxy(place)
 
-    def is_local_line(self, place: str) -> bool:
-        """Whether it is a port of this machine at which its coordinator opens a line."""
+    def is_local_proxy(self, place: str) -> bool:
+        """Whether it is a port of this machine that leads to its coordinator's indirect paths."""
         kind, _ = self._table.kinds_of(self.peer.domain).get(host_of(place), ("", 0))
-        return kind == LOCAL_LINE
+        return kind == LOCAL_PROXY
 
     def is_blocked(self, place: str) -> bool:
         """Whether it is of a kind that is out of use now."""

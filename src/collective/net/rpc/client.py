@@ -20,7 +20,7 @@ from collective.core.address import FederatedAddress
 from collective.core.errors import Refused, Unreachable
 from collective.core.tasks import Tasks
 from collective.identity import Credentials, TrustStore
-from collective.net.paths.lines import Lines, kind_of_line
+from collective.net.paths.connector import Connector, indirect_kind
 from collective.net.racing import first_to_succeed
 from collective.net.rpc.calls import OPTIONS, ConnectionFailed, NoAnswer, call_stream, call_unary, settled
 from collective.net.rpc.late_grpc import grpc
@@ -54,11 +54,11 @@ class _Link:
 class Channels:
     """Calls to other components by their address and place. Belongs to one event loop."""
 
-    def __init__(self, credentials: Credentials, trust: TrustStore, lines: Lines | None = None) -> None:
-        """`lines` opens places that are no HOST:PORT."""
+    def __init__(self, credentials: Credentials, trust: TrustStore, connector: Connector | None = None) -> None:
+        """`connector` opens places that are no HOST:PORT."""
         self._credentials = credentials
         self._trust = trust
-        self._lines = lines or Lines()
+        self._connector = connector or Connector()
         self._open: dict[tuple[str, str], _Link] = {}
         self._closing = Tasks()
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -107,7 +107,7 @@ class Channels:
             async with asyncio.timeout(timeout_seconds):
                 return await first_to_succeed([partial(connect, place) for place in places], dispose=str)
         except TimeoutError:
-            dialled = " or ".join(place for place in places if not kind_of_line(place))
+            dialled = " or ".join(place for place in places if not indirect_kind(place))
             where = f"at {dialled}" if dialled else "through other homes"
             raise Unreachable(f"{peer} does not answer {where}") from None
         except Unreachable:
@@ -162,7 +162,7 @@ class Channels:
                 credentials = grpc.ssl_channel_credentials(
                     self._credentials.root_pem, self._credentials.key_pem, self._credentials.chain_pem
                 )
-                channel = grpc.aio.secure_channel(self._lines.target(peer, place), credentials, options=options)
+                channel = grpc.aio.secure_channel(self._connector.target(peer, place), credentials, options=options)
             link = self._open[key] = _Link(channel, self._credentials.chain_pem)
         return link
 

@@ -24,12 +24,12 @@ from collective.net.data.connection import DataConnection
 from collective.net.data.dial import Dialer
 from collective.net.data.frames import MAX_BODY_BYTES
 from collective.net.endpoints import EVERYWHERE, join_host_port, parse_host_port
-from collective.net.paths.lines import LOCAL_LINE, kind_of_line
+from collective.net.paths.connector import LOCAL_PROXY, indirect_kind
 from collective.net.paths.table import Paths, host_of, kind_of_address
 from collective.net.rpc.client import Channels
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.peers.directory import PeerDirectory
-from collective.transfer.peers.line_paths import LINE_KINDS, LINE_NODE, is_line
+from collective.transfer.peers.nat_traversal import EMBEDDED_NODE, INDIRECT_KINDS, is_indirect
 from collective.wire import control_pb2, feed_pb2
 
 LISTENS_EVERYWHERE = tuple(join_host_port(host, 0).removesuffix("0") for host in EVERYWHERE)
@@ -137,9 +137,9 @@ class PeerCalls:
         """A data connection over which this method is answered."""
 
         def places() -> list[str]:
-            """The ports for gRPC too: where a router forwards those alone, lines through other homes would be used."""
+            """The ports for gRPC too: where a router forwards those alone, indirect paths would be used."""
             known = self.places(domain)
-            return [*known, *(end.grpc for end in known.values() if not is_line(end) and end.grpc not in known)]
+            return [*known, *(end.grpc for end in known.values() if not is_indirect(end) and end.grpc not in known)]
 
         if self.connections is None:
             return None
@@ -154,7 +154,7 @@ class PeerCalls:
         used, found = self.paths.to(address).in_use, {}
         for end in self.book.endpoints(domain):
             rests = self.connections is not None and self.connections.rests(str(address), end.lane) is not None
-            found[end.grpc if not end.lane or used == end.grpc or (rests and not is_line(end)) else end.lane] = end
+            found[end.grpc if not end.lane or used == end.grpc or (rests and not is_indirect(end)) else end.lane] = end
         return found
 
     def _grpc_places(self, domain: str) -> list[str]:
@@ -175,33 +175,33 @@ class PeerCalls:
         everywhere = any(lane.startswith(LISTENS_EVERYWHERE) for lane in node.lane_addresses)
         is_coordinator = node.address.startswith("coord@")
         answered = self.reached_at(domain)
-        kind = kind_of_line(answered) or self.paths.kinds_of(domain).get(host_of(answered), ("",))[0]
-        over_line = kind in LINE_KINDS
-        if not everywhere and not over_line and not is_coordinator:
+        kind = indirect_kind(answered) or self.paths.kinds_of(domain).get(host_of(answered), ("",))[0]
+        is_helped = kind in INDIRECT_KINDS
+        if not everywhere and not is_helped and not is_coordinator:
             return node  # without taking its addresses apart, with each file that is opened
         addresses = list(node.lane_addresses)
-        if over_line and not is_coordinator:  # what it tells of its own network leads nowhere from here
+        if is_helped and not is_coordinator:  # what it tells of its own network leads nowhere from here
             reported = [lane for lane in addresses if not lane.startswith(LISTENS_EVERYWHERE)]
             addresses = [lane for lane in reported if kind_of_address(host_of(lane)) != "lan"]
-            addresses += self._node_line(node, answered)
-        elif answered and not over_line and everywhere:
+            addresses += self._node_proxy(node, answered)
+        elif answered and not is_helped and everywhere:
             addresses = [_elsewhere(lane, host_of(answered).strip("[]")) for lane in addresses]
         if is_coordinator:
             if used := self.paths.to(parse_address(node.address)).in_use:
                 addresses.append(used)  # it may be the port for gRPC, where the router forwards that one alone
-            addresses += [end.lane for end in self.book.endpoints(domain) if is_line(end)]
+            addresses += [end.lane for end in self.book.endpoints(domain) if is_indirect(end)]
         return control_pb2.NodeLocation(address=node.address, lane_addresses=dict.fromkeys(addresses))
 
-    def _node_line(self, node: control_pb2.NodeLocation, answered: str) -> list[str]:
-        """Where a line to a member's storage node begins, for programs of this machine; others ask its coordinator."""
-        if not kind_of_line(answered) or not node.address.startswith(LINE_NODE):
+    def _node_proxy(self, node: control_pb2.NodeLocation, answered: str) -> list[str]:
+        """The local proxy to a member's storage node, for programs of this machine; others ask its coordinator."""
+        if not indirect_kind(answered) or not node.address.startswith(EMBEDDED_NODE):
             return []
-        return [self.paths.lines.target(parse_address(node.address), f"{LOCAL_LINE}/node")]
+        return [self.paths.connector.target(parse_address(node.address), f"{LOCAL_PROXY}/node")]
 
 
 def open_peer_calls(dial: Dialer, book: PeerDirectory, connections: ConnectionPool) -> PeerCalls:
     """As the component that dials."""
-    return PeerCalls(Channels(dial.credentials, dial.trust, dial.paths.lines), book, dial.paths, connections)
+    return PeerCalls(Channels(dial.credentials, dial.trust, dial.paths.connector), book, dial.paths, connections)
 
 
 def _elsewhere(lane: str, host: str) -> str:

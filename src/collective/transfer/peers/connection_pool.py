@@ -26,12 +26,12 @@ from collective.wire import control_pb2
 
 CONNECTIONS_PER_NODE = 2  # one connection tops out at a core's TLS
 # A holder tells where its nodes are: no more than this is believed, dialled and remembered. A member may publish 16
-# places, and the lines through other homes stand last.
+# places, and the indirect ones stand last.
 PLACES_PER_NODE = 20
 FAILURES_KEPT = 256
 REST_AFTER_FAILED_DIAL = 10.0  # times as long as the dial took: a black hole costs at most a tenth of the time
-LINE_REST_SECONDS = 1.0  # at most, where other homes help: they may have been away for a moment
-RENEW_LINE_SECONDS = 60.0  # a line that a third home forwards may be a direct one the next time; doubled each time
+INDIRECT_REST_SECONDS = 1.0  # at most, where other homes help: they may have been away for a moment
+RENEW_PROXIED_SECONDS = 60.0  # a forwarded connection may be a direct one the next time; doubled each time
 LAST_CALL_SECONDS = 10.0  # after which no call is under way on a data connection that is not given out any more
 REVIVAL_SECONDS = 0.1  # how often a silent data connection is looked at while another path is dialled
 
@@ -39,12 +39,12 @@ Key = tuple[str, int]
 
 
 @dataclass(eq=False, slots=True)
-class _Line:
+class _Pooled:
     connection: DataConnection
     place: str
     connect_seconds: float
     renew_at: float = math.inf
-    renew_seconds: float = RENEW_LINE_SECONDS
+    renew_seconds: float = RENEW_PROXIED_SECONDS
 
     @property
     def carries(self) -> bool:
@@ -58,8 +58,8 @@ class ConnectionPool:
         self._dial = dial
         self._clock = clock
         self._paths = paths or Paths(clock)
-        self._lines: dict[Key, _Line] = {}
-        self._spares: dict[Key, _Line] = {}
+        self._current: dict[Key, _Pooled] = {}
+        self._spares: dict[Key, _Pooled] = {}
         self._gates: dict[Key, asyncio.Lock] = {}
         self._failed: dict[tuple[str, str], tuple[float, CollectiveError]] = {}  # (node, place) -> until, why
         self._known_ways: dict[str, Ways] = {}  # reading an address takes longer than all else that a read needs here
@@ -70,31 +70,31 @@ class ConnectionPool:
     async def get(self, node: control_pb2.NodeLocation, turn: int) -> DataConnection:
         """A data connection to the node; `turn` picks which of the few. Raises: Unreachable, Refused."""
         key = (node.address, turn % CONNECTIONS_PER_NODE)
-        line = self._lines.get(key)
-        if line is not None and self._ways(node.address).is_blocked(line.place):
-            line.connection.abort(Unreachable("this path is out of use for a test"))
-        if line is not None and line.carries:
-            self._improve(key, line)
-            return line.connection
+        pooled = self._current.get(key)
+        if pooled is not None and self._ways(node.address).is_blocked(pooled.place):
+            pooled.connection.abort(Unreachable("this path is out of use for a test"))
+        if pooled is not None and pooled.carries:
+            self._improve(key, pooled)
+            return pooled.connection
         async with self._gates.setdefault(key, asyncio.Lock()):
-            line, spare = self._lines.get(key), self._spares.get(key)
-            if line is not None and line.carries:
-                return line.connection
+            pooled, spare = self._current.get(key), self._spares.get(key)
+            if pooled is not None and pooled.carries:
+                return pooled.connection
             if spare is not None and not spare.carries:
                 self._retire(self._spares.pop(key))
                 spare = None
-            if line is not None and not line.connection.is_closed:
-                return spare.connection if spare is not None else await self._beside(key, node, line)
+            if pooled is not None and not pooled.connection.is_closed:
+                return spare.connection if spare is not None else await self._beside(key, node, pooled)
             if spare is not None:
                 del self._spares[key]
                 self._ways(node.address).answered(spare.place)
-            self._lines[key] = line = spare or await self._dial_first(node)
-            return line.connection
+            self._current[key] = pooled = spare or await self._dial_first(node)
+            return pooled.connection
 
     def opened(self, address: str) -> DataConnection | None:
         """A data connection to that component if one is open and speaks; nothing is dialled."""
-        line = self._lines.get((address, 0))
-        return line.connection if line is not None and line.carries else None
+        pooled = self._current.get((address, 0))
+        return pooled.connection if pooled is not None and pooled.carries else None
 
     async def soon(
         self, address: str, places: Callable[[], Sequence[str]], patience_seconds: float, turn: int = 0
@@ -102,10 +102,10 @@ class ConnectionPool:
         """As `get`, if a data connection is open and speaks, or is opened in so long at one of `places()`. Dialling
         goes on in the background."""
         key = (address, turn % CONNECTIONS_PER_NODE)
-        line = self._lines.get(key)
-        if line is not None and line.carries and not self._ways(address).is_blocked(line.place):
-            self._improve(key, line)
-            return line.connection
+        pooled = self._current.get(key)
+        if pooled is not None and pooled.carries and not self._ways(address).is_blocked(pooled.place):
+            self._improve(key, pooled)
+            return pooled.connection
         opening = self._opening.get(key)
         if opening is None:
             node = control_pb2.NodeLocation(address=address, lane_addresses=places())
@@ -128,7 +128,7 @@ class ConnectionPool:
     def has_other_path(self, node: control_pb2.NodeLocation) -> bool:
         """Whether a call may do better over another path while one is silent."""
         due = [place for place in node.lane_addresses[:PLACES_PER_NODE] if self.rests(node.address, place) is None]
-        return len(due) > 1 or any(map(self._ways(node.address).is_line, due))
+        return len(due) > 1 or any(map(self._ways(node.address).is_indirect, due))
 
     async def close(self) -> None:
         tasks = [*self._improving.values(), *self._opening.values()]
@@ -136,17 +136,19 @@ class ConnectionPool:
             task.cancel()
         await asyncio.gather(*tasks, return_exceptions=True)
         await self._tasks.cancel()
-        await asyncio.gather(*(line.connection.close() for line in (*self._lines.values(), *self._spares.values())))
-        self._lines.clear()
+        await asyncio.gather(
+            *(pooled.connection.close() for pooled in (*self._current.values(), *self._spares.values()))
+        )
+        self._current.clear()
         self._spares.clear()
 
     # ------------------------------------------------------------ dialling
 
-    async def _dial_first(self, node: control_pb2.NodeLocation, but: str = "") -> _Line:
+    async def _dial_first(self, node: control_pb2.NodeLocation, but: str = "") -> _Pooled:
         """At whichever place answers first, one apart. Raises: Unreachable, Refused."""
         ways = self._ways(node.address)
         address, ordered = ways.peer, ways.order(node.lane_addresses[:PLACES_PER_NODE])
-        places = [place for place in ordered if place != but or ways.is_line(place)]
+        places = [place for place in ordered if place != but or ways.is_indirect(place)]
         reasons = {place: self.rests(node.address, place) for place in places}
         due = [place for place in places if reasons[place] is None]
         for reason in () if due else reasons.values():
@@ -155,25 +157,25 @@ class ConnectionPool:
         if not due:
             raise Unreachable(f"{address} reported no{' other' if but else ''} address for data connections")
 
-        def let_go(line: _Line) -> None:
-            line.connection.abort(Unreachable(f"{address} answered elsewhere sooner"))
+        def let_go(pooled: _Pooled) -> None:
+            pooled.connection.abort(Unreachable(f"{address} answered elsewhere sooner"))
 
         return await first_to_succeed([partial(self._dial_noting, address, place) for place in due], let_go)
 
-    async def _beside(self, key: Key, node: control_pb2.NodeLocation, line: _Line) -> DataConnection:
-        """A data connection on another path while `line` is silent; that one when it speaks first, or no answer comes
+    async def _beside(self, key: Key, node: control_pb2.NodeLocation, pooled: _Pooled) -> DataConnection:
+        """A data connection on another path while `pooled` is silent; that one when it speaks first, or no answer comes
         from elsewhere."""
-        dialling = asyncio.create_task(self._dial_first(node, but=line.place))
+        dialling = asyncio.create_task(self._dial_first(node, but=pooled.place))
         try:
-            while not dialling.done() and line.connection.is_silent and not line.connection.is_closed:
+            while not dialling.done() and pooled.connection.is_silent and not pooled.connection.is_closed:
                 await asyncio.wait({dialling}, timeout=REVIVAL_SECONDS)
-            if not dialling.done() and not line.connection.is_closed:
-                return line.connection
+            if not dialling.done() and not pooled.connection.is_closed:
+                return pooled.connection
             self._spares[key] = spare = await dialling
         except CollectiveError:
-            if line.connection.is_closed:
+            if pooled.connection.is_closed:
                 raise
-            return line.connection
+            return pooled.connection
         finally:
             dialling.cancel()
         return spare.connection
@@ -188,7 +190,7 @@ class ConnectionPool:
         until, reason = self._failed.get((address, place), (0.0, None))
         return reason if self._clock.monotonic() < until else None
 
-    async def _dial_noting(self, address: FederatedAddress, place: str) -> _Line:
+    async def _dial_noting(self, address: FederatedAddress, place: str) -> _Pooled:
         key, began = (str(address), place), self._clock.monotonic()
         try:
             connection = await self._dial(address, place)
@@ -197,23 +199,23 @@ class ConnectionPool:
             if len(self._failed) >= FAILURES_KEPT:
                 self._failed.clear()
             rest = (now - began) * REST_AFTER_FAILED_DIAL
-            if self._ways(key[0]).is_line(place):
-                rest = min(rest, LINE_REST_SECONDS)
+            if self._ways(key[0]).is_indirect(place):
+                rest = min(rest, INDIRECT_REST_SECONDS)
             self._failed[key] = (now + rest, error)
             raise
         self._failed.pop(key, None)
         now = self._clock.monotonic()
-        renew_at = now + RENEW_LINE_SECONDS if self._ways(key[0]).is_local_line(place) else math.inf
-        return _Line(connection, place, now - began, renew_at)
+        renew_at = now + RENEW_PROXIED_SECONDS if self._ways(key[0]).is_local_proxy(place) else math.inf
+        return _Pooled(connection, place, now - began, renew_at)
 
     # ------------------------------------------------------------ back to an earlier path
 
-    def _improve(self, key: Key, line: _Line) -> None:
+    def _improve(self, key: Key, pooled: _Pooled) -> None:
         """While data flow: try the earlier paths that are due, and move to the one that is in use by now."""
         node = key[0]
         ways = self._ways(node)
         if (spare := self._spares.pop(key, None)) is not None:
-            if ways.faltered(line.place) and spare.carries:
+            if ways.faltered(pooled.place) and spare.carries:
                 ways.answered(spare.place)
                 self._replace(key, spare)
                 return
@@ -221,25 +223,25 @@ class ConnectionPool:
         if node in self._improving:
             return
         used = ways.in_use
-        if used and used != line.place:
-            self._improving[node] = asyncio.create_task(self._move(key, line, used))
+        if used and used != pooled.place:
+            self._improving[node] = asyncio.create_task(self._move(key, pooled, used))
         elif (due := ways.due()) is not None:
             self._improving[node] = asyncio.create_task(self._try(key, due))
-        elif line.renew_at <= self._clock.monotonic():
-            self._improving[node] = asyncio.create_task(self._renew(key, line))
+        elif pooled.renew_at <= self._clock.monotonic():
+            self._improving[node] = asyncio.create_task(self._renew(key, pooled))
 
-    async def _renew(self, key: Key, line: _Line) -> None:
-        """Have the coordinator open the line anew, in the best way that works by now."""
-        line.renew_seconds *= 2
-        line.renew_at = self._clock.monotonic() + line.renew_seconds
+    async def _renew(self, key: Key, pooled: _Pooled) -> None:
+        """Have the coordinator open the proxied connection anew, in the best way that works by now."""
+        pooled.renew_seconds *= 2
+        pooled.renew_at = self._clock.monotonic() + pooled.renew_seconds
         try:
-            renewed = await self._dial_noting(self._ways(key[0]).peer, line.place)
+            renewed = await self._dial_noting(self._ways(key[0]).peer, pooled.place)
         except CollectiveError:
             return  # the present connection stays in use
         finally:
             del self._improving[key[0]]
-        renewed.renew_at, renewed.renew_seconds = line.renew_at, line.renew_seconds
-        if self._lines.get(key) is line:
+        renewed.renew_at, renewed.renew_seconds = pooled.renew_at, pooled.renew_seconds
+        if self._current.get(key) is pooled:
             self._replace(key, renewed)
         else:
             self._retire(renewed, at_once=True)
@@ -247,42 +249,42 @@ class ConnectionPool:
     async def _try(self, key: Key, place: str) -> None:
         ways = self._ways(key[0])
         try:
-            line = await self._dial_noting(ways.peer, place)
+            pooled = await self._dial_noting(ways.peer, place)
         except CollectiveError:
             ways.tried(place, None)
         else:
-            if ways.tried(place, line.connection.round_trip_seconds or line.connect_seconds):
-                self._replace(key, line)
+            if ways.tried(place, pooled.connection.round_trip_seconds or pooled.connect_seconds):
+                self._replace(key, pooled)
             else:
-                self._retire(line, at_once=True)
+                self._retire(pooled, at_once=True)
         finally:
             del self._improving[key[0]]
 
-    async def _move(self, key: Key, line: _Line, place: str) -> None:
+    async def _move(self, key: Key, pooled: _Pooled, place: str) -> None:
         ways = self._ways(key[0])
         try:
             moved = await self._dial_noting(ways.peer, place)
         except CollectiveError:
             ways.failed(place)
         else:
-            if self._lines.get(key) is line:
+            if self._current.get(key) is pooled:
                 self._replace(key, moved)
             else:
                 self._retire(moved, at_once=True)
         finally:
             del self._improving[key[0]]
 
-    def _replace(self, key: Key, line: _Line) -> None:
-        if key in self._lines:
-            self._retire(self._lines[key])
-        self._lines[key] = line
+    def _replace(self, key: Key, pooled: _Pooled) -> None:
+        if key in self._current:
+            self._retire(self._current[key])
+        self._current[key] = pooled
 
-    def _retire(self, line: _Line, *, at_once: bool = False) -> None:
+    def _retire(self, pooled: _Pooled, *, at_once: bool = False) -> None:
         """Close it when the last call on it is over."""
-        self._tasks.start(self._close(line, 0.0 if at_once else LAST_CALL_SECONDS))
+        self._tasks.start(self._close(pooled, 0.0 if at_once else LAST_CALL_SECONDS))
 
-    async def _close(self, line: _Line, wait_seconds: float) -> None:
+    async def _close(self, pooled: _Pooled, wait_seconds: float) -> None:
         try:
             await asyncio.sleep(wait_seconds)
         finally:
-            line.connection.abort(Unreachable("another path is used"))
+            pooled.connection.abort(Unreachable("another path is used"))

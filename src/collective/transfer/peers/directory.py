@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterable, Mapping
 
 from collective.catalog import Reader
 from collective.net.paths.table import host_of
-from collective.transfer.peers.line_paths import LinePaths, is_line
+from collective.transfer.peers.nat_traversal import NatTraversal, is_indirect
 from collective.wire import feed_pb2
 
 _TYPE_ORDER = {"lan": 0, "direct": 1, "vpn": 2}
@@ -44,7 +44,7 @@ class PeerDirectory:
         self._published: dict[str, list[feed_pb2.Endpoint]] = {domain: list(ends) for domain, ends in saved.items()}
         self._saved: Saved = {}
         self._unpublished: dict[str, feed_pb2.Endpoint] = {}
-        self.lines: LinePaths | None = None  # of a running coordinator
+        self.traversal: NatTraversal | None = None  # of a running coordinator
         self.present: set[str] = set()  # members that answer now, as gossip sees them
         self.away: set[str] = set()  # members that do not; those not heard of yet are in neither
         # where each answered last; of an earlier run what stood first, until it is tried
@@ -69,8 +69,8 @@ class PeerDirectory:
         now, before = (self.present, self.away) if answers else (self.away, self.present)
         now.add(domain)
         before.discard(domain)
-        if self.lines is not None:
-            self.lines.own.look()
+        if self.traversal is not None:
+            self.traversal.client.look()
 
     def met(self, domain: str, endpoint: feed_pb2.Endpoint) -> None:
         """The member answered at this endpoint, and proved who it is."""
@@ -104,8 +104,8 @@ class PeerDirectory:
         unique: dict[str, feed_pb2.Endpoint] = {}
         for endpoint in [*met, *ordered(self._named(domain))]:
             unique.setdefault(endpoint.grpc, endpoint)
-        if self.lines is not None and domain != self._catalog.own_domain:
-            for endpoint in self.lines.endpoints():
+        if self.traversal is not None and domain != self._catalog.own_domain:
+            for endpoint in self.traversal.endpoints():
                 unique.setdefault(endpoint.grpc, endpoint)
         return list(unique.values())
 
@@ -154,12 +154,12 @@ class PeerDirectory:
         at which the coordinator connects them through other homes."""
         book = {domain: list(ends) for domain, ends in self._published.items()}
         for domain, endpoint in self._unpublished.items():
-            if not is_line(endpoint):
+            if not is_indirect(endpoint):
                 book.setdefault(domain, []).insert(0, endpoint)
         with contextlib.suppress(OSError):  # the disk is full, or no descriptor is left: the next call saves it
-            if self.lines is not None:
+            if self.traversal is not None:
                 for domain in self.members():
-                    book.setdefault(domain, []).append(self.lines.for_other_processes(domain))
+                    book.setdefault(domain, []).append(self.traversal.for_other_processes(domain))
             if book != self._saved:
                 self._save(book)
                 self._saved = book

@@ -1,7 +1,7 @@
 """Measures the latency of paths that are not in use, by a data connection that is opened there every few minutes.
 
-That in use is measured when it is dialled, and an earlier one when it is tried again (net/paths/choice). Lines through
-other homes are not probed: that would cost those homes traffic.
+That in use is measured when it is dialled, and an earlier one when it is tried again (net/paths/choice). Indirect
+paths are not probed: that would cost other homes traffic.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from collective.core.errors import CollectiveError
 from collective.core.full_seconds import sleep_about
 from collective.net.paths.table import Paths
 from collective.transfer.peers.dialing import Dial
-from collective.transfer.peers.line_paths import LINE_KINDS
+from collective.transfer.peers.nat_traversal import INDIRECT_KINDS
 
 LOOK_SECONDS = 5.0
 PROBE_SECONDS = 300.0  # a TLS handshake is some 5 KB
@@ -48,5 +48,5 @@ class PathProbes:
         return [
             view.path.place
             for view in self.paths.to(peer).view()
-            if not view.in_use and not view.rests_seconds and view.path.kind not in LINE_KINDS
+            if not view.in_use and not view.rests_seconds and view.path.kind not in INDIRECT_KINDS
         ]

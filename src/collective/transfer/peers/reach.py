@@ -17,7 +17,7 @@ from collective.net.methods import Caller
 from collective.transfer.peers.client import PeerCalls
 from collective.transfer.peers.dialing import Dial
 from collective.transfer.peers.directory import PeerDirectory
-from collective.transfer.peers.line_paths import is_line
+from collective.transfer.peers.nat_traversal import is_indirect
 from collective.wire import control_pb2, feed_pb2
 
 MAX_PLACES = 8
@@ -47,13 +47,13 @@ class ReachService:
         assert caller.identity is not None
         domain = caller.identity.member_domain
         published = self.book.endpoints(domain)
-        endpoints = [endpoint for endpoint in published if not is_line(endpoint)][:MAX_PLACES]
+        endpoints = [endpoint for endpoint in published if not is_indirect(endpoint)][:MAX_PLACES]
         places = await asyncio.gather(*(self._reached(domain, endpoint) for endpoint in endpoints))
-        lines = self.book.lines
+        traversal = self.book.traversal
         return control_pb2.ReachReply(
             places=places,
             wall_milliseconds=int(self.clock.wall() * 1000),
-            over_line=lines is not None and lines.waiting.has(domain),
+            over_line=traversal is not None and traversal.server.has(domain),
         )
 
     async def ask_all(self, caller: Caller, request: control_pb2.CheckReachRequest) -> control_pb2.CheckReachReply:
@@ -70,7 +70,7 @@ class ReachService:
 
     def _anybody_outside(self) -> bool:
         """Whether this home or another one tells an address that leads there from other networks."""
-        known = [end for domain in self.book.members() for end in self.book.endpoints(domain) if not is_line(end)]
+        known = [end for domain in self.book.members() for end in self.book.endpoints(domain) if not is_indirect(end)]
         return any(endpoint.type != "lan" for endpoint in [*self.own(), *known])
 
     async def _ask(self, domain: str) -> control_pb2.ReachAnswer:

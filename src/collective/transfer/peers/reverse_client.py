@@ -1,9 +1,9 @@
-"""The calling side of lines: this home keeps a connection to others that it can reach, and dials back when they ask.
+"""Keeps reverse connections to the homes that this one can reach, and dials back when they ask.
 
-    no line --dialled, LANE_WAIT answered--> waiting --lost--> dialled again, at first at once, later less often
-                                               |--any path of this home failed--> LANE_WAIT: does it still carry?
+    none --dialled, LANE_WAIT answered--> open --lost--> dialled again, at first at once, later less often
+                                           |--any path of this home failed--> LANE_WAIT: does it still work?
 
-It also asks them to join it to a member that neither it nor they can dial (transfer/peers/waiting_lines).
+It also asks those homes for hole punching or forwarding to a member that cannot be dialled (`reverse_server`).
 """
 
 from __future__ import annotations
@@ -25,14 +25,14 @@ from collective.core.errors import CollectiveError, Full, Misconfigured, Refused
 from collective.core.full_seconds import up_to
 from collective.core.observe import Observer
 from collective.core.tasks import Tasks
-from collective.net.calls import CALL_BACK, MEET, MEET_BACK, OPEN_LINE, WAIT
+from collective.net.calls import CALL_BACK, FORWARD, PUNCH_HOLE, PUNCH_HOLE_BACK, WAIT
 from collective.net.data.arrivals import greeting
 from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataCaller, DataHandler
 from collective.net.data.silence import report_of
 from collective.net.endpoints import parse_host_port
-from collective.net.paths.hole_punching import dial_at_once, open_from_own_port, receive_address
-from collective.net.paths.lines import join
+from collective.net.paths.connector import join
+from collective.net.paths.hole_punching import open_from_own_port, punch_hole, receive_address
 from collective.net.racing import first_to_succeed, open_socket
 from collective.net.tls import keep_socket_alive
 from collective.transfer.peers.dialing import Dial
@@ -40,28 +40,28 @@ from collective.wire import lane_pb2
 
 LOOK_SECONDS = 4.0  # at members whose pause is over …
 STALL_SECONDS = 1.0  # … and at connections that others asked for
-STEADY_SECONDS = 10.0  # a line that stood so long is dialled again at once
-BACK_SECONDS = 4.0  # a request for another home's help waits so long for a lost line to be opened again
+STEADY_SECONDS = 10.0  # a reverse connection that stood so long is dialled again at once
+BACK_SECONDS = 4.0  # a request for another home's help waits so long for a lost reverse connection
 CALL_SECONDS = 5.0
-DOUBT_SECONDS = 1.5  # for an answer over a line that may be dead
-OPEN_LINE_SECONDS = 12.0  # the other home waits for a third one meanwhile
-STAY_SECONDS = 300.0  # a waiting line says so again: its server closes what was silent for 15 minutes
+DOUBT_SECONDS = 1.5  # for an answer over a connection that may be dead
+HELPER_SECONDS = 12.0  # the other home waits for a third one meanwhile
+STAY_SECONDS = 300.0  # LANE_WAIT is repeated so often: its server closes what was silent for 15 minutes
 MOST_HELPERS = 3  # asked one after the other
 MOST_TASKS = 512
-LINES_PER_MEMBER = 32  # that one member has had opened to this home
+CONNECTIONS_PER_MEMBER = 32  # that one member has had opened to this home
 ADOPTED = frozenset({lane_pb2.LINE_CALLS, lane_pb2.LINE_DATA})
-MOST_LINES = 16  # kept; beyond so many members the others are reached through these
+MOST_REVERSE_CONNECTIONS = 16  # kept; beyond so many members the others are reached through these
 
 
 @dataclass(frozen=True)
-class _Line:
+class _Reverse:
     connection: DataConnection
     place: str  # HOST:PORT of the data port where it waits
     doubtful: asyncio.Event = field(default_factory=asyncio.Event)  # asked whether it still carries
 
 
 @dataclass
-class OwnLines:
+class ReverseClient:
     """`places`: the members that are there now, with HOST:PORT of their data ports. `adopt` takes what is to end at
     this coordinator; `ports`: where others of this home's ports are dialled."""
 
@@ -71,22 +71,22 @@ class OwnLines:
     adopt: Callable[[socket.socket, str], None]
     clock: Clock
     observer: Observer
-    _lines: dict[str, _Line] = field(default_factory=dict)
+    _connections: dict[str, _Reverse] = field(default_factory=dict)
     _pauses: dict[str, Backoff] = field(default_factory=lambda: defaultdict(lambda: Backoff(2.0, 120.0)))  # by member
     _opened: Counter[str] = field(default_factory=Counter)
     _tasks: Tasks = field(default_factory=Tasks)
-    made: int = 0  # lines opened so far; when it rises, paths that failed may work
+    made: int = 0  # reverse connections opened so far; when it rises, paths that failed may work
     _forwarder: str = ""  # who joined us to another home last
-    _look: asyncio.Event = field(default_factory=asyncio.Event)  # there is a line to dial
-    _kept: asyncio.Event = field(default_factory=asyncio.Event)  # set when a line is opened; replaced each time
-    _lost_at: float = -math.inf  # when a line ended last
+    _look: asyncio.Event = field(default_factory=asyncio.Event)  # there is a member to dial
+    _kept: asyncio.Event = field(default_factory=asyncio.Event)  # set at each new connection, and replaced
+    _lost_at: float = -math.inf  # when a reverse connection ended last
     # connections that this home opened because another one asked for them -> bytes that the other side acknowledged
     _ends: WeakKeyDictionary[socket.socket, int] = field(default_factory=WeakKeyDictionary)
 
     @property
     def members(self) -> list[str]:
         """The members at which this home waits now, first the one that last connected it to a third home."""
-        there = [member for member, line in self._lines.items() if not line.connection.is_closed]
+        there = [member for member, reverse in self._connections.items() if not reverse.connection.is_closed]
         return sorted(there, key=lambda member: member != self._forwarder)
 
     def look(self) -> None:
@@ -94,23 +94,30 @@ class OwnLines:
         self._look.set()
 
     def doubt(self) -> None:
-        """Check all lines now: another connection of this home failed, and its router may have forgotten them all."""
-        for line in self._lines.values():
-            line.doubtful.set()
+        """Check all reverse connections now: another connection failed, so the router may have forgotten them all."""
+        for reverse in self._connections.values():
+            reverse.doubtful.set()
 
     async def run(self) -> None:
-        """Keep the lines until cancelled."""
+        """Keep the reverse connections until cancelled."""
         was_stalled = False
         try:
             while True:
                 if (is_stalled := self._is_stalled()) and not was_stalled:
                     self.doubt()
                 was_stalled = is_stalled
-                self._lines = {member: line for member, line in self._lines.items() if not line.connection.is_closed}
+                self._connections = {
+                    member: reverse for member, reverse in self._connections.items() if not reverse.connection.is_closed
+                }
                 now = self.clock.monotonic()
                 for member, places in self.places().items():
                     is_due = now >= self._pauses[member].until
-                    if places and member not in self._lines and is_due and len(self._lines) < MOST_LINES:
+                    if (
+                        places
+                        and member not in self._connections
+                        and is_due
+                        and len(self._connections) < MOST_REVERSE_CONNECTIONS
+                    ):
                         self._pauses[member].begin(now + CALL_SECONDS)
                         self._tasks.start(self._wait_at(member, places))
                 self._look.clear()
@@ -130,16 +137,16 @@ class OwnLines:
             self._ends[opened] = report.taken_bytes
         return stalled
 
-    async def open_through(self, member: str, port: lane_pb2.LinePort.ValueType) -> socket.socket:
-        """A connection to a member that waits where this home does too. Raises: Unreachable."""
-        return await self._with_help(member, partial(self._open_through, member, port))
+    async def forward_to(self, member: str, port: lane_pb2.LinePort.ValueType) -> socket.socket:
+        """A connection that is forwarded by a home where both this one and the member wait. Raises: Unreachable."""
+        return await self._with_help(member, partial(self._forward_to, member, port))
 
-    async def meet_through(self, member: str, port: lane_pb2.LinePort.ValueType) -> socket.socket:
-        """A connection that both homes dial at once, with the help of one where both wait. Raises: Unreachable."""
-        return await self._with_help(member, partial(self._meet_through, member, port))
+    async def punch_hole_to(self, member: str, port: lane_pb2.LinePort.ValueType) -> socket.socket:
+        """A direct connection by hole punching, with the help of a home where both wait. Raises: Unreachable."""
+        return await self._with_help(member, partial(self._punch_hole_to, member, port))
 
     async def _with_help(self, member: str, ask: Callable[[Sequence[str]], Awaitable[socket.socket]]) -> socket.socket:
-        """Call `ask` with the homes that may help, and once more when all lines to them were lost meanwhile."""
+        """Call `ask` with the homes that may help, and once more when all connections to them were lost meanwhile."""
         through = await self._helpers(member)
         try:
             return await ask(through)
@@ -150,7 +157,7 @@ class OwnLines:
         return await ask(await self._helpers(member))
 
     async def _helpers(self, member: str) -> list[str]:
-        """The homes that may help to reach a member; waits for lines that were just lost when there is none."""
+        """The homes that may help to reach a member; when there is none, waits for one that was just lost."""
         with contextlib.suppress(TimeoutError):
             async with asyncio.timeout(BACK_SECONDS):
                 while not self._others(member) and self.clock.monotonic() - self._lost_at < BACK_SECONDS:
@@ -160,43 +167,43 @@ class OwnLines:
     def _others(self, member: str) -> list[str]:
         return [each for each in self.members if each != member]
 
-    async def _open_through(
+    async def _forward_to(
         self, member: str, port: lane_pb2.LinePort.ValueType, through: Sequence[str]
     ) -> socket.socket:
         if not through:
             raise Unreachable(f"no home that is there could forward to {member}")
-        attempts = [partial(self._open_line, each, member, port) for each in through]
+        attempts = [partial(self._forward_through, each, member, port) for each in through]
         try:
             return await first_to_succeed(attempts, socket.socket.close)
         except CollectiveError as error:
             raise Unreachable(f"no home forwards to {member}: {error.message}") from error
 
-    async def _meet_through(
+    async def _punch_hole_to(
         self, member: str, port: lane_pb2.LinePort.ValueType, through: Sequence[str]
     ) -> socket.socket:
         failure = Unreachable(f"no home that is there could introduce {member}")
         request = lane_pb2.MeetRequest(member=member, port=port)
         for helper in through[:MOST_HELPERS]:
             try:
-                line = self._line(helper)
-                reply = await MEET.ask(line.connection, request, OPEN_LINE_SECONDS)
-                return await _dial_met_home(await _fresh(line.place, reply.token))
+                reverse = self._connection_to(helper)
+                reply = await PUNCH_HOLE.ask(reverse.connection, request, HELPER_SECONDS)
+                return await _punch(await _fresh(reverse.place, reply.token))
             except CollectiveError as error:
                 failure = Unreachable(f"{member} and this home did not meet: {error.message}")
         raise failure
 
-    def _line(self, member: str) -> _Line:
+    def _connection_to(self, member: str) -> _Reverse:
         """Raises: Unreachable, when it was lost since."""
-        if member not in self._lines:
+        if member not in self._connections:
             raise Unreachable(f"the line to {member} was lost")
-        return self._lines[member]
+        return self._connections[member]
 
-    async def _open_line(self, through: str, member: str, port: lane_pb2.LinePort.ValueType) -> socket.socket:
-        line = self._line(through)
-        reply = await OPEN_LINE.ask(
-            line.connection, lane_pb2.OpenLineRequest(member=member, port=port), OPEN_LINE_SECONDS
+    async def _forward_through(self, through: str, member: str, port: lane_pb2.LinePort.ValueType) -> socket.socket:
+        reverse = self._connection_to(through)
+        reply = await FORWARD.ask(
+            reverse.connection, lane_pb2.OpenLineRequest(member=member, port=port), HELPER_SECONDS
         )
-        opened = await _connect(line.place, reply.token)
+        opened = await _connect(reverse.place, reply.token)
         self._forwarder = through
         return opened
 
@@ -204,43 +211,43 @@ class OwnLines:
         """Dial a member, say that this home waits there, and go on saying it."""
         handlers: dict[int, DataHandler] = {
             CALL_BACK.number: CALL_BACK.answered_by(partial(self._call_back, member)),
-            MEET_BACK.number: MEET_BACK.answered_by(partial(self._meet_back, member)),
+            PUNCH_HOLE_BACK.number: PUNCH_HOLE_BACK.answered_by(partial(self._punch_hole_back, member)),
         }
 
-        async def open_at(place: str) -> _Line:
-            return _Line(await self.dial(FederatedAddress("coord", member), place, handlers), place)
+        async def open_at(place: str) -> _Reverse:
+            return _Reverse(await self.dial(FederatedAddress("coord", member), place, handlers), place)
 
-        line: _Line | None = None
+        reverse: _Reverse | None = None
         kept_at = math.inf
         try:
-            line = await first_to_succeed(
+            reverse = await first_to_succeed(
                 [partial(open_at, place) for place in places],
                 lambda late: late.connection.abort(Unreachable("another one was sooner")),
             )
             while True:
-                patience_seconds = DOUBT_SECONDS if line.doubtful.is_set() else CALL_SECONDS
-                await WAIT.ask(line.connection, lane_pb2.WaitRequest(), patience_seconds)
-                line.doubtful.clear()
-                if member not in self._lines:
-                    self._lines[member] = line
+                patience_seconds = DOUBT_SECONDS if reverse.doubtful.is_set() else CALL_SECONDS
+                await WAIT.ask(reverse.connection, lane_pb2.WaitRequest(), patience_seconds)
+                reverse.doubtful.clear()
+                if member not in self._connections:
+                    self._connections[member] = reverse
                     self._pauses.pop(member, None)
                     kept_at = self.clock.monotonic()
                     self.made += 1
                     kept, self._kept = self._kept, asyncio.Event()
                     kept.set()
-                    self.observer.event("debug.line.kept", member=member, place=line.place)
+                    self.observer.event("debug.line.kept", member=member, place=reverse.place)
                 try:
                     async with asyncio.timeout(STAY_SECONDS):
-                        await _either(line.connection.closed, line.doubtful)
+                        await _either(reverse.connection.closed, reverse.doubtful)
                 except TimeoutError:
                     continue
-                if line.connection.is_closed:
+                if reverse.connection.is_closed:
                     return
         except CollectiveError as error:
             self.observer.event("debug.line.none", member=member, reason=error.message)
         finally:
-            if line is not None:
-                line.connection.abort(Unreachable("this home does not wait there any more"))
+            if reverse is not None:
+                reverse.connection.abort(Unreachable("this home does not wait there any more"))
             now = self.clock.monotonic()
             if now > kept_at:
                 self._lost_at = now
@@ -251,34 +258,34 @@ class OwnLines:
         self, member: str, caller: DataCaller, request: lane_pb2.CallBackRequest
     ) -> lane_pb2.CallBackReply:
         """Connect to the home that asks, and join that connection to an own port."""
-        line = self._checked(member, caller, request.port)
-        self._end(member, await _connect(line.place, request.token), request.port)
+        reverse = self._checked(member, caller, request.port)
+        self._end(member, await _connect(reverse.place, request.token), request.port)
         return lane_pb2.CallBackReply()
 
-    async def _meet_back(
+    async def _punch_hole_back(
         self, member: str, caller: DataCaller, request: lane_pb2.MeetBackRequest
     ) -> lane_pb2.MeetBackReply:
         """Connect to the home that asks, receive the address of a third home, dial that, and join it to an own port."""
-        line = self._checked(member, caller, request.port)
-        helper = await _fresh(line.place, request.token)
+        reverse = self._checked(member, caller, request.port)
+        helper = await _fresh(reverse.place, request.token)
 
-        async def meet() -> None:
+        async def punch() -> None:
             with contextlib.suppress(CollectiveError):
-                self._end(member, await _dial_met_home(helper), request.port)
+                self._end(member, await _punch(helper), request.port)
 
-        self._tasks.start(meet())
+        self._tasks.start(punch())
         return lane_pb2.MeetBackReply()
 
-    def _checked(self, member: str, caller: DataCaller, port: lane_pb2.LinePort.ValueType) -> _Line:
-        """The waiting line over which a home asks. Raises: Refused, Full."""
-        line = self._lines.get(member)
-        if line is None or line.connection is not caller.connection:
+    def _checked(self, member: str, caller: DataCaller, port: lane_pb2.LinePort.ValueType) -> _Reverse:
+        """The reverse connection over which a home asks. Raises: Refused, Full."""
+        reverse = self._connections.get(member)
+        if reverse is None or reverse.connection is not caller.connection:
             raise Refused("this home does not wait here")
         if port not in ADOPTED and port not in self.ports:
             raise Refused("a line ends at this home's own ports alone")
-        if self._opened[member] >= LINES_PER_MEMBER or len(self._tasks) >= MOST_TASKS:
+        if self._opened[member] >= CONNECTIONS_PER_MEMBER or len(self._tasks) >= MOST_TASKS:
             raise Full(f"{member} has too many lines to this home", "close some")
-        return line
+        return reverse
 
     def _end(self, member: str, opened: socket.socket, port: lane_pb2.LinePort.ValueType) -> None:
         """Let a connection end at an own port. Raises: Full."""
@@ -321,16 +328,16 @@ async def _fresh(place: str, token: bytes) -> socket.socket:
         raise Unreachable(f"cannot connect to {place}: {error or 'no answer'}") from error
 
 
-async def _dial_met_home(helper: socket.socket) -> socket.socket:
+async def _punch(helper: socket.socket) -> socket.socket:
     """Receive the address at which the other home is seen, and dial it from the same port. Raises: Unreachable."""
     own_port = helper.getsockname()[1]
     try:
         with helper:
-            async with asyncio.timeout(OPEN_LINE_SECONDS):
+            async with asyncio.timeout(HELPER_SECONDS):
                 host, port = await receive_address(helper)
     except (OSError, TimeoutError) as error:
         raise Unreachable("the address at which the other home is seen did not come") from error
-    opened = await dial_at_once(own_port, host, port)
+    opened = await punch_hole(own_port, host, port)
     keep_socket_alive(opened)
     return opened
 

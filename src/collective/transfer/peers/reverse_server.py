@@ -1,4 +1,4 @@
-"""The called side of lines: other homes wait here, are asked to dial back, and are joined to each other.
+"""Accepts reverse connections, and over them helps to reach homes that cannot be dialled.
 
     bob --LANE_WAIT--> alice                        bob cannot be dialled; his connection stays open
     alice --LANE_CALL_BACK(token, port)--> bob      over that connection, whenever alice needs a connection to him
@@ -8,10 +8,11 @@
     alice calls bob back as above, answers with a token
     carol --new connection, token first--> alice    which carries bytes between the two, at the rate its owner set
 
-    carol --LANE_MEET(bob, port)--> alice           the same, but alice only sends each the address of the other;
+    carol --LANE_MEET(bob, port)--> alice           hole punching: alice only sends each the address of the other;
                                                     both dial at once (net/paths/hole_punching)
 
-Only coordinators of members wait and ask, and a line ends at the ports that the waiting home itself names as its own.
+A member *waits* at the home to which it keeps a reverse connection. Only coordinators of members may wait and ask, and
+a connection ends only at a port that the waiting home itself names as its own.
 """
 
 from __future__ import annotations
@@ -27,32 +28,32 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Full, NotFound, Refused, Unreachable
 from collective.core.observe import Observer
 from collective.core.tasks import Tasks
-from collective.net.calls import CALL_BACK, MEET, MEET_BACK, OPEN_LINE, WAIT, DataMethod
+from collective.net.calls import CALL_BACK, FORWARD, PUNCH_HOLE, PUNCH_HOLE_BACK, WAIT, DataMethod
 from collective.net.data.arrivals import Arrival, Arrivals
 from collective.net.data.requests import Asker
 from collective.net.data.responses import DataCaller, DataHandler
+from collective.net.paths.connector import join
 from collective.net.paths.hole_punching import send_address
-from collective.net.paths.lines import join
 from collective.net.tls import keep_socket_alive
 from collective.wire import lane_pb2
 
-CALL_BACK_SECONDS = 5.0  # also for a member that has to dial its line anew first
-LINES_PER_MEMBER = 24  # joined at once for one asker: gRPC, and a few data connections to each of some members
-LINES = 128
+CALL_BACK_SECONDS = 5.0  # also for a member that has to dial its reverse connection anew first
+CONNECTIONS_PER_MEMBER = 24  # joined at once for one asker: gRPC, and a few data connections to each of some members
+CONNECTIONS = 128
 SMALLEST_BURST_BYTES = 256 << 10
 _BackRequest = TypeVar("_BackRequest", lane_pb2.CallBackRequest, lane_pb2.MeetBackRequest)
 
 
 @dataclass(frozen=True)
 class _Waiting:
-    """A connection over which a member waits here. `over` is set when it waits on another one instead."""
+    """A member's reverse connection. `over` is set when the member has replaced it with another one."""
 
     connection: Asker
     over: asyncio.Event = field(default_factory=asyncio.Event)
 
 
 class Pace:
-    """Lets bytes pass at a rate, all lines together. `bytes_per_second` 0: nothing is forwarded."""
+    """Lets bytes pass at a rate, all connections together. `bytes_per_second` 0: nothing is forwarded."""
 
     def __init__(self, bytes_per_second: int, clock: Clock) -> None:
         self.bytes_per_second = bytes_per_second
@@ -71,7 +72,7 @@ class Pace:
 
 
 @dataclass
-class WaitingLines:
+class ReverseServer:
     """`arrivals` are those of this home's data port."""
 
     arrivals: Arrivals
@@ -85,14 +86,14 @@ class WaitingLines:
         """What other members' coordinators ask on the data port."""
         return {
             WAIT.number: WAIT.answered_by(self.wait),
-            OPEN_LINE.number: OPEN_LINE.answered_by(self.open_line),
-            MEET.number: MEET.answered_by(self.meet),
+            FORWARD.number: FORWARD.answered_by(self.forward),
+            PUNCH_HOLE.number: PUNCH_HOLE.answered_by(self.punch_hole),
         }
 
     def has(self, member: str) -> bool:
         """Whether the member waits here."""
-        line = self._waiting.get(member)
-        return line is not None and not line.connection.closed.is_set()
+        waiting = self._waiting.get(member)
+        return waiting is not None and not waiting.connection.closed.is_set()
 
     async def open(self, member: str, port: lane_pb2.LinePort.ValueType) -> socket.socket:
         """A connection to a port of a member that waits here. Raises: Unreachable, and what it refused with."""
@@ -117,10 +118,10 @@ class WaitingLines:
                 raise Unreachable(f"{member} does not answer over its waiting line") from None
             return await arrival.connection()
 
-    async def _was_asked(self, line: _Waiting, method: DataMethod[_BackRequest, Any], request: _BackRequest) -> bool:
-        """Call the member over its line. False when it now waits on another one: its router had forgotten this one."""
-        asking = asyncio.create_task(method.ask(line.connection, request, CALL_BACK_SECONDS))
-        leaving = asyncio.create_task(line.over.wait())
+    async def _was_asked(self, waiting: _Waiting, method: DataMethod[_BackRequest, Any], request: _BackRequest) -> bool:
+        """Call the member over its reverse connection. False when it replaced that: its router had forgotten it."""
+        asking = asyncio.create_task(method.ask(waiting.connection, request, CALL_BACK_SECONDS))
+        leaving = asyncio.create_task(waiting.over.wait())
         try:
             await asyncio.wait({asking, leaving}, return_when=asyncio.FIRST_COMPLETED)
             if asking.done():
@@ -142,7 +143,7 @@ class WaitingLines:
             self.observer.event("debug.line.waiting", member=member)
         return lane_pb2.WaitReply(seen_address=caller.seen_address)
 
-    async def meet(self, caller: DataCaller, request: lane_pb2.MeetRequest) -> lane_pb2.MeetReply:
+    async def punch_hole(self, caller: DataCaller, request: lane_pb2.MeetRequest) -> lane_pb2.MeetReply:
         """Have the caller and a member that waits here dial each other at once. Costs this home some packets."""
         asker = caller.peer.member_domain
         if not self.has(request.member):
@@ -151,7 +152,7 @@ class WaitingLines:
         arrival: Arrival | None = None
         try:
             back = lane_pb2.MeetBackRequest(port=request.port)
-            other = await self._asked_for(request.member, MEET_BACK, back)
+            other = await self._asked_for(request.member, PUNCH_HOLE_BACK, back)
             arrival = self.arrivals.expect(asker)
         finally:
             if arrival is None:
@@ -159,7 +160,7 @@ class WaitingLines:
         self._tasks.start(self._introduce(asker, arrival, other))
         return lane_pb2.MeetReply(token=arrival.token)
 
-    async def open_line(self, caller: DataCaller, request: lane_pb2.OpenLineRequest) -> lane_pb2.OpenLineReply:
+    async def forward(self, caller: DataCaller, request: lane_pb2.OpenLineRequest) -> lane_pb2.OpenLineReply:
         """Join the caller to a member that waits here."""
         asker = caller.peer.member_domain
         if not self.pace.bytes_per_second:
@@ -169,27 +170,27 @@ class WaitingLines:
         self._join_in(asker)
         arrival: Arrival | None = None
         try:
-            line = await self.open(request.member, request.port)
+            other = await self.open(request.member, request.port)
             arrival = self.arrivals.expect(asker)
         finally:
             if arrival is None:
                 self._left(asker)
-        self._tasks.start(self._forward(asker, arrival, line))
+        self._tasks.start(self._relay(asker, arrival, other))
         return lane_pb2.OpenLineReply(token=arrival.token)
 
     async def close(self) -> None:
         """Cut what is joined."""
         await self._tasks.cancel()
 
-    async def _forward(self, asker: str, arrival: Arrival, line: socket.socket) -> None:
-        with line:
+    async def _relay(self, asker: str, arrival: Arrival, other: socket.socket) -> None:
+        with other:
             try:
                 with contextlib.suppress(CollectiveError, OSError):
                     with arrival:
                         opened = await arrival.connection()
                     with opened:
                         keep_socket_alive(opened)
-                        await join(opened, line, self.pace)
+                        await join(opened, other, self.pace)
             finally:
                 self._left(asker)
 
@@ -206,8 +207,8 @@ class WaitingLines:
                 self._left(asker)
 
     def _join_in(self, asker: str) -> None:
-        """Count one more line of the asker's. Raises: Full."""
-        if self._joined[asker] >= LINES_PER_MEMBER or self._joined.total() >= LINES:
+        """Count one more connection of the asker's. Raises: Full."""
+        if self._joined[asker] >= CONNECTIONS_PER_MEMBER or self._joined.total() >= CONNECTIONS:
             raise Full("too many lines are joined at this home", "try again later")
         self._joined[asker] += 1
 

@@ -22,9 +22,9 @@ from collective.net.data.arrivals import EXPECTED_AT_ONCE, Arrivals, greeting
 from collective.net.data.requests import DataReply
 from collective.net.data.responses import DataCaller
 from collective.net.paths.hole_punching import receive_address
-from collective.transfer.peers import waiting_lines
-from collective.transfer.peers.own_lines import OwnLines
-from collective.transfer.peers.waiting_lines import Pace, WaitingLines
+from collective.transfer.peers import reverse_server
+from collective.transfer.peers.reverse_client import ReverseClient
+from collective.transfer.peers.reverse_server import Pace, ReverseServer
 from collective.wire import lane_pb2
 
 ALICE, BOB, CAROL = (f"{name}.media.collective" for name in ("alice", "bob", "carol"))
@@ -69,7 +69,7 @@ class DataPort:
         return opened
 
 
-class BobsLine:
+class BobsConnection:
     """The connection that bob keeps to alice: he dials back when he is asked, and echoes what comes."""
 
     def __init__(self, port: DataPort) -> None:
@@ -100,8 +100,8 @@ async def port() -> AsyncIterator[DataPort]:
 
 
 @pytest.fixture
-async def alice(port: DataPort) -> AsyncIterator[WaitingLines]:
-    made = WaitingLines(port.arrivals, Pace(10_000_000, ManualClock()), SILENT)
+async def alice(port: DataPort) -> AsyncIterator[ReverseServer]:
+    made = ReverseServer(port.arrivals, Pace(10_000_000, ManualClock()), SILENT)
     yield made
     await made.close()
 
@@ -111,9 +111,9 @@ async def received(connection: socket.socket, size: int) -> bytes:
         return await asyncio.get_running_loop().sock_recv(connection, size)
 
 
-async def test_a_waiting_home_is_called_back(port: DataPort, alice: WaitingLines) -> None:
+async def test_a_waiting_home_is_called_back(port: DataPort, alice: ReverseServer) -> None:
     """The connection that it opens is handed over as it is; it learns from where it is seen."""
-    line = BobsLine(port)
+    line = BobsConnection(port)
     reply = await alice.wait(caller(f"coord@{BOB}", line), lane_pb2.WaitRequest())
     assert reply.seen_address == "203.0.113.9:4711"
     with await alice.open(BOB, lane_pb2.LINE_DATA) as opened, line.opened[0] as his:
@@ -125,15 +125,15 @@ async def test_a_waiting_home_is_called_back(port: DataPort, alice: WaitingLines
         await alice.open(BOB, lane_pb2.LINE_DATA)
 
 
-async def test_a_home_is_asked_again_when_its_router_forgot_the_line(port: DataPort, alice: WaitingLines) -> None:
+async def test_a_home_is_asked_again_when_its_router_forgot_the_line(port: DataPort, alice: ReverseServer) -> None:
     """The call over his old connection is lost without an error; soon after he waits on another one."""
 
-    class Forgotten(BobsLine):
+    class Forgotten(BobsConnection):
         async def call(self, method: int, head: bytes, *body: bytes, **settings: object) -> Any:
             self.asked += 1
             await asyncio.Event().wait()
 
-    old, new = Forgotten(port), BobsLine(port)
+    old, new = Forgotten(port), BobsConnection(port)
     await alice.wait(caller(f"coord@{BOB}", old), lane_pb2.WaitRequest())
     opening = asyncio.create_task(alice.open(BOB, lane_pb2.LINE_DATA))
     while not old.asked:
@@ -144,12 +144,12 @@ async def test_a_home_is_asked_again_when_its_router_forgot_the_line(port: DataP
     assert new.asked == 1
 
 
-async def test_two_homes_are_joined(port: DataPort, alice: WaitingLines) -> None:
+async def test_two_homes_are_joined(port: DataPort, alice: ReverseServer) -> None:
     """carol asks, bob is called back, and what either says reaches the other; the end does too."""
-    line = BobsLine(port)
+    line = BobsConnection(port)
     await alice.wait(caller(f"coord@{BOB}", line), lane_pb2.WaitRequest())
     asked = lane_pb2.OpenLineRequest(member=BOB, port=lane_pb2.LINE_DATA)
-    reply = await alice.open_line(caller(f"coord@{CAROL}"), asked)
+    reply = await alice.forward(caller(f"coord@{CAROL}"), asked)
     loop = asyncio.get_running_loop()
     with await port.connect(greeting(reply.token)) as hers:
         await loop.sock_sendall(hers, HELLO)
@@ -161,31 +161,31 @@ async def test_two_homes_are_joined(port: DataPort, alice: WaitingLines) -> None
     assert alice.pace.passed_bytes == len(HELLO) + len(b"welcome")
 
 
-async def test_who_may_not_ask(port: DataPort, alice: WaitingLines) -> None:
+async def test_who_may_not_ask(port: DataPort, alice: ReverseServer) -> None:
     """Whoever asks for a member that is not there, and anybody where nothing is forwarded."""
     asked = lane_pb2.OpenLineRequest(member=BOB, port=lane_pb2.LINE_DATA)
     with pytest.raises(NotFound):
-        await alice.open_line(caller(f"coord@{CAROL}"), asked)
-    line = BobsLine(port)
+        await alice.forward(caller(f"coord@{CAROL}"), asked)
+    line = BobsConnection(port)
     await alice.wait(caller(f"coord@{BOB}", line), lane_pb2.WaitRequest())
     alice.pace = Pace(0, ManualClock())
     with pytest.raises(Refused, match="forwards nothing"):
-        await alice.open_line(caller(f"coord@{CAROL}"), asked)
+        await alice.forward(caller(f"coord@{CAROL}"), asked)
     assert not line.asked
 
 
 async def test_one_member_cannot_take_all_lines(
-    port: DataPort, alice: WaitingLines, monkeypatch: pytest.MonkeyPatch
+    port: DataPort, alice: ReverseServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """carol asks again and again and never comes: she reaches her limit, dave does not notice."""
-    monkeypatch.setattr(waiting_lines, "LINES_PER_MEMBER", 3)
-    await alice.wait(caller(f"coord@{BOB}", BobsLine(port)), lane_pb2.WaitRequest())
+    monkeypatch.setattr(reverse_server, "CONNECTIONS_PER_MEMBER", 3)
+    await alice.wait(caller(f"coord@{BOB}", BobsConnection(port)), lane_pb2.WaitRequest())
     asked = lane_pb2.OpenLineRequest(member=BOB, port=lane_pb2.LINE_DATA)
     for _ in range(3):
-        await alice.open_line(caller(f"coord@{CAROL}"), asked)
+        await alice.forward(caller(f"coord@{CAROL}"), asked)
     with pytest.raises(Full):
-        await alice.open_line(caller(f"coord@{CAROL}"), asked)
-    await alice.open_line(caller("coord@dave.media.collective"), asked)
+        await alice.forward(caller(f"coord@{CAROL}"), asked)
+    await alice.forward(caller("coord@dave.media.collective"), asked)
 
 
 async def test_a_token_counts_once_and_for_a_moment(port: DataPort, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -226,7 +226,7 @@ async def test_forwarding_keeps_to_its_rate(monkeypatch: pytest.MonkeyPatch) -> 
     async def sleep(seconds: float) -> None:
         clock.advance(seconds)
 
-    monkeypatch.setattr(waiting_lines.asyncio, "sleep", sleep)
+    monkeypatch.setattr(reverse_server.asyncio, "sleep", sleep)
     pace = Pace(1_000_000, clock)
     for _ in range(100):
         await pace(100_000)
@@ -239,14 +239,14 @@ async def test_a_home_opens_only_its_own_ports() -> None:
     def adopt(opened: socket.socket, whose: str) -> None:
         raise AssertionError
 
-    bob = OwnLines(cast(Any, None), dict, {lane_pb2.LINE_CALLS: "127.0.0.1:8001"}, adopt, ManualClock(), SILENT)
+    bob = ReverseClient(cast(Any, None), dict, {lane_pb2.LINE_CALLS: "127.0.0.1:8001"}, adopt, ManualClock(), SILENT)
     asked = lane_pb2.CallBackRequest(token=bytes(16), port=lane_pb2.LINE_CALLS)
     with pytest.raises(Refused, match="does not wait"):
         await bob._call_back(ALICE, caller(f"coord@{ALICE}"), asked)
     with pytest.raises(Refused, match="does not wait"):
-        await bob._meet_back(ALICE, caller(f"coord@{ALICE}"), lane_pb2.MeetBackRequest(port=lane_pb2.LINE_CALLS))
+        await bob._punch_hole_back(ALICE, caller(f"coord@{ALICE}"), lane_pb2.MeetBackRequest(port=lane_pb2.LINE_CALLS))
     connection = cast(Any, object())
-    bob._lines[ALICE] = cast(Any, type("Line", (), {"connection": connection, "place": "127.0.0.1:1"})())
+    bob._connections[ALICE] = cast(Any, type("Line", (), {"connection": connection, "place": "127.0.0.1:1"})())
     asked = lane_pb2.CallBackRequest(token=bytes(16), port=lane_pb2.LINE_NODE)
     with pytest.raises(Refused, match="own ports"):
         await bob._call_back(ALICE, caller(f"coord@{ALICE}", connection), asked)
@@ -254,7 +254,7 @@ async def test_a_home_opens_only_its_own_ports() -> None:
 
 async def test_a_home_notices_that_nobody_takes_what_it_sends() -> None:
     """Its router may have forgotten the connection, so it checks its waiting lines at once."""
-    bob = OwnLines(cast(Any, None), dict, {}, lambda opened, member: None, ManualClock(), SILENT)
+    bob = ReverseClient(cast(Any, None), dict, {}, lambda opened, member: None, ManualClock(), SILENT)
     with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as opened:
         bob._end(ALICE, opened, lane_pb2.LINE_DATA)
         assert not bob._is_stalled()

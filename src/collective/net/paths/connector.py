@@ -1,10 +1,11 @@
-"""Connections over paths that are more than an address to dial.
+"""Opens a TCP connection over any path, direct or indirect.
 
-A place is HOST:PORT, which is dialled, or KIND/WORDS (`waiting/coord@bob.media.collective`): an opener that was added
-for that kind yields the connection. TLS runs end to end over whatever comes back, so an opener proves nothing.
+A direct place is HOST:PORT, which is dialled. An indirect place is KIND/WORDS (`waiting/data`): the opener that was
+added for that kind gets the connection with the help of another home. TLS runs end to end over whatever comes back, so
+an opener proves nothing.
 
-gRPC takes no ready connection. For a place that is no HOST:PORT it dials a port on this machine's loopback, where each
-connection is joined to a line of its own.
+gRPC takes no ready connection. For an indirect place it dials a local proxy: a port on this machine's loopback, which
+opens an indirect connection for each one that it accepts.
 """
 
 from __future__ import annotations
@@ -24,22 +25,22 @@ from collective.net.racing import open_socket
 Opener = Callable[[FederatedAddress, str], Awaitable[socket.socket]]
 """(component, place) -> a connected, non-blocking socket. Raises: Unreachable, Refused, OSError."""
 
-LOCAL_LINE = "line"
-"""The kind of a port on this machine at which its coordinator opens a new line for each connection."""
+LOCAL_PROXY = "line"
+"""The kind of the local proxies through which mounts and commands use their coordinator's indirect paths."""
 
 JOINED_BYTES = 256 * KIB  # read at once, each way
 OPEN_SECONDS = 10.0  # as gRPC waits for a connection
 BACKLOG = 16
 
 
-def kind_of_line(place: str) -> str:
-    """The kind of a place that an opener makes the line to, "" for HOST:PORT."""
+def indirect_kind(place: str) -> str:
+    """The kind of an indirect place, "" for HOST:PORT."""
     kind, slash, _ = place.partition("/")
     return kind if slash else ""
 
 
-class Lines:
-    """The openers of one process and the local ports that gRPC dials. Belongs to one event loop."""
+class Connector:
+    """The openers of one process and its local proxies. Belongs to one event loop."""
 
     def __init__(self) -> None:
         self._openers: dict[str, Opener] = {}
@@ -52,7 +53,7 @@ class Lines:
 
     async def open(self, peer: FederatedAddress, place: str) -> socket.socket:
         """A connection to the component. Raises: OSError, Unreachable, Refused."""
-        kind = kind_of_line(place)
+        kind = indirect_kind(place)
         if not kind:
             return await open_socket(*parse_host_port(place))
         opener = self._openers.get(kind)
@@ -62,7 +63,7 @@ class Lines:
 
     def target(self, peer: FederatedAddress, place: str) -> str:
         """The address that gRPC dials to reach the component over this path."""
-        if not kind_of_line(place):
+        if not indirect_kind(place):
             return place
         key = (str(peer), place)
         if key not in self._ports:
@@ -85,13 +86,13 @@ class Lines:
             self._tasks.start(self._join(arrived, peer, place))
 
     async def _join(self, arrived: socket.socket, peer: FederatedAddress, place: str) -> None:
-        """Carry bytes both ways until either side ends; who dialled is cut off when there is no line."""
+        """Carry bytes both ways until either side ends; the caller is cut off when the path fails."""
         with arrived, contextlib.suppress(CollectiveError, OSError, TimeoutError):
             arrived.setblocking(False)
             async with asyncio.timeout(OPEN_SECONDS):
-                line = await self.open(peer, place)
-            with line:
-                await join(arrived, line)
+                opened = await self.open(peer, place)
+            with opened:
+                await join(arrived, opened)
 
 
 async def join(one: socket.socket, other: socket.socket, pace: Callable[[int], Awaitable[None]] | None = None) -> None:
