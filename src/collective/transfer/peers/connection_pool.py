@@ -17,7 +17,7 @@ from functools import partial
 from collective.core.address import FederatedAddress, parse_address
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Unreachable
-from collective.core.tasks import Tasks
+from collective.core.tasks import Tasks, end_all
 from collective.net.data.connection import DataConnection
 from collective.net.paths.table import Paths, Ways
 from collective.net.racing import first_to_succeed
@@ -63,7 +63,7 @@ class ConnectionPool:
         self._gates: dict[Key, asyncio.Lock] = {}
         self._failed: dict[tuple[str, str], tuple[float, CollectiveError]] = {}  # (node, place) -> until, why
         self._known_ways: dict[str, Ways] = {}  # reading an address takes longer than all else that a read needs here
-        self._improving: dict[str, asyncio.Task[None]] = {}  # by node
+        self._improving: dict[str, asyncio.Task[None]] = {}  # by node: dials a better path
         self._opening: dict[Key, asyncio.Task[DataConnection | None]] = {}  # in the background
         self._tasks = Tasks()  # that close data connections
 
@@ -131,10 +131,7 @@ class ConnectionPool:
         return len(due) > 1 or any(map(self._ways(node.address).is_indirect, due))
 
     async def close(self) -> None:
-        tasks = [*self._improving.values(), *self._opening.values()]
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await end_all([*self._improving.values(), *self._opening.values()])
         await self._tasks.cancel()
         await asyncio.gather(
             *(pooled.connection.close() for pooled in (*self._current.values(), *self._spares.values()))
@@ -151,11 +148,9 @@ class ConnectionPool:
         places = [place for place in ordered if place != but or ways.is_indirect(place)]
         reasons = {place: self.rests(node.address, place) for place in places}
         due = [place for place in places if reasons[place] is None]
-        for reason in () if due else reasons.values():
-            if reason is not None:
-                raise reason
         if not due:
-            raise Unreachable(f"{address} reported no{' other' if but else ''} address for data connections")
+            nowhere = Unreachable(f"{address} reported no{' other' if but else ''} address for data connections")
+            raise next(filter(None, reasons.values()), nowhere)
 
         def let_go(pooled: _Pooled) -> None:
             pooled.connection.abort(Unreachable(f"{address} answered elsewhere sooner"))
@@ -222,57 +217,48 @@ class ConnectionPool:
             self._retire(spare)
         if node in self._improving:
             return
-        used = ways.in_use
-        if used and used != pooled.place:
-            self._improving[node] = asyncio.create_task(self._move(key, pooled, used))
+        if ways.in_use not in ("", pooled.place):
+            improving = self._move(key, pooled, ways.in_use)
         elif (due := ways.due()) is not None:
-            self._improving[node] = asyncio.create_task(self._try(key, due))
+            improving = self._try(key, due)
         elif pooled.renew_at <= self._clock.monotonic():
-            self._improving[node] = asyncio.create_task(self._renew(key, pooled))
-
-    async def _renew(self, key: Key, pooled: _Pooled) -> None:
-        """Have the coordinator open the proxied connection anew, in the best way that works by now."""
-        pooled.renew_seconds *= 2
-        pooled.renew_at = self._clock.monotonic() + pooled.renew_seconds
-        try:
-            renewed = await self._dial_noting(self._ways(key[0]).peer, pooled.place)
-        except CollectiveError:
-            return  # the present connection stays in use
-        finally:
-            del self._improving[key[0]]
-        renewed.renew_at, renewed.renew_seconds = pooled.renew_at, pooled.renew_seconds
-        if self._current.get(key) is pooled:
-            self._replace(key, renewed)
+            pooled.renew_seconds *= 2
+            pooled.renew_at = self._clock.monotonic() + pooled.renew_seconds
+            improving = self._move(key, pooled, pooled.place)
         else:
-            self._retire(renewed, at_once=True)
+            return
+        self._improving[node] = asyncio.create_task(improving)
+        self._improving[node].add_done_callback(lambda _: self._improving.pop(node))
 
     async def _try(self, key: Key, place: str) -> None:
+        """Dial an earlier path, and use the connection if the path has answered often enough."""
         ways = self._ways(key[0])
         try:
             pooled = await self._dial_noting(ways.peer, place)
         except CollectiveError:
             ways.tried(place, None)
+            return
+        if ways.tried(place, pooled.connection.round_trip_seconds or pooled.connect_seconds):
+            self._replace(key, pooled)
         else:
-            if ways.tried(place, pooled.connection.round_trip_seconds or pooled.connect_seconds):
-                self._replace(key, pooled)
-            else:
-                self._retire(pooled, at_once=True)
-        finally:
-            del self._improving[key[0]]
+            self._retire(pooled, at_once=True)
 
-    async def _move(self, key: Key, pooled: _Pooled, place: str) -> None:
+    async def _move(self, key: Key, old: _Pooled, place: str) -> None:
+        """Replace a connection with one at that place; when that fails the old one stays in use. At the same place it
+        is a renewal: the coordinator behind the local proxy takes the best path that works by now."""
         ways = self._ways(key[0])
         try:
-            moved = await self._dial_noting(ways.peer, place)
+            new = await self._dial_noting(ways.peer, place)
         except CollectiveError:
-            ways.failed(place)
+            if place != old.place:
+                ways.failed(place)
+            return
+        if place == old.place:
+            new.renew_at, new.renew_seconds = old.renew_at, old.renew_seconds
+        if self._current.get(key) is old:
+            self._replace(key, new)
         else:
-            if self._current.get(key) is pooled:
-                self._replace(key, moved)
-            else:
-                self._retire(moved, at_once=True)
-        finally:
-            del self._improving[key[0]]
+            self._retire(new, at_once=True)
 
     def _replace(self, key: Key, pooled: _Pooled) -> None:
         if key in self._current:

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Mapping, Sequence
+from collections.abc import Coroutine, Mapping, Sequence
 from functools import partial
-from typing import Protocol
+from typing import Any, Protocol
 
 from collective.core.address import FederatedAddress
 from collective.core.errors import Unreachable
@@ -21,7 +21,7 @@ class Dial(Protocol):
 
     def __call__(
         self, address: FederatedAddress, place: str, handlers: Mapping[int, DataHandler] | None = None
-    ) -> Awaitable[DataConnection]: ...
+    ) -> Coroutine[Any, Any, DataConnection]: ...
 
 
 async def dial_first(dial: Dial, address: FederatedAddress, places: Sequence[str]) -> DataConnection:
@@ -29,10 +29,7 @@ async def dial_first(dial: Dial, address: FederatedAddress, places: Sequence[str
     if not places:
         raise Unreachable(f"{address} reported no address for data connections")
 
-    async def open_connection(place: str) -> DataConnection:
-        return await dial(address, place)
-
     def let_go(connection: DataConnection) -> None:
         connection.abort(Unreachable(f"{address} answered elsewhere sooner"))
 
-    return await first_to_succeed([partial(open_connection, place) for place in places], let_go)
+    return await first_to_succeed([partial(dial, address, place) for place in places], let_go)

@@ -26,6 +26,10 @@ def ordered(endpoints: Iterable[feed_pb2.Endpoint]) -> list[feed_pb2.Endpoint]:
     return sorted(endpoints, key=lambda endpoint: (_TYPE_ORDER.get(endpoint.type, 3), -endpoint.preference))
 
 
+def _lists(endpoints: Iterable[feed_pb2.Endpoint], endpoint: feed_pb2.Endpoint) -> bool:
+    return any(listed.grpc == endpoint.grpc for listed in endpoints)
+
+
 class PeerDirectory:
     """Endpoints by member domain. Members that do not answer keep their endpoints: they are dialled again and again."""
 
@@ -56,11 +60,10 @@ class PeerDirectory:
         if fresh and self._published.get(domain) != fresh:
             self._published[domain] = fresh
             answered = self._answered.get(domain)
-            if answered is not None and all(published.grpc != answered.grpc for published in self._named(domain)):
+            unpublished = self._unpublished.get(domain)
+            if answered is not None and not _lists(self._named(domain), answered):
                 self._unpublished[domain] = answered  # what it can tell is not all, where a router stands before it
-            elif domain in self._unpublished and any(
-                published.grpc == self._unpublished[domain].grpc for published in fresh
-            ):
+            elif unpublished is not None and _lists(fresh, unpublished):
                 del self._unpublished[domain]
             self.keep()
 
@@ -78,7 +81,7 @@ class PeerDirectory:
         known = self._unpublished.get(domain)
         if known is not None and known.grpc == endpoint.grpc:
             return
-        if all(published.grpc != endpoint.grpc for published in self._named(domain)):
+        if not _lists(self._named(domain), endpoint):
             self._unpublished[domain] = endpoint
         elif known is not None:
             del self._unpublished[domain]
@@ -101,12 +104,11 @@ class PeerDirectory:
         met = [self._unpublished[domain]] if domain in self._unpublished else []
         if domain == self._catalog.own_domain:
             met += self._own()
+        is_other = domain != self._catalog.own_domain
+        indirect = self.traversal.endpoints() if self.traversal is not None and is_other else []
         unique: dict[str, feed_pb2.Endpoint] = {}
-        for endpoint in [*met, *ordered(self._named(domain))]:
+        for endpoint in [*met, *ordered(self._named(domain)), *indirect]:
             unique.setdefault(endpoint.grpc, endpoint)
-        if self.traversal is not None and domain != self._catalog.own_domain:
-            for endpoint in self.traversal.endpoints():
-                unique.setdefault(endpoint.grpc, endpoint)
         return list(unique.values())
 
     def kinds(self, domain: str) -> dict[str, tuple[str, int]]:
@@ -126,14 +128,8 @@ class PeerDirectory:
     def domains(self, own_domain: str) -> list[str]:
         """Every other member that is not removed and that we know where to dial, or received the address of."""
         known = {member.domain: member.removed for member in self._catalog.members()}
-        names = (
-            {domain for domain, removed in known.items() if not removed} | set(self._published) | set(self._unpublished)
-        )
-        return sorted(
-            domain
-            for domain in names
-            if domain != own_domain and not known.get(domain, False) and self.endpoints(domain)
-        )
+        names = {*known, *self._published, *self._unpublished} - {own_domain}
+        return sorted(domain for domain in names if not known.get(domain, False) and self.endpoints(domain))
 
     def _named(self, domain: str) -> list[feed_pb2.Endpoint]:
         """What other members reported of it, the freshest first.

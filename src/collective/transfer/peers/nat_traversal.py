@@ -59,8 +59,8 @@ class NatTraversal:
     _rests_with: int = 0  # `client.made` when they failed
 
     def __post_init__(self) -> None:
-        self.connector.add("waiting", self._call_back)
-        self.connector.add("both-dial", self._hole_punched)
+        self.connector.add("waiting", lambda peer, place: self.server.open(peer.domain, _port(place)))
+        self.connector.add("both-dial", partial(self._unless_resting, self.client.punch_hole_to))
         self.connector.add("forwarded", self._forwarded)
         self.connector.add(LOCAL_PROXY, self._best)
 
@@ -83,14 +83,8 @@ class NatTraversal:
         attempts = [partial(self.connector.open, peer, f"{kind}/{port}") for kind in KINDS]
         return await first_to_succeed(attempts, socket.socket.close)
 
-    async def _call_back(self, peer: FederatedAddress, place: str) -> socket.socket:
-        return await self.server.open(peer.domain, _port(place))
-
-    async def _hole_punched(self, peer: FederatedAddress, place: str) -> socket.socket:
-        return await self._unless_resting(place, peer.domain, self.client.punch_hole_to)
-
     async def _forwarded(self, peer: FederatedAddress, place: str) -> socket.socket:
-        opened = await self._unless_resting(place, peer.domain, self.client.forward_to)
+        opened = await self._unless_resting(self.client.forward_to, peer, place)
         try:
             punching = peer.domain, f"both-dial/{place.partition('/')[2]}"
             if self._rest(punching)[0].until <= self.clock.monotonic():
@@ -101,14 +95,14 @@ class NatTraversal:
             raise
         return opened
 
-    async def _unless_resting(self, place: str, member: str, ask: Ask) -> socket.socket:
+    async def _unless_resting(self, ask: Ask, peer: FederatedAddress, place: str) -> socket.socket:
         """Ask other homes for a connection, unless they failed to open one a moment ago."""
-        key = member, place
+        key = peer.domain, place
         pause, reason = self._rest(key)
         if self.clock.monotonic() < pause.until:
             raise Unreachable(reason)
         try:
-            opened = await ask(member, _port(place))
+            opened = await ask(peer.domain, _port(place))
         except CollectiveError as error:
             self._failed(key, error.message)
             raise

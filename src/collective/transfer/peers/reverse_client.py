@@ -16,6 +16,7 @@ from collections import Counter, defaultdict
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from typing import TypeAlias
 from weakref import WeakKeyDictionary
 
 from collective.core.address import FederatedAddress
@@ -50,7 +51,8 @@ MOST_HELPERS = 3  # asked one after the other
 MOST_TASKS = 512
 CONNECTIONS_PER_MEMBER = 32  # that one member has had opened to this home
 ADOPTED = frozenset({lane_pb2.LINE_CALLS, lane_pb2.LINE_DATA})
-MOST_REVERSE_CONNECTIONS = 16  # kept; beyond so many members the others are reached through these
+MOST_SERVERS = 16  # to which reverse connections are kept; further members are reached through these
+Port: TypeAlias = lane_pb2.LinePort.ValueType
 
 
 @dataclass(frozen=True)
@@ -112,12 +114,7 @@ class ReverseClient:
                 now = self.clock.monotonic()
                 for member, places in self.places().items():
                     is_due = now >= self._pauses[member].until
-                    if (
-                        places
-                        and member not in self._connections
-                        and is_due
-                        and len(self._connections) < MOST_REVERSE_CONNECTIONS
-                    ):
+                    if places and is_due and member not in self._connections and len(self._connections) < MOST_SERVERS:
                         self._pauses[member].begin(now + CALL_SECONDS)
                         self._tasks.start(self._wait_at(member, places))
                 self._look.clear()
@@ -137,13 +134,43 @@ class ReverseClient:
             self._ends[opened] = report.taken_bytes
         return stalled
 
-    async def forward_to(self, member: str, port: lane_pb2.LinePort.ValueType) -> socket.socket:
+    async def forward_to(self, member: str, port: Port) -> socket.socket:
         """A connection that is forwarded by a home where both this one and the member wait. Raises: Unreachable."""
-        return await self._with_help(member, partial(self._forward_to, member, port))
+        request = lane_pb2.OpenLineRequest(member=member, port=port)
 
-    async def punch_hole_to(self, member: str, port: lane_pb2.LinePort.ValueType) -> socket.socket:
+        async def ask_one(helper: str) -> socket.socket:
+            reverse = self._connection_to(helper)
+            reply = await FORWARD.ask(reverse.connection, request, HELPER_SECONDS)
+            opened = await _connect(reverse.place, reply.token)
+            self._forwarder = helper
+            return opened
+
+        async def ask(helpers: Sequence[str]) -> socket.socket:
+            if not helpers:
+                raise Unreachable(f"no home that is there could forward to {member}")
+            try:
+                return await first_to_succeed([partial(ask_one, helper) for helper in helpers], socket.socket.close)
+            except CollectiveError as error:
+                raise Unreachable(f"no home forwards to {member}: {error.message}") from error
+
+        return await self._with_help(member, ask)
+
+    async def punch_hole_to(self, member: str, port: Port) -> socket.socket:
         """A direct connection by hole punching, with the help of a home where both wait. Raises: Unreachable."""
-        return await self._with_help(member, partial(self._punch_hole_to, member, port))
+        request = lane_pb2.MeetRequest(member=member, port=port)
+
+        async def ask(helpers: Sequence[str]) -> socket.socket:
+            failure = Unreachable(f"no home that is there could introduce {member}")
+            for helper in helpers[:MOST_HELPERS]:
+                try:
+                    reverse = self._connection_to(helper)
+                    reply = await PUNCH_HOLE.ask(reverse.connection, request, HELPER_SECONDS)
+                    return await _punch(await _connect(reverse.place, reply.token, to_punch=True))
+                except CollectiveError as error:
+                    failure = Unreachable(f"{member} and this home did not meet: {error.message}")
+            raise failure
+
+        return await self._with_help(member, ask)
 
     async def _with_help(self, member: str, ask: Callable[[Sequence[str]], Awaitable[socket.socket]]) -> socket.socket:
         """Call `ask` with the homes that may help, and once more when all connections to them were lost meanwhile."""
@@ -167,45 +194,11 @@ class ReverseClient:
     def _others(self, member: str) -> list[str]:
         return [each for each in self.members if each != member]
 
-    async def _forward_to(
-        self, member: str, port: lane_pb2.LinePort.ValueType, through: Sequence[str]
-    ) -> socket.socket:
-        if not through:
-            raise Unreachable(f"no home that is there could forward to {member}")
-        attempts = [partial(self._forward_through, each, member, port) for each in through]
-        try:
-            return await first_to_succeed(attempts, socket.socket.close)
-        except CollectiveError as error:
-            raise Unreachable(f"no home forwards to {member}: {error.message}") from error
-
-    async def _punch_hole_to(
-        self, member: str, port: lane_pb2.LinePort.ValueType, through: Sequence[str]
-    ) -> socket.socket:
-        failure = Unreachable(f"no home that is there could introduce {member}")
-        request = lane_pb2.MeetRequest(member=member, port=port)
-        for helper in through[:MOST_HELPERS]:
-            try:
-                reverse = self._connection_to(helper)
-                reply = await PUNCH_HOLE.ask(reverse.connection, request, HELPER_SECONDS)
-                return await _punch(await _fresh(reverse.place, reply.token))
-            except CollectiveError as error:
-                failure = Unreachable(f"{member} and this home did not meet: {error.message}")
-        raise failure
-
     def _connection_to(self, member: str) -> _Reverse:
         """Raises: Unreachable, when it was lost since."""
         if member not in self._connections:
             raise Unreachable(f"the line to {member} was lost")
         return self._connections[member]
-
-    async def _forward_through(self, through: str, member: str, port: lane_pb2.LinePort.ValueType) -> socket.socket:
-        reverse = self._connection_to(through)
-        reply = await FORWARD.ask(
-            reverse.connection, lane_pb2.OpenLineRequest(member=member, port=port), HELPER_SECONDS
-        )
-        opened = await _connect(reverse.place, reply.token)
-        self._forwarder = through
-        return opened
 
     async def _wait_at(self, member: str, places: Sequence[str]) -> None:
         """Dial a member, say that this home waits there, and go on saying it."""
@@ -236,11 +229,7 @@ class ReverseClient:
                     kept, self._kept = self._kept, asyncio.Event()
                     kept.set()
                     self.observer.event("debug.line.kept", member=member, place=reverse.place)
-                try:
-                    async with asyncio.timeout(STAY_SECONDS):
-                        await _either(reverse.connection.closed, reverse.doubtful)
-                except TimeoutError:
-                    continue
+                await _either(reverse.connection.closed, reverse.doubtful, STAY_SECONDS)
                 if reverse.connection.is_closed:
                     return
         except CollectiveError as error:
@@ -267,7 +256,7 @@ class ReverseClient:
     ) -> lane_pb2.MeetBackReply:
         """Connect to the home that asks, receive the address of a third home, dial that, and join it to an own port."""
         reverse = self._checked(member, caller, request.port)
-        helper = await _fresh(reverse.place, request.token)
+        helper = await _connect(reverse.place, request.token, to_punch=True)
 
         async def punch() -> None:
             with contextlib.suppress(CollectiveError):
@@ -276,7 +265,7 @@ class ReverseClient:
         self._tasks.start(punch())
         return lane_pb2.MeetBackReply()
 
-    def _checked(self, member: str, caller: DataCaller, port: lane_pb2.LinePort.ValueType) -> _Reverse:
+    def _checked(self, member: str, caller: DataCaller, port: Port) -> _Reverse:
         """The reverse connection over which a home asks. Raises: Refused, Full."""
         reverse = self._connections.get(member)
         if reverse is None or reverse.connection is not caller.connection:
@@ -287,7 +276,7 @@ class ReverseClient:
             raise Full(f"{member} has too many lines to this home", "close some")
         return reverse
 
-    def _end(self, member: str, opened: socket.socket, port: lane_pb2.LinePort.ValueType) -> None:
+    def _end(self, member: str, opened: socket.socket, port: Port) -> None:
         """Let a connection end at an own port. Raises: Full."""
         self._ends[opened] = -1
         self._look.set()
@@ -307,25 +296,14 @@ class ReverseClient:
             self._opened[member] -= 1
 
 
-async def _either(one: asyncio.Event, other: asyncio.Event) -> None:
-    """Wait until one of two is set."""
+async def _either(one: asyncio.Event, other: asyncio.Event, timeout_seconds: float) -> None:
+    """Wait until one of two is set, or the time is over."""
     waiting = [asyncio.create_task(event.wait()) for event in (one, other)]
     try:
-        await asyncio.wait(waiting, return_when=asyncio.FIRST_COMPLETED)
+        await asyncio.wait(waiting, timeout=timeout_seconds, return_when=asyncio.FIRST_COMPLETED)
     finally:
         for task in waiting:
             task.cancel()
-
-
-async def _fresh(place: str, token: bytes) -> socket.socket:
-    """As `_connect`, from a port of its own from which the other home can be dialled too."""
-    try:
-        async with asyncio.timeout(CALL_SECONDS):
-            opened = await open_from_own_port(*parse_host_port(place))
-            await asyncio.get_running_loop().sock_sendall(opened, greeting(token))
-            return opened
-    except (OSError, TimeoutError) as error:
-        raise Unreachable(f"cannot connect to {place}: {error or 'no answer'}") from error
 
 
 async def _punch(helper: socket.socket) -> socket.socket:
@@ -342,12 +320,13 @@ async def _punch(helper: socket.socket) -> socket.socket:
     return opened
 
 
-async def _connect(place: str, token: bytes) -> socket.socket:
-    """A fresh connection to a data port, with the token that it was asked for with. Raises: Unreachable."""
+async def _connect(place: str, token: bytes, *, to_punch: bool = False) -> socket.socket:
+    """A new connection to a data port, which begins with the token that it was asked for with. `to_punch`: from a port
+    from which a third home can be dialled afterwards. Raises: Unreachable."""
     opened: socket.socket | None = None
     try:
         async with asyncio.timeout(CALL_SECONDS):
-            opened = await open_socket(*parse_host_port(place))
+            opened = await (open_from_own_port if to_punch else open_socket)(*parse_host_port(place))
             keep_socket_alive(opened)
             await asyncio.get_running_loop().sock_sendall(opened, greeting(token))
     except (OSError, TimeoutError, Misconfigured) as error:

@@ -21,13 +21,15 @@ import asyncio
 import contextlib
 import socket
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, TypeVar
 
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Full, NotFound, Refused, Unreachable
 from collective.core.observe import Observer
-from collective.core.tasks import Tasks
+from collective.core.tasks import Tasks, end_all
 from collective.net.calls import CALL_BACK, FORWARD, PUNCH_HOLE, PUNCH_HOLE_BACK, WAIT, DataMethod
 from collective.net.data.arrivals import Arrival, Arrivals
 from collective.net.data.requests import Asker
@@ -42,6 +44,7 @@ CONNECTIONS_PER_MEMBER = 24  # joined at once for one asker: gRPC, and a few dat
 CONNECTIONS = 128
 SMALLEST_BURST_BYTES = 256 << 10
 _BackRequest = TypeVar("_BackRequest", lane_pb2.CallBackRequest, lane_pb2.MeetBackRequest)
+_Serve = Callable[[socket.socket, socket.socket], Awaitable[None]]  # the asker's connection, and the member's
 
 
 @dataclass(frozen=True)
@@ -97,9 +100,7 @@ class ReverseServer:
 
     async def open(self, member: str, port: lane_pb2.LinePort.ValueType) -> socket.socket:
         """A connection to a port of a member that waits here. Raises: Unreachable, and what it refused with."""
-        opened = await self._asked_for(member, CALL_BACK, lane_pb2.CallBackRequest(port=port))
-        keep_socket_alive(opened)
-        return opened
+        return await self._asked_for(member, CALL_BACK, lane_pb2.CallBackRequest(port=port))
 
     async def _asked_for(
         self, member: str, method: DataMethod[_BackRequest, Any], request: _BackRequest
@@ -116,7 +117,9 @@ class ReverseServer:
                         pass
             except TimeoutError:
                 raise Unreachable(f"{member} does not answer over its waiting line") from None
-            return await arrival.connection()
+            opened = await arrival.connection()
+        keep_socket_alive(opened)
+        return opened
 
     async def _was_asked(self, waiting: _Waiting, method: DataMethod[_BackRequest, Any], request: _BackRequest) -> bool:
         """Call the member over its reverse connection. False when it replaced that: its router had forgotten it."""
@@ -128,9 +131,7 @@ class ReverseServer:
                 asking.result()
             return asking.done()
         finally:
-            for task in (asking, leaving):
-                task.cancel()
-            await asyncio.gather(asking, leaving, return_exceptions=True)
+            await end_all([asking, leaving])
 
     async def wait(self, caller: DataCaller, request: lane_pb2.WaitRequest) -> lane_pb2.WaitReply:
         """The caller's connection stays, and it can be called back over it."""
@@ -145,74 +146,49 @@ class ReverseServer:
 
     async def punch_hole(self, caller: DataCaller, request: lane_pb2.MeetRequest) -> lane_pb2.MeetReply:
         """Have the caller and a member that waits here dial each other at once. Costs this home some packets."""
-        asker = caller.peer.member_domain
-        if not self.has(request.member):
-            raise NotFound(f"{request.member} does not wait at this home")
-        self._join_in(asker)
-        arrival: Arrival | None = None
-        try:
-            back = lane_pb2.MeetBackRequest(port=request.port)
-            other = await self._asked_for(request.member, PUNCH_HOLE_BACK, back)
-            arrival = self.arrivals.expect(asker)
-        finally:
-            if arrival is None:
-                self._left(asker)
-        self._tasks.start(self._introduce(asker, arrival, other))
-        return lane_pb2.MeetReply(token=arrival.token)
+        back = lane_pb2.MeetBackRequest(port=request.port)
+        return lane_pb2.MeetReply(token=await self._pair(caller, request.member, PUNCH_HOLE_BACK, back, _introduce))
 
     async def forward(self, caller: DataCaller, request: lane_pb2.OpenLineRequest) -> lane_pb2.OpenLineReply:
-        """Join the caller to a member that waits here."""
-        asker = caller.peer.member_domain
+        """Carry bytes between the caller and a member that waits here."""
         if not self.pace.bytes_per_second:
             raise Refused("this home forwards nothing")
-        if not self.has(request.member):
-            raise NotFound(f"{request.member} does not wait at this home")
-        self._join_in(asker)
-        arrival: Arrival | None = None
-        try:
-            other = await self.open(request.member, request.port)
-            arrival = self.arrivals.expect(asker)
-        finally:
-            if arrival is None:
-                self._left(asker)
-        self._tasks.start(self._relay(asker, arrival, other))
-        return lane_pb2.OpenLineReply(token=arrival.token)
+        back, carry = lane_pb2.CallBackRequest(port=request.port), partial(join, pace=self.pace)
+        return lane_pb2.OpenLineReply(token=await self._pair(caller, request.member, CALL_BACK, back, carry))
 
     async def close(self) -> None:
         """Cut what is joined."""
         await self._tasks.cancel()
 
-    async def _relay(self, asker: str, arrival: Arrival, other: socket.socket) -> None:
-        with other:
-            try:
-                with contextlib.suppress(CollectiveError, OSError):
-                    with arrival:
-                        opened = await arrival.connection()
-                    with opened:
-                        keep_socket_alive(opened)
-                        await join(opened, other, self.pace)
-            finally:
-                self._left(asker)
-
-    async def _introduce(self, asker: str, arrival: Arrival, other: socket.socket) -> None:
-        """Tell both homes, as nearly as possible at the same time, where the other one is seen."""
-        with other:
-            try:
-                with contextlib.suppress(CollectiveError, OSError):
-                    with arrival:
-                        opened = await arrival.connection()
-                    with opened:
-                        await asyncio.gather(send_address(opened, other), send_address(other, opened))
-            finally:
-                self._left(asker)
-
-    def _join_in(self, asker: str) -> None:
-        """Count one more connection of the asker's. Raises: Full."""
+    async def _pair(
+        self, caller: DataCaller, member: str, method: DataMethod[_BackRequest, Any], back: _BackRequest, serve: _Serve
+    ) -> bytes:
+        """Have the member dial back, and return the token with which the caller is to connect. `serve` gets both
+        connections, in the background. Raises: NotFound, Full, and as `open`."""
+        asker = caller.peer.member_domain
+        if not self.has(member):
+            raise NotFound(f"{member} does not wait at this home")
         if self._joined[asker] >= CONNECTIONS_PER_MEMBER or self._joined.total() >= CONNECTIONS:
             raise Full("too many lines are joined at this home", "try again later")
-        self._joined[asker] += 1
+        with contextlib.ExitStack() as held:
+            self._joined[asker] += 1
+            held.callback(self._joined.subtract, [asker])
+            other = held.enter_context(await self._asked_for(member, method, back))
+            arrival = self.arrivals.expect(asker)
+            self._tasks.start(_serve_pair(arrival, other, serve, held.pop_all()))
+        return arrival.token
 
-    def _left(self, asker: str) -> None:
-        self._joined[asker] -= 1
-        if not self._joined[asker]:
-            del self._joined[asker]
+
+async def _serve_pair(arrival: Arrival, other: socket.socket, serve: _Serve, held: contextlib.ExitStack) -> None:
+    """Wait for the asker's connection and serve both; release what is `held` afterwards."""
+    with held, contextlib.suppress(CollectiveError, OSError):
+        with arrival:
+            opened = await arrival.connection()
+        with opened:
+            keep_socket_alive(opened)
+            await serve(opened, other)
+
+
+async def _introduce(one: socket.socket, other: socket.socket) -> None:
+    """Tell both homes, as nearly as possible at the same time, where the other one is seen."""
+    await asyncio.gather(send_address(one, other), send_address(other, one))
