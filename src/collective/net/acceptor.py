@@ -19,6 +19,7 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError
 from collective.core.observe import Observer
 from collective.core.rare_events import RareEvents
+from collective.core.tasks import Tasks
 from collective.net.listeners import open_listeners
 from collective.net.racing import number_is_taken
 
@@ -41,7 +42,7 @@ class Acceptor:
         self._seconds = greeting_seconds
         self._events = RareEvents(observer, clock)
         self._listeners: list[socket.socket] = []
-        self._accepting: list[asyncio.Task[None]] = []
+        self._tasks = Tasks()  # that accept, and that greet
         self._greetings: dict[str, dict[asyncio.Task[None], None]] = {}  # by network, the oldest first
 
     @property
@@ -51,20 +52,16 @@ class Acceptor:
 
     async def open(self, host: str, port: int) -> int:
         """Listen; the port bound. Raises: Misconfigured (in use, not ours)."""
-        listeners, loop = open_listeners(host, port), asyncio.get_running_loop()
+        listeners = open_listeners(host, port)
         self._listeners += listeners
-        self._accepting += [loop.create_task(self._accept_from(listener)) for listener in listeners]
+        for listener in listeners:
+            self._tasks.start(self._accept_from(listener))
         bound: int = listeners[0].getsockname()[1]
         return bound
 
     async def close(self) -> None:
         """Stop listening, and end the greetings. Doing so twice is fine."""
-        tasks = [*self._accepting, *(task for group in self._greetings.values() for task in group)]
-        for task in tasks:
-            task.cancel()
-        if tasks:
-            await asyncio.wait(tasks)
-        self._accepting.clear()
+        await self._tasks.cancel()
         while self._listeners:
             self._listeners.pop().close()
 
@@ -72,7 +69,7 @@ class Acceptor:
         """Greet whoever is at the other end of a connection, as if it had been accepted from that address."""
         network = network_of(address)
         self._make_room(network)
-        task = asyncio.get_running_loop().create_task(self._run(arrived, address))
+        task = self._tasks.start(self._run(arrived, address))
         self._greetings.setdefault(network, {})[task] = None
 
         def ended(done: asyncio.Task[None]) -> None:

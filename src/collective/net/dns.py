@@ -14,12 +14,11 @@ from dataclasses import dataclass
 from typing import TYPE_CHECKING
 
 from collective.core.errors import Misconfigured
-from collective.net.endpoints import parse_host_port
+from collective.net.endpoints import DEFAULT_PORT, parse_host_port
 
 if TYPE_CHECKING:
     from dns.resolver import Resolver
 
-DEFAULT_PORT = 8001  # of a member that is known by its domain alone
 TURNS = 2
 MAX_SERVERS = 3  # waited for; a machine has no more (resolv.conf)
 MAX_RECORDS = 64  # looked at in one answer; it may have come from anywhere

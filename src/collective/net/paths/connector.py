@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.sizes import KIB
-from collective.core.tasks import Tasks
+from collective.core.tasks import Tasks, end_all
 from collective.net.endpoints import parse_host_port
 from collective.net.racing import open_socket
 
@@ -113,6 +113,4 @@ async def join(one: socket.socket, other: socket.socket, pace: Callable[[int], A
     try:
         await asyncio.gather(*ways)
     finally:
-        for way in ways:
-            way.cancel()
-        await asyncio.gather(*ways, return_exceptions=True)
+        await end_all(ways)

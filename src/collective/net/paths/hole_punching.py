@@ -14,7 +14,7 @@ import random
 import socket
 
 from collective.core.errors import CollectiveError, Unreachable
-from collective.net.endpoints import parse_host_port
+from collective.net.endpoints import join_host_port, parse_host_port
 from collective.net.port_mapping.public import is_public
 
 DIAL_SECONDS = 3.0
@@ -32,8 +32,7 @@ async def open_from_own_port(host: str, port: int) -> socket.socket:
 
 async def send_address(seen: socket.socket, other: socket.socket) -> None:
     """Send one home the address at which the other is seen. Raises: OSError."""
-    host, port = seen.getpeername()[:2]
-    place = f"[{host}]:{port}" if ":" in host else f"{host}:{port}"
+    place = join_host_port(*seen.getpeername()[:2])
     await asyncio.get_running_loop().sock_sendall(other, f"{place}\n".encode())
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -78,22 +79,15 @@ async def _ask(gateway: Gateway, question: bytes, parse: Callable[[bytes], Answe
     try:
         for wait_seconds in WAITS_SECONDS:
             transport.sendto(question)
-            deadline = loop.time() + wait_seconds
-            while (left := deadline - loop.time()) > 0:
-                try:
-                    async with asyncio.timeout(left):
-                        answer = await answers.received.get()
-                except TimeoutError:
-                    break
-                if isinstance(answer, OSError):
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(wait_seconds):
+                    while isinstance(answer := await answers.received.get(), bytes):
+                        try:
+                            if (found := parse(answer)) is not None:
+                                return found
+                        except Corrupt as error:
+                            wrong = error
                     raise silent from answer
-                try:
-                    found = parse(answer)
-                except Corrupt as error:
-                    wrong = error
-                    continue
-                if found is not None:
-                    return found
         raise wrong or silent
     finally:
         transport.close()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import ipaddress
-import socket
 import struct
 from dataclasses import dataclass
 from pathlib import Path
@@ -62,10 +61,8 @@ def _own_address(router: str) -> str:
     """Ours towards the router; of IPv6 the one with which this machine goes out into the world."""
     if ":" not in router:
         return own_address_towards(router, 9) or ""
-    with socket.socket(socket.AF_INET6, socket.SOCK_DGRAM) as probe:
-        try:
-            probe.connect(("2000::1", 9))  # global unicast; nothing is sent
-        except OSError:
-            return ""
-        own = ipaddress.IPv6Address(str(probe.getsockname()[0]).partition("%")[0])
+    found = own_address_towards("2000::1", 9)  # global unicast
+    if found is None:
+        return ""
+    own = ipaddress.IPv6Address(found.partition("%")[0])
     return "" if own.is_link_local or own.is_loopback else str(own)

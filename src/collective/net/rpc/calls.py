@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import AsyncGenerator
 from pathlib import Path
 from typing import TypeVar
@@ -79,13 +78,9 @@ class LocalChannel:
         """One call. Raises: what the coordinator raised, Unreachable."""
         return await call_unary(self._channel, "this home's coordinator", method, request, reply_type, timeout_seconds)
 
-    async def stream(self, method: str, request: Message, reply_type: type[Reply]) -> AsyncGenerator[Reply, None]:
+    def stream(self, method: str, request: Message, reply_type: type[Reply]) -> AsyncGenerator[Reply, None]:
         """A stream of answers. Raises as `unary`."""
-        async with contextlib.aclosing(
-            call_stream(self._channel, "this home's coordinator", method, request, reply_type)
-        ) as replies:
-            async for reply in replies:
-                yield reply
+        return call_stream(self._channel, "this home's coordinator", method, request, reply_type)
 
     async def close(self) -> None:
         await self._channel.close()

@@ -58,7 +58,7 @@ class Gate:
         self._clock = clock
         self._events = RareEvents(observer, clock)
         self._inner = -1  # refers to the server's socket
-        self._lines: dict[str, _Line] = {}  # by the name that the server knows the connection by
+        self._tunnels: dict[str, _Tunnel] = {}  # by the name that the server knows the connection by
         self._of_member: Counter[str] = Counter()
         # The library copies a message twice before a handler has it, so this is a third of what it may cost.
         self._requests = RequestMemory(own_bytes=4 * MIB, member_bytes=56 * MIB, shared_bytes=80 * MIB)
@@ -79,30 +79,30 @@ class Gate:
     async def close(self) -> None:
         """Cut all connections. Doing so twice is fine."""
         self._trust.unsubscribe(self._trust_changed)
-        lines = list(self._lines.values())
-        for line in lines:
-            line.cut()
-        for line in lines:
-            await line.ended.wait()
+        tunnels = list(self._tunnels.values())
+        for tunnel in tunnels:
+            tunnel.cut()
+        for tunnel in tunnels:
+            await tunnel.ended.wait()
         if self._inner >= 0:
             os.close(self._inner)
             self._inner = -1
 
     def caller(self, peer: str) -> GateCaller | None:
         """Who is at the other end, by the library's name for the connection; None when it has ended."""
-        line = self._lines.get(peer.partition(":")[2])
-        return line.caller if line is not None else None
+        tunnel = self._tunnels.get(peer.partition(":")[2])
+        return tunnel.caller if tunnel is not None else None
 
     async def take(self, transport: asyncio.Transport, address: str) -> None:
         """Join a connection from that address to the server. Its handshake is done, and reading pauses. Returns when
         the caller is let in, or has left."""
         try:
-            await self._join(transport, address)
+            await self._admit(transport, address)
         except BaseException:
             transport.abort()
             raise
 
-    async def _join(self, transport: asyncio.Transport, address: str) -> None:
+    async def _admit(self, transport: asyncio.Transport, address: str) -> None:
         chain = peer_chain(transport.get_extra_info("ssl_object"))
         if chain is None:
             raise Refused("no certificate was shown")
@@ -124,65 +124,63 @@ class Gate:
                     break
                 except BlockingIOError:  # more are waiting than the server takes at once
                     await asyncio.sleep(BACKLOG_PAUSE_SECONDS)
-            line = _Line(caller, outer, self._events, lambda: self._left(name))
-            self._lines[name] = line
+            tunnel = _Tunnel(caller, outer, self._events, lambda: self._left(name))
+            self._tunnels[name] = tunnel
             try:
-                await loop.create_connection(lambda: line.inner, sock=inside)
-                self._judge(line)
+                await loop.create_connection(lambda: tunnel.inner, sock=inside)
+                self._judge(tunnel)
             except BaseException:
-                line.cut()
-                line.end()
+                tunnel.cut()
+                tunnel.end()
                 raise
         except BaseException:
             inside.close()
             raise
-        line.begin()
-        if not line.member:
-            await line.ended.wait()  # it stays among the greetings
+        tunnel.begin()
+        if not tunnel.member:
+            await tunnel.ended.wait()  # it stays among the greetings
 
-    def _judge(self, line: _Line) -> None:
+    def _judge(self, tunnel: _Tunnel) -> None:
         """Give the connection what its member may take, or only some seconds. Raises: Full."""
-        member = self._trusted(line)
+        member = self._trusted(tunnel)
         if not member:
-            line.restrict()
-            asyncio.get_running_loop().call_later(REFUSED_SECONDS, self._cut_stranger, line)
-        if not member or line.member:
+            tunnel.restrict()
+            asyncio.get_running_loop().call_later(REFUSED_SECONDS, self._cut_stranger, tunnel)
+        if not member or tunnel.member:
             return
         if self._of_member[member] >= CONNECTIONS_OF_MEMBER or self._of_member.total() >= CONNECTIONS:
             raise Full(f"{member} has too many connections here")
-        line.member = member
-        line.share = self._requests.share(member)
+        tunnel.member = member
+        tunnel.share = self._requests.share(member)
         self._of_member[member] += 1
 
-    def _trusted(self, line: _Line) -> str:
+    def _trusted(self, tunnel: _Tunnel) -> str:
         """The domain of the member at the other end, "" when it is not let in."""
-        leaf, intermediates = line.caller.leaf, line.caller.intermediates
+        leaf, intermediates = tunnel.caller.leaf, tunnel.caller.intermediates
         try:
             return self._trust.verify(leaf, intermediates, now=self._clock.wall()).member_domain
         except Refused:
             return ""
 
-    def _cut_stranger(self, line: _Line) -> None:
-        if not self._trusted(line):  # its member may have been taken in meanwhile
-            line.cut()
+    def _cut_stranger(self, tunnel: _Tunnel) -> None:
+        if not self._trusted(tunnel):  # its member may have been taken in meanwhile
+            tunnel.cut()
 
     def _left(self, name: str) -> None:
-        line = self._lines.pop(name, None)
-        if line is not None and line.member:
-            self._of_member[line.member] -= 1
-            if not self._of_member[line.member]:
-                del self._of_member[line.member]
+        tunnel = self._tunnels.pop(name, None)
+        if tunnel is not None and tunnel.member:
+            self._of_member[tunnel.member] -= 1
 
     def _trust_changed(self) -> None:
         if self._loop is not None and not self._loop.is_closed():
             self._loop.call_soon_threadsafe(self._judge_all)
 
     def _judge_all(self) -> None:
-        for line in list(self._lines.values()):
+        for tunnel in list(self._tunnels.values()):
             try:
-                self._judge(line)
+                self._judge(tunnel)
             except Full:
-                line.cut()
+                tunnel.cut()
 
 
 class _End(asyncio.Protocol):
@@ -230,7 +228,7 @@ class _End(asyncio.Protocol):
         self.lost()
 
 
-class _Line:
+class _Tunnel:
     """A caller's connection, joined to the server. `member` "": it is not trusted."""
 
     def __init__(self, caller: GateCaller, outer: _End, events: RareEvents, left: Callable[[], None]) -> None:
@@ -287,7 +285,7 @@ class _Line:
         if frame.kind == HEADERS and frame.stream > self._last_stream:
             self._last_stream = frame.stream
             size_bytes += CALL_BYTES
-        elif frame.kind != DATA or frame.stream not in self._requests:  # what comes after the answer falls
+        elif frame.kind != DATA or frame.stream not in self._requests:  # the server drops what follows its answer
             return
         self._taken_bytes += size_bytes
         fits = self.share is None or self.share.try_take(size_bytes)

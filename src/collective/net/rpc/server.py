@@ -80,8 +80,7 @@ class RpcServer:
         await settle_clock()
 
         async def serve(place: str) -> None:
-            with quiet_threads(SERVER_SLACK_SECONDS):
-                server = self._server(local=False)
+            server = self._server(local=False)
             server.add_insecure_port(place)
             await server.start()
             self._servers.append(server)
@@ -93,8 +92,7 @@ class RpcServer:
         if len(os.fsencode(path)) > 100:
             raise Misconfigured(f"the path {path} is too long for a socket", "choose a home with a shorter path")
         path.unlink(missing_ok=True)
-        with quiet_threads(SERVER_SLACK_SECONDS):
-            server = self._server(local=True)
+        server = self._server(local=True)
         before = os.umask(0o177)  # the socket is made inside add_insecure_port; nothing else runs meanwhile
         try:
             server.add_insecure_port(f"unix:{path}")
@@ -114,17 +112,15 @@ class RpcServer:
     def _server(self, *, local: bool) -> grpc.aio.Server:
         most_bytes = MESSAGE_LIMIT_BYTES if local else LARGE_REQUEST_BYTES  # refused before it is read
         options = (*OPTIONS, ("grpc.max_receive_message_length", most_bytes))
-        server = grpc.aio.server(options=options, maximum_concurrent_rpcs=CALLS_AT_ONCE)
-        by_service: dict[str, dict[str, grpc.RpcMethodHandler[Any, Any]]] = {}
-        for name, method in contract_methods().items():
-            _, service, short = name.split("/")
-            by_service.setdefault(service, {})[short] = self._handler(name, method, local=local)
-        server.add_generic_rpc_handlers(
-            [grpc.method_handlers_generic_handler(service, handlers) for service, handlers in by_service.items()]
-        )
+        with quiet_threads(SERVER_SLACK_SECONDS):
+            server = grpc.aio.server(options=options, maximum_concurrent_rpcs=CALLS_AT_ONCE)
+        for service in control_pb2.DESCRIPTOR.services_by_name.values():
+            handlers = {method.name: self._handler(method, local=local) for method in service.methods}
+            server.add_generic_rpc_handlers([grpc.method_handlers_generic_handler(service.full_name, handlers)])
         return server
 
-    def _handler(self, name: str, method: MethodDescriptor, *, local: bool) -> grpc.RpcMethodHandler[Any, Any]:
+    def _handler(self, method: MethodDescriptor, *, local: bool) -> grpc.RpcMethodHandler[Any, Any]:
+        name = f"/{method.containing_service.full_name}/{method.name}"
         request_type, handler = message_factory.GetMessageClass(method.input_type), self._handlers[method.name]
         callers = RPC[name.removeprefix("/collective.v1.")].callers
 
@@ -141,12 +137,8 @@ class RpcServer:
             try:
                 caller = self._caller(name, callers, context, local=local)
                 answer: Message = await handler(caller, decoded(message))
-            except CollectiveError as error:
-                self._count(name, type(error).__name__)
-                await _abort(context, error, outside=self._is_other(caller))
-                raise
             except Exception as error:
-                await self._unexpected(name, context, error)
+                await self._fail(name, context, caller, error)
                 raise
             finally:
                 message = b""  # `_abort` says why
@@ -163,11 +155,8 @@ class RpcServer:
                             self._caller(name, callers, context, local=False)
                         yield answer
                 self._count(name, "ok")
-            except CollectiveError as error:
-                self._count(name, type(error).__name__)
-                await _abort(context, error, outside=self._is_other(caller))
             except Exception as error:
-                await self._unexpected(name, context, error)
+                await self._fail(name, context, caller, error)
             finally:
                 message = b""
 
@@ -177,9 +166,6 @@ class RpcServer:
         if method.server_streaming:
             return grpc.unary_stream_rpc_method_handler(stream, response_serializer=serialize)
         return grpc.unary_unary_rpc_method_handler(unary, response_serializer=serialize)
-
-    def _is_other(self, caller: Caller) -> bool:
-        return caller.identity is not None and caller.identity.member_domain != self._trust.own_domain
 
     def _count(self, name: str, code: str) -> None:
         self.answered[name.rpartition("/")[2], code.lower()] += 1
@@ -199,12 +185,18 @@ class RpcServer:
         check_caller(identity, self._trust.own_domain, callers)
         return Caller(identity, found.address)
 
-    async def _unexpected(self, name: str, context: grpc.aio.ServicerContext[Any, Any], error: Exception) -> None:
-        if isinstance(error, grpc.aio.AbortError):
-            return
-        self._count(name, "internal")
-        self._observer.event("rpc.handler_failed", method=name, error=f"{type(error).__name__}: {error}")
-        await _abort(context, CollectiveError("internal error at the other side"))
+    async def _fail(
+        self, name: str, context: grpc.aio.ServicerContext[Any, Any], caller: Caller, error: Exception
+    ) -> None:
+        """Count the error and send it to the caller; an unexpected one is logged, and tells the caller nothing."""
+        if isinstance(error, CollectiveError):
+            self._count(name, type(error).__name__)
+            is_other = caller.identity is not None and caller.identity.member_domain != self._trust.own_domain
+            await _abort(context, error, outside=is_other)
+        elif not isinstance(error, grpc.aio.AbortError):
+            self._count(name, "internal")
+            self._observer.event("rpc.handler_failed", method=name, error=f"{type(error).__name__}: {error}")
+            await _abort(context, CollectiveError("internal error at the other side"))
 
 
 async def _abort(context: grpc.aio.ServicerContext[Any, Any], error: CollectiveError, *, outside: bool = False) -> None:
