@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import socket
 from itertools import pairwise
 from random import Random
@@ -155,4 +156,23 @@ async def test_a_line_that_is_no_address_is_dialled_at_a_local_port() -> None:
     writer.close()
     with pytest.raises(Unreachable, match="no forwarded lines"):
         await connector.open(BOB, "forwarded/carol")
+    await connector.close()
+
+
+async def test_a_local_proxy_outlives_a_failed_accept(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The process is out of descriptors for a moment; mounts and commands go on dialling the same port."""
+    loop, connector = asyncio.get_running_loop(), Connector()
+    accept, failures = type(loop).sock_accept, [OSError(errno.EMFILE, "Too many open files")]
+
+    async def failing_once(self: asyncio.AbstractEventLoop, listener: socket.socket) -> object:
+        if failures:
+            raise failures.pop()
+        return await accept(self, listener)
+
+    monkeypatch.setattr(type(loop), "sock_accept", failing_once)
+    host, _, port = connector.target(BOB, "waiting/bob").rpartition(":")
+    reader, writer = await asyncio.open_connection(host, int(port))
+    async with asyncio.timeout(5):
+        assert await reader.read() == b"", "accepted, and cut off since no opener was added"
+    writer.close()
     await connector.close()

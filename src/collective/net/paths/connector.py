@@ -31,6 +31,7 @@ LOCAL_PROXY = "line"
 JOINED_BYTES = 256 * KIB  # read at once, each way
 OPEN_SECONDS = 10.0  # as gRPC waits for a connection
 BACKLOG = 16
+ACCEPT_PAUSE_SECONDS = 0.1  # after an accept that failed
 
 
 def indirect_kind(place: str) -> str:
@@ -82,7 +83,11 @@ class Connector:
 
     async def _accept(self, listener: socket.socket, peer: FederatedAddress, place: str) -> None:
         while True:
-            arrived, _ = await asyncio.get_running_loop().sock_accept(listener)
+            try:
+                arrived, _ = await asyncio.get_running_loop().sock_accept(listener)
+            except OSError:  # out of descriptors, or the caller left while it waited
+                await asyncio.sleep(ACCEPT_PAUSE_SECONDS)
+                continue
             self._tasks.start(self._join(arrived, peer, place))
 
     async def _join(self, arrived: socket.socket, peer: FederatedAddress, place: str) -> None:
