@@ -22,7 +22,7 @@ from collective.net.data.arrivals import EXPECTED_AT_ONCE, Arrivals, greeting
 from collective.net.data.requests import DataReply
 from collective.net.data.responses import DataCaller
 from collective.net.paths.hole_punching import receive_address
-from collective.transfer.peers import reverse_server
+from collective.transfer.peers import reverse_client, reverse_server
 from collective.transfer.peers.reverse_client import ReverseClient
 from collective.transfer.peers.reverse_server import Pace, ReverseServer
 from collective.wire import lane_pb2
@@ -290,3 +290,14 @@ def test_no_answer_of_a_helper_breaks_its_reader(told: bytes) -> None:
     """It is a place, or an error of ours."""
     with contextlib.suppress(CollectiveError):
         asyncio.run(heard(told))
+
+
+async def test_a_dial_that_times_out_says_so(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A timeout has no text of its own."""
+
+    async def silent(host: str, port: int) -> socket.socket:
+        raise TimeoutError
+
+    monkeypatch.setattr(reverse_client, "open_socket", silent)
+    with pytest.raises(Unreachable, match="8002: no answer"):
+        await reverse_client._connect("alice.invalid:8002", bytes(16))

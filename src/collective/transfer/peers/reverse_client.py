@@ -332,5 +332,5 @@ async def _connect(place: str, token: bytes, *, to_punch: bool = False) -> socke
     except (OSError, TimeoutError, Misconfigured) as error:
         if opened is not None:
             opened.close()
-        raise Unreachable(f"cannot connect to {place}: {error or 'no answer'}") from error
+        raise Unreachable(f"cannot connect to {place}: {str(error) or 'no answer'}") from error
     return opened
