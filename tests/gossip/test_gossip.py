@@ -15,7 +15,7 @@ from support.seeds import seeds
 from collective.gossip import LAN, WAN, GossipSettings, State
 from collective.gossip.anti_entropy import WAIT_SECONDS, AntiEntropy, feed_head
 from collective.gossip.dissemination import Head, Interval, divide
-from collective.gossip.incoming import MOST_KNOWN
+from collective.gossip.engine import MOST_KNOWN
 from collective.wire.gossip_pb2 import Digest, GossipMessage, Probe, SignedGossip
 
 FEED = b"F" * 32
@@ -312,7 +312,7 @@ class TestDetection:
         assert engine is not None
         world.run(LAN.heartbeat_seconds + 1)
         for _ in range(LAN.most_health):
-            engine.membership.refuted()
+            engine.membership.doubt()
         member._set_alarm()
         world.run(LAN.heartbeat_seconds / 2)
         assert engine.membership.health == 0
@@ -453,6 +453,6 @@ def test_a_member_that_names_feeds_without_end_takes_no_memory() -> None:
     for batch in range(20):
         heads = [feed_head(b"%032d" % (batch * 1024 + number), Head(1, b"e", 1, b"h")) for number in range(1024)]
         liar.engine._outbox.to(other.name, single="digest", answer=True).digest.CopyFrom(Digest(heads=heads))
-        for _, raw in liar.engine._outbox.take(liar.engine._encrypt):
+        for _, raw in liar.engine._outbox.take(liar.engine._signed):
             other.receive(liar.name, raw)
     assert 0 < len(other.engine.membership.peers[liar.name].known) <= MOST_KNOWN + 1024

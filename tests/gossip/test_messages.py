@@ -21,9 +21,9 @@ from collective.gossip.messages import (
     MAX_STATEMENT_BYTES,
     WINDOW,
     ReplayWindow,
-    encrypt,
-    open_heartbeat,
-    open_statement,
+    sign_message,
+    verify_heartbeat,
+    verify_statement,
 )
 from collective.wire import feed_pb2, gossip_pb2
 
@@ -85,12 +85,12 @@ def sends(effects: list[object], peer: str) -> list[bytes]:
 def test_every_flipped_byte_is_refused(kind: str) -> None:
     """An untrusted relay can lose a message or pass it on, nothing else."""
     made = statement() if kind == "statement" else heartbeat()
-    raw = encrypt(made, stand_in_sign(ALICE))
+    raw = sign_message(made, stand_in_sign(ALICE))
 
     def opened(altered: bytes) -> object:
         if kind == "statement":
-            return open_statement(altered, stand_in_verify, VERSIONS)
-        return open_heartbeat(altered, ALICE, BOB, stand_in_verify, VERSIONS)
+            return verify_statement(altered, stand_in_verify, VERSIONS)
+        return verify_heartbeat(altered, ALICE, BOB, stand_in_verify, VERSIONS)
 
     assert opened(raw)
     for index in range(len(raw)):
@@ -105,7 +105,7 @@ def test_a_statement_crosses_an_untrusted_relay_unharmed_or_is_refused() -> None
     carol = "carol.media.collective"
     made = statement()
     made.source = f"coord@{carol}"
-    raw = encrypt(made, stand_in_sign(carol))
+    raw = sign_message(made, stand_in_sign(carol))
     bob = an_engine(BOB)
     bob.start(b"", [ALICE], {}, 0.0)
     stamp = 42
@@ -115,7 +115,7 @@ def test_a_statement_crosses_an_untrusted_relay_unharmed_or_is_refused() -> None
         stamp += 1
         around = heartbeat(statements=[passed_on])
         around.lamport = stamp
-        assert bob.receive(ALICE, encrypt(around, stand_in_sign(ALICE)), float(stamp)), "alice herself is heard"
+        assert bob.receive(ALICE, sign_message(around, stand_in_sign(ALICE)), float(stamp)), "alice herself is heard"
 
     for index in range(len(raw)):
         altered = raw[:index] + bytes([raw[index] ^ 0x01]) + raw[index + 1 :]
@@ -138,28 +138,28 @@ def test_noise_is_refused(noise: bytes) -> None:
     engine.start(b"", [ALICE], {}, 0.0)
     with pytest.raises(CollectiveError):
         engine.receive(ALICE, noise, 1.0)
-    assert engine.receive(ALICE, encrypt(heartbeat(), stand_in_sign(ALICE)), 2.0)
+    assert engine.receive(ALICE, sign_message(heartbeat(), stand_in_sign(ALICE)), 2.0)
 
 
 def test_messages_for_others_or_of_others_are_refused() -> None:
     """A heartbeat counts only at its recipient and only from its source's own connection."""
-    raw = encrypt(heartbeat(), stand_in_sign(ALICE))
-    assert open_heartbeat(raw, ALICE, BOB, stand_in_verify, Versions()).domain == ALICE
+    raw = sign_message(heartbeat(), stand_in_sign(ALICE))
+    assert verify_heartbeat(raw, ALICE, BOB, stand_in_verify, Versions()).domain == ALICE
     with pytest.raises(Refused, match="not for"):
-        open_heartbeat(raw, ALICE, "carol.media.collective", stand_in_verify, Versions())
+        verify_heartbeat(raw, ALICE, "carol.media.collective", stand_in_verify, Versions())
     with pytest.raises(Refused, match="as its own"):
-        open_heartbeat(raw, "mallory.media.collective", BOB, stand_in_verify, Versions())
+        verify_heartbeat(raw, "mallory.media.collective", BOB, stand_in_verify, Versions())
     with pytest.raises(Refused, match="relayed"):
-        open_statement(raw, stand_in_verify, Versions())
+        verify_statement(raw, stand_in_verify, Versions())
 
 
 def test_messages_are_bounded() -> None:
     """Too large, or too many parts: refused by who would send it and by who receives it."""
     with pytest.raises(Refused, match="limit"):
-        encrypt(statement(certificates=[b"x" * MAX_STATEMENT_BYTES]), stand_in_sign(ALICE))
+        sign_message(statement(certificates=[b"x" * MAX_STATEMENT_BYTES]), stand_in_sign(ALICE))
     many = heartbeat(notices=[gossip_pb2.Notice()] * (MAX_REPEATED + 1))
     with pytest.raises(Refused, match="more than"):
-        open_heartbeat(encrypt(many, stand_in_sign(ALICE)), ALICE, BOB, stand_in_verify, Versions())
+        verify_heartbeat(sign_message(many, stand_in_sign(ALICE)), ALICE, BOB, stand_in_verify, Versions())
 
 
 def test_versions_are_negotiated() -> None:
@@ -173,7 +173,7 @@ def test_versions_are_negotiated() -> None:
     bob = an_engine(BOB, versions=Versions(3, 2))
     bob.start(b"", [ALICE], {}, 0.0)
     with pytest.raises(Refused):
-        bob.receive(ALICE, encrypt(heartbeat(), stand_in_sign(ALICE)), 1.0)
+        bob.receive(ALICE, sign_message(heartbeat(), stand_in_sign(ALICE)), 1.0)
 
 
 def test_what_a_later_version_adds_to_a_heartbeat_is_passed_over() -> None:
@@ -188,7 +188,7 @@ def test_what_a_later_version_adds_to_a_heartbeat_is_passed_over() -> None:
     made.version = 2
     made.probe.kind = 77  # type: ignore[assignment]
     message = gossip_pb2.GossipMessage.FromString(made.SerializeToString() + later)
-    effects = bob.receive(ALICE, encrypt(message, stand_in_sign(ALICE)), 1.0)
+    effects = bob.receive(ALICE, sign_message(message, stand_in_sign(ALICE)), 1.0)
     assert any(isinstance(effect, Deliver) for effect in effects)
     assert not any(answer.probe.kind for answer in opened(effects)), "no answer to a probe of an unknown kind"
 
@@ -203,16 +203,16 @@ def test_a_statement_of_a_later_version_is_passed_on_verbatim() -> None:
     """bob, who does not know what alice adds, tells carol of it byte for byte, so that her signature holds."""
     made = gossip_pb2.GossipMessage.FromString(statement().SerializeToString() + b"\xf2\xac\x04\x06later!")
     made.version = 2
-    raw = encrypt(made, stand_in_sign(ALICE))
+    raw = sign_message(made, stand_in_sign(ALICE))
     bob = an_engine(BOB)
     bob.start(b"", [ALICE], {}, 0.0)
     bob.receive(
-        ALICE, encrypt(heartbeat(statements=[gossip_pb2.SignedGossip.FromString(raw)]), stand_in_sign(ALICE)), 1.0
+        ALICE, sign_message(heartbeat(statements=[gossip_pb2.SignedGossip.FromString(raw)]), stand_in_sign(ALICE)), 1.0
     )
     kept = bob.statements.get(ALICE)
     assert kept is not None
     assert kept.raw == raw
-    assert open_statement(kept.raw, stand_in_verify, VERSIONS).version == 1, "what both speak"
+    assert verify_statement(kept.raw, stand_in_verify, VERSIONS).version == 1, "what both speak"
 
 
 @given(st.lists(st.integers(1, 3 * WINDOW), max_size=4 * WINDOW))
@@ -234,7 +234,7 @@ def test_a_replayed_heartbeat_changes_nothing() -> None:
         first_seq=1,
         entries=[b"entry"],
     )
-    raw = encrypt(heartbeat(pushes=[push]), stand_in_sign(ALICE))
+    raw = sign_message(heartbeat(pushes=[push]), stand_in_sign(ALICE))
     first = bob.receive(ALICE, raw, 1.0)
     assert any(type(effect).__name__ == "Deliver" for effect in first)
     heard = bob.members()[0].last_seen
@@ -249,8 +249,8 @@ def test_an_older_statement_does_not_replace_a_newer_one() -> None:
     bob.start(b"", [ALICE], {}, 0.0)
     newer, older = statement(), statement()
     newer.incarnation, newer.endpoints[0].grpc = 4, "10.0.0.1:8001"
-    signed = [gossip_pb2.SignedGossip.FromString(encrypt(each, stand_in_sign(ALICE))) for each in (newer, older)]
-    bob.receive(ALICE, encrypt(heartbeat(statements=signed), stand_in_sign(ALICE)), 1.0)
+    signed = [gossip_pb2.SignedGossip.FromString(sign_message(each, stand_in_sign(ALICE))) for each in (newer, older)]
+    bob.receive(ALICE, sign_message(heartbeat(statements=signed), stand_in_sign(ALICE)), 1.0)
     kept = bob.statements.get(ALICE)
     assert kept is not None
     assert kept.message.endpoints[0].grpc == "10.0.0.1:8001"
@@ -280,10 +280,10 @@ def test_a_member_that_lost_its_counters_goes_on_above_them() -> None:
     bob.start(b"", [ALICE], {}, 0.0)
     old = statement()
     old.incarnation = 3_000_000_000  # its clock was far ahead then
-    signed = gossip_pb2.SignedGossip.FromString(encrypt(old, stand_in_sign(ALICE)))
+    signed = gossip_pb2.SignedGossip.FromString(sign_message(old, stand_in_sign(ALICE)))
     old_life = heartbeat(statements=[signed])
     old_life.lamport = 500
-    bob.receive(ALICE, encrypt(old_life, stand_in_sign(ALICE)), 1.0)
+    bob.receive(ALICE, sign_message(old_life, stand_in_sign(ALICE)), 1.0)
     waiting = [(BOB, raw) for raw in sends(alice.start(b"", [BOB], {}, 0.0) + alice.tick(0.5), BOB)]
     for _ in range(20):
         if not waiting:
@@ -297,7 +297,7 @@ def test_a_member_that_lost_its_counters_goes_on_above_them() -> None:
 def test_the_bytes_are_these() -> None:
     """A statement and a heartbeat made once still read the same, and are made the same."""
     told = json.loads(GOLDEN.read_text())
-    assert encrypt(statement(), stand_in_sign(ALICE)).hex() == told["statement"]
+    assert sign_message(statement(), stand_in_sign(ALICE)).hex() == told["statement"]
     push = gossip_pb2.Push(
         head=feed_pb2.FeedHead(
             feed_id=b"f" * 32, head=feed_pb2.Position(epoch_number=1, epoch_id=b"e" * 16, seq=5, hash=b"h" * 32)
@@ -316,8 +316,8 @@ def test_the_bytes_are_these() -> None:
         ),
         compare=True,
     )
-    assert encrypt(full, stand_in_sign(ALICE)).hex() == told["heartbeat"]
-    opened = open_heartbeat(bytes.fromhex(told["heartbeat"]), ALICE, BOB, stand_in_verify, Versions())
+    assert sign_message(full, stand_in_sign(ALICE)).hex() == told["heartbeat"]
+    opened = verify_heartbeat(bytes.fromhex(told["heartbeat"]), ALICE, BOB, stand_in_verify, Versions())
     assert opened.message == full
     state = gossip_pb2.GossipState(format=1, incarnation=3, lamport=4137)
     assert state.SerializeToString().hex() == told["state"]

@@ -24,7 +24,7 @@ from collective.catalog.tree.overlay import Overlay
 from collective.core.errors import CollectiveError
 from collective.gossip.announcements import Statements
 from collective.gossip.anti_entropy import AntiEntropy
-from collective.gossip.incoming import GossipReceiver
+from collective.gossip.engine import Engine
 from collective.gossip.membership import Membership, State
 from collective.transfer.feeds.gossip_view import View
 from collective.transfer.feeds.sync import EntryServer, EntryTaker
@@ -101,7 +101,7 @@ def _older_statements_win(patch: pytest.MonkeyPatch) -> None:
         return older, newer
 
     patch.setattr(Statements, "differing", differing)
-    patch.setattr(GossipReceiver, "_believe", lambda self, opened, now: None)
+    patch.setattr(Engine, "_believe", lambda self, opened, now: None)
 
 
 def _incarnations_are_not_raised(patch: pytest.MonkeyPatch) -> None:
@@ -120,9 +120,9 @@ def _incarnations_are_not_raised(patch: pytest.MonkeyPatch) -> None:
 
 def _heads_are_believed(patch: pytest.MonkeyPatch) -> None:
     """A head that was only told is taken for one that is here."""
-    original = GossipReceiver._take_notice
+    original = Engine._take_notice
 
-    def take(self: GossipReceiver, peer: Any, notice: Any, answer: bool, now: float) -> None:
+    def take(self: Engine, peer: Any, notice: Any, answer: bool, now: float) -> None:
         original(self, peer, notice, answer, now)
         feed = notice.head.feed_id
         if feed in self.entropy.heads and notice.head.head.seq > self.entropy.heads[feed].seq:
@@ -130,7 +130,7 @@ def _heads_are_believed(patch: pytest.MonkeyPatch) -> None:
                 seq=notice.head.head.seq, hash=notice.head.head.hash
             )
 
-    patch.setattr(GossipReceiver, "_take_notice", take)
+    patch.setattr(Engine, "_take_notice", take)
 
 
 # ---------------------------------------------------------------- who may follow and write

@@ -9,9 +9,9 @@ a member did not answer. *Incarnation*: a member's count of its starts and of su
 from collective.gossip.announcements import Self
 from collective.gossip.anti_entropy import MayFollow
 from collective.gossip.dissemination import Head
-from collective.gossip.effects import Deliver, Effect, Learned, MemberView, Persist, Pull, Send, StateChanged
+from collective.gossip.effects import Deliver, Effect, Learned, MemberView, Persist, Pull, Send
 from collective.gossip.engine import Engine
-from collective.gossip.membership import REACHABLE, State
+from collective.gossip.membership import REACHABLE, State, StateChanged
 from collective.gossip.messages import MAX_MESSAGE_BYTES, Versions
 from collective.gossip.settings import LAN, WAN, GossipSettings
 

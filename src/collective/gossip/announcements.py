@@ -15,7 +15,7 @@ from google.protobuf.message import DecodeError
 
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Corrupt, Misconfigured
-from collective.gossip.messages import Opened, Sign, Verify, Versions, encrypt, open_statement
+from collective.gossip.messages import Sign, Verified, Verify, Versions, sign_message, verify_statement
 from collective.wire.feed_pb2 import Endpoint
 from collective.wire.gossip_pb2 import (
     JOIN,
@@ -58,7 +58,7 @@ class Statements:
     lamport: int = 0
     dirty: bool = False  # something here must be persisted before the next message leaves
     _reserved: int = 0
-    _latest: dict[str, Opened] = field(default_factory=dict)
+    _latest: dict[str, Verified] = field(default_factory=dict)
     _sum: int = 0
 
     # ------------------------------------------------------------ counters and own statements
@@ -76,7 +76,7 @@ class Statements:
         self.incarnation, self.lamport = state.incarnation, state.lamport
         for signed in state.statements:
             try:
-                self._keep(open_statement(signed.SerializeToString(), self.verify, self.versions))
+                self._keep(verify_statement(signed.SerializeToString(), self.verify, self.versions))
             except CollectiveError:
                 continue  # of a member that is none any more, or of a version no longer spoken: it comes again
         return True
@@ -99,19 +99,18 @@ class Statements:
     def saw_stamp(self, stamp: int) -> None:
         self.lamport = max(self.lamport, stamp)
 
-    def state_myself(self, kind: GossipType.ValueType, incarnation: int) -> Opened:
+    def state_myself(self, kind: GossipType.ValueType, incarnation: int) -> Verified:
         """Make a new statement of this member under this incarnation (>= the current one)."""
         self.incarnation = incarnation
-        self.dirty = True
         message = self.fill(GossipMessage(type=kind))
         if kind != LEAVE:
             message.endpoints.extend(self.own.endpoints)
             message.datastores.extend(self.own.datastores)
         if kind == JOIN:
             message.certificates.extend(self.own.certificates)
-        opened = Opened(message, encrypt(message, self.sign), self.own.domain, self.versions.newest)
-        self._keep(opened)
-        return opened
+        verified = Verified(message, sign_message(message, self.sign), self.own.domain, self.versions.newest)
+        self.keep(verified)
+        return verified
 
     def fill(self, message: GossipMessage) -> GossipMessage:
         """What every message of this member says."""
@@ -124,24 +123,27 @@ class Statements:
 
     # ------------------------------------------------------------ others' statements
 
-    def take(self, signed: SignedGossip) -> tuple[Opened, bool]:
+    def take(self, signed: SignedGossip) -> tuple[Verified, bool]:
         """A relayed statement, and whether it is newer than the one here. Raises: Corrupt, Refused."""
-        raw = signed.SerializeToString()
-        known = self._known(signed)
-        if known is not None:
-            return known, False
-        opened = open_statement(raw, self.verify, self.versions)
-        latest = self._latest.get(opened.domain)
-        if latest is not None and opened.stamp <= latest.stamp:
+        try:
+            message = GossipMessage.FromString(signed.message)
+        except DecodeError as error:
+            raise Corrupt("a gossip message cannot be decoded") from error
+        latest = self._latest.get(message.source.partition("@")[2])
+        if latest is not None and (message.incarnation, message.lamport) <= latest.stamp:
+            return latest, False  # without the cost of checking the signature
+        verified = verify_statement(signed.SerializeToString(), self.verify, self.versions)
+        latest = self._latest.get(verified.domain)
+        if latest is not None and verified.stamp <= latest.stamp:
             return latest, False
-        return opened, True
+        return verified, True
 
-    def keep(self, opened: Opened) -> None:
+    def keep(self, verified: Verified) -> None:
         """Remember a member's newest statement."""
-        self._keep(opened)
+        self._keep(verified)
         self.dirty = True
 
-    def get(self, domain: str) -> Opened | None:
+    def get(self, domain: str) -> Verified | None:
         return self._latest.get(domain)
 
     def retain(self, domains: Iterable[str]) -> None:
@@ -156,8 +158,8 @@ class Statements:
 
     def stamps(self) -> list[StatementStamp]:
         return [
-            StatementStamp(member=domain, incarnation=opened.stamp[0], lamport=opened.stamp[1])
-            for domain, opened in sorted(self._latest.items())
+            StatementStamp(member=domain, incarnation=verified.stamp[0], lamport=verified.stamp[1])
+            for domain, verified in sorted(self._latest.items())
         ]
 
     def differing(self, stamps: Iterable[StatementStamp], complete: bool) -> tuple[list[str], list[str]]:
@@ -165,8 +167,8 @@ class Statements:
         theirs = {stamp.member: (stamp.incarnation, stamp.lamport) for stamp in stamps}
         newer = [
             domain
-            for domain, opened in sorted(self._latest.items())
-            if opened.stamp > theirs.get(domain, (0, 0)) and (complete or domain in theirs)
+            for domain, verified in sorted(self._latest.items())
+            if verified.stamp > theirs.get(domain, (0, 0)) and (complete or domain in theirs)
         ]
         older = [
             domain
@@ -175,26 +177,15 @@ class Statements:
         ]
         return newer, older
 
-    def _known(self, signed: SignedGossip) -> Opened | None:
-        """The statement here when the one that came is not newer; spares checking the signature."""
-        try:
-            message = GossipMessage.FromString(signed.message)
-        except DecodeError as error:
-            raise Corrupt("a gossip message cannot be decoded") from error
-        latest = self._latest.get(message.source.partition("@")[2])
-        if latest is not None and (message.incarnation, message.lamport) <= latest.stamp:
-            return latest
-        return None
-
-    def _keep(self, opened: Opened) -> None:
-        earlier = self._latest.get(opened.domain)
+    def _keep(self, verified: Verified) -> None:
+        earlier = self._latest.get(verified.domain)
         if earlier is not None:
             self._sum ^= _number(earlier)
-        self._latest[opened.domain] = opened
-        self._sum ^= _number(opened)
+        self._latest[verified.domain] = verified
+        self._sum ^= _number(verified)
 
 
-def _number(opened: Opened) -> int:
-    incarnation, lamport = opened.stamp
-    stamped = f"{opened.domain}\0{incarnation}\0{lamport}".encode()
+def _number(verified: Verified) -> int:
+    incarnation, lamport = verified.stamp
+    stamped = f"{verified.domain}\0{incarnation}\0{lamport}".encode()
     return int.from_bytes(blake3(stamped).digest(16), "big")

@@ -67,6 +67,9 @@ class _Turn:
     look_at: float | None = None  # when the peer gets our summary once more, because of that
     same: tuple[float, bytes] | None = None  # when the peer's summary was ours, and which
 
+    def due_by(self, moment: float) -> None:
+        self.due = moment if self.due is None else min(self.due, moment)
+
 
 @dataclass
 class AntiEntropy:
@@ -218,15 +221,13 @@ class AntiEntropy:
             return []
         if (rested := self._rests.pop(peer, 0.0)) > now and any(other != peer for other in self._waiting):
             self._rests[peer] = rested
-            turn = self._turns.setdefault(peer, _Turn())
-            turn.due = rested if turn.due is None else min(turn.due, rested)
+            self._turns.setdefault(peer, _Turn()).due_by(rested)
             return []
         free = [feed for feed in feeds if not self.is_pulled(feed)]
         if len(free) < len(feeds):
             enough = self._waiting.setdefault(peer, now) + WAIT_SECONDS * min(len(self._waiting), MOST_WAITING)
             if now < enough:
-                turn = self._turns.setdefault(peer, _Turn())
-                turn.due = enough if turn.due is None else min(turn.due, enough)
+                self._turns.setdefault(peer, _Turn()).due_by(enough)
             else:
                 free = list(feeds)
         if len(free) == len(feeds):

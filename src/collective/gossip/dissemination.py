@@ -20,7 +20,9 @@ from random import Random
 from typing import NamedTuple
 
 from collective.core.bounded_map import BoundedMap
+from collective.gossip.messages import Verified
 from collective.gossip.settings import GossipSettings
+from collective.wire.gossip_pb2 import Suspicion
 
 MAX_PUSH_BYTES = 64 * 1024  # entries of one feed in a push; what is larger is pulled
 MAX_HOT = 1024  # feeds, statements and suspicions that are relayed at once
@@ -32,6 +34,7 @@ Place = tuple[int, int]
 """(epoch number, seq): the order in which a feed's heads follow each other. A later epoch leaves behind what stood past
 its base, so a head may be newer than another of a higher seq."""
 NOWHERE: Place = (0, 0)
+Payload = Verified | Suspicion  # of a rumour
 
 
 class Head(NamedTuple):
@@ -97,7 +100,7 @@ class FeedNews:
 class Rumour:
     """A statement or a suspicion while it is new."""
 
-    payload: object
+    payload: Payload
     rounds_left: int
     has_it: set[str] = field(default_factory=set)
 
@@ -130,8 +133,8 @@ class Dissemination:
         ring = [domain for domain in followers if domain != self._own and domain not in news.has_it]
         return divide(ring, interval, self._settings.fanout, self._random)
 
-    def spread(self, key: Hashable, payload: object, members: int, now: float, had_it: Iterable[str] = ()) -> None:
-        """Tell a statement or suspicion on, from now on."""
+    def spread(self, key: Hashable, payload: Payload, members: int, now: float, had_it: Iterable[str] = ()) -> None:
+        """Relay a statement or a suspicion in the next rounds."""
         self.rumours[key] = Rumour(payload, self._rounds(members), set(had_it))
         self.next_round = min(self.next_round, now)
 
@@ -172,10 +175,10 @@ class Dissemination:
 
     def round(
         self, live: Collection[str], followers: Callable[[bytes], Sequence[str]], now: float
-    ) -> tuple[dict[str, list[bytes]], dict[str, list[object]]]:
+    ) -> tuple[dict[str, list[bytes]], dict[str, list[Payload]]]:
         """One round: (peer -> feeds whose heads to tell, peer -> statements and suspicions to tell)."""
         heads: dict[str, list[bytes]] = {}
-        payloads: dict[str, list[object]] = {}
+        payloads: dict[str, list[Payload]] = {}
         for feed, news in list(self.feeds.items()):
             if news.rounds_left > 0 and news.echoes_left <= 0:
                 news.rounds_left = 0

@@ -5,7 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from collective.gossip.dissemination import Place
-from collective.gossip.membership import State
+from collective.gossip.membership import State, StateChanged
 from collective.wire.feed_pb2 import Endpoint
 
 
@@ -33,15 +33,6 @@ class Pull:
 
     peer: str
     feeds: tuple[bytes, ...]
-
-
-@dataclass(frozen=True)
-class StateChanged:
-    """What is thought of a member."""
-
-    domain: str
-    old: State
-    new: State
 
 
 @dataclass(frozen=True)

@@ -8,18 +8,98 @@ feed that moved here, however it did, `refused` for what did not fit, `pulled`, 
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Mapping, Sequence
-from dataclasses import replace
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass, replace
+from random import Random
 
-from collective.gossip.dissemination import MAX_PUSH_BYTES, NOWHERE, Head, Interval, Place
-from collective.gossip.effects import Effect, MemberView
-from collective.gossip.incoming import GossipReceiver
+from collective.core.errors import CollectiveError, Refused
+from collective.gossip.announcements import Self, Statements
+from collective.gossip.anti_entropy import MAX_DIGEST_HEADS, AntiEntropy, MayFollow, feed_head, head_of
+from collective.gossip.dissemination import (
+    MAX_PUSH_BYTES,
+    NOBODY,
+    NOWHERE,
+    Dissemination,
+    Head,
+    Interval,
+    Place,
+    divide,
+)
+from collective.gossip.effects import Deliver, Effect, Learned, MemberView, Persist, Pull, Send
+from collective.gossip.membership import REACHABLE, Action, Membership, Peer, SendProbe, State, StateChanged
+from collective.gossip.message_batch import Outbox
+from collective.gossip.messages import (
+    MAX_REPEATED,
+    MOST_LEAP,
+    Sign,
+    Verified,
+    Verify,
+    Versions,
+    sign_message,
+    verify_heartbeat,
+)
+from collective.gossip.settings import GossipSettings
 from collective.wire.feed_pb2 import Endpoint
-from collective.wire.gossip_pb2 import JOIN, LEAVE, UPDATE
+from collective.wire.gossip_pb2 import (
+    JOIN,
+    LEAVE,
+    UPDATE,
+    Digest,
+    GossipMessage,
+    Notice,
+    Probe,
+    Push,
+    SignedGossip,
+    Suspicion,
+)
+
+MOST_KNOWN = 16 * MAX_DIGEST_HEADS  # feeds of one peer: more than a hundred members have
+ASKED_PER_ROUND = 2  # an answer may be lost; measured at 20 % loss, one alone takes a third longer
+NO_HEAD = Head(0, b"", 0, b"")
 
 
-class Engine(GossipReceiver):
-    """One member's gossip: what its driver calls."""
+@dataclass(frozen=True)
+class Arriving:
+    """Entries handed to the catalogue, or being `pulled` because of a push, and where to pass them on."""
+
+    place: Place
+    interval: Interval
+    peer: str
+    pulled: bool
+
+
+class Engine:
+    """One member's gossip: connects failure detection, dissemination and anti-entropy to the messages."""
+
+    def __init__(
+        self,
+        own: Self,
+        settings: GossipSettings,
+        random: Random,
+        *,
+        sign: Sign,
+        verify: Verify,
+        may_follow: MayFollow,
+        wall: Callable[[], float],
+        versions: Versions = Versions(),  # noqa: B008 - frozen
+    ) -> None:
+        self.own = own.domain
+        self.settings = settings
+        self.membership = Membership(own.domain, settings, random)
+        self.statements = Statements(own, sign, verify, versions, wall)
+        self.dissemination = Dissemination(own.domain, settings, random)
+        self.entropy = AntiEntropy(settings, may_follow, own.domain)
+        self._random = random
+        self._may_follow = may_follow
+        self._outbox = Outbox()
+        self._effects: list[Effect] = []
+        self._arriving: dict[bytes, Arriving] = {}
+        self._asked: dict[bytes, list[float]] = {}  # when entries of a feed were last asked for by answering a notice
+        self._introduce: set[str] = set()  # who needs this member's certificates with the next message
+        self._shared: dict[str, frozenset[bytes]] = {}
+        self._next_gossip = float("inf")
+
+    # ------------------------------------------------------------ what the driver calls
 
     def start(self, saved: bytes, member_list: Iterable[str], heads: Mapping[bytes, Head], now: float) -> list[Effect]:
         """Begin: `saved` is what an earlier run persisted (b"" for none). Raises: Misconfigured when it is broken."""
@@ -32,8 +112,7 @@ class Engine(GossipReceiver):
         for domain in self.membership.peers:
             if (statement := self.statements.get(domain)) is not None:
                 self._believe(statement, now)
-        # a member that lost its counters begins above them, if its clock did not go back; else others tell it what they
-        # were
+        # a member that lost its counters begins above them by its clock; if that went back, the others correct it
         first = self.statements.incarnation + 1 if known else max(1, int(self.statements.wall()))
         self.statements.state_myself(UPDATE if known else JOIN, first)
         self.membership.start(now)
@@ -150,7 +229,10 @@ class Engine(GossipReceiver):
                     self._notice(peer, feed)
             for peer, rumours in payloads.items():
                 for rumour in rumours:
-                    self._add_rumour(peer, rumour)
+                    if isinstance(rumour, Suspicion):
+                        self._outbox.to(peer, rumour).suspicions.append(rumour)
+                    else:
+                        self._add_statement(peer, rumour)
         return self._finish()
 
     def known(self) -> dict[str, Mapping[bytes, Place]]:
@@ -164,3 +246,289 @@ class Engine(GossipReceiver):
             behind, ahead = self.entropy.behind(domain, peer.known) if peer.compared else (None, None)
             views.append(MemberView(domain, peer.state, peer.last_seen, peer.incarnation, behind, ahead))
         return views
+
+    # ------------------------------------------------------------ what comes in
+
+    def receive(self, sender: str, raw: bytes, now: float) -> list[Effect]:
+        """A message from the member at the other end of a connection. Raises: Corrupt, Refused."""
+        verified = verify_heartbeat(raw, sender, self.own, self.statements.verify, self.statements.versions)
+        message = verified.message
+        if message.lamport > self.statements.lamport + MOST_LEAP:
+            raise Refused(f"{sender} stamps its messages far beyond every other member's count")
+        self.statements.saw_stamp(message.lamport)
+        peer = self._peer(sender, now)
+        if not peer.window.take(message.lamport):
+            # a repetition, or a member that lost its counters: the stamp of an empty answer helps it on
+            if not message.answer:
+                self._outbox.to(sender, answer=True)
+            return self._finish()
+        if message.certificates and not message.answer:  # else two would introduce themselves to each other for ever
+            self._introduce.add(sender)
+        statement = self.statements.get(sender)
+        if statement is not None and statement.message.incarnation > message.incarnation:
+            self._add_statement(sender, statement)  # it lost its counters: they stand in there
+        self._do(self.membership.heard(sender, message.incarnation, now), now)
+        for signed in message.statements:
+            self._take_statement(peer, signed, now)
+        for suspicion in message.suspicions:
+            self._take_suspicion(peer, suspicion, now)
+        if message.HasField("probe"):
+            self._take_probe(peer, message.probe, now)
+        for push in message.pushes:
+            self._take_push(peer, push, message.answer, now)
+        for notice in message.notices:
+            self._take_notice(peer, notice, message.answer, now)
+        if message.HasField("digest"):
+            self._take_digest(peer, message, now)
+        if message.summary:
+            self._take_summary(peer, message, now)
+        return self._finish()
+
+    def _take_statement(self, peer: Peer, signed: SignedGossip, now: float) -> None:
+        try:
+            verified, newer = self.statements.take(signed)
+        except CollectiveError:
+            return  # its source is not known here yet, or it was altered; the next comparison brings it
+        if not newer:
+            self.dissemination.note_duplicate(("statement", verified.domain), peer.domain, is_compared=True)
+            return
+        if verified.domain == self.own:
+            # an earlier life of this member, whose counters were lost
+            self._spread(self.statements.state_myself(UPDATE, verified.message.incarnation + 1), now)
+            return
+        self._peer(verified.domain, now)
+        self.statements.keep(verified)
+        self._believe(verified, now)
+        self._spread(verified, now, had_it=(peer.domain, verified.domain))
+
+    def _peer(self, domain: str, now: float) -> Peer:
+        """The source of a verified message. Its admission may not have arrived here: it is added to the members then,
+        since its certificates lead to the root."""
+        if domain not in self.membership.peers:
+            self.membership.set_member_list([*self.membership.peers, domain], now)
+        return self.membership.peers[domain]
+
+    def _believe(self, verified: Verified, now: float) -> None:
+        message = verified.message
+        if message.type == LEAVE:
+            self._do(self.membership.left(verified.domain, message.incarnation, now), now)
+            return
+        self._effects.append(Learned(verified.domain, tuple(message.endpoints)))
+        self._do(self.membership.vouched(verified.domain, message.incarnation, now), now)
+
+    def _take_suspicion(self, peer: Peer, suspicion: Suspicion, now: float) -> None:
+        if suspicion.member == self.own:
+            if suspicion.incarnation == self.statements.incarnation:  # a higher one was never this member's
+                self.membership.doubt()
+                self._spread(self.statements.state_myself(UPDATE, suspicion.incarnation + 1), now)
+            return
+        fresh, actions = self.membership.accused(suspicion.member, suspicion.incarnation, suspicion.accusers, now)
+        if not fresh:
+            self.dissemination.note_duplicate(("suspicion", suspicion.member), peer.domain, is_compared=False)
+        self._do(actions, now)
+
+    def _take_probe(self, peer: Peer, probe: Probe, now: float) -> None:
+        match probe.kind:
+            case Probe.PING:
+                self._probe(SendProbe(peer.domain, Probe.ACK, probe.nonce), with_summary=True)
+            case Probe.ACK:
+                self._do(self.membership.answered(probe.nonce, peer.domain), now)
+            case Probe.PING_REQUEST:
+                self._do(self.membership.asked(probe.target, peer.domain, probe.nonce, now), now)
+            case Probe.NACK:
+                self.membership.not_answered(probe.nonce)
+
+    def _take_push(self, peer: Peer, push: Push, answer: bool, now: float) -> None:
+        feed, head = push.head.feed_id, head_of(push.head)
+        interval = Interval(push.after, push.up_to)
+        epoch, seq = here = self._here(feed)
+        if head.place <= here and feed in self.dissemination.feeds:
+            self._pass_on(feed, interval, peer.domain)  # it came another way before
+        if head.place <= here or not self._may_follow(self.own, feed):
+            self._take_notice(peer, Notice(head=push.head, first_seq=push.first_seq), answer, now)
+            return
+        peer.known[feed] = max(peer.known.get(feed, NOWHERE), head.place)
+        follow = epoch in (0, head.epoch_number) and push.first_seq <= seq + 1  # a new epoch may not go on from here
+        if push.entries and follow and push.first_seq + len(push.entries) == head.seq + 1:
+            self._arriving[feed] = Arriving(head.place, interval, peer.domain, pulled=False)
+            fresh = tuple(push.entries[seq + 1 - push.first_seq :])
+            self._effects.append(Deliver(peer.domain, feed, fresh, head.place))
+        elif self._pull(peer.domain, [feed], now):
+            self._arriving[feed] = Arriving(head.place, interval, peer.domain, pulled=True)
+
+    def _pass_on(self, feed: bytes, interval: Interval, source: str) -> None:
+        """Serve a part of the ring with news that is here already."""
+        has_it = self.dissemination.feeds[feed].has_it
+        ring = [domain for domain in self._followers(feed) if domain not in has_it and domain != source]
+        for part in divide(ring, interval, self.settings.fanout, self._random):
+            self._push(part.target, feed, self.dissemination.feeds[feed].entries, part.interval)
+
+    def _take_notice(self, peer: Peer, notice: Notice, answer: bool, now: float) -> None:
+        """A peer says how far a feed is there: who is behind answers, who is asked sends."""
+        feed, head = notice.head.feed_id, head_of(notice.head)
+        if not self._may_follow(self.own, feed):
+            self.entropy.want(peer.domain, now)  # what says that this member may follow it has not arrived
+            return
+        self.dissemination.note_answer(peer.domain, feed, head, answer)
+        peer.known[feed] = max(peer.known.get(feed, NOWHERE), head.place)
+        here = self._here(feed)
+        if head.place > here:
+            follow = here[0] in (0, head.epoch_number) and 0 < notice.first_seq <= here[1] + 1
+            if not follow or answer:
+                self._pull(peer.domain, [feed], now)
+            elif not self.entropy.is_pulled(feed) and self._may_ask(feed, now):
+                self._notice(peer.domain, feed, answer=True)
+        elif feed in self.entropy.heads and self._may_follow(peer.domain, feed):
+            if not answer:
+                if head.place <= self.entropy.heads[feed].place:  # else it is on its way to the catalogue, not missing
+                    self._notice(peer.domain, feed, answer=True)
+            elif head.epoch_number not in (0, self.entropy.heads[feed].epoch_number):
+                self._push(peer.domain, feed, (), NOBODY)  # its chain may end elsewhere than ours goes on: it pulls
+            elif entries := self.dissemination.entries_after(feed, head.seq):
+                self._push(peer.domain, feed, entries, NOBODY)
+
+    def _may_ask(self, feed: bytes, now: float) -> bool:
+        """Whether to ask one more for the same entries: not all who tell of them, but not one alone either."""
+        asked = [when for when in self._asked.get(feed, ()) if now - when < self.settings.round_seconds]
+        if len(asked) >= ASKED_PER_ROUND:
+            return False
+        self._asked[feed] = [*asked, now]
+        return True
+
+    def _take_summary(self, peer: Peer, message: GossipMessage, now: float) -> None:
+        ours = self._summary(peer.domain)
+        second_look = message.answer and not message.HasField("probe")
+        if not self.entropy.differs(peer.domain, ours, message.summary, now, again=second_look):
+            peer.known = self.entropy.known_all(peer.domain)
+            peer.compared = True
+            if message.compare:
+                self._outbox.to(peer.domain, answer=True).summary = ours
+        elif message.compare:
+            for number, digest in enumerate(self.entropy.digests(peer.domain)):
+                if number == 0:
+                    digest.stamps.extend(self.statements.stamps())
+                self._outbox.to(peer.domain, digest, single="digest").digest.CopyFrom(digest)
+        elif not message.answer:
+            self.entropy.look_again(peer.domain, now)
+
+    def _take_digest(self, peer: Peer, message: GossipMessage, now: float) -> None:
+        digest, complete = message.digest, not message.answer
+        if len(peer.known) > MOST_KNOWN:
+            peer.known.clear()  # it names feeds that there are not
+        for sent in digest.heads:
+            peer.known[sent.feed_id] = head_of(sent).place
+        peer.compared = True
+        difference = self.entropy.compare(peer.domain, digest, complete)
+        self.entropy.answered(peer.domain)
+        self._pull(peer.domain, [feed for feed in difference.missing_here if not self._is_handed(feed)], now)
+        newer, older = self.statements.differing(digest.stamps, complete and not digest.from_feed.strip(b"\0"))
+        for domain in sorted({*newer, *digest.wanted}):
+            if (statement := self.statements.get(domain)) is not None:
+                self._add_statement(peer.domain, statement)
+        if complete and (difference.missing_there or older):
+            heads = [feed_head(feed, head) for feed, head in difference.missing_there[:MAX_REPEATED]]
+            reply = Digest(heads=heads, wanted=older[:MAX_REPEATED])
+            self._outbox.to(peer.domain, reply, single="digest", answer=True).digest.CopyFrom(reply)
+
+    # ------------------------------------------------------------ what goes out
+
+    def _do(self, actions: Iterable[Action], now: float) -> None:
+        """Carry out what failure detection asks for."""
+        for action in actions:
+            if isinstance(action, StateChanged):
+                self._effects.append(action)
+                self._changed(self.membership.peers[action.domain], action.old, now)
+            else:
+                self._probe(action, with_summary=action.kind == Probe.PING)
+
+    def _changed(self, peer: Peer, old: State, now: float) -> None:
+        key = ("suspicion", peer.domain)
+        self.dissemination.drop(key)
+        if peer.state is State.SUSPECT:
+            accusers = sorted(peer.accusers)
+            suspicion = Suspicion(member=peer.domain, incarnation=peer.incarnation, accusers=accusers)
+            self.dissemination.spread(key, suspicion, len(self.membership.peers), now)
+        elif peer.state is State.ALIVE:
+            # heard again: it may have missed much, and, away for long, may not know where this member is now
+            if old is not State.SUSPECT:
+                self.entropy.progressed(peer.domain)
+                if (statement := self.statements.get(self.own)) is not None:
+                    self._add_statement(peer.domain, statement)
+            self.entropy.want(peer.domain, now)
+        elif peer.state in (State.DEAD, State.LEFT):
+            self.entropy.forget(peer.domain)
+
+    def _spread(self, statement: Verified, now: float, had_it: Iterable[str] = ()) -> None:
+        key = ("statement", statement.domain)
+        self.dissemination.spread(key, statement, len(self.membership.peers), now, had_it)
+
+    def _probe(self, probe: SendProbe, *, with_summary: bool) -> None:
+        message = self._outbox.to(probe.peer, single="probe", answer=probe.kind in (Probe.ACK, Probe.NACK))
+        message.probe.kind, message.probe.nonce, message.probe.target = probe.kind, probe.nonce, probe.target
+        if with_summary:
+            message.summary = self._summary(probe.peer)
+
+    def _push(self, peer: str, feed: bytes, entries: Sequence[tuple[int, bytes]], interval: Interval) -> None:
+        """Send entries, or the head alone where there are none, with the part of the ring to pass them on in."""
+        push = Push(
+            head=feed_head(feed, self.entropy.heads[feed]),
+            first_seq=entries[0][0] if entries else 0,
+            entries=[raw for _, raw in entries],
+            after=interval.after,
+            up_to=interval.up_to,
+        )
+        self._outbox.to(peer, push).pushes.append(push)
+
+    def _notice(self, peer: str, feed: bytes, *, answer: bool = False) -> None:
+        """Tell a peer how far a feed has got here, at 0 when there is nothing of it."""
+        head = self.entropy.heads.get(feed, NO_HEAD)
+        notice = Notice(head=feed_head(feed, head), first_seq=self.dissemination.first_seq(feed))
+        self._outbox.to(peer, notice, answer=answer).notices.append(notice)
+
+    def _add_statement(self, peer: str, statement: Verified) -> None:
+        signed = SignedGossip.FromString(statement.raw)
+        self._outbox.to(peer, signed).statements.append(signed)
+
+    def _pull(self, peer: str, feeds: Collection[bytes], now: float) -> bool:
+        free = self.entropy.begin_pull(peer, feeds, now) if feeds else []
+        if free:
+            self._effects.append(Pull(peer, tuple(free)))
+        return bool(free)
+
+    def _here(self, feed: bytes) -> Place:
+        """How far a feed has got, what is on its way to the catalogue included; what is being pulled may never come."""
+        head = self.entropy.heads.get(feed)
+        handed = self._arriving[feed].place if self._is_handed(feed) else NOWHERE
+        return max(head.place if head else NOWHERE, handed)
+
+    def _is_handed(self, feed: bytes) -> bool:
+        """Whether entries of a feed are on their way to the catalogue."""
+        arriving = self._arriving.get(feed)
+        return arriving is not None and not arriving.pulled
+
+    def _is_live(self, peer: str) -> bool:
+        known = self.membership.peers.get(peer)
+        return known is not None and known.state in REACHABLE
+
+    def _followers(self, feed: bytes) -> list[str]:
+        return [domain for domain in self.membership.live() if self._may_follow(domain, feed)]
+
+    def _summary(self, peer: str) -> bytes:
+        return self.entropy.summary(peer, self.statements.sum())
+
+    def _signed(self, peer: str, message: GossipMessage) -> bytes:
+        thought = self.membership.peers.get(peer)
+        if thought is not None and thought.state in (State.SUSPECT, State.DEAD) and thought.incarnation:
+            # it is the first that should know what is thought of it
+            message.suspicions.add(member=peer, incarnation=thought.incarnation, accusers=[self.own])
+        if peer in self._introduce or not self._is_live(peer):
+            message.certificates.extend(self.statements.own.certificates)
+            self._introduce.discard(peer)
+        return sign_message(self.statements.fill(message), self.statements.sign)
+
+    def _finish(self) -> list[Effect]:
+        sends = [Send(peer, raw) for peer, raw in self._outbox.take(self._signed)]
+        effects, self._effects = self._effects, []
+        if self.statements.dirty:
+            effects.insert(0, Persist(self.statements.saved()))
+        return [*effects, *sends]

@@ -29,6 +29,7 @@ from random import Random
 from collective.gossip.dissemination import Place
 from collective.gossip.messages import MAX_ACCUSERS, ReplayWindow
 from collective.gossip.settings import GossipSettings
+from collective.wire.gossip_pb2 import Probe
 
 DIALS_AT_ONCE = 16  # of those who are away, per second look
 TURN_SECONDS = 0.5  # how much later one of two asks than the other: more than a round trip
@@ -67,40 +68,25 @@ class Peer:
 
 
 @dataclass(frozen=True)
-class Ping:
-    """Send a probe; `nonce` comes back."""
+class SendProbe:
+    """Send a peer a PING, ask it to probe `target` (PING_REQUEST), or answer such a request (ACK, NACK)."""
 
-    target: str
-    nonce: int
-
-
-@dataclass(frozen=True)
-class Ask:
-    """Ask a helper to probe the target."""
-
-    helper: str
-    target: str
-    nonce: int
+    peer: str
+    kind: Probe.Kind.ValueType
+    nonce: int  # the answer repeats it
+    target: str = ""
 
 
 @dataclass(frozen=True)
-class Nack:
-    """Tell who asked that the target does not answer here."""
-
-    asker: str
-    nonce: int
-
-
-@dataclass(frozen=True)
-class Changed:
-    """A member's state is another one now."""
+class StateChanged:
+    """This member takes another one to be in a new state."""
 
     domain: str
     old: State
     new: State
 
 
-Action = Ping | Ask | Nack | Changed
+Action = SendProbe | StateChanged
 
 
 @dataclass
@@ -160,9 +146,7 @@ class Membership:
     def heard(self, domain: str, incarnation: int, now: float) -> list[Action]:
         """Something fresh came from the member itself."""
         peer = self.peers.get(domain)
-        if peer is None:
-            return []
-        if peer.state is State.LEFT and incarnation <= peer.incarnation:
+        if peer is None or (peer.state is State.LEFT and incarnation <= peer.incarnation):
             return []
         peer.last_seen = now
         peer.incarnation = max(peer.incarnation, incarnation)
@@ -175,13 +159,10 @@ class Membership:
         if peer is None or incarnation <= peer.incarnation:
             return []
         peer.incarnation = incarnation
-        if peer.state is State.SUSPECT:
+        if peer.state in REACHABLE:
             return self._become(peer, State.ALIVE, now)
-        if peer.state in (State.DEAD, State.LEFT, State.UNKNOWN):
-            peer.look_at = now  # dial it now: it reached a member
-            if peer.state is State.LEFT:
-                return self._become(peer, State.UNKNOWN, now)
-        return []
+        peer.look_at = now  # dial it now: it reached a member
+        return self._become(peer, State.UNKNOWN, now) if peer.state is State.LEFT else []
 
     def left(self, domain: str, incarnation: int, now: float) -> list[Action]:
         """The member said that it goes."""
@@ -203,24 +184,19 @@ class Membership:
             return False, []
         return True, self._suspect(peer, sorted(fresh)[:MAX_ACCUSERS], now)
 
-    def answered(self, nonce: int, source: str) -> tuple[str, int] | None:
-        """An ACK came from the target or from a helper; (asker, its nonce) when the probe was made for another."""
-        probe = self._probes.get(nonce)
+    def answered(self, nonce: int, source: str) -> list[Action]:
+        """An ACK came from the target or from a helper. It is passed on when the probe was made for another member."""
+        probe = self._probes.pop(nonce, None)
         if probe is None:
-            return None
-        del self._probes[nonce]
+            return []
         if source == probe.target and self.health:
             self.health -= 1
-        return (probe.asker, probe.asker_nonce) if probe.asker else None
+        return [SendProbe(probe.asker, Probe.ACK, probe.asker_nonce, source)] if probe.asker else []
 
     def not_answered(self, nonce: int) -> None:
         """A helper said that it is there itself, but the target is not."""
         if probe := self._probes.get(nonce):
             probe.answers += 1
-
-    def refuted(self) -> None:
-        """This member was suspected itself: perhaps it is slow."""
-        self._doubt()
 
     def asked(self, target: str, asker: str, nonce: int, now: float) -> list[Action]:
         """Probe the target for another."""
@@ -308,7 +284,8 @@ class Membership:
         """Between two heartbeats: the shorter the less this member trusts itself, since answers end the doubt."""
         return self._settings.heartbeat_seconds / (1 + self.health)
 
-    def _doubt(self) -> None:
+    def doubt(self) -> None:
+        """This member may be the slow one: it was suspected itself, or none of its helpers answered."""
         self.health = min(self.health + 1, self._settings.most_health)
         self._next_heartbeat = min(self._next_heartbeat, self._probed_at + self._period())
 
@@ -327,19 +304,19 @@ class Membership:
                 targets.append(drawn)
         return targets
 
-    def _probe(self, target: str, now: float, *, counts: bool, asker: str = "", asker_nonce: int = 0) -> Ping:
+    def _probe(self, target: str, now: float, *, counts: bool, asker: str = "", asker_nonce: int = 0) -> SendProbe:
         nonce = self._random.getrandbits(63)
         if target in self.peers:
             self.peers[target].last_probed = now
         due = now + self._settings.probe_seconds * (1 if asker else 1 + self.health)
         self._probes[nonce] = _Probe(target, due, counts, asker=asker, asker_nonce=asker_nonce)
-        return Ping(target, nonce)
+        return SendProbe(target, Probe.PING, nonce)
 
     def _silent(self, nonce: int, probe: _Probe, now: float) -> list[Action]:
         peer = self.peers.get(probe.target)
         if probe.asker:
             del self._probes[nonce]
-            return [Nack(probe.asker, probe.asker_nonce)]
+            return [SendProbe(probe.asker, Probe.NACK, probe.asker_nonce)]
         if peer is None or not probe.counts or peer.state is not State.ALIVE:
             del self._probes[nonce]
             return []
@@ -349,10 +326,11 @@ class Membership:
             probe.asked, probe.helpers = True, len(helpers)
             # helpers wait one probe themselves and then say so: their refusal must be here before time is over
             probe.due = now + self._settings.probe_seconds * (1 + self.health) * (1.2 if helpers else 0.5)
-            return [self._probe(probe.target, now, counts=False), *(Ask(each, probe.target, nonce) for each in helpers)]
+            requests = [SendProbe(helper, Probe.PING_REQUEST, nonce, probe.target) for helper in helpers]
+            return [self._probe(probe.target, now, counts=False), *requests]
         del self._probes[nonce]
         if probe.helpers and not probe.answers:
-            self._doubt()
+            self.doubt()
         return self._suspect(peer, [self.own], now)
 
     def _suspect(self, peer: Peer, accusers: Iterable[str], now: float) -> list[Action]:
@@ -385,4 +363,4 @@ class Membership:
         if state is State.UNKNOWN:
             peer.suspected_at = now
         self._ring = None
-        return [Changed(peer.domain, old, state)]
+        return [StateChanged(peer.domain, old, state)]

@@ -51,6 +51,6 @@ class Outbox:
         return made.message
 
     def take(self, finish: Callable[[str, GossipMessage], bytes]) -> list[tuple[str, bytes]]:
-        """All messages, encrypted by `finish`; the outbox is empty afterwards."""
+        """All messages, signed by `finish`; the outbox is empty afterwards."""
         taken, self._open = self._open, {}
         return [(peer, finish(peer, made.message)) for peer, messages in taken.items() for made in messages]

@@ -55,7 +55,7 @@ class Versions:
 
 
 @dataclass(frozen=True)
-class Opened:
+class Verified:
     """A message that verified: its fields, its bytes as they came, its source's member domain, the agreed version."""
 
     message: GossipMessage
@@ -69,7 +69,7 @@ class Opened:
         return self.message.incarnation, self.message.lamport
 
 
-def encrypt(message: GossipMessage, sign: Sign) -> bytes:
+def sign_message(message: GossipMessage, sign: Sign) -> bytes:
     """The signed bytes of a message. Raises: Refused when it is larger than any member accepts."""
     encoded = message.SerializeToString()
     raw = SignedGossip(message=encoded, signature=sign(TAG + encoded)).SerializeToString()
@@ -79,22 +79,22 @@ def encrypt(message: GossipMessage, sign: Sign) -> bytes:
     return raw
 
 
-def open_statement(raw: bytes, verify: Verify, versions: Versions) -> Opened:
+def verify_statement(raw: bytes, verify: Verify, versions: Versions) -> Verified:
     """A JOIN, UPDATE or LEAVE, whichever member relayed it. Raises: Corrupt, Refused."""
-    opened = _open(raw, MAX_STATEMENT_BYTES, verify, versions)
-    if opened.message.type not in (JOIN, UPDATE, LEAVE):
+    verified = _verify(raw, MAX_STATEMENT_BYTES, verify, versions)
+    if verified.message.type not in (JOIN, UPDATE, LEAVE):
         raise Refused("a message for one recipient was relayed")
-    return opened
+    return verified
 
 
-def open_heartbeat(raw: bytes, sender: str, own: str, verify: Verify, versions: Versions) -> Opened:
+def verify_heartbeat(raw: bytes, sender: str, own: str, verify: Verify, versions: Versions) -> Verified:
     """A HEARTBEAT from the peer at the other end of the connection. Raises: Corrupt, Refused."""
-    opened = _open(raw, MAX_MESSAGE_BYTES, verify, versions)
-    message = opened.message
+    verified = _verify(raw, MAX_MESSAGE_BYTES, verify, versions)
+    message = verified.message
     if message.type != HEARTBEAT or message.recipient != own:
-        raise Refused(f"a gossip message of {opened.domain} that is not for {own}")
-    if opened.domain != sender:
-        raise Refused(f"{sender} passes on a message of {opened.domain} as its own")
+        raise Refused(f"a gossip message of {verified.domain} that is not for {own}")
+    if verified.domain != sender:
+        raise Refused(f"{sender} passes on a message of {verified.domain} as its own")
     counts = (
         len(message.statements),
         len(message.suspicions),
@@ -107,10 +107,10 @@ def open_heartbeat(raw: bytes, sender: str, own: str, verify: Verify, versions: 
     )
     if max(counts) > MAX_REPEATED or any(len(each.accusers) > MAX_ACCUSERS for each in message.suspicions):
         raise Refused(f"a gossip message of {sender} carries more than {MAX_REPEATED} of a kind")
-    return opened
+    return verified
 
 
-def _open(raw: bytes, limit: int, verify: Verify, versions: Versions) -> Opened:
+def _verify(raw: bytes, limit: int, verify: Verify, versions: Versions) -> Verified:
     if len(raw) > limit:
         raise Refused(f"a gossip message of {len(raw)} bytes; the limit is {limit}")
     try:
@@ -126,7 +126,7 @@ def _open(raw: bytes, limit: int, verify: Verify, versions: Versions) -> Opened:
     verify(domain, TAG + signed.message, signed.signature, list(message.certificates))
     if len(message.endpoints) > MAX_ENDPOINTS or len(message.datastores) > MAX_DATASTORES:
         raise Refused(f"the statement of {domain} names too many endpoints or DataStores")
-    return Opened(message, raw, domain, version)
+    return Verified(message, raw, domain, version)
 
 
 class ReplayWindow:
@@ -136,7 +136,6 @@ class ReplayWindow:
         self._order: deque[int] = deque()
         self._seen: set[int] = set()
         self._floor = 0
-        self.highest = 0
 
     def take(self, stamp: int) -> bool:
         """True the first time; False for a stamp seen before, or too old to know."""
@@ -144,7 +143,6 @@ class ReplayWindow:
             return False
         self._seen.add(stamp)
         self._order.append(stamp)
-        self.highest = max(self.highest, stamp)
         while len(self._order) > WINDOW:
             dropped = self._order.popleft()
             self._seen.discard(dropped)

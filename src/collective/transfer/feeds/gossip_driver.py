@@ -107,7 +107,7 @@ class GossipDriver:
         self._looking = asyncio.Lock()
         self._seen: dict[bytes, Head] = {}
         self._view_due = 0.0
-        self._queues: dict[str, deque[bytes]] = {}
+        self._queues: dict[str, deque[bytes]] = {}  # by peer, while a task sends to it
         self._deliveries: asyncio.Queue[Deliver] = asyncio.Queue(DELIVERIES_WAITING)
         self._pulls = asyncio.Semaphore(PULLS_AT_ONCE)
         self._dial = GossipDial(parts.coordinators, parts.finder, parts.observer, parts.clock)
@@ -243,9 +243,8 @@ class GossipDriver:
     def _take_view(self, view: View) -> None:
         for domain, places in self._engine.known().items():
             heads = [FeedHead(feed_id=feed, head=Position(seq=seq)) for feed, (_, seq) in places.items()]
-            self._parts.catalog.writer.member_responses.note_heads(
-                domain, heads
-            )  # entries are dropped when everybody is past them
+            # entries are dropped when all members are past them
+            self._parts.catalog.writer.member_responses.note_heads(domain, heads)
         self._view = self._parts.keys.view = view
         self._view_due = self._parts.clock.monotonic() + RIGHTS_SECONDS
 
@@ -325,14 +324,10 @@ class GossipDriver:
             self._running.create_task(guarded(), name=name)
 
     def _queue(self, peer: str, raw: bytes) -> None:
-        waiting = self._queues.get(peer)
-        if waiting is not None:
-            if len(waiting) >= QUEUE_LENGTH:
-                waiting.popleft()
-            waiting.append(raw)
-            return
-        self._queues[peer] = deque([raw])
-        self._spawn(partial(self._send_all, peer), f"gossip to {peer}")
+        if peer not in self._queues:
+            self._queues[peer] = deque(maxlen=QUEUE_LENGTH)
+            self._spawn(partial(self._send_all, peer), f"gossip to {peer}")
+        self._queues[peer].append(raw)
 
     async def _send_all(self, peer: str) -> None:
         waiting = self._queues[peer]
