@@ -425,3 +425,18 @@ async def test_one_task_tries_again_for_all_heads(
     waiting = [task for task in asyncio.all_tasks() if "HeadKeeper" in task.get_coro().__qualname__]  # type: ignore[union-attr]
     assert len(waiting) == 1
     monkeypatch.setattr(alice.catalog.writer.heads_kept, "keep", keep)
+
+
+async def test_a_bad_compare_and_set_batch_spoils_no_other(
+    alice: WritingMember, media: DataStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Two callers hand in at the same moment, so that they would share an entry: only one of them gets the error."""
+    good, bad = await alice.make(media.feed_id, b"good"), await alice.make(media.feed_id, b"bad")
+    spoiled(alice, monkeypatch, Refused("not like this"))
+    outcomes = await asyncio.gather(
+        *(alice.submit.submit(media.feed_id, [one], compare_and_set=True) for one in (good, bad)),
+        return_exceptions=True,
+    )
+    assert isinstance(outcomes[0], submit_pb2.SubmitReply)
+    assert isinstance(outcomes[1], Refused)
+    assert alice.names(b"/media") == [b"good"]

@@ -199,7 +199,7 @@ class PathChangeService:
             for answer in answers:
                 self._judge(answer, reply)
         except CollectiveError:
-            await self._discard(number for changes in staged for number in changes.receipt.numbers)
+            await self._discard(number for changes in staged for number in changes.numbers)
             raise
         if is_unsettled:
             _judge_found(request, plan, reply)

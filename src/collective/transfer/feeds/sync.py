@@ -109,7 +109,7 @@ class EntryTaker:
 
         new = 0
         try:
-            for some in by_size(entries, BYTES_AT_ONCE):
+            for some in by_size(entries, len, BYTES_AT_ONCE):
                 new += await self._receive(some)
         except CollectiveError as error:
             self.catalog.notifier.notify()  # the ones before it count

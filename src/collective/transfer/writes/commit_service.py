@@ -2,7 +2,7 @@
 
     own DataStore:      recall leases -> commit with whatever else waits, one entry -> outcomes
     another member's:   queue (durable here, visible at once) -> outbox -> outcomes, or STAGED when the owner is away
-    ... compare-and-set:     behind what is queued -> owner, nothing is queued -> outcomes, or Unreachable
+    ... compare-and-set: behind what is queued -> owner, nothing is queued -> outcomes, or Unreachable
     own, unverified:    as another member's, whose owner is away until the feed is verified
 
 Submitting the same operation twice changes nothing: its id is absorbed once, by the owner.
@@ -18,7 +18,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
-from functools import partial
+from itertools import islice
 
 from collective.catalog import Catalog, ChooseMembers, DataStore
 from collective.catalog.commit import outbox
@@ -30,13 +30,13 @@ from collective.core.tasks import Tasks
 from collective.transfer.content.upload import SEND_AGAIN
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.replicas.receiver import chunks_of_pages
-from collective.transfer.writes.commit_groups import Batch, take_group
 from collective.transfer.writes.head_keeper import HeadKeeper
 from collective.transfer.writes.lease_service import LeaseService
 from collective.transfer.writes.name_reservations import NameReservations
-from collective.transfer.writes.outbox_sender import OutboxSender, PendingResult
+from collective.transfer.writes.outbox_sender import OutboxSender, QueuedChanges
 from collective.transfer.writes.validation import (
     OPERATIONS_PER_SUBMIT,
+    Malformed,
     made_directories,
     ordering_directories,
     pieces,
@@ -44,12 +44,13 @@ from collective.transfer.writes.validation import (
     short_ids,
     touched_directories,
     verify_operation,
+    with_refusals,
 )
 from collective.wire import feed_pb2, submit_pb2
 
 Staged = submit_pb2.StagedOperation
-Outcome = submit_pb2.OperationOutcome
-Outcomes = list[Outcome]
+Reply = submit_pb2.SubmitReply
+OPERATIONS_PER_COMMIT = 512  # of batches that waited together; more would make the first wait for the last
 FOR_GOOD = (Refused, NotFound, Conflict, ValueError, TypeError, LookupError, ArithmeticError, AssertionError)
 """What is about a change itself: it will be met again. All else (a full disk, doubt, an end) may pass, and is
 reported."""
@@ -59,20 +60,18 @@ more)."""
 
 
 @dataclass(frozen=True)
-class QueuedChanges:
-    """Changes that were queued for another owner. The caller may wait for the owner's answer."""
+class _Batch:
+    """One caller's operations that fit into one entry; `done` gets their outcomes and the entry's position."""
 
-    malformed: dict[int, Outcome]
-    receipt: PendingResult
-
-    async def reply(self) -> submit_pb2.SubmitReply:
-        """One outcome each: the owner's when it comes within 3 s, else STAGED. To be called once."""
-        return _reply(self.malformed, *await self.receipt.outcomes())
+    operations: Sequence[Staged]
+    actor_domain: str
+    compare_and_set: bool
+    done: asyncio.Future[Reply]
 
 
 @dataclass
 class CommitService:
-    """Takes operations in. `write` runs a catalogue change on the one writer thread."""
+    """Takes operations in. Those that wait to be committed to one DataStore at the same time share an entry."""
 
     catalog: Catalog
     leases: LeaseService
@@ -80,7 +79,7 @@ class CommitService:
     choose_members: ChooseMembers
     present: Present
     guard: ChunkGuard = field(default_factory=ChunkGuard)
-    _waiting: dict[bytes, deque[Batch]] = field(default_factory=dict)
+    _waiting: dict[bytes, deque[_Batch]] = field(default_factory=dict)
     _tasks: Tasks = field(default_factory=Tasks)
     _heads: HeadKeeper = field(init=False)
     reservations: NameReservations = field(init=False)
@@ -121,18 +120,16 @@ class CommitService:
             self._changing(session, store_id, sound, compare_and_set=compare_and_set),
         ):
             if here:
-                made, position = await self._commit(
-                    store_id, sound, self.catalog.own_domain, compare_and_set=compare_and_set
-                )
+                reply = await self._commit(store_id, sound, self.catalog.own_domain, compare_and_set=compare_and_set)
                 if not compare_and_set:
-                    await self._keep_refused(store_id, sound, made)
+                    await self._keep_refused(store_id, sound, reply)
             else:
                 try:
-                    made, position = await self.outbox_sender.send_compare_and_set(store, sound, shown=shown)
+                    reply = await self.outbox_sender.send_compare_and_set(store, sound, shown=shown)
                 except BaseException:
                     self.guard.keep_on(chunk_ids)  # the owner may have committed it all the same
                     raise
-        return _reply(malformed, made, position)
+        return with_refusals(reply, malformed)
 
     @asynccontextmanager
     async def _with_chunks(self, store_id: bytes, operations: Sequence[Staged]) -> AsyncIterator[list[bytes]]:
@@ -150,11 +147,11 @@ class CommitService:
                 raise Conflict(f"{missing} chunks are not on this home's nodes any more", SEND_AGAIN)
             yield chunk_ids
 
-    async def _keep_refused(self, store_id: bytes, operations: Sequence[Staged], outcomes: Outcomes) -> None:
+    async def _keep_refused(self, store_id: bytes, operations: Sequence[Staged], reply: Reply) -> None:
         """Keep refused changes readable and listed: the programs that made them had got a success."""
         refused = [
             (staged, outcome.reason)
-            for staged, outcome in zip(operations, outcomes, strict=True)
+            for staged, outcome in zip(operations, reply.outcomes, strict=True)
             if outcome.outcome == submit_pb2.REFUSED
         ]
         if refused:
@@ -172,7 +169,7 @@ class CommitService:
             self._with_chunks(store.feed_id, sound),
             self._changing(session, store.feed_id, sound, compare_and_set=False),
         ):
-            return QueuedChanges(malformed, await self.outbox_sender.enqueue(store, sound))
+            return await self.outbox_sender.enqueue(store, sound, malformed)
 
     @asynccontextmanager
     async def _changing(
@@ -200,29 +197,22 @@ class CommitService:
         # no mount's lease is recalled for changes that will be refused, wherever they are meant for
         touching = within_rights(self.catalog.writer, store, sound, member, self.catalog.clock.wall())
         async with self._changing(None, store.feed_id, touching, compare_and_set=request.exact):
-            made, position = await self._commit(store.feed_id, sound, member, compare_and_set=request.exact)
-        return _reply(malformed, made, position)
+            reply = await self._commit(store.feed_id, sound, member, compare_and_set=request.exact)
+        return with_refusals(reply, malformed)
 
-    async def _commit_own(
-        self, store: DataStore, operations: Sequence[Staged], compare_and_set: bool
-    ) -> submit_pb2.SubmitReply:
-        """Commit what was queued while the own DataStore was unverified. `submit` holds the directories of exact
-        changes."""
-        if compare_and_set:
-            return _reply(
-                {}, *await self._commit(store.feed_id, operations, self.catalog.own_domain, compare_and_set=True)
-            )
+    async def _commit_own(self, store: DataStore, operations: Sequence[Staged], compare_and_set: bool) -> Reply:
+        """Commit what was queued while the own DataStore was unverified."""
+        if compare_and_set:  # `submit` holds the directories
+            return await self._commit(store.feed_id, operations, self.catalog.own_domain, compare_and_set=True)
         async with self._changing(None, store.feed_id, operations, compare_and_set=False):
-            return _reply(
-                {}, *await self._commit(store.feed_id, operations, self.catalog.own_domain, compare_and_set=False)
-            )
+            return await self._commit(store.feed_id, operations, self.catalog.own_domain, compare_and_set=False)
 
-    def _sort_out(self, operations: Sequence[Staged], writer: str) -> tuple[list[Staged], dict[int, Outcome]]:
+    def _sort_out(self, operations: Sequence[Staged], writer: str) -> tuple[list[Staged], Malformed]:
         """The well-formed operations, and by index the outcomes of the others."""
         if len(operations) > OPERATIONS_PER_SUBMIT:
             raise Refused(f"{len(operations)} operations in one call", f"send up to {OPERATIONS_PER_SUBMIT}")
         sound: list[Staged] = []
-        outcomes: dict[int, Outcome] = {}
+        outcomes: Malformed = {}
         for index, staged in enumerate(operations):
             try:
                 verify_operation(staged, writer)
@@ -237,38 +227,34 @@ class CommitService:
 
     async def _commit(
         self, store_id: bytes, operations: Sequence[Staged], actor_domain: str, *, compare_and_set: bool
-    ) -> tuple[Outcomes, feed_pb2.Position | None]:
+    ) -> Reply:
         """Commit to the own feed, with other waiting changes; returns the outcomes and the last entry's position."""
         waiting = self._waiting.get(store_id)
         if waiting is None:
             waiting = self._waiting[store_id] = deque()
             self._tasks.start(self._drain(store_id, waiting))
         loop = asyncio.get_running_loop()
-        batches = [Batch(piece, actor_domain, compare_and_set, loop.create_future()) for piece in pieces(operations)]
+        batches = [_Batch(piece, actor_domain, compare_and_set, loop.create_future()) for piece in pieces(operations)]
         waiting.extend(batches)
         if len(batches) == 1:
             return await batches[0].done  # at once: `gather` wakes its caller after those whom the commit wakes
-        outcomes: Outcomes = []
-        last: feed_pb2.Position | None = None
+        replies = []
         for result in await asyncio.gather(*(batch.done for batch in batches), return_exceptions=True):
             if isinstance(result, BaseException):
                 raise result  # what was committed beside it is absorbed when all of it is handed in again
-            outcomes += result[0]
-            last = result[1] or last
-        return outcomes, last
+            replies.append(result)
+        return _joined(replies)
 
-    async def _drain(self, store_id: bytes, waiting: deque[Batch]) -> None:
+    async def _drain(self, store_id: bytes, waiting: deque[_Batch]) -> None:
         """Commit waiting batches in order, until none waits."""
         try:
             await asyncio.sleep(0)  # a caller that hands in at the same moment comes along
             while waiting:
-                group = take_group(waiting)
+                group = _take_group(waiting)
                 try:
-                    await self._commit_group(store_id, group)
-                except FOR_GOOD as error:
-                    await self._commit_apart(store_id, group, error)
-                except Exception as error:
-                    await self._commit_singly(store_id, group, error)
+                    if len(group) == 1 or not await self._commit_together(store_id, group):
+                        for batch in group:
+                            await self._commit_alone(store_id, batch)
                 finally:
                     self.catalog.notifier.notify()
         finally:
@@ -276,19 +262,43 @@ class CommitService:
             for batch in waiting:
                 batch.done.cancel()
 
-    async def _commit_group(self, store_id: bytes, group: Sequence[Batch]) -> None:
-        operations = [staged for batch in group for staged in batch.operations]
-        outcomes, position = await self._write_entry(store_id, operations, group[0])
+    async def _commit_together(self, store_id: bytes, group: Sequence[_Batch]) -> bool:
+        """Commit several batches in one entry. False when that failed: nothing is committed then."""
+        try:
+            reply = await self._write_entry(store_id, [one for batch in group for one in batch.operations], group[0])
+        except Exception:
+            return False  # each batch is tried alone, and the one that fails gets the error
+        outcomes, position = iter(reply.outcomes), reply.position if reply.HasField("position") else None
         for batch in group:
-            made, outcomes = outcomes[: len(batch.operations)], outcomes[len(batch.operations) :]
-            self._answer(store_id, batch, made, position)
+            self._answer(store_id, batch, Reply(outcomes=islice(outcomes, len(batch.operations)), position=position))
+        return True
 
-    async def _write_entry(
-        self, store_id: bytes, operations: Sequence[Staged], like: Batch
-    ) -> tuple[Outcomes, feed_pb2.Position | None]:
+    async def _commit_alone(self, store_id: bytes, batch: _Batch) -> None:
+        """Commit one batch. A change that can never be committed is isolated and refused; the caller of a
+        compare-and-set batch gets the error instead, as every caller gets those that may pass."""
+
+        async def write(operations: Sequence[Staged]) -> Reply | CollectiveError:
+            try:
+                return await self._write_entry(store_id, operations, batch)
+            except FOR_GOOD as error:
+                if batch.compare_and_set:
+                    raise self._known(error, batch) from None
+                return self._known(error, batch)
+
+        try:
+            replies = [
+                Reply(outcomes=[refusal(answer)]) if isinstance(answer, CollectiveError) else answer
+                async for _, answer in in_halves(batch.operations, write)
+            ]
+            self._answer(store_id, batch, _joined(replies))
+        except Exception as error:
+            if not batch.done.done():
+                batch.done.set_exception(error)
+
+    async def _write_entry(self, store_id: bytes, operations: Sequence[Staged], like: _Batch) -> Reply:
         """Commit all of it in one transaction, or nothing. Raises what the catalogue raises."""
 
-        def commit() -> tuple[Outcomes, feed_pb2.Position | None]:
+        def commit() -> tuple[list[submit_pb2.OperationOutcome], feed_pb2.Position | None]:
             with self.catalog.writer.heads_kept_later():
                 return commit_operations(
                     self.catalog.writer,
@@ -312,56 +322,9 @@ class CommitService:
                 seq=position.seq,
                 changes=short_ids(operations),
             )
-        return outcomes, position
+        return Reply(outcomes=outcomes, position=position)
 
-    def _answer(self, store_id: bytes, batch: Batch, made: Outcomes, position: feed_pb2.Position | None) -> None:
-        self._report_outcomes(store_id, batch, made)
-        if not batch.done.done():
-            batch.done.set_result((made, position))
-
-    async def _commit_singly(self, store_id: bytes, group: Sequence[Batch], error: Exception) -> None:
-        """The group could not be written as a whole: commit batch by batch, and pass the error to those that fail."""
-        for batch in group:
-            if len(group) > 1:
-                try:
-                    await self._commit_group(store_id, [batch])
-                except Exception as own_error:
-                    error = own_error
-                else:
-                    continue
-            if not batch.done.done():
-                batch.done.set_exception(error)
-
-    async def _commit_apart(self, store_id: bytes, group: Sequence[Batch], error: Exception) -> None:
-        """The group has a change that can never be committed: refuse that one alone. Who asked for a compare-and-set
-        change gets the error."""
-        for batch in group:
-            try:
-                if batch.compare_and_set:
-                    raise self._known(error, batch)
-                outcomes: Outcomes = []
-                position: feed_pb2.Position | None = None
-                async for _, made in in_halves(batch.operations, partial(self._write_part, store_id, batch)):
-                    if isinstance(made, CollectiveError):
-                        outcomes.append(refusal(made))
-                    else:
-                        outcomes += made[0]
-                        position = made[1] or position
-                self._answer(store_id, batch, outcomes, position)
-            except Exception as failure:
-                if not batch.done.done():
-                    batch.done.set_exception(failure)
-
-    async def _write_part(
-        self, store_id: bytes, batch: Batch, operations: Sequence[Staged]
-    ) -> tuple[Outcomes, feed_pb2.Position | None] | CollectiveError:
-        """Commit a part of a batch, or say why it never can be. Raises errors that may pass."""
-        try:
-            return await self._write_entry(store_id, operations, batch)
-        except FOR_GOOD as error:
-            return self._known(error, batch)
-
-    def _known(self, error: Exception, batch: Batch) -> CollectiveError:
+    def _known(self, error: Exception, batch: _Batch) -> CollectiveError:
         """The error as a CollectiveError; unexpected ones are reported, and tell other members nothing."""
         if isinstance(error, CollectiveError):
             return error if batch.actor_domain == self.catalog.own_domain else error.for_others()
@@ -369,8 +332,9 @@ class CommitService:
         detail = f": {type(error).__name__}: {error}" if batch.actor_domain == self.catalog.own_domain else ""
         return CollectiveError(f"it cannot be committed{detail}", "the log of its owner's coordinator says why")
 
-    def _report_outcomes(self, store_id: bytes, batch: Batch, outcomes: Outcomes) -> None:
-        for staged, outcome in zip(batch.operations, outcomes, strict=True):
+    def _answer(self, store_id: bytes, batch: _Batch, reply: Reply) -> None:
+        """Log conflicts and refusals, and give the reply to the batch's caller."""
+        for staged, outcome in zip(batch.operations, reply.outcomes, strict=True):
             if outcome.outcome in (submit_pb2.CONFLICT, submit_pb2.REFUSED):
                 self.catalog.observer.event(
                     "submit.conflict" if outcome.outcome == submit_pb2.CONFLICT else "submit.refused",
@@ -380,6 +344,8 @@ class CommitService:
                     change=staged.operation.WhichOneof("change"),
                     reason=outcome.reason,
                 )
+        if not batch.done.done():
+            batch.done.set_result(reply)
 
     async def close(self) -> None:
         """Commit what was accepted, then end."""
@@ -387,13 +353,21 @@ class CommitService:
         await self._heads.close()
 
 
-def _reply(malformed: dict[int, Outcome], made: Outcomes, position: feed_pb2.Position | None) -> submit_pb2.SubmitReply:
-    """All outcomes in the order of the request."""
-    rest = iter(made)
-    total = len(malformed) + len(made)
-    reply = submit_pb2.SubmitReply(
-        outcomes=[malformed[index] if index in malformed else next(rest) for index in range(total)]
-    )
-    if position is not None:
-        reply.position.CopyFrom(position)
-    return reply
+def _take_group(waiting: deque[_Batch]) -> list[_Batch]:
+    """The first batch, and those behind it that may share its entry."""
+    group = [waiting.popleft()]
+    count = len(group[0].operations)
+    while (
+        waiting
+        and (waiting[0].actor_domain, waiting[0].compare_and_set) == (group[0].actor_domain, group[0].compare_and_set)
+        and count + len(waiting[0].operations) <= OPERATIONS_PER_COMMIT
+    ):
+        count += len(waiting[0].operations)
+        group.append(waiting.popleft())
+    return group
+
+
+def _joined(replies: Sequence[Reply]) -> Reply:
+    """All outcomes in order, with the position of the last entry."""
+    last = next((reply.position for reply in reversed(replies) if reply.HasField("position")), None)
+    return Reply(outcomes=[outcome for reply in replies for outcome in reply.outcomes], position=last)

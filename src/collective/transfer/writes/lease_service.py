@@ -4,7 +4,7 @@ A mount asks LANE_LEASE_DIRECTORY. When another session holds the directory, its
 connection (LANE_RECALL); it answers when everything that it did there is submitted. Changes without a lease (of a
 command, another member, or a mount's single call) are wrapped in `changing`, which recalls the lease first.
 
-An `compare_and_set` change waits for the holder and fails when that does not answer. A change that was acknowledged
+A compare-and-set change waits for the holder and fails when that does not answer. A change that was acknowledged
 already (one that is sent again) waits one term at most and is then made all the same: what does not fit gets a conflict
 name.
 
@@ -68,7 +68,7 @@ class LeaseService:
         self._doubt_until = clock.monotonic() + TERM_SECONDS if out_before else 0.0
         self.table = LeaseTable(self._doubt_until)
         self._numbers = itertools.count(1)
-        self._lines: dict[int, Asker] = {}
+        self._connections: dict[int, Asker] = {}
         self._waiting: dict[int, int] = {}  # session -> bytes that its mount will bring to the nodes
         self._bases: dict[int, frozenset[bytes] | None] = {}  # session -> versions that its contents build on
         self._recalls: dict[tuple[int, Directory], asyncio.Task[None]] = {}
@@ -183,7 +183,7 @@ class LeaseService:
         if session is None:
             session = caller.state[_SESSION] = next(self._numbers)
             self.table.open(session, self._clock.monotonic())
-            self._lines[session] = caller.connection
+            self._connections[session] = caller.connection
             self._tasks.start(self._watch(session, caller.connection))
         return session
 
@@ -204,7 +204,7 @@ class LeaseService:
                 await asyncio.sleep(quiet)
             await self._clear(session, touched, compare_and_set=compare_and_set)
             while compare_and_set and self.orphaned_journals.open:
-                await self._until_inherited()
+                await self._until_recovered()
                 await self._clear(session, touched, compare_and_set=compare_and_set)
             yield
         finally:
@@ -221,7 +221,7 @@ class LeaseService:
             for oldest in self.table.over_limit(session):
                 self._start_recall(session, oldest)
 
-    async def _until_inherited(self) -> None:
+    async def _until_recovered(self) -> None:
         """Return when every journal belongs to a process. Raises: Unreachable."""
         deadline = self._clock.monotonic() + COMPARE_AND_SET_WAIT_SECONDS
         while self.orphaned_journals.open:
@@ -269,19 +269,19 @@ class LeaseService:
         """Return when the session no longer has the lease: it gave it up, or lapsed."""
         await asyncio.sleep(self.table.hold_left(directory, self._clock.monotonic()))
         try:
-            line = self._lines.get(session)
+            connection = self._connections.get(session)
             self.table.recall(session, directory)
-            if line is not None:
-                await self._ask_back(line, session, directory)
+            if connection is not None:
+                await self._ask_back(connection, session, directory)
             while self.table.holder(directory, self._clock.monotonic()) == session:
                 await self._wait_moved(self.table.lapses_in(session, self._clock.monotonic()) + 0.001)
         finally:
             self._wake()
 
-    async def _ask_back(self, line: Asker, session: int, directory: Directory) -> None:
+    async def _ask_back(self, connection: Asker, session: int, directory: Directory) -> None:
         """Recall the lease over the holder's connection. A holder that does not give it up is disconnected."""
         request = lane_pb2.RecallRequest(store_id=directory[0], inode=directory[1])
-        call = asyncio.ensure_future(RECALL.ask(line, request, RECALL_SECONDS))
+        call = asyncio.ensure_future(RECALL.ask(connection, request, RECALL_SECONDS))
         try:
             while not call.done() and self.table.holder(directory, self._clock.monotonic()) == session:
                 left = self.table.lapses_in(session, self._clock.monotonic())
@@ -291,7 +291,7 @@ class LeaseService:
             call.result()
         except CollectiveError as error:
             self._observer.event("leases.recall_failed", session=session, reason=error.message)
-            line.refuse(Unreachable("a recalled lease was not given up"))
+            connection.refuse(Unreachable("a recalled lease was not given up"))
         else:
             self.table.give_up(session, directory)
         finally:
@@ -299,16 +299,16 @@ class LeaseService:
                 call.cancel()
                 await asyncio.wait({call})
 
-    async def _watch(self, session: int, line: Asker) -> None:
+    async def _watch(self, session: int, connection: Asker) -> None:
         """End the session with its connection."""
-        await line.closed.wait()
-        self._lines.pop(session, None)
+        await connection.closed.wait()
+        self._connections.pop(session, None)
         self._waiting.pop(session, None)
         self._bases.pop(session, None)
         self.orphaned_journals.leave(session)
         self.look()  # before its leases are free
         now = self._clock.monotonic()
-        self.table.end(session, now, known_there=line.was_closed_by_peer)
+        self.table.end(session, now, known_there=connection.was_closed_by_peer)
         self._note_in(now)
         self._wake()
 
@@ -344,12 +344,10 @@ class LeaseService:
         self._moved = asyncio.Event()
 
     async def _wait_moved(self, seconds: float) -> None:
-        moved = self._moved
-        try:
+        """Wait until a lease, a session or a journal has changed, or the time is over."""
+        with suppress(TimeoutError):
             async with asyncio.timeout(seconds):
-                await moved.wait()
-        except TimeoutError:
-            return
+                await self._moved.wait()
 
 
 def _lapsed() -> Unreachable:

@@ -39,26 +39,17 @@ class NumberStock:
     async def tick(self) -> None:
         """Fill up what runs low, where the owner can be reached."""
         for store in self.catalog.reader.datastores():
-            if store.owner == self.own_address.domain or not self.reachable(store.owner):
-                continue
-            if self.catalog.clock.monotonic() < self._not_before.get(store.feed_id, 0.0):
-                continue
-            if (
-                self.may_write(store, None)
-                and inode_numbers.stock_count(self.catalog.writer, store.feed_id) < STOCK_COUNT
+            if not self._can_ask_owner(store) or self.catalog.clock.monotonic() < self._not_before.get(
+                store.feed_id, 0.0
             ):
+                continue
+            if self.may_write(store, None) and self._in_stock(store) < STOCK_COUNT:
                 await self._try_fetch(store)
 
     async def fill(self, store: DataStore) -> None:
         """See to it that a command finds numbers, if that is possible now."""
-        own = store.owner == self.own_address.domain
-        if (
-            own
-            or inode_numbers.stock_count(self.catalog.writer, store.feed_id) >= COMMAND_COUNT
-            or not self.reachable(store.owner)
-        ):
-            return
-        await self._try_fetch(store)
+        if self._can_ask_owner(store) and self._in_stock(store) < COMMAND_COUNT:
+            await self._try_fetch(store)
 
     async def take(self, store_id: bytes, count: int) -> range:
         """Up to `count` numbers, at least one, that no other mount gets. Raises: Unreachable, Refused,
@@ -94,6 +85,12 @@ class NumberStock:
         ).allowed
 
     # ------------------------------------------------------------ inside
+
+    def _can_ask_owner(self, store: DataStore) -> bool:
+        return store.owner != self.own_address.domain and bool(self.reachable(store.owner))
+
+    def _in_stock(self, store: DataStore) -> int:
+        return inode_numbers.stock_count(self.catalog.writer, store.feed_id)
 
     async def _take(self, store_id: bytes, count: int) -> range | None:
         return await self.catalog.change(inode_numbers.take_numbers, store_id, count)

@@ -28,10 +28,10 @@ from collective.catalog.feeds import rollback_check
 from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Full, Misconfigured, Unreachable
 from collective.core.halving import in_halves
-from collective.core.tasks import Tasks
+from collective.core.tasks import Tasks, end_all
 from collective.net.calls import SUBMIT
 from collective.transfer.peers.client import PeerCalls
-from collective.transfer.writes.validation import refusal, short_ids
+from collective.transfer.writes.validation import Malformed, refusal, short_ids, with_refusals
 from collective.wire import feed_pb2, submit_pb2
 
 Staged = submit_pb2.StagedOperation
@@ -58,26 +58,30 @@ class _Queue:
 
 
 @dataclass(frozen=True)
-class PendingResult:
-    """The pending result of queued operations. Call `outcomes` once, or `forget`."""
+class QueuedChanges:
+    """Operations that were queued for their owner. The caller may wait for the owner's answer."""
 
-    outbox_sender: OutboxSender
+    sender: OutboxSender
     store: DataStore
     queue: _Queue
     ids: list[bytes]
     futures: dict[bytes, asyncio.Future[Answer]]
+    malformed: Malformed  # came with them, and were refused at once
     numbers: list[int] = field(default_factory=list)  # of the rows
 
-    async def outcomes(self) -> tuple[list[Outcome], feed_pb2.Position | None]:
-        """In order: the owner's outcome when it comes soon, else STAGED; and the position of the last known entry."""
+    async def reply(self) -> submit_pb2.SubmitReply:
+        """One outcome each: the owner's when it comes within 3 s, else STAGED; and the position of the last known
+        entry. To be called once."""
         try:
-            if self.futures and self.queue.answered and self.outbox_sender.life(self.store):
+            if self.futures and self.queue.answered and self.sender.life(self.store):
                 await asyncio.wait(self.futures.values(), timeout=ANSWER_SECONDS)
-            answers = [self.outbox_sender.answer(self.futures[id_], self.store) for id_ in self.ids]
-            positions = [position for _, position in answers if position is not None]
-            return [outcome for outcome, _ in answers], max(positions, key=lambda one: one.seq, default=None)
+            answers = [self.sender.answer(self.futures[id_], self.store) for id_ in self.ids]
         finally:
             self.forget()
+        positions = [position for _, position in answers if position is not None]
+        last = max(positions, key=lambda one: one.seq, default=None)
+        reply = submit_pb2.SubmitReply(outcomes=[outcome for outcome, _ in answers], position=last)
+        return with_refusals(reply, self.malformed)
 
     def forget(self) -> None:
         """No caller waits any more."""
@@ -107,26 +111,16 @@ class OutboxSender:
         met = {owner: life for owner in {store.owner for store in stores} if (life := self.reachable(owner))}
         for store in stores:
             if needless := needless_changes(self.catalog.writer, store):
-                await self.catalog.write(partial(self._discard, needless))
+                await self.catalog.write(partial(outbox.discard, self.catalog.writer, needless))
             if store.owner in met and met[store.owner] != self._lives.get(store.owner):
-                await self.catalog.write(partial(self._send_again, store.feed_id))
+                await self.catalog.write(partial(outbox.send_again, self.catalog.writer, store.feed_id))
         self._lives = met
         for store_id in outbox.stores_with_work(self.catalog.writer):
             self._wake(store_id)
 
-    def _send_again(self, store_id: bytes) -> None:
-        outbox.send_again(self.catalog.writer, store_id)
-
-    def _discard(self, numbers: Sequence[int]) -> None:
-        outbox.discard(self.catalog.writer, numbers)
-
     async def close(self) -> None:
         """Stop sending; waiting changes stay queued."""
-        tasks = [queue.task for queue in self._queues.values() if queue.task is not None]
-        for task in tasks:
-            task.cancel()
-        if tasks:
-            await asyncio.wait(tasks)
+        await end_all([queue.task for queue in self._queues.values() if queue.task is not None])
         await self._noting.ended()
 
     def life(self, store: DataStore) -> int:
@@ -138,26 +132,27 @@ class OutboxSender:
 
     # ------------------------------------------------------------ handing in
 
-    async def enqueue(self, store: DataStore, operations: Sequence[Staged]) -> PendingResult:
-        """Queue operations: durable and visible here when this returns. The result waits for the owner's answer."""
-        queue = self._queue(store.feed_id)
-        loop = asyncio.get_running_loop()
-        futures = {staged.operation.id.random: loop.create_future() for staged in operations}
+    async def enqueue(self, store: DataStore, operations: Sequence[Staged], malformed: Malformed) -> QueuedChanges:
+        """Queue operations: they are durable and visible here when this returns."""
+        queue, ids = self._queue(store.feed_id), [staged.operation.id.random for staged in operations]
+        futures = {id_: asyncio.get_running_loop().create_future() for id_ in ids}
         queue.waiters.update(futures)
-        receipt = PendingResult(self, store, queue, [staged.operation.id.random for staged in operations], futures)
+        queued = QueuedChanges(self, store, queue, ids, futures, malformed)
         try:
-            receipt.numbers.extend(await self._enqueue(store, operations))
-            for staged, number in zip(operations, receipt.numbers, strict=True):
+            now = self.catalog.clock.wall()
+            queued.numbers.extend(await self.catalog.change(outbox.enqueue, store.feed_id, operations, now=now))
+            self._wake(store.feed_id)
+            for id_, number in zip(ids, queued.numbers, strict=True):
                 if not number:  # its entry is here already
-                    futures[staged.operation.id.random].set_result((Outcome(outcome=submit_pb2.APPLIED), None))
+                    futures[id_].set_result((Outcome(outcome=submit_pb2.APPLIED), None))
         except BaseException:
-            receipt.forget()
+            queued.forget()
             raise
-        return receipt
+        return queued
 
     async def send_compare_and_set(
         self, store: DataStore, operations: Sequence[Staged], *, shown: bool = False
-    ) -> tuple[list[Outcome], feed_pb2.Position | None]:
+    ) -> submit_pb2.SubmitReply:
         """Send operations to the owner directly, after the queued ones. With `shown` the caller shows those without
         chunks itself, and this returns before the database does. Raises: Unreachable (away), and what the owner
         raises."""
@@ -181,7 +176,7 @@ class OutboxSender:
             self._noting.start(self._note_later(store, done, reply.position))
         elif done:
             await self._note_done(store, done, reply.position)
-        return list(reply.outcomes), reply.position
+        return reply
 
     async def _note_done(self, store: DataStore, done: Sequence[Done], position: feed_pb2.Position) -> None:
         """Show what the owner committed: waiting for the entry would cost its way through the owner's gossip."""
@@ -216,16 +211,10 @@ class OutboxSender:
         if pages:
             await self.catalog.change(holdings.put_pages, pages)
 
-    async def _enqueue(self, store: DataStore, operations: Sequence[Staged]) -> list[int]:
-        numbers = await self.catalog.change(outbox.enqueue, store.feed_id, operations, now=self.catalog.clock.wall())
-        self._wake(store.feed_id)
-        return numbers
-
     def _has(self, store: DataStore, position: feed_pb2.Position) -> bool:
         """Whether our own database has the entry, or never will because we do not follow that feed."""
-        return store.feed_id not in self.catalog.reader.heads() or self.catalog.reader.has_entry(
-            store.feed_id, position
-        )
+        reader = self.catalog.reader
+        return store.feed_id not in reader.heads() or reader.has_entry(store.feed_id, position)
 
     # ------------------------------------------------------------ sending
 
@@ -312,12 +301,9 @@ class OutboxSender:
         return await self.coordinators.call(store.owner, SUBMIT, request, CALL_TIMEOUT_SECONDS)
 
     async def _write_down(
-        self,
-        store: DataStore,
-        rows: Sequence[QueuedRow],
-        reply: submit_pb2.SubmitReply,
-        queue: _Queue,
+        self, store: DataStore, rows: Sequence[QueuedRow], reply: submit_pb2.SubmitReply, queue: _Queue
     ) -> None:
+        """Store the owner's outcomes, and give them to the callers that wait."""
         await self.catalog.change(outbox.note_outcomes, [row.number for row in rows], reply.outcomes)
         position = reply.position if reply.position.seq else None
         for row, outcome in zip(rows, reply.outcomes, strict=True):

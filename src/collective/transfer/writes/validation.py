@@ -15,6 +15,7 @@ from collective.chunks import compute_layout_hash, page_name
 from collective.core.address import parse_address
 from collective.core.errors import CollectiveError, Corrupt, Refused
 from collective.core.layout import INLINE_LIMIT_BYTES, MAX_CHUNK_SIZE_BYTES, VersionLayout, decode_page
+from collective.transfer.time_slices import by_size
 from collective.transfer.writes.lease_table import Directory
 from collective.wire import feed_pb2, submit_pb2
 
@@ -22,6 +23,7 @@ OPERATIONS_PER_SUBMIT = 1024
 OPERATIONS_PER_ENTRY = 256
 ENTRY_BYTES = 768 * 1024  # of operations; an entry holds 1 MiB with its layouts
 ID_BYTES = 16
+Malformed = dict[int, submit_pb2.OperationOutcome]  # by the operations' places in their request
 
 
 def content_of(operation: feed_pb2.TreeOperation) -> feed_pb2.Content | None:
@@ -87,19 +89,18 @@ def refusal(error: CollectiveError) -> submit_pb2.OperationOutcome:
     return submit_pb2.OperationOutcome(outcome=submit_pb2.REFUSED, reason=error.message, errno=errno.EIO)
 
 
+def with_refusals(reply: submit_pb2.SubmitReply, malformed: Malformed) -> submit_pb2.SubmitReply:
+    """The reply about the well-formed operations, with the others' outcomes put in at their places in the request."""
+    for index, outcome in sorted(malformed.items()):
+        reply.outcomes.insert(index, outcome)
+    return reply
+
+
 def pieces(operations: Sequence[submit_pb2.StagedOperation]) -> Iterator[list[submit_pb2.StagedOperation]]:
     """The operations in order, in portions that fit into one entry each."""
-    piece: list[submit_pb2.StagedOperation] = []
-    size = 0
-    for staged in operations:
-        more = staged.operation.ByteSize() + staged.layout.ByteSize()
-        if piece and (len(piece) >= OPERATIONS_PER_ENTRY or size + more > ENTRY_BYTES):
-            yield piece
-            piece, size = [], 0
-        piece.append(staged)
-        size += more
-    if piece:
-        yield piece
+    return by_size(
+        operations, lambda one: one.operation.ByteSize() + one.layout.ByteSize(), ENTRY_BYTES, OPERATIONS_PER_ENTRY
+    )
 
 
 def touched_directories(store_id: bytes, operations: Iterable[submit_pb2.StagedOperation]) -> set[Directory]:
