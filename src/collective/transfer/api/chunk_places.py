@@ -12,7 +12,7 @@ from collective.catalog import Catalog, Inline, VersionReference
 from collective.core.errors import Refused, Unreachable
 from collective.core.layout import decode_page, encrypted_size
 from collective.net.methods import Caller
-from collective.transfer.api.control import domain_meant
+from collective.transfer.api.control import owner_named
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.wire import control_pb2, feed_pb2
 
@@ -31,7 +31,7 @@ class ChunkPlaces:
         self, caller: Caller, request: control_pb2.ShowChunksRequest
     ) -> AsyncIterator[control_pb2.ShowChunksReply]:
         """Raises: NotFound, Refused (a folder), Unreachable (no list of chunks)."""
-        owner = domain_meant(self.catalog.reader, request.owner) if request.owner else None
+        owner = owner_named(self.catalog.reader, request.owner)
         node = self.catalog.reader.tree.resolve(request.path, owner)
         if node.is_directory or node.store_id is None:
             raise Refused("a folder has no chunks", "name a file in it")

@@ -7,13 +7,13 @@ member. Without a running coordinator the same handlers run in the command's own
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from dataclasses import dataclass
 
 from collective.catalog import Catalog, DataStore, datastores, maintenance
-from collective.catalog.catalog import Result
 from collective.catalog.datastores import moved_aside
 from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
+from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.limits import limits_message
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.reader import Reader
@@ -47,34 +47,30 @@ class ControlService:
             )
         notes: list[str] = []
         limits = self._limits_meant(request.limits)
-        standing = next(
-            (one for one in self.catalog.reader.datastores() if (one.path, one.owner) == (request.path, owner)), None
-        )
-        existed = standing is not None
+        standing = next((one for one in self.catalog.reader.own_datastores() if one.path == request.path), None)
         if standing is not None:
             _check_may_loosen(caller, standing, limits)
             notes.append("it was there already; the settings given were applied")
         if request.from_folder and standing is None:
             return await self._make_of_folder(request, limits)
-        may_move = request.may_move_others
 
-        def create() -> DataStore:
+        def create(writer: FeedWriter) -> DataStore:
             if standing is None:
                 notes.extend(self._moved_aside(request.path))
             return datastores.create_datastore(
-                self.catalog.writer,
+                writer,
                 request.path,
                 request.strategy,
                 request.replicas,
                 dict(request.metadata),
                 limits,
-                may_move=may_move,
+                may_move=request.may_move_others,
             )
 
-        info = await asyncio.to_thread(self.info, await self._change(create))
-        if not existed:
+        info = await asyncio.to_thread(self.info, await self.catalog.change(create))
+        if standing is None:
             notes += self._rights_at_once(info)
-        return control_pb2.DataStoreReply(datastore=info, created=not existed, notes=notes)
+        return control_pb2.DataStoreReply(datastore=info, created=standing is None, notes=notes)
 
     async def _make_of_folder(
         self, request: control_pb2.CreateDataStoreRequest, limits: control_pb2.DataStoreLimits
@@ -104,13 +100,11 @@ class ControlService:
     ) -> control_pb2.DataStoreReply:
         notes: list[str] = []
 
-        def rename() -> DataStore:
+        def rename(writer: FeedWriter) -> DataStore:
             notes.extend(self._moved_aside(request.new_path))
-            return datastores.rename_datastore(
-                self.catalog.writer, request.path, request.new_path, may_move=request.may_move_others
-            )
+            return datastores.rename_datastore(writer, request.path, request.new_path, may_move=request.may_move_others)
 
-        info = await asyncio.to_thread(self.info, await self._change(rename))
+        info = await asyncio.to_thread(self.info, await self.catalog.change(rename))
         notes += self._rights_at_once(info, beyond=request.path)
         return control_pb2.DataStoreReply(datastore=info, notes=notes)
 
@@ -118,26 +112,25 @@ class ControlService:
         self, caller: Caller, request: control_pb2.DeleteDataStoreRequest
     ) -> control_pb2.DataStoreReply:
         change = bring_datastore_back if request.undo else delete_datastore
-        store = await self._change(lambda: change(self.catalog.writer, request.path))
+        store = await self.catalog.change(change, request.path)
         return control_pb2.DataStoreReply(datastore=await asyncio.to_thread(self.info, store))
 
     async def grant_rights(
         self, caller: Caller, request: control_pb2.GrantRightsRequest
     ) -> control_pb2.GrantRightsReply:
-
-        def grant() -> feed_pb2.Grant:
+        def grant(writer: FeedWriter) -> feed_pb2.Grant:
             made = datastores.grant(
-                self.catalog.writer,
+                writer,
                 request.path,
                 list(request.rights),
                 request.subject,
                 valid_until=request.valid_until_milliseconds,
                 granted_by=str(actor_of(caller, self.own_address)),
             )
-            maintenance.maintain(self.catalog.writer, self.catalog.clock.wall())
+            maintenance.maintain(writer, self.catalog.clock.wall())
             return made
 
-        granted = await self._change(grant)
+        granted = await self.catalog.change(grant)
         notes = []
         if feed_pb2.READ in request.rights:
             notes.append("who may read also receives what was here before: earlier versions, and files since removed")
@@ -161,10 +154,7 @@ class ControlService:
         """Whether all that a grant is for can be read by whom it is for, by this grant or by others."""
 
         def includes(other: feed_pb2.Grant) -> bool:
-            if (
-                feed_pb2.READ not in other.rights
-                or 0 < other.valid_until_milliseconds <= self.catalog.clock.wall() * 1000
-            ):
+            if feed_pb2.READ not in other.rights or self._has_ended(other):
                 return False
             if "*" in given.subject:
                 return other.subject == given.subject
@@ -178,27 +168,18 @@ class ControlService:
     async def list_files(
         self, caller: Caller, request: control_pb2.ListFilesRequest
     ) -> AsyncIterator[control_pb2.ListFilesReply]:
-        owner = domain_meant(self.catalog.reader, request.owner) if request.owner else None
-        for reply in list_tree(
-            self.catalog.reader, self.catalog.reader.tree, request.path, owner, recursive=request.recursive
-        ):
+        reader, owner = self.catalog.reader, owner_named(self.catalog.reader, request.owner)
+        for reply in list_tree(reader, reader.tree, request.path, owner, recursive=request.recursive):
             yield reply
 
     # ------------------------------------------------------------ parts
 
     def datastore_named(self, path: bytes, owner: str) -> DataStore:
         """The DataStore at a path; `owner` as a person types it, or empty. Raises: NotFound, Refused (a folder)."""
-        whose = domain_meant(self.catalog.reader, owner) if owner else None
-        store, rest = self.catalog.reader.tree.datastore_at(path, whose)
+        store, rest = self.catalog.reader.tree.datastore_at(path, owner_named(self.catalog.reader, owner))
         if rest:
             raise Refused(f"{shown(path)} is a folder of the DataStore {shown(store.path)}, not a DataStore itself")
         return store
-
-    async def _change(self, change: Callable[[], Result]) -> Result:
-        try:
-            return await self.catalog.write(change)
-        finally:
-            self.catalog.notifier.notify()
 
     def _moved_aside(self, path: bytes) -> list[str]:
         return [
@@ -211,11 +192,14 @@ class ControlService:
         return [
             f"{grant.subject} may {rights_text(grant)} here at once, by what was granted in {shown(grant.path)}"
             for grant in info.grants
-            if not 0 < grant.valid_until_milliseconds <= self.catalog.clock.wall() * 1000
+            if not self._has_ended(grant)
             and grant.path != info.path
             and path_covers(grant.path, info.path)  # not what is granted on a folder inside
             and not (beyond and path_covers(grant.path, beyond))
         ]
+
+    def _has_ended(self, grant: feed_pb2.Grant) -> bool:
+        return 0 < grant.valid_until_milliseconds <= self.catalog.clock.wall() * 1000
 
     def info(self, store: DataStore) -> control_pb2.DataStoreInfo:
         """In a thread: files and copies are counted."""
@@ -278,6 +262,11 @@ def shown(path: bytes) -> str:
 def actor_of(caller: Caller, own_address: FederatedAddress) -> FederatedAddress:
     """Who asks: the certificate's word, on the home's own socket this home."""
     return caller.identity.address if caller.identity is not None else own_address
+
+
+def owner_named(reader: Reader, owner: str) -> str | None:
+    """As `domain_meant`, where an empty text means any owner."""
+    return domain_meant(reader, owner) if owner else None
 
 
 def domain_meant(reader: Reader, owner: str) -> str:

@@ -7,6 +7,7 @@ from dataclasses import dataclass
 from shlex import quote
 
 from collective.catalog import Catalog, maintenance
+from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.rights import check_may_share, revoke
 from collective.core.address import FederatedAddress, member_domain, member_identity, parse_address
 from collective.core.errors import NotFound, Refused
@@ -48,11 +49,8 @@ class GrantService:
         """Which grant gives a right, or who could give it."""
         store, inside = self.catalog.reader.tree.datastore_at(request.path)
         subject = _component(request.subject)
-        verdict = await asyncio.to_thread(
-            lambda: self.catalog.reader.may(
-                subject, request.right, store.feed_id, inside, now=self.catalog.clock.wall()
-            )
-        )
+        may, now = self.catalog.reader.may, self.catalog.clock.wall()
+        verdict = await asyncio.to_thread(may, subject, request.right, store.feed_id, inside, now=now)
         remedy = ""
         if not verdict.allowed:
             right = feed_pb2.Right.Name(request.right).lower()
@@ -69,11 +67,8 @@ class GrantService:
         giver, now = caller.identity.address, self.catalog.clock.wall()
         if self._owner_of(request.path) != self.own_address.domain:
             raise Refused("that is no DataStore of this member")
-        await asyncio.to_thread(
-            lambda: check_may_share(
-                self.catalog.writer, request.path, list(request.rights), request.subject, giver, now
-            )
-        )
+        rights = list(request.rights)
+        await asyncio.to_thread(check_may_share, self.catalog.writer, request.path, rights, request.subject, giver, now)
         return await self.commands.grant_rights(caller, request)
 
     async def unshare(self, caller: Caller, request: control_pb2.RevokeRightsRequest) -> control_pb2.RevokeRightsReply:
@@ -84,17 +79,13 @@ class GrantService:
     # ------------------------------------------------------------ inside
 
     async def _revoke(self, request: control_pb2.RevokeRightsRequest, giver: str) -> control_pb2.RevokeRightsReply:
-
-        def take_back() -> list[feed_pb2.Grant]:
-            writer, now = self.catalog.writer, self.catalog.clock.wall()
+        def take_back(writer: FeedWriter) -> list[feed_pb2.Grant]:
+            now = self.catalog.clock.wall()
             taken = revoke(writer, request.path, list(request.rights), request.subject, giver=giver, now=now)
             maintenance.maintain(writer, now)  # a new key, so that nothing new can be read with the old one
             return taken
 
-        try:
-            withdrawn = await self.catalog.write(take_back)
-        finally:
-            self.catalog.notifier.notify()
+        withdrawn = await self.catalog.change(take_back)
         lost = set(request.rights) or {right for grant in withdrawn for right in grant.rights}
         notes = ["what was fetched before cannot be taken back"] if feed_pb2.READ in lost else []
         return control_pb2.RevokeRightsReply(withdrawn=withdrawn, notes=notes)

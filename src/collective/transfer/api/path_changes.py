@@ -28,7 +28,8 @@ from collective.catalog.requests.planner import Plan
 from collective.core.address import FederatedAddress, member_identity
 from collective.core.errors import CollectiveError, Conflict, Full, Refused, Unreachable
 from collective.net.methods import Caller
-from collective.transfer.api.control import actor_of, domain_meant
+from collective.transfer.api.control import actor_of, owner_named
+from collective.transfer.time_slices import by_count
 from collective.transfer.writes.commit_service import CommitService
 from collective.transfer.writes.number_stock import NumberStock
 from collective.transfer.writes.upload_service import LEVEL_LOCAL, UploadService
@@ -52,7 +53,7 @@ class PathChangeService:
     own_address: FederatedAddress
     gates: dict[bytes, asyncio.Lock] = field(
         default_factory=dict
-    )  # store id -> held while a change is planned and queued
+    )  # by store: held while a change is planned and queued
     warnings: Callable[[], Iterable[str]] = tuple
     """What whoever stores something here has to know."""
 
@@ -62,12 +63,12 @@ class PathChangeService:
         self, caller: Caller, request: control_pb2.BeginUploadRequest
     ) -> control_pb2.BeginUploadReply:
         """Everything that the process with the plain bytes needs, and what is at the path now."""
-        owner = self._owner(request.owner)
-        store, rest = self.catalog.reader.tree.datastore_at(request.path, owner or None)
+        owner = owner_named(self.catalog.reader, request.owner)
+        store, rest = self.catalog.reader.tree.datastore_at(request.path, owner)
         if not rest:
             raise Conflict(f"{request.path.decode(errors='replace')} is a DataStore, not a file")
         self._check_may_write(store, rest)
-        standing = self.catalog.reader.tree.find(request.path, owner or None) if store.readable else None
+        standing = self.catalog.reader.tree.find(request.path, owner) if store.readable else None
         self._check_quota(store, standing, request.size_bytes)
         reply = await self.uploads.begin(store, request)
         if standing is not None:
@@ -97,7 +98,7 @@ class PathChangeService:
         self._check_may_write(store, rest)
         done = done_before(self.catalog.writer, request.id)
         if done is not None:
-            return self._reply(request, store, done)
+            return _reply(request, store, done)
         if request.HasField("check_removal"):
             planned = await self._plan(request, actor)
             return control_pb2.CommitReply(store_id=store.feed_id, changes=len(planned.staged))
@@ -165,13 +166,11 @@ class PathChangeService:
         """Commit to an own DataStore. Raises: _NothingDone when none of the plan's operations fits any more."""
         plan = await self._plan(request, actor)
         is_unsettled = outbox.has_work(self.catalog.writer, plan.store.feed_id, refused=True)
-        reply = self._reply(request, plan.store, None)
+        reply = _reply(request, plan.store)
         reply.changes = len(plan.staged)
-        await self._ask(plan.store, deque(_parts(plan)), reply)
-        if not plan.staged:
-            reply.position.CopyFrom(
-                self.catalog.reader.heads()[plan.store.feed_id]
-            )  # all that was asked is there already
+        await self._ask(plan.store, _parts(plan), reply)
+        if not plan.staged:  # all that was asked is there already
+            reply.position.CopyFrom(self.catalog.reader.heads()[plan.store.feed_id])
         if is_unsettled:
             _judge_found(request, plan, reply)
         return reply
@@ -184,12 +183,12 @@ class PathChangeService:
 
         Raises: _NothingDone.
         """
-        reply = self._reply(request, store, None)
+        reply = _reply(request, store)
         async with self.gates.setdefault(store.feed_id, asyncio.Lock()):
             is_unsettled = outbox.has_work(self.catalog.writer, store.feed_id, refused=True)
             plan = await self._plan(request, actor)
             reply.changes = len(plan.staged)
-            left = deque(_parts(plan))
+            left = _parts(plan)
             if request.WhichOneof("change") not in ("put_file", "put_many"):
                 with contextlib.suppress(Unreachable):
                     await self._ask(store, left, reply)
@@ -244,16 +243,6 @@ class PathChangeService:
             raise Full(reason)
         raise Refused(reason, "" if failed[0].errno == errno.EPERM else "the owner says who may do what there")
 
-    def _reply(
-        self, request: control_pb2.CommitRequest, store: DataStore, position: feed_pb2.Position | None
-    ) -> control_pb2.CommitReply:
-        reply = control_pb2.CommitReply(
-            store_id=store.feed_id, version_id=request.put_file.content.version_id, level=LEVEL_LOCAL
-        )
-        if position is not None:
-            reply.position.CopyFrom(position)
-        return reply
-
     # ------------------------------------------------------------ versions, pending
 
     async def list_versions(
@@ -290,7 +279,7 @@ class PathChangeService:
     # ------------------------------------------------------------ inside
 
     def _owner(self, owner: str) -> str:
-        return domain_meant(self.catalog.reader, owner) if owner else ""
+        return owner_named(self.catalog.reader, owner) or ""
 
     def _place(self, request: control_pb2.CommitRequest) -> tuple[DataStore, bytes]:
         """The DataStore that a request is about, and the path in it; its owner becomes a member domain."""
@@ -328,10 +317,16 @@ class PathChangeService:
             raise Full(left.message)
 
 
-def _parts(plan: Plan) -> Iterator[list[submit_pb2.StagedOperation]]:
+def _reply(
+    request: control_pb2.CommitRequest, store: DataStore, position: feed_pb2.Position | None = None
+) -> control_pb2.CommitReply:
+    version_id = request.put_file.content.version_id
+    return control_pb2.CommitReply(store_id=store.feed_id, version_id=version_id, level=LEVEL_LOCAL, position=position)
+
+
+def _parts(plan: Plan) -> deque[list[submit_pb2.StagedOperation]]:
     """The plan in portions of one call and entry each, between which other changes are committed."""
-    for at in range(0, len(plan.staged), OPERATIONS_AT_ONCE):
-        yield plan.staged[at : at + OPERATIONS_AT_ONCE]
+    return deque(by_count(plan.staged, OPERATIONS_AT_ONCE))
 
 
 def _judge_found(request: control_pb2.CommitRequest, plan: Plan, reply: control_pb2.CommitReply) -> None:

@@ -10,7 +10,7 @@ from collective.catalog.retention import pins
 from collective.catalog.retention.popular import popular_files
 from collective.core.errors import NotFound, Refused
 from collective.net.methods import Caller
-from collective.transfer.api.control import domain_meant
+from collective.transfer.api.control import owner_named
 from collective.transfer.replicas.kept_copies import KeptCopies
 from collective.wire import control_pb2
 
@@ -25,7 +25,7 @@ class PinService:
     async def pin(self, caller: Caller, request: control_pb2.PinRequest) -> control_pb2.PinReply:
         """Pin a path, or with `undo` no longer; without one only list them. Raises: NotFound, Refused."""
         if request.path:
-            owner = domain_meant(self.catalog.reader, request.owner) if request.owner else None
+            owner = owner_named(self.catalog.reader, request.owner)
             try:
                 node = self.catalog.reader.tree.resolve(request.path, owner)
             except NotFound as error:

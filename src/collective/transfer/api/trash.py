@@ -12,7 +12,7 @@ from collective.catalog.queries.past_tree import PastTree
 from collective.catalog.requests.removed import list_removed
 from collective.core.errors import NotFound
 from collective.net.methods import Caller
-from collective.transfer.api.control import domain_meant
+from collective.transfer.api.control import owner_named
 from collective.transfer.api.listing import list_tree
 from collective.transfer.deletion.space_service import SpaceService
 from collective.wire import control_pb2
@@ -28,7 +28,7 @@ class TrashService:
     async def list_removed(
         self, caller: Caller, request: control_pb2.ListRemovedRequest
     ) -> control_pb2.ListRemovedReply:
-        owner = self._owner(request.owner) or ""
+        owner = owner_named(self.catalog.reader, request.owner) or ""
         items = await asyncio.to_thread(list_removed, self.catalog.writer, request.path, owner)
         return control_pb2.ListRemovedReply(items=items)
 
@@ -36,7 +36,7 @@ class TrashService:
         self, caller: Caller, request: control_pb2.ListFilesAtRequest
     ) -> AsyncIterator[control_pb2.ListFilesReply]:
         past = PastTree(self.catalog.reader, request.at_milliseconds * 1_000_000)
-        owner = self._owner(request.owner)
+        owner = owner_named(self.catalog.reader, request.owner)
         replies = list_tree(self.catalog.reader, past, request.path, owner, recursive=request.recursive)
         while (reply := await asyncio.to_thread(next, replies, None)) is not None:
             yield reply
@@ -64,6 +64,3 @@ class TrashService:
         if not whole:
             return [self.catalog.reader.tree.datastore_at(path)]
         return [(store, b"") for store in whole if not store.limits.append_only] or [(whole[0], b"")]
-
-    def _owner(self, owner: str) -> str | None:
-        return domain_meant(self.catalog.reader, owner) if owner else None
