@@ -20,7 +20,8 @@ LIAR = """
 import asyncio
 from collective.transfer.api.federation import FederationService
 from collective.transfer.replicas.chunk_repair import ChunkRepair
-from collective.transfer.replicas.receiver import ReplicaReceiver, chunks_of_pages
+from collective.transfer.nodes.chunk_lists import chunks_of_pages
+from collective.transfer.replicas.receiver import ReplicaReceiver
 
 repairs, turn = [], asyncio.Lock()
 

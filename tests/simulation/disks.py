@@ -15,8 +15,9 @@ from collective.catalog import holdings
 from collective.core.errors import CollectiveError, Unreachable
 from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.feeds.page_recovery import PageRecovery
+from collective.transfer.nodes.chunk_lists import chunks_of_pages
 from collective.transfer.replicas.chunk_repair import ChunkRepair
-from collective.transfer.replicas.receiver import ReplicaReceiver, chunks_of_pages
+from collective.transfer.replicas.receiver import ReplicaReceiver
 from collective.wire import control_pb2
 
 if TYPE_CHECKING:

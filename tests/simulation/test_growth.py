@@ -27,9 +27,9 @@ from collective.chunks.chunk_file import trailer_bytes
 from collective.core.layout import CHUNKS_PER_PAGE, ChunkReference, VersionLayout, encode_page, encrypted_size
 from collective.net.data.server import DataConnection
 from collective.transfer.content.upload import Previous, UploadPlan, upload_content
+from collective.transfer.nodes.chunk_lists import chunks_of_pages
 from collective.transfer.nodes.service import NodeService
 from collective.transfer.replicas.placement import PlacementRetry, choose_hosts, member_chooser
-from collective.transfer.replicas.receiver import chunks_of_pages
 from collective.wire import feed_pb2, lane_pb2
 
 TB, GB, MB = 10**12, 10**9, 10**6

@@ -18,10 +18,11 @@ from collective.core.address import FederatedAddress
 from collective.core.errors import Refused, Unreachable
 from collective.core.layout import ChunkReference, encrypted_size
 from collective.net.paths.table import Paths
+from collective.transfer.nodes.chunk_lists import chunks_of_pages
 from collective.transfer.peers.client import PeerCalls
 from collective.transfer.replicas import sender
 from collective.transfer.replicas.placement import PlacementRetry
-from collective.transfer.replicas.receiver import ReplicaReceiver, chunks_of_pages
+from collective.transfer.replicas.receiver import ReplicaReceiver
 from collective.transfer.replicas.sender import ReplicaSender
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 

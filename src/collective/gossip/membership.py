@@ -1,6 +1,6 @@
 """Failure detection: SWIM's probes with suspicion, indirect probes and local-health awareness.
 
-    state     receives it      no probe is answered     time is over      says LEAVE
+    state     it is heard     no probe is answered     time is over      says LEAVE
     unknown   alive           unknown                   dead              left
     alive     alive           suspect                                     left
     suspect   alive           suspect                   dead              left

@@ -218,6 +218,6 @@ class PathChoice:
 
     def _record(self, place: str) -> _Record:
         if place not in self._records and len(self._records) >= 2 * MAX_PATHS:
-            sorted_paths = {path.place for path in self._paths}
-            self._records = {known: record for known, record in self._records.items() if known in sorted_paths}
+            reported = {path.place for path in self._paths}
+            self._records = {known: record for known, record in self._records.items() if known in reported}
         return self._records.setdefault(place, _Record())

@@ -12,10 +12,9 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Sequence, Set
+from collections.abc import Callable, Set
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Protocol, TypeVar
 
 from collective.catalog import Catalog
 from collective.catalog.adopted_datastores import release_replaced
@@ -23,12 +22,7 @@ from collective.catalog.hosted import counted_here, note_counted
 from collective.catalog.queries.copy_totals import copy_totals
 from collective.catalog.retention import release
 from collective.catalog.retention import unneeded_chunks as unneeded
-from collective.catalog.retention.conditions import (
-    chains,
-    deletion_waits_for,
-    is_round_due,
-    note_round,
-)
+from collective.catalog.retention.conditions import chains, deletion_waits_for, is_round_due, note_round
 from collective.catalog.retention.needed_chunks import Unneeded, find_unneeded
 from collective.catalog.retention.popular import forget_longest_unread, lacking_room
 from collective.catalog.retention.release import GivenUp, Rule
@@ -38,10 +32,10 @@ from collective.core.errors import CollectiveError, Conflict
 from collective.core.full_seconds import sleep_about
 from collective.transfer.nodes.absent_nodes import absent_nodes
 from collective.transfer.nodes.chunk_guard import ChunkGuard
-from collective.transfer.nodes.chunk_listing import list_chunks
-from collective.transfer.nodes.directory import NodeRecord
+from collective.transfer.nodes.chunk_lists import list_chunks
+from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.free_space import nodes_room
-from collective.transfer.time_slices import in_slices
+from collective.transfer.time_slices import by_count, in_slices
 
 NOTE_SECONDS = 600.0  # running time is written down so often: a crash forgets no more
 LOOK_SECONDS = 5.0
@@ -53,16 +47,6 @@ DELETED_AT_ONCE = 64  # chunks in one call: a home that stores something waits n
 GIVEN_UP_AT_ONCE = 1024  # copies in one statement
 NEARLY_FULL = 20  # a node with less than this part of its room free is
 REST_SECONDS = 0.02  # between two portions of some 10 ms: films go first
-Result = TypeVar("Result")
-
-
-class Nodes(Protocol):
-    """This home's storage nodes (transfer/nodes/directory)."""
-
-    def all(self) -> list[NodeRecord]: ...
-    async def refresh(self) -> None: ...
-    async def chunks_after(self, node: NodeRecord, after: bytes) -> list[tuple[bytes, int]]: ...
-    async def delete_chunks(self, node: NodeRecord, chunk_ids: Sequence[bytes]) -> int: ...
 
 
 @dataclass
@@ -70,7 +54,7 @@ class Deletion:
     """Both halves. `bases`: versions that contents in mounts' journals build on; None: that is not known of all."""
 
     catalog: Catalog
-    nodes: Nodes
+    nodes: NodeDirectory
     guard: ChunkGuard
     bases: Callable[[], Set[bytes] | None]
     long_uploads: list[int] = field(default_factory=list)  # TicketIssuer's
@@ -157,22 +141,19 @@ class Deletion:
     async def release_ended(self) -> GivenUp:
         """Give up what ended in all own DataStores, in portions."""
         total = GivenUp()
-        for store in self.catalog.reader.datastores():
-            if store.owner == self.catalog.own_domain and store.readable:
+        for store in self.catalog.reader.own_datastores():
+            if store.readable:
                 rule = Rule(store.limits.keep_seconds, store.limits.keep_versions)
-                total += await self.release_portions(
-                    lambda after, store=store, rule=rule: release.release_ended(  # type: ignore[misc]
-                        self.catalog.writer, store.feed_id, rule, after
-                    )
-                )
+                total += await self.release_portions(store.feed_id, rule)
                 total += await self._release_unnamed(store.feed_id)
         if total.contents or total.size_bytes:
             self.catalog.observer.event("deletion.released", contents=total.contents, size_bytes=total.size_bytes)
             self.soon()
         return total
 
-    async def release_portions(self, portion: Callable[[int], GivenUp]) -> GivenUp:
-        """One change of the catalogue after the other, until nothing is left to look at."""
+    async def release_portions(self, store_id: bytes, rule: Rule, *, removed_only: bool = False) -> GivenUp:
+        """Give up what ended by a rule in an own DataStore, one change of the catalogue after the other."""
+        portion = partial(release.release_ended, self.catalog.writer, store_id, rule, removed_only=removed_only)
         total, after = GivenUp(), 0
         while True:
             given_up = await self.catalog.write(partial(portion, after))
@@ -188,8 +169,7 @@ class Deletion:
         total = GivenUp()
         portions = release.unnamed(self.catalog.writer, store_id)
         while (found := await asyncio.to_thread(next, portions, None)) is not None:
-            for start in range(0, len(found), release.AT_ONCE):
-                part = found[start : start + release.AT_ONCE]
+            for part in by_count(found, release.AT_ONCE):
                 total += await self.catalog.change(release.release_unnamed, store_id, part)
             await asyncio.sleep(self.rest_seconds)
         return total
@@ -227,8 +207,7 @@ class Deletion:
                 await asyncio.sleep(self.rest_seconds)
             await self.catalog.change(note_counted, found.hosted_bytes, counted)
             own = {store.feed_id for store in self.catalog.reader.own_datastores()}
-            for start in range(0, len(found.surplus), GIVEN_UP_AT_ONCE):  # no home counts on them when they are deleted
-                part = found.surplus[start : start + GIVEN_UP_AT_ONCE]
+            for part in by_count(found.surplus, GIVEN_UP_AT_ONCE):  # no home counts on them when they are deleted
                 staying = await self.catalog.change(give_up, part, self.in_step())
                 # nobody asked for these copies; or others showed the same bytes (transfer/replicas/overflow)
                 at_once = {one for one in part if one in unpopular or one[0] in own} - {*staying}

@@ -12,6 +12,7 @@ from collective.catalog.retention.running_time import endings_of
 from collective.catalog.retention.unneeded_chunks import leaving
 from collective.core.errors import Refused
 from collective.transfer.deletion.rounds import Deletion
+from collective.transfer.time_slices import by_count
 
 
 @dataclass(frozen=True)
@@ -85,15 +86,10 @@ class SpaceService:
             return Released(counted.contents, counted.size_bytes, waits_for)
         if inodes is None:
             rule = release.Rule(release.ALL_OF_THEM)
-            given_up = await self.deletion.release_portions(
-                lambda after: release.release_ended(
-                    self.catalog.writer, store_id, rule, after, removed_only=removed_only
-                )
-            )
+            given_up = await self.deletion.release_portions(store_id, rule, removed_only=removed_only)
         else:
             given_up = release.GivenUp()
-            for start in range(0, len(inodes), release.AT_ONCE):
-                part = inodes[start : start + release.AT_ONCE]
+            for part in by_count(inodes, release.AT_ONCE):
                 given_up += await self.catalog.change(release.release_inodes, store_id, part, removed_only=removed_only)
         if given_up.size_bytes:
             self.deletion.soon()
@@ -103,8 +99,8 @@ class SpaceService:
         """When which space comes back; changes nothing. It reads much: for threads."""
         endings = [
             Ending(store.feed_id, size_bytes, seconds)
-            for store in self.catalog.reader.datastores()
-            if store.owner == self.catalog.own_domain and store.readable
+            for store in self.catalog.reader.own_datastores()
+            if store.readable
             for seconds, size_bytes in endings_of(self.catalog.writer, store)
         ]
         leaves = leaving(self.catalog.writer)

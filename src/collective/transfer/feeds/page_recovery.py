@@ -14,6 +14,7 @@ from collective.catalog.recovery import missing_pages
 from collective.chunks import page_name
 from collective.core.errors import CollectiveError, Unreachable
 from collective.transfer.content.holder import TicketProvider
+from collective.transfer.time_slices import by_count
 
 PAGES_PER_CALL = 32
 VERSIONS_PER_SLICE = 256
@@ -40,7 +41,7 @@ class PageRecovery:
             after = versions[-1]
             for version in versions:
                 names = missing_pages.missing_pages(self.catalog.reader, *version)
-                found = [await self.fetch(*version, names[at : at + PAGES_PER_CALL]) for at in _starts(names)]
+                found = [await self.fetch(*version, some) for some in by_count(names, PAGES_PER_CALL)]
                 fetched += sum(answer is True for answer in found)
                 if False in found:
                     lost.append(version)
@@ -57,13 +58,9 @@ class PageRecovery:
         have them was not reached."""
         reached = True
         removed = {member.domain for member in self.catalog.reader.members() if member.removed}
-        catalog, version = self.catalog, (store_id, version_id)
-        others = [
-            *catalog.reader.partial_holders(*version),
-            catalog.reader.store(store_id).owner,
-            *catalog.reader.placed_members(*version),
-        ]
-        for other in dict.fromkeys([*catalog.reader.holders(*version), *others]):
+        reader, version = self.catalog.reader, (store_id, version_id)
+        stated = [*reader.holders(*version), *reader.partial_holders(*version)]
+        for other in dict.fromkeys([*stated, reader.store(store_id).owner, *reader.placed_members(*version)]):
             if other == self.catalog.own_domain or other in removed:
                 continue
             try:
@@ -76,7 +73,3 @@ class PageRecovery:
                 await self.catalog.change(holdings.put_pages, dict(zip(names, pages, strict=True)))
                 return True
         return False if reached else None
-
-
-def _starts(names: list[bytes]) -> range:
-    return range(0, len(names), PAGES_PER_CALL)

@@ -18,7 +18,7 @@ from collective.catalog.recovery.late_answers import note_late_answer, unanswere
 from collective.core.errors import CollectiveError, Conflict, Refused
 from collective.net.calls import HAND_BACK
 from collective.net.methods import Caller
-from collective.transfer.feeds.sync import EntryTaker
+from collective.transfer.feeds.sync import EntryTaker, Pulled
 from collective.transfer.peers.client import PeerCalls
 from collective.wire import control_pb2
 
@@ -72,28 +72,29 @@ class RollbackRecovery:
 
     async def _ask_late(self, domain: str, now: float) -> None:
         """An epoch was opened without it: whether it still keeps what that one left behind."""
-        self._not_before[domain] = now + PAUSE_SECONDS
-        try:
-            pulled = await self.taker.pull(domain)
-        except CollectiveError as error:
-            self.catalog.observer.event("debug.waking.not_answered", member=domain, reason=error.message)
-            return
-        if pulled.returned and pulled.complete:
+        pulled = await self._pull(domain, now + PAUSE_SECONDS)
+        if pulled is not None and pulled.returned and pulled.complete:
             await self.catalog.change(note_late_answer, domain)
             self.catalog.observer.event("waking.answered", member=domain)
 
     async def _ask(self, domain: str, now: float) -> None:
-        self._not_before[domain] = now + ASK_AGAIN_SECONDS
-        try:
-            pulled = await self.taker.pull(domain)
-        except CollectiveError as error:
-            self.catalog.observer.event("debug.waking.not_answered", member=domain, reason=error.message)
+        pulled = await self._pull(domain, now + ASK_AGAIN_SECONDS)
+        if pulled is None:
             return
         if pulled.complete and rollback_check.note_answer(self.catalog.writer, domain):
             self.catalog.observer.event("waking.answered", member=domain)
         if pulled.progress:
             self._not_before.pop(domain, None)
         self.catalog.notifier.notify()
+
+    async def _pull(self, domain: str, again_at: float) -> Pulled | None:
+        """Fetch all that a member has; None when it does not answer."""
+        self._not_before[domain] = again_at
+        try:
+            return await self.taker.pull(domain)
+        except CollectiveError as error:
+            self.catalog.observer.event("debug.waking.not_answered", member=domain, reason=error.message)
+            return None
 
 
 @dataclass(frozen=True)

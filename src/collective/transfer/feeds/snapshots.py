@@ -32,11 +32,11 @@ from collective.transfer.content.node_client import UploadPlan
 from collective.transfer.content.upload import Uploaded, upload
 from collective.transfer.feeds.page_recovery import PageRecovery
 from collective.transfer.nodes.chunk_guard import ChunkGuard
+from collective.transfer.nodes.chunk_lists import chunks_of_pages
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.peers.dialing import Dial
-from collective.transfer.replicas.receiver import chunks_of_pages
 from collective.transfer.time_slices import in_slices
 from collective.transfer.version_stream import write_version
 from collective.wire import feed_pb2
@@ -219,15 +219,8 @@ class SnapshotTaker:
             await source.prepare()
             with path.open("wb", buffering=0) as file:
                 await write_version(source, file.fileno())
-            blocks = read_blocks(path)
-            await asyncio.to_thread(
-                snapshot_blocks.keep_blocks,
-                self.catalog.database,
-                offer.store_id,
-                offer.base_seq,
-                blocks,
-                encrypted=encrypted,
-            )
+            place = self.catalog.database, offer.store_id, offer.base_seq
+            await asyncio.to_thread(snapshot_blocks.keep_blocks, *place, read_blocks(path), encrypted=encrypted)
         finally:
             path.unlink(missing_ok=True)
             await source.close()

@@ -28,9 +28,7 @@ class ChunkGuard:
     async def needing(self, chunk_ids: Iterable[bytes]) -> AsyncIterator[None]:
         """Nothing deletes these chunks until the catalogue shows who needs them, which it does when the block ends."""
         ids = set(chunk_ids)
-        self._needed.update(ids)
-        if self._since is not None:
-            self._since |= ids
+        self.keep_on(ids)
         try:
             if self._deleting.locked():
                 async with self._deleting:  # what is on its way to a node now is gone before the nodes are asked

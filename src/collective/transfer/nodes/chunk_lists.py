@@ -1,4 +1,4 @@
-"""Lists all chunks on storage nodes."""
+"""Lists chunks with their encrypted sizes: those that a version's pages name, and all that lie on storage nodes."""
 
 from __future__ import annotations
 
@@ -6,10 +6,23 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 
 from collective.chunks.index import ChunkIndex
+from collective.core.layout import decode_page, encrypted_size
 from collective.transfer.nodes.directory import NodeRecord
 
-ChunksAfter = Callable[[NodeRecord, bytes], Awaitable[list[tuple[bytes, int]]]]
+Chunks = list[tuple[bytes, int]]  # (id, encrypted size)
+ChunksAfter = Callable[[NodeRecord, bytes], Awaitable[Chunks]]
 """As `NodeDirectory.chunks_after`."""
+
+
+def chunks_of_pages(pages: Iterable[bytes]) -> Chunks:
+    """Every chunk that has bytes, each once."""
+    chunks = (chunk for page in pages for chunk in decode_page(page))
+    return distinct((chunk.id, encrypted_size(chunk.size_bytes)) for chunk in chunks if chunk.id is not None)
+
+
+def distinct(chunks: Iterable[tuple[bytes, int]]) -> Chunks:
+    """Each id once, in order."""
+    return list(dict(chunks).items())
 
 
 async def list_chunks(chunks_after: ChunksAfter, nodes: Iterable[NodeRecord], rest_seconds: float = 0.0) -> ChunkIndex:
@@ -17,7 +30,7 @@ async def list_chunks(chunks_after: ChunksAfter, nodes: Iterable[NodeRecord], re
     `chunks_after` raises."""
     chunks = ChunkIndex()
 
-    def add(found: list[tuple[bytes, int]]) -> None:
+    def add(found: Chunks) -> None:
         for id_, size_bytes in found:
             chunks.add(id_, size_bytes)
 

@@ -26,6 +26,7 @@ from collective.net.calls import CHUNKS, DELETE, HAS, NODE_STATUS, PRESENT, PUSH
 from collective.net.data.connection import DataConnection
 from collective.net.endpoints import EVERYWHERE, parse_host_port
 from collective.transfer.peers.dialing import Dial, dial_first
+from collective.transfer.time_slices import by_count
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 CALL_TIMEOUT_SECONDS = 10.0
@@ -39,7 +40,7 @@ STATUS_SECONDS = 1.0  # what a node said of its free space is good for so long
 
 @dataclass
 class NodeRecord:
-    """One registered node. `places`: where this coordinator dials it. `lane`: the open connection, if any."""
+    """One registered node. `places`: where this coordinator dials it. `connection`: the open one, if any."""
 
     address: FederatedAddress
     capacity_bytes: int
@@ -205,7 +206,7 @@ class NodeDirectory:
                 "this home has no storage node", "start the coordinator with --storage SIZE, or a node beside it"
             )
         if any(node.status is None for node in self._nodes.values()) or self.status_age_seconds > STATUS_SECONDS:
-            await self._refresh_together()
+            await asyncio.shield(self.refresh_soon())  # shared by all callers
         usable = [name for name in self._nodes if name not in self.draining] or self._nodes
         candidates = [
             CandidateNode(
@@ -242,8 +243,8 @@ class NodeDirectory:
     async def present_on(self, node: NodeRecord, store_id: bytes, chunks: Sequence[tuple[bytes, int]]) -> set[bytes]:
         """Which of these chunks (id, encrypted size) one node has. Raises: Unreachable."""
         found: set[bytes] = set()
-        for start in range(0, len(chunks), HAS_PER_CALL):
-            ids, sizes = zip(*chunks[start : start + HAS_PER_CALL], strict=True)
+        for some in by_count(chunks, HAS_PER_CALL):
+            ids, sizes = zip(*some, strict=True)
             request = lane_pb2.HasRequest(store_id=store_id, chunk_ids=ids, sealed_sizes=sizes)
             reply = await self.call(node, HAS, request)
             found.update(id_ for id_, there in zip(ids, reply.present, strict=True) if there)
@@ -255,8 +256,7 @@ class NodeDirectory:
         theirs: set[bytes] = set()
         others: set[bytes] = set()
         for node in self.all():
-            for start in range(0, len(chunk_ids), HAS_PER_CALL):
-                ids = chunk_ids[start : start + HAS_PER_CALL]
+            for ids in by_count(chunk_ids, HAS_PER_CALL):
                 with contextlib.suppress(Unreachable):
                     reply = await self.call(node, HAS, lane_pb2.HasRequest(chunk_ids=ids, sender=member))
                     theirs.update(itertools.compress(ids, reply.sent))
@@ -283,7 +283,7 @@ class NodeDirectory:
         return is_complete and all(node.reads_many_layouts for node in self._nodes.values())
 
     def cards(self) -> list[feed_pb2.NodeCard]:
-        """The nodes as the member's member record lists them."""
+        """The nodes as this home's member record lists them."""
         return [
             feed_pb2.NodeCard(
                 address=str(node.address),
@@ -299,16 +299,11 @@ class NodeDirectory:
         """How long ago the nodes were asked for their status."""
         return asyncio.get_running_loop().time() - self._refreshed
 
-    def refresh_soon(self) -> None:
+    def refresh_soon(self) -> asyncio.Task[None]:
         """Ask the nodes for their status in the background, unless that is under way."""
         if self._refreshing is None or self._refreshing.done():
             self._refreshing = asyncio.get_running_loop().create_task(self.refresh())
-
-    async def _refresh_together(self) -> None:
-        """As `refresh`, shared by all callers that wait for it."""
-        self.refresh_soon()
-        assert self._refreshing is not None
-        await asyncio.shield(self._refreshing)
+        return self._refreshing
 
     async def refresh(self) -> None:
         """Ask every node for its status; a node that does not answer has none."""

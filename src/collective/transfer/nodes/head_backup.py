@@ -24,9 +24,7 @@ from collective.net.calls import HEADS, KEEP_HEAD
 from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
 from collective.wire import feed_pb2, lane_pb2
 
-CALL_SECONDS = (
-    0.8  # an entry waits so long for connected nodes; one that took longer counts as away, and learns it later
-)
+CALL_SECONDS = 0.8  # an entry waits so long for connected nodes; a slower one counts as away, and gets the head later
 WAIT_SECONDS = 1.0  # for the event loop to say so
 
 
@@ -88,7 +86,7 @@ class NodeHeads(FolderHeadKeeper):
 
 
 async def compare_heads(writer: FeedWriter, nodes: NodeDirectory, observer: Observer, write: Write) -> None:
-    """Read the heads that every node keeps: a newer one is doubt, an older or missing one is renewed there.
+    """Read the heads that every node keeps: a newer one makes its feed unverified, an older or missing one is renewed.
 
     `write` runs on the catalogue's writer thread: comparing waits for whatever change is under way.
     """

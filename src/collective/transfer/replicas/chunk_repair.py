@@ -22,23 +22,22 @@ from collective.catalog import Catalog, holdings
 from collective.catalog.queries.copy_totals import copy_totals
 from collective.catalog.recovery import missing_pages
 from collective.catalog.retention.conditions import chains
+from collective.catalog.retention.surplus_copies import Version
 from collective.chunks.index import ChunkIndex
 from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Corrupt, Refused
 from collective.transfer.nodes.absent_nodes import absent_nodes
 from collective.transfer.nodes.chunk_guard import ChunkGuard
-from collective.transfer.nodes.chunk_listing import list_chunks
+from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages, list_chunks
 from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.replicas.forwarding import Elsewhere
-from collective.transfer.replicas.receiver import Chunks, chunks_of_pages
 
 WRITE_TIMEOUT_SECONDS = 120.0
 COMPARED_AT_ONCE = 256
 COMPARE_SECONDS = 86_400.0
 TOGETHER_SECONDS = 2.0  # the files fetched within it share a journal entry
 COMPARE_SLICE_SECONDS = 1.0  # then broken chunks have their turn
-Version = tuple[bytes, bytes]  # (store, version)
 
 
 @dataclass

@@ -13,13 +13,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter, deque
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from itertools import chain
 from random import Random
 
 from collective.catalog import Catalog, proofs
 from collective.catalog.queries.copy_totals import totals_at
+from collective.catalog.retention.surplus_copies import Version
 from collective.chunks import chunk_id, hash_segments
 from collective.core.errors import CollectiveError, Corrupt, NotFound
 from collective.core.layout import (
@@ -30,6 +31,7 @@ from collective.core.layout import (
     decode_page,
     segment_count,
 )
+from collective.core.tasks import end_all
 from collective.transfer.content.holder import Holder, TicketProvider
 from collective.transfer.nodes.ticket_issuer import TICKET_SECONDS
 from collective.transfer.peers.connection_pool import ConnectionPool
@@ -42,6 +44,7 @@ from collective.transfer.replicas.questions import (
     draw_questions,
     questions_due,
 )
+from collective.transfer.time_slices import by_count
 
 PROVEN_AT_ONCE = 256  # new copies: as many as arrive in one round of the sender
 ASKED_AT_ONCE = 16
@@ -51,9 +54,7 @@ FIRST_PAUSE_SECONDS = 1.0
 LAST_PAUSE_SECONDS = 600.0
 REST_SECONDS = 1.0  # between daily questions: they disturb nobody
 HASH_BYTES = 32
-
-Version = tuple[bytes, bytes]
-"""(store id, version id)."""
+HASHES_BYTES = MAX_ENCRYPTED_CHUNK_BYTES // ENCRYPTED_SEGMENT_BYTES * HASH_BYTES
 
 
 @dataclass
@@ -143,10 +144,7 @@ class Examiner:
 
     async def close(self) -> None:
         """Stop asking; what is not shown yet is asked for at the next start."""
-        tasks = list(self._busy.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await end_all(list(self._busy.values()))
 
     async def _begin_examining(self) -> None:
         """From now on what other members state counts once it was shown."""
@@ -166,34 +164,41 @@ class Examiner:
             now = self.catalog.clock.monotonic()
             due = [one for one in found if self._pause(domain, one.version).until <= now]
             questions = [Question(one.version, self._place(domain, one)) for one in due]
-            answers = await self._ask_new(domain, questions, [one.missed_at is not None for one in due])
-            await self._note_new(domain, questions, answers)
-            if answers and all(answer is Answer.SILENCE for answer in answers):
+            answers = await self._ask_new(domain, questions, {one.version for one in due if one.missed_at is not None})
+            await self._note_new(domain, answers)
+            if set(answers.values()) == {Answer.SILENCE}:
                 await self._fell_silent(domain)
                 return
             if len(found) < PROVEN_AT_ONCE:
                 return
             after = found[-1].version
 
-    async def _ask_new(self, domain: str, questions: Sequence[Question], is_missing: Sequence[bool]) -> list[Answer]:
-        """The answers about copies. Of those that were never missing a sample speaks for the others when all of it is
+    async def _ask_new(
+        self, domain: str, questions: Sequence[Question], missed: Set[Version]
+    ) -> dict[Question, Answer]:
+        """The answers about copies. Of those that were never `missed` a sample speaks for the others when all of it is
         shown, or most of it was fetched elsewhere for the answer."""
-        new = set[int]()
-        for index, question in enumerate(questions):
-            pause = self._pauses.get((domain, question.version))
-            if not is_missing[index] and (pause is None or pause.borrowed):
-                new.add(index)
-        sample = set(self.random.sample(sorted(new), min(SAMPLED, len(new))))
-        others = new - sample
-        answers = await self._ask_together(domain, questions, set(range(len(questions))) - others, is_missing)
-        found = [answers[index] for index in sample]
-        if all(answer is Answer.SHOWN for answer in found):
-            answers |= dict.fromkeys(others, Answer.SHOWN)
-        elif 2 * found.count(Answer.BORROWED) > len(found):
+        answers = dict.fromkeys(questions, Answer.SHOWN)
+        gate = asyncio.Semaphore(ASKED_AT_ONCE)
+
+        async def ask(question: Question) -> None:
+            async with gate:
+                answers[question] = await self._ask_watched(domain, question, question.version in missed)
+
+        def is_new(version: Version) -> bool:
+            pause = self._pauses.get((domain, version))
+            return version not in missed and (pause is None or pause.borrowed > 0)
+
+        new = [question for question in questions if is_new(question.version)]
+        sample = self.random.sample(new, min(SAMPLED, len(new)))
+        others = set(new) - set(sample)
+        await asyncio.gather(*(ask(question) for question in questions if question not in others))
+        found = [answers[question] for question in sample]
+        if 2 * found.count(Answer.BORROWED) > len(found):
             answers |= dict.fromkeys(others, Answer.BORROWED)
-        else:
-            answers |= await self._ask_together(domain, questions, others, is_missing)
-        return [answers[index] for index in range(len(questions))]
+        elif any(answer is not Answer.SHOWN for answer in found):
+            await asyncio.gather(*(ask(question) for question in questions if question in others))
+        return answers
 
     def _place(self, domain: str, copy: proofs.Unproven) -> float:
         """Where to ask: again for what was missing; for other bytes where the last ones were fetched elsewhere, since
@@ -204,17 +209,6 @@ class Examiner:
 
     def _pause(self, domain: str, version: Version) -> _Pause:
         return self._pauses.get((domain, version)) or _Pause()
-
-    async def _ask_together(
-        self, domain: str, questions: Sequence[Question], which: Iterable[int], is_missing: Sequence[bool]
-    ) -> dict[int, Answer]:
-        gate = asyncio.Semaphore(ASKED_AT_ONCE)
-
-        async def ask(index: int) -> tuple[int, Answer]:
-            async with gate:
-                return index, await self._ask_watched(domain, questions[index], is_missing[index])
-
-        return dict(await asyncio.gather(*map(ask, which)))
 
     async def _ask_watched(self, domain: str, question: Question, is_missing: bool) -> Answer:
         """Ask for bytes of a new copy, and whether the member fetched them elsewhere for the answer: then it has a
@@ -235,16 +229,14 @@ class Examiner:
         self._unaided[source] += 1
         return Answer.SHOWN
 
-    async def _note_new(self, domain: str, questions: Sequence[Question], answers: Sequence[Answer]) -> None:
-        shown = [
-            question.version for question, answer in zip(questions, answers, strict=True) if answer is Answer.SHOWN
-        ]
+    async def _note_new(self, domain: str, answers: Mapping[Question, Answer]) -> None:
         if examination := self._examinations.get(domain):
-            examination.admit(question.version for question in questions)
-        missing = []
+            examination.admit(question.version for question in answers)
+        shown, missing = [], []
         borrowed = 0
-        for question, answer in zip(questions, answers, strict=True):
+        for question, answer in answers.items():
             if answer is Answer.SHOWN:
+                shown.append(question.version)
                 self._pauses.pop((domain, question.version), None)
                 self._silences.pop(domain, None)
                 continue
@@ -320,11 +312,8 @@ class Examiner:
         layout = self.catalog.reader.layout(*version)
         count = VersionLayout(layout.size_bytes, layout.chunk_size_bytes).chunk_count
         holder = self._holder(domain, version)
-        for start in range(0, count, ASKED_AT_ONCE):
-            places = [
-                (index + self.random.uniform(0.01, 0.99)) / count
-                for index in range(start, min(start + ASKED_AT_ONCE, count))
-            ]
+        for indexes in by_count(range(count), ASKED_AT_ONCE):
+            places = [(index + self.random.uniform(0.01, 0.99)) / count for index in indexes]
             answers = await asyncio.gather(*(self._read(holder, Question(version, place)) for place in places))
             if any(answer is not Answer.SHOWN for answer in answers):
                 return False
@@ -368,6 +357,3 @@ class Examiner:
             if chunk.id is not None:
                 return page_index, page, chunk.id, int(at % 1 * segment_count(chunk.size_bytes))
         return None
-
-
-HASHES_BYTES = MAX_ENCRYPTED_CHUNK_BYTES // ENCRYPTED_SEGMENT_BYTES * HASH_BYTES

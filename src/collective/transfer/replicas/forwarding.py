@@ -10,6 +10,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequenc
 from dataclasses import dataclass
 
 from collective.catalog import Catalog
+from collective.catalog.retention.surplus_copies import Version
 from collective.core.address import FederatedAddress
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, Full, Unreachable
@@ -21,8 +22,6 @@ from collective.transfer.content.node_client import NodeClient, UploadPlan
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.peers.dialing import Dial
 from collective.wire import control_pb2
-
-Version = tuple[bytes, bytes]  # (store, version)
 
 
 @dataclass

@@ -16,13 +16,14 @@ from collective.core.errors import CollectiveError, Corrupt, Full, NotFound, Ref
 from collective.core.observe import Observer
 from collective.net.calls import READ
 from collective.net.methods import Caller
+from collective.transfer.nodes.chunk_lists import Chunks
 from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
+from collective.transfer.time_slices import by_count
 from collective.wire import control_pb2, lane_pb2
 
 ROUND_SECONDS = 60.0
 CHUNKS_AT_ONCE = 32  # 256 MiB of films
-Chunks = Sequence[tuple[bytes, int]]  # (id, encrypted size)
 
 
 @dataclass
@@ -95,10 +96,9 @@ class NodeDrain:
         others, after, moved = self._others(self.nodes.draining), b"", 0
         while chunks := await self.nodes.chunks_after(node, after):
             after = chunks[-1][0]
-            for start in range(0, len(chunks), CHUNKS_AT_ONCE):
+            for portion in by_count(chunks, CHUNKS_AT_ONCE):
                 if str(node.address) not in self.nodes.draining:
                     return
-                portion = chunks[start : start + CHUNKS_AT_ONCE]
                 moved += len(await self.move(node, portion, others))
         if moved:
             self.observer.event("node.emptied", node=str(node.address), chunks=moved)

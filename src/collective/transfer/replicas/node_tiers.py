@@ -14,10 +14,9 @@ from collective.catalog import Catalog
 from collective.catalog.retention.overflow import longest_unopened
 from collective.chunks import is_fast
 from collective.chunks.index import ChunkIndex
-from collective.transfer.nodes.chunk_listing import list_chunks
+from collective.transfer.nodes.chunk_lists import chunks_of_pages, list_chunks
 from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
 from collective.transfer.replicas.node_drain import CHUNKS_AT_ONCE, NodeDrain
-from collective.transfer.replicas.receiver import chunks_of_pages
 
 FREE_PART, WANTED_PART = 10, 5  # with less than one part in ten of a fast node free, a fifth is made free
 REST_ROUNDS = 60  # after a search that found too little: each reads all lists of chunks

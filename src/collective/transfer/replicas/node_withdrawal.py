@@ -11,10 +11,9 @@ from collective.catalog.holdings import versions_stated_here
 from collective.chunks.index import ChunkIndex
 from collective.core.errors import CollectiveError, Unreachable
 from collective.transfer.nodes.absent_nodes import absent_nodes, nodes_on_record
-from collective.transfer.nodes.chunk_listing import list_chunks
+from collective.transfer.nodes.chunk_lists import chunks_of_pages, list_chunks
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.replicas.chunk_repair import ChunkRepair
-from collective.transfer.replicas.receiver import chunks_of_pages
 from collective.wire import control_pb2
 
 COMPARED_AT_ONCE = 256

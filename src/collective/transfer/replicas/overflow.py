@@ -76,11 +76,8 @@ class Overflow:
         if lacking <= 0 and not self.leaving:
             self.stuck.clear()
             return
-        own = self.catalog.own_domain
         stores = [
-            store
-            for store in self.catalog.reader.datastores()
-            if store.owner == own and store.readable and overflow.overflows(store)
+            store for store in self.catalog.reader.own_datastores() if store.readable and overflow.overflows(store)
         ]
         await self._send_off({store.feed_id for store in stores})
         if lacking > 0 and stores and now >= self._look_at:

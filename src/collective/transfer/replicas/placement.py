@@ -22,10 +22,8 @@ from collective.transfer.nodes.directory import NodeDirectory
 from collective.wire import feed_pb2
 
 PLACED_AT_ONCE = 256  # in one entry and one turn of the writer thread
-LOOK_SECONDS = (
-    60.0  # how often versions off their target are looked for when nothing was defined and no member joined …
-)
-LEAST_SECONDS = 1.0  # … and at most
+LOOK_SECONDS = 60.0  # between two searches for versions off their target, while no definition and no member changes …
+LEAST_SECONDS = 1.0  # … and after a change
 SURPLUS_SECONDS = 3600.0  # the same for copies beyond those asked for: they wait for members that may be away for long
 FETCHED_AT_MOST = 8192  # versions of a DataStore that come back here: a statement names all that are not there yet
 HOSTS_AT_MOST = 9  # other members that follow a store feed encrypted: among ten homes copies go wherever there is room

@@ -13,16 +13,18 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
+from itertools import chain
 
 from collective.catalog import Catalog, holdings
 from collective.catalog.chunk_origins import ChunkOrigins
 from collective.catalog.hosted import hosted_here, note_arrived
 from collective.chunks import compute_layout_hash, page_name
+from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, NotFound, Refused
-from collective.core.layout import decode_page, encrypted_size
 from collective.transfer.nodes.chunk_guard import ChunkGuard
+from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages, distinct
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.wire import control_pb2, feed_pb2
@@ -30,18 +32,6 @@ from collective.wire import control_pb2, feed_pb2
 COPIES_PER_CALL = 256  # offered or completed together; one entry states them
 TO_SHOW_AT_MOST = COMING_AT_MOST = 4096  # versions
 ENTRY_SECONDS = 2.0  # an offer often overtakes the entry that it is about: gossip brings that within milliseconds
-Chunks = list[tuple[bytes, int]]
-
-
-def chunks_of_pages(pages: Iterable[bytes]) -> Chunks:
-    """(chunk id, encrypted size) of every chunk that has bytes, each id once."""
-    chunks = {
-        chunk.id: encrypted_size(chunk.size_bytes)
-        for page in pages
-        for chunk in decode_page(page)
-        if chunk.id is not None
-    }
-    return list(chunks.items())
 
 
 @dataclass
@@ -53,9 +43,10 @@ class ReplicaReceiver:
     tickets: TicketIssuer
     pledge_bytes: Callable[[], int]
     guard: ChunkGuard = field(default_factory=ChunkGuard)
-    _to_show: dict[tuple[str, bytes], None] = field(default_factory=dict)
-    """(sender, version id): with chunks that are here, and that he has to send all the same."""
-    _coming: dict[bytes, int] = field(default_factory=dict)  # version -> the bytes that its sender is to bring
+    _to_show: dict[tuple[str, bytes], None] = field(default_factory=lambda: BoundedMap(TO_SHOW_AT_MOST))
+    """(sender, version id): with chunks that are here, and that the sender has to send all the same."""
+    _coming: dict[bytes, int] = field(default_factory=lambda: BoundedMap(COMING_AT_MOST))
+    """Version -> the bytes that its sender is to bring."""
     _origins: ChunkOrigins = field(init=False)
 
     def __post_init__(self) -> None:
@@ -78,23 +69,17 @@ class ReplicaReceiver:
         stored, here = await self._found_here(request.store_id, placed)
         room = self._room(request.store_id)
         wanted_bytes = 0
-        answers = []
-        for copy in offered:
-            try:
-                _check_layout_named(placed[copy.version_id], copy)
+        answers = [control_pb2.CopyAnswer() for _ in offered]
+        for copy, answer in zip(offered, answers, strict=True):
+            with _answering(answer, is_alone=len(offered) == 1):
+                if _checked(placed[copy.version_id]).layout_hash != copy.layout_hash:
+                    raise Conflict("the offer names another layout than the feed", "it will be offered again")
                 if copy.version_id not in stored:
                     room.check(wanted_bytes, copy.sealed_bytes)
-                answer = control_pb2.CopyAnswer(already_held=copy.version_id in here)
-            except CollectiveError as error:
-                if len(offered) == 1:
-                    raise
-                answer = control_pb2.CopyAnswer(refused=error.message)
-            answers.append(answer)
-            if not answer.already_held and not answer.refused:
-                wanted_bytes += copy.sealed_bytes
-                self._coming[copy.version_id] = copy.sealed_bytes if copy.version_id not in stored else 0
-        while len(self._coming) > COMING_AT_MOST:
-            del self._coming[next(iter(self._coming))]
+                answer.already_held = copy.version_id in here
+                if not answer.already_held:
+                    wanted_bytes += copy.sealed_bytes
+                    self._coming[copy.version_id] = copy.sealed_bytes if copy.version_id not in stored else 0
         reply = control_pb2.OfferCopyReply(already_held=all(answer.already_held for answer in answers))
         if len(offered) > 1:
             reply.answers.extend(answers)
@@ -126,7 +111,7 @@ class ReplicaReceiver:
             for id_, layout in layouts.items()
             if pages.keys() >= {*layout.pages}
         }
-        there = await self.nodes.holding(store_id, list(dict(_together(chunks.values())).items())) if chunks else {}
+        there = await self.nodes.holding(store_id, distinct(chain(*chunks.values()))) if chunks else {}
         stored = {version_id for version_id, listed in chunks.items() if all(id_ in there for id_, _ in listed)}
         return stored, stored.intersection(stated)
 
@@ -153,7 +138,7 @@ class ReplicaReceiver:
                 layouts[copy.version_id] = layout = _checked(placed[copy.version_id])
                 _check_pages(layout, copy)
                 wanted[copy.version_id] = chunks_of_pages(copy.pages)
-        chunks = dict(_together(wanted.values()))
+        chunks = dict(chain(*wanted.values()))
         async with self.guard.needing(chunks):
             there = await self.nodes.holding(request.store_id, list(chunks.items()))
             to_show = await self._to_be_shown(sender, request.store_id, list(there))
@@ -162,7 +147,10 @@ class ReplicaReceiver:
                 if copy.version_id not in wanted:
                     continue
                 ids = [id_ for id_, _ in wanted[copy.version_id]]
-                self._note_to_show(sender, copy.version_id, is_open=not to_show.isdisjoint(ids))
+                if to_show.isdisjoint(ids):
+                    self._to_show.pop((sender, copy.version_id), None)
+                else:
+                    self._to_show[sender, copy.version_id] = None
                 with _answering(answer, is_alone=len(completed) == 1):
                     if missing := sum(id_ not in there or id_ in to_show for id_ in ids):
                         del wanted[copy.version_id]
@@ -190,7 +178,7 @@ class ReplicaReceiver:
                     note_arrived(self.catalog.writer, size_bytes)
                 holdings.put_pages(self.catalog.writer, pages)
                 holdings.hold(self.catalog.writer, store_id, whole)
-            self._origins.note(store_id, dict(_together(whole.values())))
+            self._origins.note(store_id, dict(chain(*whole.values())))
 
         await self.catalog.write(state)
         self.catalog.notifier.notify()
@@ -205,13 +193,6 @@ class ReplicaReceiver:
         while await asyncio.to_thread(self._origins.read_on):  # noqa: ASYNC110 - each step is work
             await asyncio.sleep(0)
         return await asyncio.to_thread(self._origins.foreign, sender, store_id, unknown, others)
-
-    def _note_to_show(self, sender: str, version_id: bytes, *, is_open: bool) -> None:
-        self._to_show.pop((sender, version_id), None)
-        if is_open:
-            self._to_show[sender, version_id] = None
-        if len(self._to_show) > TO_SHOW_AT_MOST:
-            del self._to_show[next(iter(self._to_show))]
 
     def _placed_layouts(
         self, sender: str, store_id: bytes, version_ids: Sequence[bytes]
@@ -263,11 +244,6 @@ def _checked(found: feed_pb2.Layout | CollectiveError) -> feed_pb2.Layout:
     return found
 
 
-def _check_layout_named(found: feed_pb2.Layout | CollectiveError, copy: control_pb2.OfferedCopy) -> None:
-    if _checked(found).layout_hash != copy.layout_hash:
-        raise Conflict("the offer names another layout than the feed", "it will be offered again")
-
-
 @contextlib.contextmanager
 def _answering(answer: control_pb2.CopyAnswer, *, is_alone: bool) -> Iterator[None]:
     """Put an error into the version's own answer, unless there is no other version."""
@@ -282,10 +258,6 @@ def _answering(answer: control_pb2.CopyAnswer, *, is_alone: bool) -> Iterator[No
 def _check_count(copies: list[control_pb2.OfferedCopy] | list[control_pb2.CompletedCopy]) -> None:
     if len(copies) > COPIES_PER_CALL:
         raise Refused(f"{len(copies)} copies in one call", f"send up to {COPIES_PER_CALL}")
-
-
-def _together(lists: Iterable[Chunks]) -> Iterable[tuple[bytes, int]]:
-    return (chunk for chunks in lists for chunk in chunks)
 
 
 def _check_pages(layout: feed_pb2.Layout, copy: control_pb2.CompletedCopy) -> None:

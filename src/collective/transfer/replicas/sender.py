@@ -14,18 +14,23 @@ import heapq
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
-from itertools import accumulate
+from itertools import accumulate, groupby
 
 from collective.catalog import Catalog, MissingCopy, holdings
 from collective.catalog.holdings import missing_copies_numbered
+from collective.catalog.retention.surplus_copies import Version
+from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Corrupt, NotFound, Unreachable
 from collective.core.layout import bytes_beyond
 from collective.core.sizes import MIB
+from collective.core.tasks import end_all
 from collective.net.calls import COMPLETE_COPY, OFFER_COPY
+from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages, distinct
 from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
 from collective.transfer.peers.client import PeerCalls
 from collective.transfer.replicas.forwarding import Forwarding
-from collective.transfer.replicas.receiver import COPIES_PER_CALL, Chunks, chunks_of_pages
+from collective.transfer.replicas.receiver import COPIES_PER_CALL
+from collective.transfer.time_slices import by_size
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 SMALL_BYTES = 16 * MIB  # up to here versions go together …
@@ -42,10 +47,6 @@ LAST_PAUSE_SECONDS = 60.0
 LIST_SECONDS = 600.0  # after which a list is begun anew: what was passed over may be readable here by then
 
 
-Version = tuple[bytes, bytes]
-"""(store id, version id)."""
-
-
 @dataclass(frozen=True)
 class _Copy:
     """One version on its way to a member."""
@@ -57,10 +58,6 @@ class _Copy:
     chunks: Chunks
     lacking_bytes: int  # what the member lacks of them: of a large file that was edited, little
 
-    @property
-    def encrypted_bytes(self) -> int:
-        return sum(size for _, size in self.chunks)
-
 
 @dataclass
 class SentBytes:
@@ -70,22 +67,20 @@ class SentBytes:
     unfinished: int = 0
 
 
+def _backoff() -> Backoff:
+    return Backoff(FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS)
+
+
 @dataclass
 class _Progress:
     """How far one worker came in a member's list; times in monotonic seconds."""
 
     after: int = 0
     begun_at: float = 0.0
-    silent_until: float = 0.0  # the member did not answer
-    silent_pause: float = FIRST_PAUSE_SECONDS
-    pauses: dict[int, float] = field(default_factory=dict)  # next pause of versions that were not taken, by number
+    silence: Backoff = field(default_factory=_backoff)  # after the member did not answer
+    pauses: dict[int, Backoff] = field(default_factory=lambda: defaultdict(_backoff))  # of refused versions, by number
     waiting: list[tuple[float, int]] = field(default_factory=list)  # heap: when they are offered again
     gate: asyncio.Lock = field(default_factory=asyncio.Lock)  # one at a time takes from the list
-
-    def put_off(self, number: int, now: float) -> None:
-        pause = self.pauses.get(number, FIRST_PAUSE_SECONDS)
-        self.pauses[number] = min(pause * 2, LAST_PAUSE_SECONDS)
-        heapq.heappush(self.waiting, (now + pause, number))
 
     def take_due(self, now: float, most: int) -> list[int]:
         """Numbers whose pause is over."""
@@ -118,15 +113,12 @@ class ReplicaSender:
             del self.reasons[member]
         for key in [(member, small) for member in lacking for small in (True, False)]:
             progress = self._progress.setdefault(key, _Progress())
-            if key not in self._busy and progress.silent_until <= now:
+            if key not in self._busy and progress.silence.until <= now:
                 self._busy[key] = asyncio.get_running_loop().create_task(self._work(key, progress), name="copies")
 
     async def close(self) -> None:
         """Stop what is under way; it goes on where it was at the next start."""
-        tasks = list(self._busy.values())
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await end_all(list(self._busy.values()))
 
     async def _work(self, key: tuple[str, bool], progress: _Progress) -> None:
         """Go on in a member's list to its end."""
@@ -141,8 +133,7 @@ class ReplicaSender:
             ends = await asyncio.gather(*rounds, return_exceptions=True)
             if error := next((end for end in ends if end is not None), None):
                 reason = error.message if isinstance(error, CollectiveError) else f"{type(error).__name__}: {error}"
-                progress.silent_until = self.catalog.clock.monotonic() + progress.silent_pause
-                progress.silent_pause = min(progress.silent_pause * 2, LAST_PAUSE_SECONDS)
+                progress.silence.begin(self.catalog.clock.monotonic())
                 self._failed(member, reason)
         finally:
             del self._busy[key]
@@ -159,7 +150,7 @@ class ReplicaSender:
             try:
                 for together in _together(self._readable(member, progress, found)):
                     if await self._deliver(member, progress, together):
-                        progress.silent_pause = FIRST_PAUSE_SECONDS
+                        progress.silence.reset()
             except Exception:
                 for missing in found:  # first, when the member answers
                     heapq.heappush(progress.waiting, (self.catalog.clock.monotonic(), missing.number))
@@ -191,7 +182,8 @@ class ReplicaSender:
         self.catalog.observer.event("repair.failed", member=member, version=version_id.hex(), reason=reason)
 
     def _put_off(self, member: str, progress: _Progress, missing: MissingCopy, reason: str) -> None:
-        progress.put_off(missing.number, self.catalog.clock.monotonic())
+        again_at = self.catalog.clock.monotonic() + progress.pauses[missing.number].next()
+        heapq.heappush(progress.waiting, (again_at, missing.number))
         self._failed(member, reason, missing.version_id)
 
     def _readable(self, member: str, progress: _Progress, found: Sequence[MissingCopy]) -> Iterator[_Copy]:
@@ -346,21 +338,12 @@ class ReplicaSender:
 
 def _together(copies: Iterable[_Copy]) -> Iterator[list[_Copy]]:
     """Runs of one DataStore that go in one round."""
-    run: list[_Copy] = []
-    size_bytes = 0
-    for copy in copies:
-        other_store = run and run[0].missing.store_id != copy.missing.store_id
-        if other_store or (run and size_bytes + copy.encrypted_bytes > TOGETHER_BYTES):
-            yield run
-            run, size_bytes = [], 0
-        run.append(copy)
-        size_bytes += copy.encrypted_bytes
-    if run:
-        yield run
+    for _, of_store in groupby(copies, key=lambda copy: copy.missing.store_id):
+        yield from by_size(of_store, lambda copy: sum(size for _, size in copy.chunks), TOGETHER_BYTES)
 
 
 def _chunks_of(copies: Sequence[_Copy]) -> Chunks:
-    return list(dict(chunk for copy in copies for chunk in copy.chunks).items())
+    return distinct(chunk for copy in copies for chunk in copy.chunks)
 
 
 def _refused(copies: Sequence[_Copy], answers: Sequence[control_pb2.CopyAnswer]) -> dict[bytes, str]:

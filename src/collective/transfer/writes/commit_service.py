@@ -29,7 +29,7 @@ from collective.core.halving import in_halves
 from collective.core.tasks import Tasks
 from collective.transfer.content.upload import SEND_AGAIN
 from collective.transfer.nodes.chunk_guard import ChunkGuard
-from collective.transfer.replicas.receiver import chunks_of_pages
+from collective.transfer.nodes.chunk_lists import chunks_of_pages
 from collective.transfer.writes.head_keeper import HeadKeeper
 from collective.transfer.writes.lease_service import LeaseService
 from collective.transfer.writes.name_reservations import NameReservations
@@ -52,8 +52,7 @@ Staged = submit_pb2.StagedOperation
 Reply = submit_pb2.SubmitReply
 OPERATIONS_PER_COMMIT = 512  # of batches that waited together; more would make the first wait for the last
 FOR_GOOD = (Refused, NotFound, Conflict, ValueError, TypeError, LookupError, ArithmeticError, AssertionError)
-"""What is about a change itself: it will be met again. All else (a full disk, doubt, an end) may pass, and is
-reported."""
+"""Errors that are about a change itself, and will be met again. Others (a full disk, recovery mode) may pass."""
 Present = Callable[[bytes, Sequence[tuple[bytes, int]]], Awaitable[Container[bytes]]]
 """(store id, chunks as (id, encrypted size)) -> the ids that own nodes have. Raises: Unreachable (one may have
 more)."""
