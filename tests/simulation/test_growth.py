@@ -10,13 +10,14 @@ import os
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import Any, cast
 
 import pytest
-from support.catalogs import FEDERATION, TestFederation, put_versions
+from support.catalogs import FEDERATION, TestFederation, put_versions, steps
 
 from collective.catalog import Catalog, Member
 from collective.catalog.datastores import create_datastore
@@ -236,6 +237,18 @@ async def test_little_moves(world: World) -> None:
     assert {version for version in after if after[version] != before[version]} == its_files
     assert sum(map(len, after.values())) == 2 * len(after)
     assert not versions_off_target(world.own.writer, world.store, b"", 10, with_surplus=True)
+
+
+def test_a_portion_of_lost_copies_is_found_without_a_look_at_all(world: World) -> None:
+    """Else making the copies of a lost home again takes as long as the square of their number."""
+
+    def cost(limit: int) -> int:
+        gone = {DOMAINS[1], DOMAINS[2]}
+        look = partial(versions_off_target, world.own.writer, world.store, b"", limit, with_surplus=True, gone=gone)
+        assert len(look()) >= 5
+        return steps(world.own, look)
+
+    assert cost(5) * 5 < cost(600)
 
 
 # ------------------------------------------------------------ what is sent

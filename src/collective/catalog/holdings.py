@@ -333,17 +333,18 @@ def versions_off_target(
     replicas = writer.reader.store(store_id).replicas
     wanted = min(replicas, len(writer.reader.active_members().keys() - gone))
     rows = writer.database.rows(
-        # placements are counted in the order they lie in; only what is off the target is looked at
-        "SELECT v.version_id, v.size_bytes FROM (SELECT p.version_id AS off_id, count(m.domain) AS placed"
-        " FROM placements p LEFT JOIN members m ON m.domain = p.domain AND NOT m.removed"
+        # One pass in the order in which placements lie, which ends at the limit: a subquery around the groups would be
+        # computed and sorted whole for each portion. Only what is off the target is looked at more closely.
+        "SELECT p.version_id, (SELECT size_bytes FROM versions WHERE feed_id = ?1 AND version_id = p.version_id),"
+        " count(m.domain) AS placed FROM placements p LEFT JOIN members m ON m.domain = p.domain AND NOT m.removed"
         " AND m.domain NOT IN (SELECT value FROM json_each(?7)) AND (p.domain, p.version_id) NOT IN (SELECT x.domain,"
         " x.version_id FROM json_each(?8) CROSS JOIN missing_copies x ON x.domain = value AND x.feed_id = ?1 UNION ALL"
         " SELECT domain, version_id FROM unproven_copies WHERE feed_id = ?1 AND missed_at IS NOT NULL)"
-        " WHERE p.feed_id = ?1"
-        " AND p.version_id > ?2 GROUP BY p.version_id HAVING count(m.domain) < ?3 OR count(m.domain) > ?5)"
-        " CROSS JOIN versions v ON v.feed_id = ?1 AND v.version_id = off_id CROSS JOIN feeds f ON f.feed_id = v.feed_id"
-        f" WHERE (placed < ?3 OR placed > max(?5, 1 + (v.writer <> ?6))) AND NOT v.released AND {_LIVE}"
-        " ORDER BY off_id LIMIT ?4",
+        " WHERE p.feed_id = ?1 AND p.version_id > ?2 GROUP BY p.version_id HAVING (placed < ?3 OR placed > ?5)"
+        " AND (placed < ?3 OR placed > 1 + (SELECT writer <> ?6 FROM versions WHERE feed_id = ?1"
+        " AND version_id = p.version_id)) AND EXISTS (SELECT 1 FROM versions v CROSS JOIN feeds f"
+        " ON f.feed_id = v.feed_id WHERE v.feed_id = ?1 AND v.version_id = p.version_id AND NOT v.released"
+        f" AND {_LIVE}) ORDER BY p.version_id LIMIT ?4",
         store_id,
         after,
         wanted,
@@ -356,7 +357,7 @@ def versions_off_target(
     removed = writer.reader.removed_members()
     return [
         (version, size, [one for one in writer.reader.placed_members(store_id, version) if one not in removed])
-        for version, size in rows
+        for version, size, _ in rows
     ]
 
 
