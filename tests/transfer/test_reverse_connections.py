@@ -12,6 +12,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.clocks import ManualClock
+from support.homes import wait_for
 
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Full, NotFound, Refused, Unreachable
@@ -21,9 +22,10 @@ from collective.net.data import arrivals as arrivals_module
 from collective.net.data.arrivals import EXPECTED_AT_ONCE, Arrivals, greeting
 from collective.net.data.requests import DataReply
 from collective.net.data.responses import DataCaller
+from collective.net.data.silence import report_of
 from collective.net.paths.hole_punching import receive_address
 from collective.transfer.peers import reverse_client, reverse_server
-from collective.transfer.peers.reverse_client import ReverseClient
+from collective.transfer.peers.reverse_client import QUIET_READER_SECONDS, READER_BYTES, ReverseClient
 from collective.transfer.peers.reverse_server import Pace, ReverseServer
 from collective.wire import lane_pb2
 
@@ -253,19 +255,43 @@ async def test_a_home_opens_only_its_own_ports() -> None:
 
 
 async def test_a_home_notices_that_nobody_takes_what_it_sends() -> None:
-    """Its router may have forgotten the connection, so it checks its waiting lines at once."""
-    bob = ReverseClient(cast(Any, None), dict, {}, lambda opened, member: None, ManualClock(), SILENT)
+    """Its router may have forgotten the connection, so it checks its reverse connections at once."""
+    clock = ManualClock()
+    bob = ReverseClient(cast(Any, None), dict, {}, lambda opened, member: None, clock, SILENT)
     with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as opened:
         bob._end(ALICE, opened, lane_pb2.LINE_DATA)
-        assert not bob._is_stalled()
-        assert not bob._is_stalled(), "nothing is on its way"
+        assert not bob._may_be_cut_off()
+        assert not bob._may_be_cut_off(), "nothing is on its way"
         opened.setblocking(False)
         with contextlib.suppress(BlockingIOError):
             while True:
                 opened.send(bytes(1 << 20))
-        bob._is_stalled()
-        assert bob._is_stalled()
-    assert not bob._is_stalled(), "it has ended"
+        assert any(bob._may_be_cut_off() for _ in range(1000))
+        assert not bob._may_be_cut_off(), "said once"
+    clock.advance(QUIET_READER_SECONDS)
+    assert not bob._may_be_cut_off(), "it has ended"
+
+
+async def test_a_home_checks_its_router_while_a_reader_is_quiet() -> None:
+    """The reader's requests may no longer arrive. Gossip alone, and a reader that left long ago, cost no checks."""
+    clock = ManualClock()
+    bob = ReverseClient(cast(Any, None), dict, {}, lambda opened, member: None, clock, SILENT)
+    with socket.create_server(("127.0.0.1", 0)) as listener, socket.create_connection(listener.getsockname()) as opened:
+        bob._end(ALICE, opened, lane_pb2.LINE_DATA)
+
+        def send(size_bytes: int) -> None:
+            for _ in range(size_bytes // 1024):
+                opened.sendall(bytes(1024))
+                reader.recv(1024, socket.MSG_WAITALL)
+            wait_for(lambda: not report_of(opened).under_way, "the acknowledgement")
+
+        with listener.accept()[0] as reader:
+            send(2048)
+            assert [bob._may_be_cut_off() for _ in range(2)] == [False, False]
+            send(2 * READER_BYTES)
+            assert [bob._may_be_cut_off() for _ in range(3)] == [False, True, True]
+            clock.advance(QUIET_READER_SECONDS)
+            assert not bob._may_be_cut_off()
 
 
 async def heard(told: bytes) -> tuple[str, int]:

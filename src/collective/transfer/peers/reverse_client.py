@@ -1,7 +1,7 @@
 """Keeps reverse connections to the homes that this one can reach, and dials back when they ask.
 
     none --dialled, LANE_WAIT answered--> open --lost--> dialled again, at first at once, later less often
-                                           |--any path of this home failed--> LANE_WAIT: does it still work?
+                                           |--a path of this home failed, or a reader fell quiet--> LANE_WAIT again
 
 It also asks those homes for hole punching or forwarding to a member that cannot be dialled (`reverse_server`).
 """
@@ -25,6 +25,7 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Full, Misconfigured, Refused, Unreachable
 from collective.core.full_seconds import up_to
 from collective.core.observe import Observer
+from collective.core.sizes import KIB
 from collective.core.tasks import Tasks
 from collective.net.calls import CALL_BACK, FORWARD, PUNCH_HOLE, PUNCH_HOLE_BACK, WAIT
 from collective.net.data.arrivals import greeting
@@ -41,6 +42,8 @@ from collective.wire import lane_pb2
 
 LOOK_SECONDS = 4.0  # at members whose pause is over …
 STALL_SECONDS = 1.0  # … and at connections that others asked for
+READER_BYTES = 128 * KIB  # between two looks: more than gossip sends
+QUIET_READER_SECONDS = 20.0  # a player that pauses for longer has enough buffered to wait for a heartbeat
 STEADY_SECONDS = 10.0  # a reverse connection that stood so long is dialled again at once
 BACK_SECONDS = 4.0  # a request for another home's help waits so long for a lost reverse connection
 CALL_SECONDS = 5.0
@@ -82,6 +85,8 @@ class ReverseClient:
     _look: asyncio.Event = field(default_factory=asyncio.Event)  # there is a member to dial
     _kept: asyncio.Event = field(default_factory=asyncio.Event)  # set at each new connection, and replaced
     _lost_at: float = -math.inf  # when a reverse connection ended last
+    _read_at: float = -math.inf  # when another home was last seen reading over one of `_ends`
+    _was_stalled: bool = False
     # connections that this home opened because another one asked for them -> bytes that the other side acknowledged
     _ends: WeakKeyDictionary[socket.socket, int] = field(default_factory=WeakKeyDictionary)
 
@@ -102,12 +107,10 @@ class ReverseClient:
 
     async def run(self) -> None:
         """Keep the reverse connections until cancelled."""
-        was_stalled = False
         try:
             while True:
-                if (is_stalled := self._is_stalled()) and not was_stalled:
+                if self._may_be_cut_off():
                     self.doubt()
-                was_stalled = is_stalled
                 self._connections = {
                     member: reverse for member, reverse in self._connections.items() if not reverse.connection.is_closed
                 }
@@ -124,15 +127,22 @@ class ReverseClient:
         finally:
             await self._tasks.cancel()
 
-    def _is_stalled(self) -> bool:
-        """Whether another home no longer acknowledges what this home sends over a connection that it asked for. This
-        home's router may have forgotten all connections then; a heartbeat would fail only later."""
-        stalled = False
+    def _may_be_cut_off(self) -> bool:
+        """Whether this home's router may have forgotten the connections that others asked for; a heartbeat would fail
+        only later. Either they have just stopped acknowledging bytes, or a reader is quiet: it may be resting, or its
+        requests no longer arrive, and it cannot open another connection until this home has."""
+        now, is_stalled, sent_bytes = self.clock.monotonic(), False, 0
         for opened, before in list(self._ends.items()):
             report = report_of(opened)
-            stalled = stalled or (report.under_way and report.taken_bytes == before)
+            is_stalled = is_stalled or (report.under_way and report.taken_bytes == before)
+            sent_bytes += max(0, report.taken_bytes - before)
             self._ends[opened] = report.taken_bytes
-        return stalled
+        was_stalled, self._was_stalled = self._was_stalled, is_stalled
+        if sent_bytes >= READER_BYTES:
+            self._read_at = now
+        if is_stalled:
+            return not was_stalled
+        return sent_bytes < READER_BYTES and now - self._read_at < QUIET_READER_SECONDS
 
     async def forward_to(self, member: str, port: Port) -> socket.socket:
         """A connection that is forwarded by a home where both this one and the member wait. Raises: Unreachable."""
