@@ -41,9 +41,9 @@ def make_films(folder: Path, scanned: int) -> None:
     folder.mkdir()
     clip = folder.parent / "clip.mkv"
     picture = "testsrc2=size=1280x720:rate=24,noise=alls=40:allf=t"
-    run_ffmpeg("-f", "lavfi", "-i", picture, "-f", "lavfi", "-i", "sine=frequency=440", "-t", CLIP_SECONDS, *(
-        "-c:v", "libx264", "-preset", "ultrafast", "-g", 96, "-b:v", f"{CLIP_MBIT}M", "-maxrate", f"{CLIP_MBIT}M",
-        "-bufsize", f"{CLIP_MBIT}M", "-pix_fmt", "yuv420p", "-c:a", "aac"), clip)  # fmt: skip
+    rate = f"-b:v {CLIP_MBIT}M -maxrate {CLIP_MBIT}M -bufsize {CLIP_MBIT}M"
+    codecs = f"-c:v libx264 -preset ultrafast -g 96 {rate} -pix_fmt yuv420p -c:a aac"
+    run_ffmpeg(*f"-f lavfi -i {picture} -f lavfi -i sine=frequency=440 -t {CLIP_SECONDS} {codecs}".split(), clip)
     for name, clips in (("film", FILM_CLIPS), ("short", SHORT_CLIPS)):
         for kind in ("mkv", "mp4"):
             made = folder.parent / f"{name}.{kind}"

@@ -108,3 +108,21 @@ def test_commands_exist() -> None:
     context = collective.make_context("collective", [], resilient_parsing=True)
     for name in collective.list_commands(context):
         assert collective.get_command(context, name) is not None
+
+
+def modules_named_in(text: str) -> set[str]:
+    """Those in backticks, as `mount/read/reader`."""
+    return set(re.findall(rf"`((?:{'|'.join(PACKAGES)})(?:/[a-z_]+)+)`", text))
+
+
+def test_modules_that_texts_name_exist() -> None:
+    """In the architecture, the manual and docstrings; `identity/` is also a folder of a home."""
+    for path in [TOP / "ARCHITECTURE.md", *(TOP / "docs").rglob("*.md"), *MODULES]:
+        for name in modules_named_in(path.read_text()):
+            assert name.startswith("identity/") or (SOURCE / name).is_dir() or (SOURCE / f"{name}.py").exists(), path
+
+
+@pytest.mark.parametrize("walk", ["Reading a block in a mount", "Saving a file in a mount"])
+def test_a_walk_through_the_code_fits_in_one_head(walk: str) -> None:
+    section = (TOP / "ARCHITECTURE.md").read_text().split(f"## {walk}\n")[1].split("\n## ")[0]
+    assert 5 < len(modules_named_in(section)) <= 15

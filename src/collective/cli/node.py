@@ -39,7 +39,7 @@ from collective.net.listeners import ports_named_by
 from collective.transfer.nodes.limits import NodeLimits
 
 NODE_NAME = "node-01"
-NODE_LANE = "127.0.0.1:8003"
+NODE_DATA_ADDRESS = "127.0.0.1:8003"
 
 
 @click.command(
@@ -123,7 +123,7 @@ def node(
     if embedded:
         # a coordinator of an earlier release that is still running does not pass them
         figures = json.loads(limits) if limits else current_home(config_file).config().performance.limits
-        settings = replace(given, name=name or NODE_NAME, lane=lane or NODE_LANE, limits=NodeLimits(*figures))
+        settings = replace(given, name=name or NODE_NAME, lane=lane or NODE_DATA_ADDRESS, limits=NodeLimits(*figures))
     else:
         settings = _with_configuration(given, home, config_file, has_path=bool(storage_path))
     if not settings.storage_bytes:
@@ -168,7 +168,7 @@ def _with_configuration(
     return NodeSettings(
         name=name,
         coordinator=given.coordinator or section.coordinator_endpoint,
-        lane=given.lane or section.lane or own.lane or NODE_LANE,
+        lane=given.lane or section.lane or own.lane or NODE_DATA_ADDRESS,
         storage_path=given.storage_path if has_path else storage_place(section.storage_path, Path(given.storage_path)),
         storage_bytes=given.storage_bytes or section.storage_capacity,
         labels=all_labels,

@@ -54,7 +54,7 @@ FORMAT = 1
 MEETING_SECONDS = 30.0
 LOOK_SECONDS = 0.2
 ENTRIES_BYTES, ENTRIES_COUNT = 12 << 10, 8  # of the own feed: one question takes no more
-NODE_LANE = f"0.0.0.0:{DEFAULT_PORT + 2}"  # the coordinator and readers are on other machines
+NODE_DATA_ADDRESS = f"0.0.0.0:{DEFAULT_PORT + 2}"  # the coordinator and readers are on other machines
 
 
 async def find_offer(keys: InviteKeys, places: Sequence[str], clock: Clock) -> tuple[Offer, str]:
@@ -214,7 +214,7 @@ async def enrol(home: Home, keys: InviteKeys, places: Sequence[str], clock: Cloc
     home.save_peers({identity.member_domain: enrolment.coordinator})
     if identity.kind is ComponentKind.NODE:
         section = NodeSection(
-            address=str(identity.address), coordinator=f"coord@{identity.member_domain}", lane=NODE_LANE
+            address=str(identity.address), coordinator=f"coord@{identity.member_domain}", lane=NODE_DATA_ADDRESS
         )
         save_config(home.path / "node.json", NodeConfig(node=section))
     else:

@@ -42,5 +42,5 @@ class Spoken:
         self.check(newest=int(written[2]), oldest=int(written[1]))
 
 
-LANE = Spoken("lane")
+DATA_PROTOCOL = Spoken("lane")
 CONTROL = Spoken("control")

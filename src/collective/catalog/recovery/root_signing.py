@@ -57,7 +57,7 @@ def take_over(writer: FeedWriter, key: Ed25519PrivateKey) -> None:
     """Sign the root feed here from now on. Raises: Misconfigured while feeds of this home are unverified."""
     writer.check_verified(writer.root_feed_id)
     if writer.own_feed_is_unverified():
-        raise Misconfigured("this home is in recovery mode", "wait until `collective status` says that they are not")
+        raise Misconfigured("this home is in recovery mode", "wait until `collective status` says that it is over")
     writer.own = replace(writer.own, root_key=key)
     with writer.database.change():
         open_epoch(writer, writer.root_feed_id)

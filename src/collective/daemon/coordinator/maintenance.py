@@ -7,7 +7,6 @@ import asyncio
 from collections.abc import Iterable, Iterator
 from functools import partial
 
-from collective.admission.bootstrap import operation_id
 from collective.admission.key_backup import backed_up_keys, is_of, make_backup
 from collective.catalog import datastores, holdings, maintenance
 from collective.catalog.datastores import MADE_AT
@@ -155,8 +154,7 @@ class Maintenance:
         self._nodes.awaited = card.nodes
         if _nearly_equal(told, card):
             return
-        operation = feed_pb2.MemberOperation(id=operation_id(self._catalog.own_domain), card=card)
-        await self._catalog.write(lambda: self._catalog.writer.append_member([operation]))
+        await self._catalog.write(lambda: self._catalog.writer.publish(card))
         self._catalog.notifier.notify()
 
     def _free_bytes(self, card: feed_pb2.Card, pledge_bytes: int) -> int | None:
@@ -183,8 +181,8 @@ class Maintenance:
         stamp = home.identity.stat().st_mtime_ns
         if stamp == self._identity_stamp or self._catalog.writer.own_feed_is_unverified():
             return
-        if operations := await asyncio.to_thread(lambda: list(_key_operations(self._catalog.reader, home))):
-            await self._catalog.write(lambda: self._catalog.writer.append_member(operations))
+        if changes := await asyncio.to_thread(lambda: list(_key_changes(self._catalog.reader, home))):
+            await self._catalog.write(lambda: self._catalog.writer.publish(*changes))
         home.forget_lost_machine()
         self._identity_stamp = stamp
 
@@ -206,19 +204,18 @@ class Maintenance:
         self._catalog.notifier.notify()
 
 
-def _key_operations(reader: Reader, home: Home) -> Iterator[feed_pb2.MemberOperation]:
+def _key_changes(reader: Reader, home: Home) -> Iterator[feed_pb2.Revocation | feed_pb2.KeyBackup]:
     """The revocations and the key backup that the member feed lacks."""
     own = reader.own_domain
     revoked = set(reader.revoked_keys())
     for key in home.lost_machine_keys():
         if (own, key) not in revoked:
-            revocation = feed_pb2.Revocation(public_key_hash=key, reason="its machine was lost")
-            yield feed_pb2.MemberOperation(id=operation_id(own), revocation=revocation)
+            yield feed_pb2.Revocation(public_key_hash=key, reason="its machine was lost")
     backup = key_backup(reader, own)
     if backup is not None and can_renew(home.identity):
         keys = backed_up_keys(home.identity)
         if not is_of(backup, keys):
-            yield feed_pb2.MemberOperation(id=operation_id(own), key_backup=make_backup(keys, backup.words_key, own))
+            yield make_backup(keys, backup.words_key, own)
 
 
 def _takes_chunks(status: lane_pb2.NodeStatusReply) -> bool:

@@ -44,7 +44,7 @@ from collective.net.data.silence import LineWatch, report_of
 from collective.net.methods import answered_by_release
 from collective.net.request_memory import ConnectionShare
 from collective.net.tls import keep_alive, limit_rate, peer_chain, peer_place
-from collective.net.versions import LANE
+from collective.net.versions import DATA_PROTOCOL
 from collective.wire import lane_pb2
 
 WRITE_BUFFER_BYTES = 512 * KIB  # encrypted and not yet taken by the kernel
@@ -270,7 +270,10 @@ class DataConnection(asyncio.BufferedProtocol):
             self.refuse(self._reason)  # its hello was heard before we could answer, and was wrong
             return
         hello = lane_pb2.LaneHello(
-            version=LANE.newest, oldest_version=LANE.oldest, software="collective", methods=self._answers
+            version=DATA_PROTOCOL.newest,
+            oldest_version=DATA_PROTOCOL.oldest,
+            software="collective",
+            methods=self._answers,
         )
         self._send(FrameKind.HELLO, 0, 0, hello.SerializeToString(), [])
 
@@ -413,7 +416,7 @@ class DataConnection(asyncio.BufferedProtocol):
         if self._hello.done():
             raise Corrupt("a second greeting")
         try:
-            LANE.check(hello.version, hello.oldest_version)
+            DATA_PROTOCOL.check(hello.version, hello.oldest_version)
         except Refused as refusal:
             self._observer.event("lane.refused", reason=refusal.message)
             self.refuse(refusal)
@@ -432,7 +435,7 @@ class DataConnection(asyncio.BufferedProtocol):
         views: list[memoryview],
         sent: Callable[[], None] | None = None,
     ) -> OutgoingFrame:
-        header = pack_header(kind, LANE.newest, method, call_id, len(head), sum(map(len, views)))
+        header = pack_header(kind, DATA_PROTOCOL.newest, method, call_id, len(head), sum(map(len, views)))
         return self._outbox.put(OutgoingFrame(header + head, views, sent))
 
     def _who(self) -> str:

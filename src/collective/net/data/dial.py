@@ -55,7 +55,7 @@ class Dialer:
                 expected=address,
                 handlers=handlers,
                 timeout_seconds=max(self.timeout_seconds, INDIRECT_SECONDS) if is_indirect else self.timeout_seconds,
-                open_line=partial(self.paths.connector.open, address, place),
+                open_path=partial(self.paths.connector.open, address, place),
                 notices_silence=is_indirect or host not in THIS_MACHINE,
                 on_ended=ended,
             )

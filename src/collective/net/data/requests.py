@@ -25,7 +25,7 @@ from collective.net.calls import PING_CONNECTION
 from collective.net.data.flow_control import CALLS_IN_FLIGHT, Window
 from collective.net.data.frames import Destination, FrameHeader, FrameKind, pack_header
 from collective.net.data.send_queue import Outbox, OutgoingFrame, as_views
-from collective.net.versions import LANE
+from collective.net.versions import DATA_PROTOCOL
 from collective.wire import lane_pb2
 
 SHORT_ANSWER_BYTES = 2 * ENCRYPTED_SEGMENT_BYTES + 4 * KIB  # 64 KiB read at any place lie in two segments; a hash list
@@ -223,7 +223,7 @@ class AskingHalf:
         call = self._asked[call_id] = ShortCall(call_id, answer, self._short_memory, len(body))
         self.last_was_short = True
         if self._outbox.is_free:
-            front = pack_header(FrameKind.REQUEST, LANE.newest, method, call_id, len(head), len(body))
+            front = pack_header(FrameKind.REQUEST, DATA_PROTOCOL.newest, method, call_id, len(head), len(body))
             self._outbox.write_at_once(memoryview(front + head + body))
         else:
             call.frame = self._send(FrameKind.REQUEST, method, call_id, head, as_views(body))

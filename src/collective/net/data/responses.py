@@ -30,7 +30,7 @@ from collective.net.data.frames import MAX_BODY_BYTES, MAX_HEAD_BYTES, FrameHead
 from collective.net.data.requests import SHORT_ANSWER_BYTES, Asker, Send
 from collective.net.data.send_queue import Outbox, as_views
 from collective.net.request_memory import ConnectionShare
-from collective.net.versions import LANE
+from collective.net.versions import DATA_PROTOCOL
 from collective.wire import lane_pb2
 
 REPLY_BACKLOG_BYTES = 16 * MIB  # while more waits to be sent, nothing more takes memory: a slow reader waits alone
@@ -190,7 +190,7 @@ class AnsweringHalf:
         if not self._outbox.is_free:
             self._reply(FrameKind.REPLY, header, reply_head, [frame[FRONT_BYTES:]], buffer)
             return
-        front = pack_header(FrameKind.REPLY, LANE.newest, header.method, header.call_id, len(reply_head), size)
+        front = pack_header(FrameKind.REPLY, DATA_PROTOCOL.newest, header.method, header.call_id, len(reply_head), size)
         start = FRONT_BYTES - len(front) - len(reply_head)
         frame[start:FRONT_BYTES] = front + reply_head
         self._outbox.write_at_once(frame[start:])

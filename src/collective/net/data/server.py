@@ -60,14 +60,14 @@ async def open_data_connection(
     limits: ConnectionLimits = DEFAULT_LIMITS,
     observer: Observer = SILENT,
     timeout_seconds: float = CONNECT_SECONDS,
-    open_line: Callable[[], Awaitable[socket.socket]] | None = None,
+    open_path: Callable[[], Awaitable[socket.socket]] | None = None,
     notices_silence: bool = False,
     on_ended: Callable[[DataConnection], None] = lambda connection: None,
 ) -> DataConnection:
     """Open a data connection to the component `expected`. Raises: Unreachable, Refused (it is another component, or not
     trusted).
 
-    `open_line` yields the connection to use; without it the host is dialled. `notices_silence`: as DataConnection.
+    `open_path` yields the connection to use; without it the host is dialled. `notices_silence`: as DataConnection.
     """
 
     def judge(leaf: x509.Certificate, intermediates: Sequence[x509.Certificate]) -> PeerIdentity:
@@ -102,7 +102,7 @@ async def open_data_connection(
     trust.subscribe(trust_changed)
     try:
         async with asyncio.timeout(timeout_seconds):
-            opened = await (open_line() if open_line is not None else open_socket(host, port))
+            opened = await (open_path() if open_path is not None else open_socket(host, port))
             await loop.create_connection(
                 lambda: connection,
                 sock=opened,
