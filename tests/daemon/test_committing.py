@@ -416,10 +416,10 @@ async def test_a_certificate_that_ended_refuses_no_change(coordinator: Coordinat
     """After a long sleep the coordinator's has ended until it is renewed: the mount keeps what it has to send."""
     await coordinator.start()
     mount, _, _ = await coordinator.mount()
-    assert mount._line is not None
+    assert mount._connection is not None
     sent = asyncio.create_task(mount.submit(STORE, [submit_pb2.StagedOperation()], compare_and_set=False))
     await asyncio.sleep(0)
-    mount._line.refuse(Refused("the certificate of coord@alice.media.collective is not trusted: it has expired"))
+    mount._connection.refuse(Refused("the certificate of coord@alice.media.collective is not trusted: it has expired"))
     with pytest.raises(Unreachable, match="has expired"):
         await sent
 
