@@ -100,6 +100,21 @@ def test_every_flipped_byte_is_refused(kind: str) -> None:
                 opened(altered)
 
 
+@pytest.mark.parametrize(("count", "path_bytes"), [(65, 10), (9, 1000)])
+def test_a_member_with_many_datastores_makes_statements_that_others_accept(count: int, path_bytes: int) -> None:
+    """Else no member would learn its endpoints by gossip, or that it refutes a suspicion."""
+    paths = [f"/{number:0{path_bytes - 1}}".encode() for number in range(count)]
+    alice = an_engine()
+    alice.start(b"", [BOB], {}, 0.0)
+    alice.describe(statement().endpoints, paths, 0.0)
+    made = alice.statements.get(ALICE)
+    assert made is not None
+    told = verify_statement(made.raw, stand_in_verify, VERSIONS).message
+    assert told.endpoints == statement().endpoints
+    assert told.datastores
+    assert told.datastores == paths[: len(told.datastores)]
+
+
 def test_a_statement_crosses_an_untrusted_relay_unharmed_or_is_refused() -> None:
     """bob hears of carol through alice alone: what alice altered is not believed, what she passed on is, as it was."""
     carol = "carol.media.collective"

@@ -9,13 +9,23 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate
 
 from blake3 import blake3
 from google.protobuf.message import DecodeError
 
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Corrupt, Misconfigured
-from collective.gossip.messages import Sign, Verified, Verify, Versions, sign_message, verify_statement
+from collective.gossip.messages import (
+    MAX_DATASTORES,
+    MAX_STATEMENT_BYTES,
+    Sign,
+    Verified,
+    Verify,
+    Versions,
+    sign_message,
+    verify_statement,
+)
 from collective.wire.feed_pb2 import Endpoint
 from collective.wire.gossip_pb2 import (
     JOIN,
@@ -29,6 +39,7 @@ from collective.wire.gossip_pb2 import (
 
 FORMAT = 1
 STAMP_BLOCK = 4096  # stamps reserved at once
+PATHS_BYTES = MAX_STATEMENT_BYTES // 2  # of DataStores in a statement; the rest is for certificates and endpoints
 
 
 @dataclass(frozen=True)
@@ -105,7 +116,7 @@ class Statements:
         message = self.fill(GossipMessage(type=kind))
         if kind != LEAVE:
             message.endpoints.extend(self.own.endpoints)
-            message.datastores.extend(self.own.datastores)
+            message.datastores.extend(_fitting(self.own.datastores))
         if kind == JOIN:
             message.certificates.extend(self.own.certificates)
         verified = Verified(message, sign_message(message, self.sign), self.own.domain, self.versions.newest)
@@ -183,6 +194,12 @@ class Statements:
             self._sum ^= _number(earlier)
         self._latest[verified.domain] = verified
         self._sum ^= _number(verified)
+
+
+def _fitting(paths: Sequence[bytes]) -> Sequence[bytes]:
+    """The first paths, as many as a statement may name. The member feed has all of them."""
+    count = sum(size_bytes <= PATHS_BYTES for size_bytes in accumulate(map(len, paths[:MAX_DATASTORES])))
+    return paths[:count]
 
 
 def _number(verified: Verified) -> int:
