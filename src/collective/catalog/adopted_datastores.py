@@ -54,11 +54,11 @@ def adoptable_from(writer: FeedWriter, owner: str) -> list[DataStore]:
     """What a removed member left that nobody who may has adopted whole."""
     reader = writer.reader
     stores = [store for store in reader.datastores() if store.owner == owner and not store.is_deleted]
-    recoveries = [store for store in reader.datastores() if store.adopted_whole]
+    heirs = [store for store in reader.datastores() if store.adopted_whole]
     return [
         old
         for old in stores
-        if not any(heir.adopts == old.feed_id and _may_have_adopted(writer, heir, old) for heir in recoveries)
+        if not any(heir.adopts == old.feed_id and _may_have_adopted(writer, heir, old) for heir in heirs)
     ]
 
 

@@ -1,8 +1,8 @@
 """Names of pages and layouts, and the encrypted pages that carry the chunk keys.
 
-    page name   = BLAKE3, in its own context, of the page's bytes (public or encrypted)
+    page name      = BLAKE3, in its own context, of the page's bytes (public or encrypted)
     encrypted page = format byte, salt of 32 bytes, AES-256-GCM(HKDF-SHA256(DataStore key, salt), keys)
-    layout hash = BLAKE3, in its own context, of size, chunk size, coding and the public pages' names
+    layout hash    = BLAKE3, in its own context, of size, chunk size, coding and the public pages' names
 
 In format 1 each key has 32 bytes. Format 2 is for pages with a chunk of another format than 1: each key has its chunk's
 format byte before it. The key of a hole is zero bytes alone. The salt is drawn from the content, so that an unchanged

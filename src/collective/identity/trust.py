@@ -47,7 +47,7 @@ class TrustStore:
         self.federation_domain = read_text_extension(root, OID_FEDERATION_DOMAIN)
         self._authorities: dict[str, dict[bytes, x509.Certificate]] = {}
         self._removed: set[str] = set()
-        self._backed_off: frozenset[str] = frozenset()
+        self._untrusted: frozenset[str] = frozenset()
         self._limited_to: frozenset[str] = frozenset()  # none: no limit
         self._revoked: set[bytes] = set()
         self._revoked_keys: frozenset[tuple[str, bytes]] = frozenset()
@@ -133,9 +133,9 @@ class TrustStore:
     def set_untrusted(self, domains: Iterable[str], revoked_keys: Iterable[tuple[str, bytes]]) -> None:
         """For a node, which does not know the members: whom its coordinator refuses now, and which machines of the
         others (`key_hash`)."""
-        backed_off = frozenset(domains)
+        untrusted = frozenset(domains)
         with self._lock:
-            is_new, self._backed_off = backed_off != self._backed_off, backed_off
+            is_new, self._untrusted = untrusted != self._untrusted, untrusted
         if is_new:
             self._changed()
         self.set_revoked_keys(revoked_keys)
@@ -172,7 +172,7 @@ class TrustStore:
 
     def _leaves_out(self, domain: str) -> bool:
         is_beyond = bool(self._limited_to) and domain not in self._limited_to
-        return domain != self.own_domain and (domain in self._backed_off or is_beyond)
+        return domain != self.own_domain and (domain in self._untrusted or is_beyond)
 
     def members(self) -> list[str]:
         """Domains whose CA is known."""

@@ -75,7 +75,7 @@ def enqueue(
         return numbers
 
 
-def dequeue(
+def enqueue_committed(
     writer: FeedWriter,
     store_id: bytes,
     staged: Sequence[submit_pb2.StagedOperation],

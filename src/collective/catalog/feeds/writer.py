@@ -301,14 +301,14 @@ class FeedWriter:
                 releases=releases,
                 snapshots=snapshots,
             )
-            encrypted = feed_pb2.StoreSealed(operations=operations, leases=leases)
-            encrypted.next_number = max(
+            secret = feed_pb2.StoreSealed(operations=operations, leases=leases)
+            secret.next_number = max(
                 ROOT_NUMBER + 1,
                 self.reader.next_number(store.store_number),
                 *(min(op.create.inode, MAX_NUMBER - 1) + 1 for op in operations if op.HasField("create")),
                 *(lease.first + lease.count for lease in leases),
             )
-            return self._append(store_id, self.own.signing_key, public, encrypted.SerializeToString(), key)
+            return self._append(store_id, self.own.signing_key, public, secret.SerializeToString(), key)
 
     def append_opening(
         self, feed_id: bytes, previous: feed_pb2.Position, start: feed_pb2.EpochStart
@@ -345,7 +345,7 @@ class FeedWriter:
         feed_id: bytes,
         key: Ed25519PrivateKey,
         body: Body,
-        encrypted: bytes = b"",
+        secret_plain: bytes = b"",
         store_key: bytes = b"",
         previous: feed_pb2.Position | None = None,
     ) -> feed_pb2.Position:
@@ -370,7 +370,7 @@ class FeedWriter:
                 lamport=lamport + 1,
                 wall_milliseconds=int(self.clock.wall() * 1000),
                 public_part=body.SerializeToString(),
-                secret_plain=encrypted,
+                secret_plain=secret_plain,
                 store_key=store_key,
             )
             self.applier.apply(connection, entry, is_new=True)

@@ -52,8 +52,8 @@ class Storage:
         self.drain = NodeDrain(nodes, tickets, clock, context.observer, own_domain, context.home.note_draining)
         self.tiers = NodeTiers(catalog, nodes, self.drain)
         provider = RpcTicketProvider(coordinators)
-        holder_addresses = ConnectionPool(context.dial, clock, context.paths)  # closed by `chunk_repair`
-        elsewhere = Elsewhere(catalog, provider, holder_addresses, clock)
+        holder_connections = ConnectionPool(context.dial, clock, context.paths)  # closed by `chunk_repair`
+        elsewhere = Elsewhere(catalog, provider, holder_connections, clock)
         forwarding = Forwarding(elsewhere, context.dial)
         self.copies = ReplicaSender(
             catalog, nodes, coordinators, forwarding, lambda: context.copy_rate.now(clock.wall())
@@ -66,7 +66,7 @@ class Storage:
         self.examiner = Examiner(
             catalog,
             provider,
-            holder_addresses,
+            holder_connections,
             gossip.connected,
             tickets.may_read_now,
             context.config.coordinator.rereplicate_after,

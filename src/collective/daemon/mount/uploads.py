@@ -27,7 +27,7 @@ PLAN_SECONDS = 240.0  # a ticket holds for ten minutes; what begins under it mus
 
 @dataclass
 class _Plan:
-    """One plan and its data connection; `users` are the uploads under way."""
+    """One plan and the client of its nodes; `users` are the uploads under way."""
 
     reply: control_pb2.BeginUploadReply
     client: NodeClient

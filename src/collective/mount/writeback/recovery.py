@@ -86,7 +86,7 @@ def _replaced_unsent(
 ) -> Iterator[tuple[int, bytes, int, DirtyFile]]:
     """Files that got a name and were replaced there by one whose content is still to be sent: the seq of their rename,
     DataStore, number, and that other file. Their own content may be gone: others must not see them empty meanwhile."""
-    recoveries = {
+    heirs = {
         (record.store_id, record.operation.rename.replaced_inode): record.operation.rename.inode
         for record in operations
         if not record.operation.rename.flags
@@ -97,10 +97,10 @@ def _replaced_unsent(
         if not number or (store_id, number) in seen or dirty.find(store_id, number) is not None:
             continue
         seen.add((store_id, number))
-        heir, passed = recoveries.get((store_id, number)), {number}
+        heir, passed = heirs.get((store_id, number)), {number}
         while heir and heir not in passed and (file := dirty.find(store_id, heir)) is None:
             passed.add(heir)
-            heir = recoveries.get((store_id, heir))
+            heir = heirs.get((store_id, heir))
         if heir and heir not in passed and file is not None:
             yield record.seq, store_id, number, file
 

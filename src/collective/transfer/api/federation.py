@@ -187,8 +187,7 @@ class FederationService:
         return [(reply, *beginning) for (reply, _, _), beginning in zip(wanted, found, strict=True) if beginning[1]]
 
     def _locations(self) -> list[control_pb2.NodeLocation]:
-        """Our nodes, and this coordinator last: its data connection passes on what a node's data connection cannot be
-        reached for."""
+        """Our nodes, and this coordinator last: it relays for readers who cannot dial a node."""
         nodes = self.nodes.locations_to_read()
         addresses = [endpoint.lane for endpoint in ordered(self.endpoints) if endpoint.lane]
         if nodes and addresses:

@@ -1,7 +1,7 @@
 """Relays encrypted ranges from this home's nodes to readers who cannot dial the nodes themselves.
 
-    reader --PRESENT, PRESENT_PAGE, READ--> coordinator's data connection --READ without a handle--> own node
-    reader --ReadSegments (gRPC stream)---> coordinator        --READ without a handle--> own node
+    reader --PRESENT, PRESENT_PAGE, READ--> coordinator --READ without a handle--> own node
+    reader --ReadSegments (gRPC stream)---> coordinator --READ without a handle--> own node
 
 The caller's certificate and ticket are judged here as the node would (*ticket_sessions*); the node answers its own
 coordinator. The relayed bytes are encrypted, are checked by the reader against the chunk's id, and are not kept.
@@ -168,7 +168,7 @@ def _answer_bytes(request: lane_pb2.ReadRequest, length: int) -> int:
 
 
 def relay_handlers(service: RelayService) -> Mapping[int, DataHandler]:
-    """The data connection calls of a node that its coordinator answers too."""
+    """The calls on a data connection that a coordinator answers as its nodes do."""
     return {
         PRESENT.number: service.shown.present,
         PRESENT_PAGE.number: service.shown.present_page,

@@ -403,7 +403,7 @@ def _position(kept: bytes) -> feed_pb2.Position:
 
 
 def node_handlers(service: NodeService) -> Mapping[int, DataHandler]:
-    """The data connection calls that a node answers."""
+    """The calls that a node answers on a data connection."""
     handlers: dict[int, DataHandler] = {
         PRESENT.number: service.shown.present,
         PRESENT_PAGE.number: service.shown.present_page,

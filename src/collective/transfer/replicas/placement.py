@@ -26,7 +26,7 @@ LOOK_SECONDS = 60.0  # between two searches for versions off their target, while
 LEAST_SECONDS = 1.0  # … and after a change
 SURPLUS_SECONDS = 3600.0  # the same for copies beyond those asked for: they wait for members that may be away for long
 FETCHED_AT_MOST = 8192  # versions of a DataStore that come back here: a statement names all that are not there yet
-HOSTS_AT_MOST = 9  # other members that follow a store feed encrypted: among ten homes copies go wherever there is room
+HOSTS_AT_MOST = 9  # that follow a store feed without its key: among ten homes copies go wherever there is room
 
 
 def choose_hosts(store_id: bytes, replicas: int, others: Sequence[str]) -> list[str]:

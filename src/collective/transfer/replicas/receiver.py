@@ -1,9 +1,9 @@
 """Accepts copies: answers an owner, or a version's writer, that offers versions to this home.
 
-The host follows the store feed encrypted. It takes only what a verified entry places on it, only from the DataStore's
-owner (the owner itself from the version's writer), and only while its pledge and its disks have room. When the bytes
-are there it states so in its own member feed, in one entry for all that arrived together. Only that statement makes a
-copy count, not what the sender believes.
+The host follows the store feed without its key. It takes only what a verified entry places on it, only from the
+DataStore's owner (the owner itself from the version's writer), and only while its pledge and its disks have room. When
+the bytes are there it states so in its own member feed, in one entry for all that arrived together. Only that statement
+makes a copy count, not what the sender believes.
 
 Chunks that lay here before are not sent again, unless they are not the sender's to name (catalog/chunk_origins): then
 they count as missing, and the next ticket is for all of them.

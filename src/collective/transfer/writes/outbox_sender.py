@@ -182,7 +182,9 @@ class OutboxSender:
         """Show what the owner committed: waiting for the entry would cost its way through the owner's gossip."""
         if not self._has(store, position):
             changes, outcomes = zip(*done, strict=True)
-            await self.catalog.change(outbox.dequeue, store.feed_id, changes, outcomes, now=self.catalog.clock.wall())
+            await self.catalog.change(
+                outbox.enqueue_committed, store.feed_id, changes, outcomes, now=self.catalog.clock.wall()
+            )
 
     async def _note_later(self, store: DataStore, done: Sequence[Done], position: feed_pb2.Position) -> None:
         """As `_note_done`; where that fails the entry shows it."""
