@@ -266,9 +266,9 @@ async def test_a_home_notices_that_nobody_takes_what_it_sends() -> None:
         with contextlib.suppress(BlockingIOError):
             while True:
                 opened.send(bytes(1 << 20))
-        assert any(bob._may_be_cut_off() for _ in range(1000))
+        wait_for(lambda: bob._may_be_cut_off() and bob._stalled, "the connection to stall")
+        clock.advance(QUIET_READER_SECONDS)
         assert not bob._may_be_cut_off(), "said once"
-    clock.advance(QUIET_READER_SECONDS)
     assert not bob._may_be_cut_off(), "it has ended"
 
 

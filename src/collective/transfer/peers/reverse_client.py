@@ -86,7 +86,7 @@ class ReverseClient:
     _kept: asyncio.Event = field(default_factory=asyncio.Event)  # set at each new connection, and replaced
     _lost_at: float = -math.inf  # when a reverse connection ended last
     _read_at: float = -math.inf  # when another home was last seen reading over one of `_ends`
-    _was_stalled: bool = False
+    _stalled: int = 0  # how many of them were at the last look
     # connections that this home opened because another one asked for them -> bytes that the other side acknowledged
     _ends: WeakKeyDictionary[socket.socket, int] = field(default_factory=WeakKeyDictionary)
 
@@ -131,18 +131,18 @@ class ReverseClient:
         """Whether this home's router may have forgotten the connections that others asked for; a heartbeat would fail
         only later. Either they have just stopped acknowledging bytes, or a reader is quiet: it may be resting, or its
         requests no longer arrive, and it cannot open another connection until this home has."""
-        now, is_stalled, sent_bytes = self.clock.monotonic(), False, 0
+        now, stalled, sent_bytes, is_sending = self.clock.monotonic(), 0, 0, False
         for opened, before in list(self._ends.items()):
             report = report_of(opened)
-            is_stalled = is_stalled or (report.under_way and report.taken_bytes == before)
+            stalled += report.under_way and report.taken_bytes == before
+            is_sending = is_sending or (report.under_way and report.taken_bytes != before)
             sent_bytes += max(0, report.taken_bytes - before)
             self._ends[opened] = report.taken_bytes
-        was_stalled, self._was_stalled = self._was_stalled, is_stalled
+        stalled_before, self._stalled = self._stalled, stalled
         if sent_bytes >= READER_BYTES:
             self._read_at = now
-        if is_stalled:
-            return not was_stalled
-        return sent_bytes < READER_BYTES and now - self._read_at < QUIET_READER_SECONDS
+        is_quiet = sent_bytes < READER_BYTES and not is_sending  # else a check would wait behind a full uplink
+        return stalled > stalled_before or (is_quiet and now - self._read_at < QUIET_READER_SECONDS)
 
     async def forward_to(self, member: str, port: Port) -> socket.socket:
         """A connection that is forwarded by a home where both this one and the member wait. Raises: Unreachable."""
