@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -94,6 +95,11 @@ def test_a_revoked_machine_is_cut_in_the_middle(federation: Federation, tmp_path
                 runner.run(connect(laptop, "laptop", alice, part))
 
 
+def is_whole(home: Home) -> bool:
+    """Its entries are back, and the lists of chunks after them: the other home's database may go now."""
+    return not {"old-database", "lists-of-chunks"} & {finding["kind"] for finding in home.status()["findings"]}
+
+
 def test_a_home_that_is_rebuilt_refuses_nobody(federation: Federation, tmp_path: Path) -> None:
     """bob reads on while alice's home has lost its database, and while his has: no audit log has a refusal."""
     alice, bob = federation.found("alice"), federation.join("bob")
@@ -115,7 +121,7 @@ def test_a_home_that_is_rebuilt_refuses_nobody(federation: Federation, tmp_path:
         for number in range(FILMS):  # meanwhile
             got = other.run("get", f"/media/film-{number}", tmp_path / f"{other.name}-{number}")
             assert got.code in (0, 3), got.err  # it may be away for a moment
-        wait_for(lambda lost=lost: lost.status()["doubt"] is None, "the home to be whole again")  # type: ignore[misc]
+        wait_for(partial(is_whole, lost), "the home to be whole again")
         lost.ok("get", "/media/film-0", tmp_path / f"again-{lost.name}")
     for home in (alice, bob):
         rows = home.ok("audit", "--json").json["entries"]

@@ -8,6 +8,7 @@ from typing import Any
 from collective.catalog.feeds import rollback_check
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.queries.reader import Reader
+from collective.catalog.recovery.missing_pages import pages_wanted
 from collective.catalog.recovery.returned_rights import rights_returned_at
 from collective.health.finding import Finding
 
@@ -28,7 +29,7 @@ def unverified_document(writer: FeedWriter) -> dict[str, Any] | None:
 
 
 def unverified_findings(writer: FeedWriter) -> Iterator[Finding]:
-    """Feeds that are being recovered, and forks."""
+    """Feeds that are being recovered, then the lists of chunks that follow them; and forks."""
     if (recovery := unverified_document(writer)) is not None:
         feeds, reasons = ", ".join(recovery["feeds"]), "; ".join(recovery["reasons"])
         yield Finding(
@@ -36,6 +37,14 @@ def unverified_findings(writer: FeedWriter) -> Iterator[Finding]:
             f"the database is being recovered from the other homes: {feeds} ({reasons}); changes are kept until then",
             recovery["mend"],
             "old-database",
+        )
+    elif pages_wanted(writer.reader):
+        yield Finding(
+            "warning",
+            "this home is checking which lists of chunks its database lacks, and fetches them from the other homes;"
+            " until then its own copies of those files cannot be read without these homes",
+            "leave the coordinator running; a home that is away and has copies has to come back",
+            "lists-of-chunks",
         )
     for feed_id in writer.forked_feeds():
         own = writer.is_own(feed_id)
