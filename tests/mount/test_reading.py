@@ -311,6 +311,38 @@ async def test_on_a_thin_line_little_is_on_its_way(
     await reading
 
 
+async def test_a_large_read_on_a_thin_line_is_fetched_in_turns(
+    reader: ContentReader, film: VersionReference, sources: MemorySources, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """More than the line carries would overflow a router's buffer."""
+    monkeypatch.setattr(MemorySource, "ahead_bytes", 512 * KIB)
+    content = reader.open(film)
+    await reader.read(content, 0, 1)
+    sources.gate.clear()
+    sources.fills.clear()
+    reading = asyncio.create_task(reader.read(content, 20 * MIB, 2 * MIB))
+    await until(lambda: sources.fills)
+    assert (len(sources.fills), content.coming_bytes) == (4, 2 * MIB)
+    sources.gate.set()
+    assert len(await reading) == 2 * MIB
+    assert [first for _, first, _ in sources.fills[:16]] == list(range(64, 96, 2))
+
+
+async def test_a_fetch_that_hangs_holds_up_others_for_a_moment_only(
+    reader: ContentReader, film: VersionReference, sources: MemorySources, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(MemorySource, "ahead_bytes", 512 * KIB)
+    monkeypatch.setattr("collective.mount.read.fetches.TURN_SECONDS", 0.01)
+    content = reader.open(film)
+    await reader.read(content, 0, 1)
+    sources.gate.clear()
+    sources.fills.clear()
+    reading = asyncio.create_task(reader.read(content, 20 * MIB, 2 * MIB))
+    await until(lambda: len(sources.fills) == 16)
+    sources.gate.set()
+    await reading
+
+
 async def test_what_is_known_of_a_content_outlives_its_last_close(
     reader: ContentReader, film: VersionReference, sources: MemorySources
 ) -> None:

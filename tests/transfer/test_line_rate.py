@@ -5,22 +5,27 @@ from __future__ import annotations
 import pytest
 
 from collective.core.sizes import KIB, MIB
-from collective.transfer.content.line_rate import LineRate
+from collective.transfer.content.line_rate import LineRate, Question
 
 STEP_BYTES = 256 * KIB
 
 
-def under_way(bytes_per_second: float, round_trip_seconds: float, answers: int = 200) -> int:
-    """What a home's line has to carry once as much is asked for as may be: answers come one after the other."""
-    rate, now, free_at = LineRate(), 0.0, 0.0
-    asked: list[tuple[float, float, int]] = []  # when, when it is here, what had arrived before
-    for _ in range(answers):
+def under_way(bytes_per_second: float, round_trip_seconds: float, answers: int = 200, lost_every: int = 0) -> int:
+    """The most that a home's line has to carry once as much is asked for as may be. Answers come one after the other;
+    one with a lost packet is late, and holds up those behind it."""
+    rate, now, free_at, held_until, limits = LineRate(), 0.0, 0.0, 0.0, []
+    asked: list[tuple[Question, float]] = []  # and when it is here
+    for number in range(1, answers):
         while len(asked) * STEP_BYTES < rate.ahead_bytes:
             free_at = max(free_at, now + round_trip_seconds) + STEP_BYTES / bytes_per_second
-            asked.append((now, free_at, rate.arrived_bytes))
-        began, now, before = asked.pop(0)
-        rate.answered(STEP_BYTES, now - began, before)
-    return rate.ahead_bytes
+            asked.append((rate.asked(now), free_at))
+        question, arrives = asked.pop(0)
+        if lost_every and number % lost_every == 0:
+            held_until = arrives + 2 * round_trip_seconds
+        now = max(arrives, held_until)
+        rate.answered(question, STEP_BYTES, now)
+        limits.append(rate.ahead_bytes)
+    return max(limits[answers // 2 :])
 
 
 @pytest.mark.parametrize(
@@ -30,6 +35,10 @@ def under_way(bytes_per_second: float, round_trip_seconds: float, answers: int =
 def test_the_line_is_busy_and_nobody_waits_long(mbit: float, round_trip_ms: float, least: float, most: float) -> None:
     """What is under way fills the line for one round trip, and a quarter of a second more at most."""
     assert least <= under_way(mbit * 125_000, round_trip_ms / 1000) <= most
+
+
+def test_answers_that_were_held_up_do_not_make_a_line_look_faster() -> None:
+    assert under_way(5e6, 0.14, lost_every=20) <= under_way(5e6, 0.14) * 1.01
 
 
 def test_a_home_that_never_answered_is_asked_for_little() -> None:

@@ -82,8 +82,7 @@ class Source(Protocol):
 
     @property
     def ahead_bytes(self) -> int:
-        """So much is asked for at one time at most, before a reader waits for it: on a thin line the next reader would
-        wait for all of it."""
+        """So much is asked for at one time at most: on a thin line the next reader would wait for all of it."""
         ...
 
     @property

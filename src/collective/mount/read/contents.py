@@ -6,12 +6,14 @@ its bytes must outlive that. Idle contents go least recently used first.
 
 from __future__ import annotations
 
+from asyncio import Future
 from collections import OrderedDict
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 from itertools import islice
 
 from collective.catalog.models import VersionReference
+from collective.core.errors import CollectiveError
 from collective.mount.library_interface import Source
 from collective.mount.read.blocks import Blocks
 from collective.mount.read.read_ahead import ReadAhead
@@ -27,7 +29,8 @@ def content_key(reference: VersionReference) -> tuple[bytes, bytes]:
 @dataclass(eq=False, slots=True)
 class Content:
     """`users` are open handles, `busy` counts reads and fetches under way; the first read opens `source`, and finds out
-    its `blocks`. `last_quarter`: where it begins, until a player was there. `coming_bytes` are being fetched."""
+    its `blocks`. `last_quarter`: where it begins, until a player was there. `coming_bytes` are being fetched,
+    by the fetches in `coming`: the size of each, in the order in which they began."""
 
     reference: VersionReference
     readahead: ReadAhead
@@ -35,6 +38,7 @@ class Content:
     users: int = 0
     busy: int = 0
     coming_bytes: int = 0
+    coming: dict[Future[CollectiveError | None], int] = field(default_factory=dict)
     source: Source | None = None
     blocks: Blocks | None = None
     outage: Outage = field(default_factory=Outage)

@@ -3,6 +3,7 @@
 Theory: a fetch is one `Source.fill` of up to a run, straight into the slot. A slot's segments belong to the fetch that
 fills them until it ends, then to the cache. Read-ahead is fetched while fewer than `parallel_fetches` run; each fetch
 that ends makes place for the next, other contents first, so after its reader stops no more than its window is fetched.
+On a thin line demanded fetches wait their turn too: what overflows a router's buffer is lost and sent again.
 
     a fetch ends in       segments become    waiting readers get
     bytes                 valid              them
@@ -30,16 +31,18 @@ from collective.mount.settings import MountSettings
 
 BESIDE_DEMANDED = 2  # fetches ahead of readers that begin while others are waited for
 LEAST_STEP_BYTES = 2 * SEGMENT_BYTES
+TURN_SECONDS = 1.0  # at most: the fetches before may hang at a home that is away, and this one be in the disk cache
 RUNS_UNDER_WAY, STEPS_UNDER_WAY = 4, 8  # so that a thin line is busy, and the first bytes are soon there
 
 
 @dataclass(eq=False, slots=True)
 class _Fetch:
-    """One fill under way; `done` gets None, or the error."""
+    """One fill under way; `done` gets None, or the error. It begins when `after` is done."""
 
     mask: int
     ahead: bool
     done: asyncio.Future[CollectiveError | None]
+    after: asyncio.Future[CollectiveError | None] | None
 
 
 @dataclass(slots=True)
@@ -123,11 +126,12 @@ class Fetches:
         self.check_open()
         for first, count in stretches(slot.absent(_within(blocks, index, span)), step_of(source) // SEGMENT_BYTES):
             done: asyncio.Future[CollectiveError | None] = asyncio.get_running_loop().create_future()
-            fetch = _Fetch(segment_mask(first, count), ahead, done)
+            fetch = _Fetch(segment_mask(first, count), ahead, done, _must_end(content, source, count * SEGMENT_BYTES))
             slot.pending |= fetch.mask
             slot.pins += 1
             slot.fetches.append(fetch)
             content.busy += 1
+            content.coming[done] = count * SEGMENT_BYTES
             content.coming_bytes += count * SEGMENT_BYTES
             self._ahead_count += ahead
             self.count += 1
@@ -170,6 +174,8 @@ class Fetches:
         error: CollectiveError | None = Unreachable("the mount is being unmounted")
         try:
             async with asyncio.timeout(self._settings.deadline_seconds):
+                if fetch.after is not None:
+                    await asyncio.wait([fetch.after], timeout=TURN_SECONDS)
                 await fill()
             error = None
             slot.valid |= fetch.mask
@@ -186,7 +192,7 @@ class Fetches:
             slot.pending &= ~fetch.mask
             slot.fetches.remove(fetch)
             content.busy -= 1
-            content.coming_bytes -= fetch.mask.bit_count() * SEGMENT_BYTES
+            content.coming_bytes -= content.coming.pop(fetch.done)
             self._ahead_count -= fetch.ahead
             self.count -= 1
             fetch.done.set_result(error)
@@ -209,6 +215,16 @@ def step_of(source: Source) -> int:
     if source.ahead_bytes >= RUNS_UNDER_WAY * RUN_BYTES:
         return RUN_BYTES
     return max(LEAST_STEP_BYTES, 1 << (source.ahead_bytes // STEPS_UNDER_WAY).bit_length() - 1)
+
+
+def _must_end(content: Content, source: Source, size_bytes: int) -> asyncio.Future[CollectiveError | None] | None:
+    """The fetch that has to end before the line has room for so many bytes more; None: it has room now."""
+    room_bytes = source.ahead_bytes - size_bytes
+    if content.coming_bytes > room_bytes:
+        for done, coming_bytes in reversed(content.coming.items()):
+            if (room_bytes := room_bytes - coming_bytes) < 0:
+                return done
+    return None
 
 
 def unexpected(observer: Observer, doing: str, failure: Exception) -> CollectiveError:

@@ -465,8 +465,8 @@ class VersionSource:
         ask = partial(holder.read, *wanted.place(), into, hashes=ask_hashes)
         if holder.domain == self._fetcher.own_domain:
             ask = partial(self._fetcher.own_disk.read, ask, self._may_read, wanted, into, hashes=ask_hashes)
-        rate, began = self._fetcher.rate_of(holder.domain), self._fetcher.clock.monotonic()
-        arrived_before = 0 if rate is None else rate.arrived_bytes
+        rate = self._fetcher.rate_of(holder.domain)
+        question = None if rate is None else rate.asked(self._fetcher.clock.monotonic())
         try:
             hash_bytes, got = await ask()
         except CollectiveError:
@@ -475,8 +475,8 @@ class VersionSource:
         if hash_bytes != list_bytes or got != list_bytes + wanted.encrypted_bytes():
             self._fetcher.memory.give_back(buffer)
             raise Corrupt("the answer has another length than was asked for")
-        if rate is not None:
-            rate.answered(got, self._fetcher.clock.monotonic() - began, arrived_before)
+        if rate is not None and question is not None:
+            rate.answered(question, got, self._fetcher.clock.monotonic())
         return ArrivedRun(buffer, list_bytes)
 
     async def _accept(self, arrived: ArrivedRun, holder: Holder, wanted: WantedRun, out: memoryview) -> None:

@@ -1,4 +1,4 @@
-"""How much may be on its way from a home, ahead of readers: what its line carries during one answer, and a little more.
+"""How much may be on its way from a home: what its line carries during one answer, and a little more.
 
 Bytes that were asked for cannot be called back. A player that jumps in a film waits for all of them, so there are no
 more than keep the line busy.
@@ -9,6 +9,7 @@ As BBR does (draft-ietf-ccwg-bbr), it takes the rate that was seen times the sho
 from __future__ import annotations
 
 from math import inf
+from typing import NamedTuple
 
 from collective.core.sizes import KIB, MIB
 
@@ -17,18 +18,38 @@ FIRST_BYTES, LEAST_BYTES = MIB, 256 * KIB
 KEPT = 0.95  # of the limit, with each answer that speaks for less: a connection is slow at first
 
 
+class Question(NamedTuple):
+    """When it was asked, what had arrived by then, and how long before it the last answered one was asked."""
+
+    asked_at: float
+    arrived_bytes: int
+    asking_seconds: float
+
+
 class LineRate:
-    """What was seen of one home's answers. `ahead_bytes` may be on their way before a reader waits for them."""
+    """What was seen of one home's answers. `ahead_bytes` may be on their way at a time."""
 
     def __init__(self) -> None:
         self.ahead_bytes = FIRST_BYTES
-        self.arrived_bytes = 0
+        self._arrived_bytes = 0
         self._quickest_seconds = inf
+        self._answered_asked_at = -inf
+        self._newest: Question | None = None  # until it is answered
 
-    def answered(self, size_bytes: int, seconds: float, arrived_before: int) -> None:
-        """An answer of this size took so long; `arrived_bytes` were `arrived_before` when it was asked for."""
-        self.arrived_bytes += size_bytes
+    def asked(self, now: float) -> Question:
+        if self._newest is None:  # the line was idle
+            self._answered_asked_at = now
+        self._newest = Question(now, self._arrived_bytes, now - self._answered_asked_at)
+        return self._newest
+
+    def answered(self, question: Question, size_bytes: int, now: float) -> None:
+        """After a lost packet many answers come at once, so bytes count as no faster than they were asked for."""
+        seconds = now - question.asked_at
+        self._arrived_bytes += size_bytes
+        if question is self._newest:
+            self._newest = None
+        self._answered_asked_at = max(self._answered_asked_at, question.asked_at)
         self._quickest_seconds = min(seconds, self._quickest_seconds)
-        bytes_per_second = (self.arrived_bytes - arrived_before) / max(seconds, 1e-6)
+        bytes_per_second = (self._arrived_bytes - question.arrived_bytes) / max(seconds, question.asking_seconds, 1e-6)
         carried_bytes = int(bytes_per_second * (self._quickest_seconds + QUEUED_SECONDS))
         self.ahead_bytes = max(carried_bytes, int(KEPT * self.ahead_bytes), LEAST_BYTES)
