@@ -143,7 +143,12 @@ async def test_a_code_ends_after_an_hour_and_with_the_words(world: World) -> Non
 
 def test_the_owner_sees_which_homes_have_the_backup(world: World) -> None:
     world.back_up()
-    assert homes_with_backup(world.alice.writer) == []
+    assert homes_with_backup(world.alice.writer, {}) == {}
     heads = [feed_pb2.FeedHead(feed_id=feed, head=head) for feed, head in world.bob.reader.heads().items()]
     world.alice.writer.member_responses.note_heads(BOB, heads)
-    assert homes_with_backup(world.alice.writer) == [BOB]
+    known = homes_with_backup(world.alice.writer, {})
+    assert list(known) == [BOB]
+    world.alice.writer.member_responses.heads.clear()  # as after a restart
+    assert homes_with_backup(world.alice.writer, known) == known
+    world.back_up()
+    assert homes_with_backup(world.alice.writer, known) == {}

@@ -62,11 +62,12 @@ def test_a_player_is_noted_once(tmp_path: Path) -> None:
     clock = ManualClock()
     log = AuditLog(tmp_path, clock)
     for _ in range(5):
-        log.note_opened("coord@bob", [b"version"], lambda version: "/media/film")
+        log.note_opened("client@bob", [b"version"], lambda version: "/media/film")
         clock.advance(60)
     clock.advance(3600)
+    log.note_opened("client@bob", [b"version"], lambda version: "/media/film")
     log.note_opened("coord@bob", [b"version"], lambda version: "/media/film")
-    assert [entry["outcome"] for entry in entries(tmp_path)] == ["opened", "opened"]
+    assert [entry["outcome"] for entry in entries(tmp_path)] == ["opened", "opened", "opened to check or copy it"]
 
 
 def test_refusals_are_counted(tmp_path: Path) -> None:

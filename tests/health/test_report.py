@@ -33,9 +33,8 @@ SOURCE = Path(__file__).resolve().parents[2] / "src" / "collective"
 
 
 def assessed(alice: Catalog, store_id: bytes, long_silent: Iterable[str]) -> StoreSafety:
-    return assess(
-        alice.writer, alice.reader.store(store_id), alice.file_counts.of(store_id, with_times=True), long_silent
-    )
+    history = HealthHistory(silent_seconds=dict.fromkeys(long_silent, DAY_SECONDS))
+    return assess(alice.writer, alice.reader.store(store_id), alice.file_counts.of(store_id, with_times=True), history)
 
 
 @pytest.fixture
@@ -88,6 +87,24 @@ def test_a_backup_is_as_old_as_its_newest_change_with_all_copies(federation: Tes
     assert (old.kind, old.subject) == ("backup-old", "/backups")
 
 
+@pytest.mark.parametrize("content", [b"small", None])
+def test_a_file_dated_in_the_future_is_not_the_newest_backup(federation: TestFederation, content: bytes | None) -> None:
+    """A camera with a wrong clock would switch the warning off for years."""
+    alice, _, _ = federation.catalogs.values()
+    store_id = datastores.create_datastore(alice.writer, b"/backups", feed_pb2.BACKUP, 1, {}).feed_id
+    put_versions(alice, store_id, 2, [ALICE])
+    change = ", version_id = NULL" if content else ""
+    with alice.database.change() as connection:
+        last = "(SELECT max(number) FROM inodes)"
+        connection.execute(f"UPDATE inodes SET ctime_ns = ?{change} WHERE number = {last}", (2**62,))
+    assert assessed(alice, store_id, ()).backup_at == pytest.approx(federation.clock.wall(), abs=60)
+
+
+def test_changes_that_wait_are_not_said_to_have_copies() -> None:
+    report = {"findings": [], "healthy": True, "available": True, "pending": [{"changes": 3}]}
+    assert summary(report).endswith("its copies, apart from 3 changes that only this home has.")
+
+
 def test_availability_counts_what_was_looked_at_and_survives_a_restart() -> None:
     """43 minutes in 30 days are the tolerance; a month later they are forgotten."""
     history = HealthHistory()
@@ -101,8 +118,9 @@ def test_availability_counts_what_was_looked_at_and_survives_a_restart() -> None
     assert 0.999 < share < 0.9992
     assert again.availability("new") is None
     assert list(safety_lines({"availability_30_days": share})) == ["readable 99.907 % of the last 30 days"]
-    again.note(today + 60 * DAY_SECONDS, 60, {"films": True}, {BOB: False})
-    assert again.availability("films") == 1.0
+    again.note(today + 60 * DAY_SECONDS, 300, {"films": True}, {BOB: False})
+    row = {"availability_30_days": again.availability("films"), "watched_seconds": again.watched_seconds("films")}
+    assert list(safety_lines(row)) == ["readable 100.000 % of the 5 minutes measured"]
 
 
 def test_silence_is_counted_in_running_time() -> None:
@@ -200,7 +218,12 @@ def test_what_version_1_stored_is_read() -> None:
     """And written again as it was, with what is kept beside it since."""
     stored = json.loads((SOURCE.parents[1] / "tests" / "golden" / "health" / "health-1.json").read_text())
     history = HealthHistory.read(stored)
-    assert json.loads(json.dumps(history.to_document())) == {**stored, "missed_seconds": {}, "missed_by_day": {}}
+    assert json.loads(json.dumps(history.to_document())) == {
+        **stored,
+        "missed_seconds": {},
+        "missed_by_day": {},
+        "key_backups": {},
+    }
     with pytest.raises(ValueError, match="format 2"):
         HealthHistory.read({**stored, "format": 2})
 

@@ -53,8 +53,16 @@ def test_a_reader_is_stopped(three: tuple[Home, Home, Home], tmp_path: Path) -> 
             failed = error.errno or 0
     os.close(film)
     assert failed == errno.EACCES
-    with pytest.raises(PermissionError):
-        os.listdir(library / "media")
+
+    def is_refused() -> bool:
+        """Names follow within a second."""
+        try:
+            os.listdir(library / "media")
+        except PermissionError:
+            return True
+        return False
+
+    wait_for(is_refused, "the folder to be refused", SECONDS)
     why = bob.ok("datastore", "why", "bob@media.collective", "read", "/media").out
     assert why.startswith("no: READ was not granted")
     assert "alice@media.collective can give it" in why

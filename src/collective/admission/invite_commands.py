@@ -122,8 +122,9 @@ class InviteCommands:
             yield "this home publishes no address: give the friend its address, or start it with --endpoint"
         elif all(endpoint.type == "lan" for endpoint in endpoints):
             yield (
-                "these addresses work in your own network only; for a friend elsewhere forward port 8001 in"
-                " your router and set `network.endpoints`, or use a VPN such as Tailscale"
+                "these addresses work in your own network only; for a friend elsewhere forward port"
+                f" {endpoints[0].grpc.rpartition(':')[2]} in your router and set `network.endpoints`,"
+                " or use a VPN such as Tailscale"
             )
 
     def _pattern_notes(self, terms: admission_pb2.InviteTerms) -> Iterable[str]:

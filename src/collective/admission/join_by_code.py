@@ -137,7 +137,10 @@ def request_to_join(directory: Path, keys: InviteKeys, offer: Offer, member: str
         raise Refused("this code brings a lost home back", "there: collective recover --code CODE")
     domain = named_member(member, offer.terms.federation_domain)
     if offer.terms.for_domain and domain != offer.terms.for_domain:
-        raise Refused(f"this invite is for {offer.terms.for_domain}, not for {domain}", "leave the name out")
+        raise Refused(
+            f"this invite is for {offer.terms.for_domain}, not for {domain}",
+            "if that is you, leave the name out; else ask who sent it for a code of your own",
+        )
     ensure_private_directory(directory)
     path = directory / "member-ca.key"
     key = load_private_key(path) if path.exists() else None

@@ -66,7 +66,7 @@ class Catalog:
             applier, own=own, heads=heads, clock=clock, observer=observer, choose_hosts=choose_hosts
         )
         self.receiver = FeedReceiver(self.writer)
-        self.file_counts = FileCounts(self.database)
+        self.file_counts = FileCounts(self.database, clock)
         self.notifier = ChangeNotifier(self.reader.change_counter)
 
     async def change(

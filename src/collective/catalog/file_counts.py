@@ -14,6 +14,7 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 
 from collective.catalog.database.connection import Database
+from collective.core.clock import Clock
 
 INODES_SHIFT = 10
 PART_BYTES = 2
@@ -78,11 +79,11 @@ _WITH_VERSIONS = "SELECT count(version_id) FROM inodes WHERE store = ?1"
 # regular files: how many, their bytes, and when the newest one was changed that lies in the history itself
 _INODES = (
     f"SELECT number >> {INODES_SHIFT} AS part, count(*), total(size_bytes),"
-    " max(CASE WHEN version_id IS NULL AND size_bytes > 0 THEN ctime_ns END)"
+    " max(CASE WHEN version_id IS NULL AND size_bytes > 0 AND ctime_ns < {until} THEN ctime_ns END)"
     f" FROM inodes WHERE store = ?1 AND (mode & {stat.S_IFMT(0xFFFF)}) = {stat.S_IFREG}{{which}} GROUP BY part"
 )
 _OF_TREE = " AND i.store = ?2"
-_NEWEST = "max((SELECT max(i.ctime_ns) FROM inodes i WHERE i.version_id = id AND i.store = ?2))"
+_NEWEST = "max((SELECT max(i.ctime_ns) FROM inodes i WHERE i.version_id = id AND i.store = ?2 AND i.ctime_ns < {}))"
 _IN_ROW = " AND number >= ?2 AND number < ?3"
 
 
@@ -150,8 +151,9 @@ class _Known:
 class FileCounts:
     """The counts of one writable database. Thread-safe; a call waits for the one before it."""
 
-    def __init__(self, database: Database) -> None:
+    def __init__(self, database: Database, clock: Clock) -> None:
         self._database = database
+        self._clock = clock
         self._asking = threading.Lock()
         self._known: dict[bytes, _Known] = {}
         self._marks_lock = threading.Lock()
@@ -217,10 +219,15 @@ class FileCounts:
 
     # ------------------------------------------------------------ counting
 
+    def _until_ns(self) -> int:
+        """A file dated later is not the newest backup: it would stay that for years. Whole hours, so that SQLite's
+        prepared statements are used again."""
+        return (int(self._clock.wall()) // 3600 + 2) * 3600 * 10**9
+
     def _count_versions(self, store_id: bytes, known: _Known, parts: Collection[bytes | int] | None) -> None:
         """Those parts anew; None: all."""
         values = (store_id, known.tree)
-        when = _NEWEST if known.with_times else "NULL"
+        when = _NEWEST.format(self._until_ns()) if known.with_times else "NULL"
         if parts is None or len(parts) > max(LEAST_ONE_BY_ONE, len(known.versions) // 8):
             rows = self._database.rows(_VERSIONS.format(held=_ALL_HELD, no="", tree="", newest=when), *values)
             ((expected,),) = self._database.rows(_WITH_VERSIONS, known.tree)
@@ -241,14 +248,14 @@ class FileCounts:
 
     def _count_inodes(self, known: _Known, parts: Collection[bytes | int] | None) -> None:
         if parts is None or len(parts) > max(LEAST_ONE_BY_ONE, len(known.inodes) // 8):
-            rows = self._database.rows(_INODES.format(which=""), known.tree)
+            rows = self._database.rows(_INODES.format(which="", until=self._until_ns()), known.tree)
             known.inodes.clear()
         else:
             rows = []
             for part in parts:
                 assert isinstance(part, int)
                 limits = part << INODES_SHIFT, (part + 1) << INODES_SHIFT
-                rows += self._database.rows(_INODES.format(which=_IN_ROW), known.tree, *limits)
+                rows += self._database.rows(_INODES.format(which=_IN_ROW, until=self._until_ns()), known.tree, *limits)
                 known.inodes.pop(part, None)
         for number, files, size_bytes, newest in rows:
             known.inodes[number] = files, int(size_bytes), newest

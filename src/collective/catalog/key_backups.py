@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 from collective.catalog.feeds.writer import FeedWriter
@@ -38,13 +39,15 @@ def predecessors(reader: Reader) -> list[str]:
     ]
 
 
-def homes_with_backup(writer: FeedWriter) -> list[str]:
-    """The other members whose homes reported that they have this home's feed up to its latest key backup."""
+def homes_with_backup(writer: FeedWriter, before: Mapping[str, int]) -> dict[str, int]:
+    """The other members whose homes reported that they have this home's feed up to its latest key backup, each with
+    that backup's seq. `before`: an earlier result, which counts for those that were silent since the start."""
     row = writer.database.row(
         "SELECT b.seq, m.feed_id FROM key_backups b JOIN members m USING (domain) WHERE b.domain = ?", writer.own_domain
     )
     if row is None:
-        return []
+        return {}
     seq, feed_id = row
     others = [domain for domain in writer.reader.active_members() if domain != writer.own_domain]
-    return [domain for domain in others if writer.member_responses.heads.get((domain, feed_id), 0) >= seq]
+    heads = writer.member_responses.heads
+    return {domain: seq for domain in others if heads.get((domain, feed_id), before.get(domain, 0)) >= seq}

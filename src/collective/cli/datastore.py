@@ -285,13 +285,13 @@ def _setting_lines(info: control_pb2.DataStoreInfo) -> list[str]:
 def _one_line(info: control_pb2.DataStoreInfo) -> str:
     strategy = feed_pb2.Strategy.Name(info.strategy).lower()
     copies = format_count(info.replicas, "copy", "copies")
-    state = "" if info.readable else "  not readable from here"
+    size = f"{format_count(info.file_count, 'file')}, {format_size(info.size_bytes)}"
     below = (
         f"  {format_count(info.versions_below_target, 'file')} below their copies" if info.versions_below_target else ""
     )
     return (
         f"{info.path.decode(errors='replace')}  owner {info.owner}  {strategy}, {copies}"
-        f"  {format_count(info.file_count, 'file')}, {format_size(info.size_bytes)}{below}{state}"
+        f"  {size if info.readable else 'not readable from here'}{below}"
     )
 
 

@@ -136,15 +136,16 @@ def _check_names(sources: tuple[Path, ...]) -> None:
 def _check_level(result: PutResult, address: str, level: str | None) -> None:
     """Raises: Refused when fewer homes have it than `--level` asked for."""
     if result.asked == "two" and result.level != "two":
+        then = "it is copied when the DataStore's owner has taken it" if result.staged else "it goes on being copied"
         if level is None:
             note(
                 f"THIS IS NOT SAFE YET: {address} belongs at level two and only this home holds it ({result.reason});"
-                " it goes on being copied, `collective status` tells when both copies are there"
+                f" {then}, `collective status` tells when both copies are there"
             )
         else:
             raise Refused(
                 f"{address} is stored, but only at level {result.level}: {result.reason}",
-                "it goes on being copied; `collective status` tells when both copies are there",
+                f"{then}; `collective status` tells when both copies are there",
             )
 
 

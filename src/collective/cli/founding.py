@@ -21,6 +21,7 @@ from collective.daemon.founding import DEFAULT_DATASTORES, admitted_home, found_
 from collective.daemon.home import Home
 from collective.daemon.runtime import SystemClock, run
 from collective.identity import ensure_private_directory
+from collective.net.endpoints import DEFAULT_PORT, parse_host_port
 from collective.wire import control_pb2, feed_pb2
 
 
@@ -245,5 +246,7 @@ def _print_next_steps(home: Home, endpoints: Sequence[feed_pb2.Endpoint] | None,
             "Homes elsewhere reach this one when its router lets them: add --open-ports to the line below, or forward"
             " port 8001 and set `network.endpoints`. One home of a federation is enough."
         )
-    say(f"Next, and leave it running: {home.start_line}")
+    ports = {parse_host_port(one.grpc)[1] for one in endpoints or () if one.type != "direct"}  # no router is between
+    listen = f" --listen 0.0.0.0:{min(ports)}" if ports and DEFAULT_PORT not in ports else ""
+    say(f"Next, and leave it running: {home.start_line}{listen}")
     say(f"Then, elsewhere: {home.command_line} recovery setup  (twelve words that bring this home back after a loss)")

@@ -21,7 +21,13 @@ from collective.wire import control_pb2
 
 @click.command()
 @click.argument("address", default="/")
-@click.option("-l", "long", is_flag=True, help="Also show permissions, size, time and which homes have a copy.")
+@click.option(
+    "-l",
+    "long",
+    is_flag=True,
+    help="Also show permissions, size, time and which homes have a copy. `-` for a very small file: it is kept with its"
+    " name, at every home that follows the DataStore.",
+)
 @click.option("-R", "recursive", is_flag=True, help="Also list everything inside folders.")
 @at_option
 @json_option

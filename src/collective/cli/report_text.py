@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from collective.cli.times import shown_minute
-from collective.core.sizes import format_count, format_size
+from collective.core.sizes import format_count, format_size, format_watched
 from collective.daemon.commands.control import open_control
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock, run
@@ -71,8 +71,9 @@ def safety_lines(store: dict[str, Any]) -> Iterator[str]:
         yield moved_line(store)
     if (share := store.get("availability_30_days")) is not None:
         below = "" if share * 100 >= TARGET_PERCENT else f", below the target of {TARGET_PERCENT} %"
+        watched = format_watched(store.get("watched_seconds"))
         # rounded down: 99.9 is said when it is so
-        yield f"readable {int(share * 100_000) / 1000:.3f} % of the last 30 days{below}"
+        yield f"readable {int(share * 100_000) / 1000:.3f} % of {watched}{below}"
     if store.get("strategy") == "backup" and store.get("files"):
         if (moment := store.get("backup_at")) is None:
             yield "no backup has all its copies yet"
@@ -84,7 +85,8 @@ def pledge_lines(shared: dict[str, Any] | None) -> list[str]:
     """What homes store for each other, a line for each member."""
     if shared is None or not shared["members"]:
         return []
-    lines = [f"  for others  {format_size(shared['given_bytes'])} of {format_size(shared['pledged_bytes'])} pledged"]
+    pledged = f" of {format_size(shared['pledged_bytes'])} pledged" if shared["pledged_bytes"] else ", none offered now"
+    lines = [f"  for others  {format_size(shared['given_bytes'])}{pledged}"]
     lines += [
         f"    {row['member']}  {format_size(row['given_bytes'])} here; {format_size(row['used_bytes'])} of yours there,"
         f" {format_size(row['pledged_bytes'])} pledged"

@@ -52,7 +52,8 @@ def status(show_connections: bool) -> None:
     for node in document["nodes"]:
         say(_node_line(node))
     for peer in document["peers"]:
-        state = describe_peer(peer)
+        is_unknown = document.get("doubt") and peer["state"] == "invited"
+        state = "not known until the database is recovered" if is_unknown else describe_peer(peer)
         if not peer["connected"] and peer["reason"] and peer["state"] != "invited":
             state += f": {peer['reason']}"
         listed = paths.get(peer["member"], [])

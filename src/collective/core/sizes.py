@@ -70,3 +70,18 @@ def parse_duration(text: str) -> float:
     if not parts or _DURATION.sub("", text) or any(unit not in _SECONDS for _, unit in parts):
         raise Misconfigured(f"{text!r} is not a duration", "write it as 30s, 15m, 24h or 7d")
     return sum(float(number) * _SECONDS[unit] for number, unit in parts)
+
+
+def format_span(seconds: float) -> str:
+    """About how long: `2 days`, `36 hours`, `10 minutes`."""
+    for length, unit in ((86400, "day"), (3600, "hour")):
+        if seconds >= 2 * length:
+            return format_count(round(seconds / length), unit)
+    return format_count(max(1, round(seconds / 60)), "minute")
+
+
+def format_watched(seconds: float | None) -> str:
+    """The time that an availability of 30 days is a share of; None: all of it."""
+    if seconds is None or seconds >= 28 * 86400:  # a home restarts now and then
+        return "the last 30 days"
+    return f"the {format_span(seconds)} measured"

@@ -126,14 +126,16 @@ class AuditLog:
                 old.unlink()
 
     def note_opened(self, caller: str, version_ids: Iterable[bytes], describe: Callable[[bytes], str]) -> None:
-        """Files that another member opened; the same again within a while is one. `describe` tells a version's path."""
+        """Files that another member opened; the same again within a while is one. `describe` tells a version's path.
+        A coordinator opens files without a person's asking."""
         now, events = self.clock.monotonic(), []
+        outcome = "opened to check or copy it" if caller.startswith("coord@") else "opened"
         for version_id in version_ids:
             key = caller, version_id
             if now - self._opened.get(key, -REPEATED_SECONDS) < REPEATED_SECONDS:
                 continue
             self._opened[key] = now
-            events.append(("file.opened", {"by": caller, "path": describe(version_id), "outcome": "opened"}))
+            events.append(("file.opened", {"by": caller, "path": describe(version_id), "outcome": outcome}))
         if events:
             self._append(events)
 

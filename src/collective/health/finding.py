@@ -6,6 +6,8 @@ from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, fields
 from typing import Any, Self
 
+from collective.core.sizes import format_count
+
 CHECKING = "copies-checked"  # the kind of a problem that may be none: copies are being compared with the disks
 HEALTHY, DEGRADED, UNAVAILABLE, UNKNOWN = range(4)
 
@@ -55,6 +57,8 @@ def summary(report: Mapping[str, Any]) -> str:
     """Whether everything is safe, in words."""
     kinds = {finding.get("kind") for finding in report["findings"]}
     copies = "every file has its copies" if report["healthy"] else "some files lack copies"
+    if report["healthy"] and (waiting := sum(row["changes"] for row in report.get("pending", ()))):
+        copies += f", apart from {format_count(waiting, 'change')} that only this home has"
     if CHECKING in kinds:
         copies = "copies are being checked"
     match exit_code(report):

@@ -28,6 +28,7 @@ class HealthHistory:
     missed_seconds: dict[str, float] = field(default_factory=dict)  # the same while another member answered
     alerts: dict[str, AlertBook] = field(default_factory=dict)  # by the way that messages take
     missed_by_day: dict[str, dict[int, float]] = field(default_factory=dict)  # the most of it, by day since 1970
+    key_backups: dict[str, int] = field(default_factory=dict)  # see `homes_with_backup`
 
     def note(
         self, wall: float, elapsed_seconds: float, stores: Mapping[str, bool | None], members: Mapping[str, bool]
@@ -59,9 +60,12 @@ class HealthHistory:
 
     def availability(self, name: str) -> float | None:
         """Which share of the time of 30 days all files could be read; None before anything was seen."""
-        days = self.seen.get(name, {}).values()
-        looked = sum(row[0] for row in days)
-        return 1.0 - sum(row[1] for row in days) / looked if looked else None
+        looked = self.watched_seconds(name)
+        return 1.0 - sum(row[1] for row in self.seen[name].values()) / looked if looked else None
+
+    def watched_seconds(self, name: str) -> float:
+        """The time that `availability` is a share of."""
+        return sum(row[0] for row in self.seen.get(name, {}).values())
 
     def long_silent(self) -> Iterable[str]:
         """Members whose copies do not count."""
@@ -90,6 +94,7 @@ class HealthHistory:
             "missed_seconds": self.missed_seconds,
             "missed_by_day": self.missed_by_day,
             "alerts": alerts,
+            "key_backups": self.key_backups,
         }
 
     @classmethod
@@ -111,7 +116,8 @@ class HealthHistory:
             for domain, days in document.get("missed_by_day", {}).items()
             if days
         }
-        return cls(seen, silent, missed, alerts, by_day)
+        key_backups = {str(domain): int(seq) for domain, seq in document.get("key_backups", {}).items()}
+        return cls(seen, silent, missed, alerts, by_day, key_backups)
 
 
 def _without_answer(before: Mapping[str, float], members: Mapping[str, bool], elapsed: float) -> dict[str, float]:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.key_backups import Notice, homes_with_backup, key_backup, recovery_notices
+from collective.catalog.key_backups import Notice, key_backup, recovery_notices
 from collective.catalog.queries.reader import Reader
 from collective.core.address import member_identity
 from collective.health.finding import Finding
@@ -13,19 +13,19 @@ from collective.health.finding import Finding
 SHOWN_SECONDS = 7 * 86_400.0  # a notice: by then its owner has looked, or has not cared
 
 
-def keys_document(writer: FeedWriter, words_checked: float | None) -> dict[str, object]:
+def keys_document(writer: FeedWriter, homes: Collection[str], words_checked: float | None) -> dict[str, object]:
     """`homes`: other members that are known to have this home's key backup; times in seconds since 1970."""
     return {
         "set_up": key_backup(writer.reader, writer.own_domain) is not None,
-        "homes": homes_with_backup(writer),
+        "homes": list(homes),
         "words_checked_at": words_checked,
     }
 
 
-def key_notes(writer: FeedWriter) -> Iterator[Finding]:
-    """While a lost home could not be recovered from the others."""
+def key_notes(writer: FeedWriter, homes: Collection[str]) -> Iterator[Finding]:
+    """While a lost home could not be recovered from the others. A database that is being recovered does not know."""
     own = writer.own_domain
-    if not any(store.owner == own for store in writer.reader.datastores()):
+    if writer.unverified_feeds() or not any(store.owner == own for store in writer.reader.datastores()):
         return
     if key_backup(writer.reader, own) is None:
         has_friends = any(not member.removed and member.domain != own for member in writer.reader.members())
@@ -37,7 +37,7 @@ def key_notes(writer: FeedWriter) -> Iterator[Finding]:
             else "keep a copy of this home's folder in a safe place (the manual: Backups on friends' disks)",
             "recovery",
         )
-    elif not homes_with_backup(writer):
+    elif not homes:
         yield Finding(
             "note",
             "no other home is known to have the backup of this home's keys yet",

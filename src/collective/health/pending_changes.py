@@ -103,7 +103,8 @@ class ChangesReport:
             if row["state"] == "refused":
                 yield Finding(
                     "warning",
-                    f"{row['owner']} refused {row['changes']} changes: {row['reason']}",
+                    f"{row['owner']} refused {format_count(row['changes'], 'change')}"
+                    f"{', the last' if row['changes'] > 1 else ''}: {row['reason']}",
                     "collective pending lists them; collective pending --discard --all forgets them",
                     "changes-refused",
                     row["owner"],

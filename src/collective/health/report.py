@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 
 from collective.catalog import Catalog, DataStore
+from collective.catalog.key_backups import homes_with_backup
 from collective.catalog.proofs import failed_members
 from collective.catalog.queries.copy_totals import copy_totals
 from collective.catalog.retention.overflow import Elsewhere, elsewhere
@@ -117,6 +118,7 @@ class StatusService:
     ) -> dict[str, object]:
         """The report as plain values; sizes in bytes, times in seconds."""
         changes = ChangesReport(self.catalog, self.journals())
+        self.history.key_backups = homes_with_backup(self.catalog.writer, self.history.key_backups)
         stores = self._count(reach_of(self.own.member_domain, nodes, peers))
         reader = self.catalog.reader
         invited = {member.domain for member in reader.members() if member.card is None}
@@ -168,7 +170,7 @@ class StatusService:
             "certificates": ends,
             "admits_members": reader.root_state().signer,
             "deputies": sorted(reader.root_state().deputies),
-            "recovery": keys_document(self.catalog.writer, self.words_checked()),
+            "recovery": keys_document(self.catalog.writer, self.history.key_backups, self.words_checked()),
             "pending": changes.pending(),
             "conflicts": changes.conflicts(),
         }
@@ -181,7 +183,6 @@ class StatusService:
 
     def _count(self, reach: Reach | None) -> list[_Counted]:
         """Every DataStore."""
-        long_silent = self.history.long_silent()
         stores = self.catalog.reader.datastores()
         self.catalog.file_counts.forget(store.feed_id for store in stores)
         found = []
@@ -190,7 +191,7 @@ class StatusService:
                 continue
             counts = self.catalog.file_counts.of(store.feed_id, with_times=holds_backups(store))
             copies = count_copies(self.catalog.writer, store, counts, reach)
-            safety = assess(self.catalog.writer, store, counts, long_silent)
+            safety = assess(self.catalog.writer, store, counts, self.history)
             found.append(_Counted(store, copies, safety, counts.files, counts.size_bytes))
         return found
 
@@ -272,6 +273,7 @@ class StatusService:
             "unreadable_now": copies.unreadable_now,
             "available": counted.available,
             "availability_30_days": self.history.availability(store.feed_id.hex()),
+            "watched_seconds": self.history.watched_seconds(store.feed_id.hex()),
             "survives": safety.survives,
             "files_by_copies": {str(copies): files for copies, files in sorted(safety.files_by_copies.items())},
             "copies_by_member": safety.copies_by_member,
@@ -317,7 +319,7 @@ class StatusService:
         """About this home's coordinator, its keys, its settings and its mounts."""
         now = self.catalog.clock.wall()
         yield from key_findings(self.catalog.reader, self.words_checked(), now)
-        yield from key_notes(self.catalog.writer)
+        yield from key_notes(self.catalog.writer, self.history.key_backups)
         yield from hold_findings("the coordinator", self.loop())
         yield from certificate_findings(min(self.credentials.ends().values()) - now)
         yield from self.returning.findings()

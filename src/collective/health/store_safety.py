@@ -10,12 +10,13 @@ from dataclasses import dataclass
 from collective.catalog import DataStore
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.file_counts import StoreCounts
-from collective.catalog.key_backups import homes_with_backup, key_backup
+from collective.catalog.key_backups import key_backup
 from collective.catalog.proofs import failed_members
 from collective.catalog.queries.copy_totals import copy_totals
 from collective.core.errors import CollectiveError
-from collective.core.sizes import format_count, parse_duration
+from collective.core.sizes import format_count, format_span, parse_duration
 from collective.health.finding import Finding
+from collective.health.history import HealthHistory
 from collective.transfer.feeds.gossip_view import PeerState
 from collective.transfer.nodes.directory import NodeRecord
 from collective.wire import feed_pb2
@@ -102,7 +103,6 @@ def copy_findings(
             path,
         )
     silent = ["each storage node of this home" if domain == store.owner else domain for domain in copies.away]
-    away = f"they can be read again when {' or '.join(silent)} answers"
     if copies.away and copies.unreadable_now:
         waiting = f"{format_count(copies.unreadable_now, 'file')} can be read again when {' or '.join(silent)} answers"
         mend = "what lies there alone is not lost: start that machine, or wait for it"
@@ -112,7 +112,7 @@ def copy_findings(
             "warning",
             f"{path}: {files_have(copies.below_target_now or 0)} fewer than {store.replicas} copies"
             " that can be read now",
-            away,
+            f"the files can be read; their other copies are back when {' or '.join(silent)} answers",
             "copies-away",
             path,
         )
@@ -157,13 +157,13 @@ def holds_backups(store: DataStore) -> bool:
     return store.strategy == feed_pb2.BACKUP or bool(store.metadata.get(BACKUP_WITHIN))
 
 
-def assess(writer: FeedWriter, store: DataStore, counted: StoreCounts, long_silent: Iterable[str]) -> StoreSafety:
-    """`counted`: of that DataStore, with times; `long_silent`: members whose copies do not count either."""
-    members = counted_members(writer) - set(long_silent)
+def assess(writer: FeedWriter, store: DataStore, counted: StoreCounts, history: HealthHistory) -> StoreSafety:
+    """`counted`: of that DataStore, with times. Copies at members that were silent for long do not count."""
+    members = counted_members(writer) - set(history.long_silent())
     counts = counted.files_by_copies(members)
     where = copies_by_member(writer, store)
     returns = (
-        bool(homes_with_backup(writer))
+        bool(history.key_backups)
         if store.owner == writer.own_domain
         else (key_backup(writer.reader, store.owner) is not None)
     )
@@ -182,19 +182,11 @@ def safety_findings(store: DataStore, safety: StoreSafety, now: float) -> Iterat
     if within is None or (safety.backup_at is not None and now - safety.backup_at <= within):
         return
     path = store.path.decode(errors="replace")
-    age = f"is {_span(now - safety.backup_at)} old" if safety.backup_at is not None else "does not exist"
+    age = f"is {format_span(now - safety.backup_at)} old" if safety.backup_at is not None else "does not exist"
     yield Finding(
         "warning",
-        f"{path}: the newest backup with all its copies {age}; you want one every {_span(within)}",
+        f"{path}: the newest backup with all its copies {age}; you want one every {format_span(within)}",
         "start the backup program and look at what it says; collective status shows whether copies are missing",
         "backup-old",
         path,
     )
-
-
-def _span(seconds: float) -> str:
-    """About how long: `2 days`, `36 hours`, `10 minutes`."""
-    for length, unit in ((86400, "day"), (3600, "hour")):
-        if seconds >= 2 * length:
-            return format_count(round(seconds / length), unit)
-    return format_count(round(seconds / 60), "minute")

@@ -11,7 +11,7 @@ from typing import Any
 from unicodedata import combining
 
 from collective.core.printable import JOINERS, printable
-from collective.core.sizes import format_size
+from collective.core.sizes import format_size, format_watched
 from collective.web.sources import Report
 
 SHOWN_CHARACTERS = 160  # of a name or message; what is longer has its middle left out
@@ -215,7 +215,7 @@ def _store(row: Mapping[str, Any], own: str, now: float) -> Row:
     if row.get("survives"):
         facts.append(f"survives the loss of {plain(row['survives'])}")
     if (available := row.get("availability_30_days")) is not None:
-        facts.append(f"readable {_percent(available)} of the last 30 days")
+        facts.append(f"readable {_percent(available)} of {format_watched(row.get('watched_seconds'))}")
     return Row(name, tone, state, tag, tuple(facts))
 
 
