@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import os
 from pathlib import Path
 
 import pytest
 from support.homes import Federation, Home, Outcome, chunks_of, wait_for
 from support.terminals import recovery_words_from
+
+from collective.transfer.feeds.page_backup import read_pages
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]  # many commands, each a process of its own
 
@@ -60,6 +63,42 @@ def test_a_burnt_home_comes_back(federation: Federation, tmp_path: Path) -> None
         assert "federation remove" not in str(alice.status()["findings"])
         assert "stop this one" in alice.ok("put", tmp_path / "film", "/media/late").err
         wait_for(lambda: "home.access_lost" in (alice.path / "coordinator.log").read_text(), "its log to say so")
+    finally:
+        again.stop()
+
+
+@pytest.mark.parametrize("lost", ["database", "machine"])
+def test_files_with_one_copy_outlive_the_database(federation: Federation, tmp_path: Path, lost: str) -> None:
+    """No friend has their lists of chunks. The disk with the chunks has, also in a new machine."""
+    alice = federation.found("alice", storage_path=tmp_path / "disk")
+    alice.start()
+    bob = federation.join("bob")
+    bob.start()
+    federation.connected()
+    content = os.urandom(9 << 20)
+    (tmp_path / "film").write_bytes(content)
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    alice.ok("datastore", "grant", "/media", "read", "bob@media.collective")
+    alice.ok("put", tmp_path / "film", "/media/film")
+    words = recovery_words_from(alice.command("recovery", "setup"))
+    wait_for(lambda: alice.status()["recovery"]["homes"], "bob's home to have alice's keys")
+    wait_for(lambda: len([*read_pages(tmp_path / "disk" / "pages-alice.media.collective")]) == 2, "the lists' backup")
+    assert alice.stop() == 0
+    assert alice.status()["recovery"]["homes"], "that is known while no coordinator runs, too"
+
+    again = alice
+    if lost == "machine":
+        again = Home(tmp_path / "again", "alice", storage_path=tmp_path / "disk")
+        code = bob.ok("recovery", "allow", "alice", "--json").json["recover"].split()[-1]
+        assert recover(again, code, " ".join(words)).code == 0
+    for path in alice.path.glob("catalog.db*"):
+        path.unlink()
+    try:
+        again.start()
+        wait_for(lambda: again.run("get", "/media/film", tmp_path / "back").code == 0, "the film to be readable")
+        assert (tmp_path / "back").read_bytes() == content
+        wait_for(lambda: again.status()["doubt"] is None and again.status()["healthy"], "the copy to count")
+        wait_for(lambda: bob.run("get", "/media/film", tmp_path / "bob's").code == 0, "bob to read it")
     finally:
         again.stop()
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from dataclasses import dataclass, field
+from pathlib import Path
 
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
@@ -19,7 +20,7 @@ from collective.daemon.config import CoordinatorConfig
 from collective.daemon.coordinator.certificates import Certificates
 from collective.daemon.coordinator.own_endpoints import own_endpoints
 from collective.daemon.home import Home
-from collective.daemon.home_folder import is_folder
+from collective.daemon.home_folder import bucket_of, is_folder
 from collective.daemon.path_blocks import PathBlocks
 from collective.daemon.runtime import Writer
 from collective.identity import PeerIdentity, TrustStore, load_certificate
@@ -65,7 +66,7 @@ class CoordinatorSettings:
 @dataclass(frozen=True)
 class HomeContext:
     """An opened home. `storage_bytes` is the configured storage, 0 for none; `pledged_bytes` the part that others may
-    use, None for all."""
+    use, None for all. `node_disk`: the folder of the coordinator's own node, if it has one on a disk."""
 
     home: Home
     config: CoordinatorConfig
@@ -89,6 +90,7 @@ class HomeContext:
     writer: Writer
     choose_members: ChooseMembers
     endpoints: list[feed_pb2.Endpoint]
+    node_disk: Path | None = None
     guard: ChunkGuard = field(default_factory=ChunkGuard)
 
     def pledge(self) -> int:
@@ -166,6 +168,13 @@ class HomeContext:
         self.catalog.close()
 
 
+def _node_disk(settings: CoordinatorSettings | None) -> Path | None:
+    """At the first start the node has not made the folder yet."""
+    if settings is None or not settings.storage_bytes or bucket_of(settings.storage_path)[0]:
+        return None
+    return Path(settings.storage_path)
+
+
 def open_context(
     home: Home, clock: Clock, observer: Observer, settings: CoordinatorSettings | None = None
 ) -> HomeContext:
@@ -217,6 +226,7 @@ def open_context(
         writer=writer,
         choose_members=member_chooser(catalog, nodes, own_domain, book.present),
         endpoints=own_endpoints(config, catalog.reader, settings),
+        node_disk=_node_disk(settings),
     )
     context.refresh_trust()
     return context

@@ -119,6 +119,13 @@ class HealthWatch:
 
     async def run(self) -> None:
         """Look until cancelled, then store what was seen. A look that fails, or a full disk, does not end it."""
+        try:
+            await self._watch()
+        finally:
+            with contextlib.suppress(OSError):
+                self._save(self._history)
+
+    async def _watch(self) -> None:
         least = min(LOOK_SECONDS, max(1.0, self._alerts.after_seconds / 10))
 
         async def count() -> None:
@@ -140,13 +147,9 @@ class HealthWatch:
                 saved = now
                 self._save(self._history)
 
-        try:
-            while True:
-                await asyncio.sleep(rest)
-                await guarded(self._observer, "health", look)
-        finally:
-            with contextlib.suppress(OSError):
-                self._save(self._history)
+        while True:
+            await asyncio.sleep(rest)
+            await guarded(self._observer, "health", look)
 
     async def note(self, report: Mapping[str, Any], elapsed_seconds: float) -> bool:
         """Record one look, so long after the last one; whether an alert was sent."""

@@ -10,7 +10,7 @@ from random import Random
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from collective.chunks.disk import file_system_name
+from collective.chunks.disk import MARKER, file_system_name
 from collective.core.address import parse_address
 from collective.daemon.coordinator.background import guarded
 from collective.daemon.coordinator.context import HomeContext
@@ -26,6 +26,7 @@ from collective.transfer.api.mounts import mount_handlers
 from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.feeds.gossip_driver import GossipDriver, GossipParts
 from collective.transfer.feeds.gossip_view import MemberKeys
+from collective.transfer.feeds.page_backup import PageBackup
 from collective.transfer.feeds.page_recovery import PageRecovery
 from collective.transfer.feeds.snapshots import SnapshotMaker, Snapshots, SnapshotTaker
 from collective.transfer.feeds.sync import EntryTaker
@@ -84,6 +85,8 @@ def build_gossip(context: HomeContext, taker: EntryTaker, local_discovery: Local
 def build_snapshots(context: HomeContext) -> Snapshots:
     """Build the services for snapshots, not running yet."""
     provider = RpcTicketProvider(context.coordinators)
+    folder = context.node_disk or context.home.path
+    marker = context.node_disk / MARKER if context.node_disk else context.home.database
     return Snapshots(
         maker=SnapshotMaker(
             catalog=context.catalog,
@@ -100,6 +103,7 @@ def build_snapshots(context: HomeContext) -> Snapshots:
             catalog=context.catalog, provider=provider, dial=context.dial, folder=context.home.snapshots
         ),
         pages=PageRecovery(context.catalog, provider),
+        page_backup=PageBackup(context.catalog, folder / f"pages-{context.own.member_domain}", marker),
     )
 
 

@@ -1,4 +1,5 @@
 """Fetches lists of chunks that a lost database had: the chunks are still on the disks, their lists at other holders.
+It asks for those that `page_backup` did not restore.
 
 This happens once after a new epoch opened, and again after a round that could not reach all members. A version whose
 list no member has is lost, and no longer stated as held.

@@ -30,6 +30,7 @@ from collective.transfer.content.download import Fetcher, VersionSource
 from collective.transfer.content.holder import TicketProvider
 from collective.transfer.content.node_client import UploadPlan
 from collective.transfer.content.upload import Uploaded, upload
+from collective.transfer.feeds.page_backup import PageBackup
 from collective.transfer.feeds.page_recovery import PageRecovery
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.nodes.chunk_lists import chunks_of_pages
@@ -260,9 +261,11 @@ class Snapshots:
     maker: SnapshotMaker
     taker: SnapshotTaker
     pages: PageRecovery
+    page_backup: PageBackup
 
     async def tick(self, now: float) -> None:
         """A round of each, `now` in monotonic seconds. Raises: CollectiveError (made again in the next)."""
+        await self.page_backup.tick(now)
         await self.pages.tick(now)
         await self.maker.tick(now)
         await self.taker.tick(self.taker.catalog.clock.wall())
