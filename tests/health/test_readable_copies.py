@@ -74,7 +74,7 @@ def test_copies_of_a_home_that_is_dead_exist_and_cannot_be_read(alice: Catalog) 
 
     alone = counted(alice, [ANSWERS], bob=State.DEAD, carol=State.LEFT)
     assert alone == StoreCopies(0, 12, 2, (BOB, CAROL))
-    assert line(alone) == "all copies made, 2 files at homes or disks that do not answer"
+    assert line(alone) == "all copies made, 2 files that cannot be read now"
     (finding,) = copy_findings(store_of(alice), alone, {}, 3)
     message = f"/media: 2 files can be read again when {BOB} or {CAROL} answers"
     assert (finding.severity, finding.message) == ("error", message)

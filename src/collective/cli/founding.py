@@ -179,7 +179,7 @@ def join(
         return
     say(f"This home is {member_identity(joined.member_domain)} of {joined.federation_domain} now.")
     if readable:
-        say(f"It may read {', '.join(readable)}.")
+        say(f"Shared with it: {', '.join(readable)}.")
     if confirmed_by:
         say(f"Access begins when {member_identity(confirmed_by)} has confirmed it is you:")
         say(f"  collective federation invite confirm {joined.member_domain.partition('.')[0]}")

@@ -124,7 +124,7 @@ def _describe_copies(store: dict[str, Any], is_running: bool = True) -> str:
         return "all copies there"
     made = f"{format_count(below, 'file')} below {store['replicas']} copies" if below else "all copies made"
     if unreadable:
-        return f"{made}, {format_count(unreadable, 'file')} at homes or disks that do not answer"
+        return f"{made}, {format_count(unreadable, 'file')} that cannot be read now"
     return (
         f"{made}, {format_count(now, 'file')} with fewer than {store['replicas']} that can be read now"
         if now > below
