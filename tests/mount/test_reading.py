@@ -328,6 +328,28 @@ async def test_a_large_read_on_a_thin_line_is_fetched_in_turns(
     assert [first for _, first, _ in sources.fills[:16]] == list(range(64, 96, 2))
 
 
+async def test_fetches_wait_their_turn_for_as_long_as_the_line_delivers(
+    reader: ContentReader, film: VersionReference, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """All of them together take twice as long as a fetch waits behind one that hangs."""
+    monkeypatch.setattr(MemorySource, "ahead_bytes", 256 * KIB)
+    monkeypatch.setattr("collective.mount.read.fetches.TURN_SECONDS", 0.4)
+    content = reader.open(film)
+    await reader.read(content, 0, 1)
+    line, fill, under_way = asyncio.Lock(), MemorySource.fill, [0]
+
+    async def over_the_line(*arguments: object) -> None:
+        under_way.append(under_way[-1] + 1)
+        async with line:
+            await asyncio.sleep(0.05)
+        under_way.append(under_way[-1] - 1)
+        await fill(*arguments)
+
+    monkeypatch.setattr(MemorySource, "fill", over_the_line)
+    await reader.read(content, 20 * MIB, 2 * MIB)
+    assert max(under_way) == 2
+
+
 async def test_a_fetch_that_hangs_holds_up_others_for_a_moment_only(
     reader: ContentReader, film: VersionReference, sources: MemorySources, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -13,7 +13,7 @@ from support.catalogs import TestFederation
 
 from collective.catalog import Catalog, holdings
 from collective.chunks import page_name
-from collective.transfer.feeds.page_backup import HEADER, PageBackup, read_pages
+from collective.transfer.feeds.page_backup import MAGIC, PageBackup, read_pages
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "chunks" / "pages-1"
 
@@ -33,7 +33,7 @@ def file(tmp_path: Path) -> Path:
 
 
 def started(alice: Catalog, file: Path) -> PageBackup:
-    return PageBackup(alice, file, file.with_name("marker"))
+    return PageBackup(alice, file, file.with_name("marker").exists)
 
 
 def add(alice: Catalog, count: int, size_bytes: int = 100) -> dict[bytes, bytes]:
@@ -76,10 +76,25 @@ async def test_a_new_database_gets_the_pages_also_from_a_disk_that_is_mounted_la
     backup = started(alice, file)
     pages |= add(alice, 1)
     await backup.tick(0.0)
+    assert not backup.is_restored
     assert not file.exists(), "nothing is written under a disk that is not mounted"
     away.replace(file.parent)
     await backup.tick(1.0)
     assert stored(alice) == dict(read_pages(file)) == pages
+
+
+async def test_an_older_database_gets_the_pages_of_another_file_as_long_as_its_own(alice: Catalog, file: Path) -> None:
+    old = add(alice, 2)
+    await started(alice, file).tick(0.0)
+    recorded = alice.database.rows("SELECT key, value FROM meta WHERE key LIKE 'page_backup_%'")
+    alice.database.execute("DELETE FROM pages")
+    new = add(alice, 2)
+    await started(alice, file).tick(0.0)
+    lose_database(alice)
+    holdings.put_pages(alice.writer, old)
+    alice.database.execute_many("INSERT INTO meta VALUES (?, ?)", recorded)
+    await started(alice, file).tick(0.0)
+    assert stored(alice) == old | new
 
 
 async def test_deleted_pages_leave_the_file(alice: Catalog, file: Path) -> None:
@@ -121,18 +136,18 @@ async def test_damage_costs_only_the_pages_that_it_touches(alice: Catalog, file:
     dice, pages = random.Random(seed), add(alice, 20)
     await started(alice, file).tick(0.0)
     content = file.read_bytes()
-    at = dice.randrange(len(HEADER), len(content))
+    at = dice.randrange(len(MAGIC) + 7, len(content))
     file.write_bytes(content[:at] + dice.randbytes(dice.randrange(50)) + content[at + dice.randrange(50) :])
     found = dict(read_pages(file))
     assert found.items() <= pages.items()
     assert len(found) >= 18
-
-
-async def test_format_1_is_read_and_a_newer_one_is_left_alone(alice: Catalog, file: Path) -> None:
-    file.write_bytes(newer := GOLDEN.read_bytes().replace(b"pages 1", b"pages 2"))
     await started(alice, file).tick(0.0)
-    assert (file.read_bytes(), stored(alice)) == (newer, {})
-    file.write_bytes(GOLDEN.read_bytes())
+    assert dict(read_pages(file)) == pages, "a start mends it"
+
+
+async def test_format_1_is_read_and_written(alice: Catalog, file: Path) -> None:
+    file.write_bytes(golden := GOLDEN.read_bytes())
     await started(alice, file).tick(0.0)
     assert list(stored(alice).values()) == [b"a page", b"another"]
-    assert file.read_bytes() == GOLDEN.read_bytes()
+    written = file.read_bytes()
+    assert written.replace(written[len(MAGIC) :][:7], b"file id") == golden

@@ -9,6 +9,7 @@ import pytest
 from support.catalogs import TestFederation, put_versions
 
 from collective.catalog import datastores, holdings
+from collective.catalog.recovery import missing_pages
 from collective.transfer.feeds.page_recovery import PageRecovery
 from collective.wire import feed_pb2
 
@@ -48,4 +49,19 @@ async def test_lists_come_back_also_of_files_that_were_repaired_once(tmp_path: P
     provider: Any = Provider()
     await PageRecovery(alice, provider).tick(0.0)
     assert all(alice.reader.page(name) for name in names)
+    federation.close()
+
+
+async def test_a_file_is_not_called_lost_while_the_backup_of_its_list_may_come(tmp_path: Path) -> None:
+    federation = TestFederation(tmp_path)
+    alice = federation.add("alice")
+    store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 1, {}).feed_id
+    (version,) = put_versions(alice, store, 1, [ALICE])
+    alice.database.execute("DELETE FROM pages")
+    missing_pages.want_pages(alice.writer)
+    nobody: Any = None
+    await PageRecovery(alice, nobody).tick(0.0, may_give_up=False)
+    assert (holdings.versions_lost(alice.writer), missing_pages.pages_wanted(alice.reader)) == ([], True)
+    await PageRecovery(alice, nobody).tick(0.0)
+    assert holdings.versions_lost(alice.writer) == [(store, version)]
     federation.close()

@@ -160,6 +160,7 @@ class FileCounts:
         self._touched: defaultdict[bytes | int, set[bytes | int]] = defaultdict(set)  # committed; by feed id or tree
         self._changing: set[tuple[bytes | int, bytes | int]] = set()  # by the transaction under way
         self._watches = False
+        self._booted = clock.wall() - clock.monotonic()
 
     def of(self, store_id: bytes, *, with_times: bool = False) -> StoreCounts:
         """The counts of a DataStore. Reads what changed since the last call, the first time everything: not for event
@@ -167,6 +168,9 @@ class FileCounts:
         with self._asking:
             if not self._watches:
                 self._watch()
+            if abs((booted := self._clock.wall() - self._clock.monotonic()) - self._booted) > 3600:
+                self._booted = booted  # the clock was set: other files are dated in the future now
+                self._known.clear()
             row = self._database.row("SELECT tree FROM feeds WHERE feed_id = ?", store_id)
             tree = row[0] if row is not None else 0
             with self._marks_lock:

@@ -7,6 +7,7 @@ import shlex
 from pathlib import Path
 
 from collective.chunks import DiskReader
+from collective.chunks.disk import MARKER
 from collective.core.errors import Misconfigured
 from collective.daemon.home_folder import HomeFolder
 
@@ -46,6 +47,14 @@ def noted_disk(home: HomeFolder, node: str) -> str:
         return (home.path / f"{node}{SUFFIX}").read_text().removesuffix("\n")
     except OSError:
         return ""
+
+
+def is_mounted(home: HomeFolder, node: str, folder: Path) -> bool:
+    """Whether the disk in this folder is the one that the node has accepted."""
+    try:
+        return (folder / MARKER).read_bytes().strip() == (home.path / f"{node}.disk").read_bytes().strip()
+    except OSError:
+        return False
 
 
 def own_disks(home: HomeFolder) -> list[Path]:

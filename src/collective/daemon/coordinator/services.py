@@ -10,11 +10,12 @@ from random import Random
 
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from collective.chunks.disk import MARKER, file_system_name
+from collective.chunks.disk import file_system_name
 from collective.core.address import parse_address
 from collective.daemon.coordinator.background import guarded
-from collective.daemon.coordinator.context import HomeContext
+from collective.daemon.coordinator.context import CARRIED_NODE, HomeContext
 from collective.daemon.mdns import LocalDiscovery
+from collective.daemon.own_disks import is_mounted
 from collective.gossip import LAN, WAN, Self
 from collective.mount.journal.directory import journals_bytes, unfinished_journals
 from collective.mount.journal.segments import disk_failure
@@ -85,8 +86,12 @@ def build_gossip(context: HomeContext, taker: EntryTaker, local_discovery: Local
 def build_snapshots(context: HomeContext) -> Snapshots:
     """Build the services for snapshots, not running yet."""
     provider = RpcTicketProvider(context.coordinators)
-    folder = context.node_disk or context.home.path
-    marker = context.node_disk / MARKER if context.node_disk else context.home.database
+    home, disk = context.home, context.node_disk
+    page_backup = PageBackup(
+        context.catalog,
+        (disk or home.path) / f"pages-{context.own.member_domain}",
+        lambda: disk is None or is_mounted(home, CARRIED_NODE, disk),
+    )
     return Snapshots(
         maker=SnapshotMaker(
             catalog=context.catalog,
@@ -103,7 +108,7 @@ def build_snapshots(context: HomeContext) -> Snapshots:
             catalog=context.catalog, provider=provider, dial=context.dial, folder=context.home.snapshots
         ),
         pages=PageRecovery(context.catalog, provider),
-        page_backup=PageBackup(context.catalog, folder / f"pages-{context.own.member_domain}", marker),
+        page_backup=page_backup,
     )
 
 

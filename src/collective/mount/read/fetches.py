@@ -31,7 +31,7 @@ from collective.mount.settings import MountSettings
 
 BESIDE_DEMANDED = 2  # fetches ahead of readers that begin while others are waited for
 LEAST_STEP_BYTES = 2 * SEGMENT_BYTES
-TURN_SECONDS = 1.0  # at most: the fetches before may hang at a home that is away, and this one be in the disk cache
+TURN_SECONDS = 1.5  # without progress: earlier fetches may hang at a home that is away, and this one be in the cache
 RUNS_UNDER_WAY, STEPS_UNDER_WAY = 4, 8  # so that a thin line is busy, and the first bytes are soon there
 
 
@@ -175,7 +175,7 @@ class Fetches:
         try:
             async with asyncio.timeout(self._settings.deadline_seconds):
                 if fetch.after is not None:
-                    await asyncio.wait([fetch.after], timeout=TURN_SECONDS)
+                    await _wait_for_turn(content, fetch.after)
                 await fill()
             error = None
             slot.valid |= fetch.mask
@@ -225,6 +225,14 @@ def _must_end(content: Content, source: Source, size_bytes: int) -> asyncio.Futu
             if (room_bytes := room_bytes - coming_bytes) < 0:
                 return done
     return None
+
+
+async def _wait_for_turn(content: Content, after: asyncio.Future[CollectiveError | None]) -> None:
+    while not after.done():
+        oldest = next(iter(content.coming))
+        ended, _ = await asyncio.wait({oldest, after}, timeout=TURN_SECONDS, return_when=asyncio.FIRST_COMPLETED)
+        if not ended:
+            return
 
 
 def unexpected(observer: Observer, doing: str, failure: Exception) -> CollectiveError:

@@ -30,8 +30,9 @@ class PageRecovery:
     provider: TicketProvider
     _not_before: float = 0.0
 
-    async def tick(self, now: float) -> None:
-        """One look through all versions, when one is due; `now` in monotonic seconds."""
+    async def tick(self, now: float, *, may_give_up: bool = True) -> None:
+        """One look through all versions, when one is due; `now` in monotonic seconds. Not `may_give_up`: the backup of
+        the pages may still bring those that no member has."""
         if now < self._not_before or not missing_pages.pages_wanted(self.catalog.reader):
             return
         self._not_before = now + PAUSE_SECONDS
@@ -44,9 +45,9 @@ class PageRecovery:
                 names = missing_pages.missing_pages(self.catalog.reader, *version)
                 found = [await self.fetch(*version, some) for some in by_count(names, PAGES_PER_CALL)]
                 fetched += sum(answer is True for answer in found)
-                if False in found:
+                if False in found and may_give_up:
                     lost.append(version)
-                elif None in found:
+                elif not all(found):
                     missing += 1
         if lost:  # its bytes may lie here, and it is not known which they are
             await self.catalog.change(holdings.lose, lost)

@@ -266,6 +266,6 @@ class Snapshots:
     async def tick(self, now: float) -> None:
         """A round of each, `now` in monotonic seconds. Raises: CollectiveError (made again in the next)."""
         await self.page_backup.tick(now)
-        await self.pages.tick(now)
+        await self.pages.tick(now, may_give_up=self.page_backup.is_restored)
         await self.maker.tick(now)
         await self.taker.tick(self.taker.catalog.clock.wall())
