@@ -31,6 +31,7 @@ from collective.catalog.commit.batch import commit_operations
 from collective.catalog.database.connection import open_for_writing
 from collective.catalog.feeds import contacts
 from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.file_counts import counted_until_ns
 from collective.catalog.recovery import return_entries
 from collective.catalog.requests.path_changes import done_before
 from collective.catalog.requests.planners import PathChange, planning
@@ -421,9 +422,9 @@ def check_counts(catalog: Catalog, store_id: bytes) -> None:
         "SELECT version_id, domain, held OR released FROM copies WHERE feed_id = ?", store_id
     ):
         holders[version] |= {str(domain)} if held else set()
-    changed_at = defaultdict[object, list[object]](list)
+    changed_at, until_ns = defaultdict[object, list[object]](list), counted_until_ns(catalog.clock.wall())
     for version, _, changed in files:
-        changed_at[version].append(changed)
+        changed_at[version].append(changed if changed < until_ns else 0)
     expected = defaultdict[frozenset[str], list[int]](lambda: [0, 0, 0])
     for version, domains in holders.items():
         of_version = changed_at[version]
@@ -436,7 +437,7 @@ def check_counts(catalog: Catalog, store_id: bytes) -> None:
     assert {key: [each.live, each.files, each.newest_ns or 0] for key, each in found.copies.items()} == {
         key: group for key, group in expected.items() if any(group) or key in found.copies
     }
-    small = [changed for version, size, changed in files if version is None and size]
+    small = [changed for version, size, changed in files if version is None and size and changed < until_ns]
     assert found.newest_small_ns == (max(small) if small else None)  # type: ignore[type-var]
 
 

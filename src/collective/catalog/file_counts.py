@@ -84,6 +84,7 @@ _INODES = (
 )
 _OF_TREE = " AND i.store = ?2"
 _NEWEST = "max((SELECT max(i.ctime_ns) FROM inodes i WHERE i.version_id = id AND i.store = ?2 AND i.ctime_ns < {}))"
+_DATED_BETWEEN = "SELECT 1 FROM inodes WHERE store = ? AND ctime_ns >= ? AND ctime_ns < ? LIMIT 1"
 _IN_ROW = " AND number >= ?2 AND number < ?3"
 
 
@@ -143,9 +144,15 @@ class _Known:
 
     tree: int
     with_times: bool
+    until_ns: int
     versions: dict[bytes, tuple[_Group, ...]] = field(default_factory=dict)
     inodes: dict[int, tuple[int, int, int | None]] = field(default_factory=dict)
     counts: StoreCounts | None = None
+
+
+def counted_until_ns(now: float) -> int:
+    """A file dated this late is not the newest backup: it might stay that for years. One to two hours after `now`."""
+    return (int(now) // 3600 + 2) * 3600 * 10**9
 
 
 class FileCounts:
@@ -160,7 +167,6 @@ class FileCounts:
         self._touched: defaultdict[bytes | int, set[bytes | int]] = defaultdict(set)  # committed; by feed id or tree
         self._changing: set[tuple[bytes | int, bytes | int]] = set()  # by the transaction under way
         self._watches = False
-        self._booted = clock.wall() - clock.monotonic()
 
     def of(self, store_id: bytes, *, with_times: bool = False) -> StoreCounts:
         """The counts of a DataStore. Reads what changed since the last call, the first time everything: not for event
@@ -168,16 +174,16 @@ class FileCounts:
         with self._asking:
             if not self._watches:
                 self._watch()
-            if abs((booted := self._clock.wall() - self._clock.monotonic()) - self._booted) > 3600:
-                self._booted = booted  # the clock was set: other files are dated in the future now
-                self._known.clear()
             row = self._database.row("SELECT tree FROM feeds WHERE feed_id = ?", store_id)
             tree = row[0] if row is not None else 0
             with self._marks_lock:
                 in_store, in_tree = self._touched.pop(store_id, set()), self._touched.pop(tree, set())
             known = self._known.pop(store_id, None)  # and back when nothing failed
+            until_ns = counted_until_ns(self._clock.wall())
+            if known is not None and not self._move_limit(known, until_ns):
+                known = None
             if known is None or known.tree != tree or with_times > known.with_times:
-                known = _Known(tree, with_times)
+                known = _Known(tree, with_times, until_ns)
                 self._count_versions(store_id, known, None)
                 self._count_inodes(known, None)
             elif in_store or in_tree:
@@ -223,15 +229,16 @@ class FileCounts:
 
     # ------------------------------------------------------------ counting
 
-    def _until_ns(self) -> int:
-        """A file dated later is not the newest backup: it would stay that for years. Whole hours, so that SQLite's
-        prepared statements are used again."""
-        return (int(self._clock.wall()) // 3600 + 2) * 3600 * 10**9
+    def _move_limit(self, known: _Known, until_ns: int) -> bool:
+        """Whether what was counted holds with this limit too: no file is dated between the two."""
+        between = sorted((known.until_ns, until_ns))
+        is_moved, known.until_ns = known.until_ns != until_ns, until_ns
+        return not (is_moved and known.with_times and self._database.has(_DATED_BETWEEN, known.tree, *between))
 
     def _count_versions(self, store_id: bytes, known: _Known, parts: Collection[bytes | int] | None) -> None:
         """Those parts anew; None: all."""
         values = (store_id, known.tree)
-        when = _NEWEST.format(self._until_ns()) if known.with_times else "NULL"
+        when = _NEWEST.format(known.until_ns) if known.with_times else "NULL"
         if parts is None or len(parts) > max(LEAST_ONE_BY_ONE, len(known.versions) // 8):
             rows = self._database.rows(_VERSIONS.format(held=_ALL_HELD, no="", tree="", newest=when), *values)
             ((expected,),) = self._database.rows(_WITH_VERSIONS, known.tree)
@@ -252,14 +259,14 @@ class FileCounts:
 
     def _count_inodes(self, known: _Known, parts: Collection[bytes | int] | None) -> None:
         if parts is None or len(parts) > max(LEAST_ONE_BY_ONE, len(known.inodes) // 8):
-            rows = self._database.rows(_INODES.format(which="", until=self._until_ns()), known.tree)
+            rows = self._database.rows(_INODES.format(which="", until=known.until_ns), known.tree)
             known.inodes.clear()
         else:
             rows = []
             for part in parts:
                 assert isinstance(part, int)
                 limits = part << INODES_SHIFT, (part + 1) << INODES_SHIFT
-                rows += self._database.rows(_INODES.format(which=_IN_ROW, until=self._until_ns()), known.tree, *limits)
+                rows += self._database.rows(_INODES.format(which=_IN_ROW, until=known.until_ns), known.tree, *limits)
                 known.inodes.pop(part, None)
         for number, files, size_bytes, newest in rows:
             known.inodes[number] = files, int(size_bytes), newest

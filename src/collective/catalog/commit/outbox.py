@@ -148,6 +148,11 @@ def has_work(writer: FeedWriter, store_id: bytes, *, refused: bool = False) -> b
     return writer.database.has(query, store_id, *states)
 
 
+def awaits_entry(writer: FeedWriter, store_id: bytes) -> bool:
+    """Whether the owner has done a change whose entry has not arrived."""
+    return writer.database.has("SELECT 1 FROM staged WHERE feed_id = ? AND state = ? LIMIT 1", store_id, DONE)
+
+
 def queued_batch(writer: FeedWriter, store_id: bytes, limit: int = 256, max_bytes: int = 4 * MIB) -> list[QueuedRow]:
     """The next changes to be sent, in order, complete with their pages; at least one when there is any."""
     rows = writer.database.rows(

@@ -37,6 +37,7 @@ from collective.wire import control_pb2, feed_pb2, submit_pb2
 
 TRIES = 3  # a plan that met another change is made again, on the tree as it is then
 OPERATIONS_AT_ONCE = 128  # committing them takes the writer thread some 50 ms
+ENTRY_SECONDS = 3.0  # the entry of a change follows the owner's answer at once, unless the line fails
 NOTES_TOLD = 20
 ID_BYTES = 16
 TOP_DIRECTORY = 1  # the inode number of every DataStore's own
@@ -102,6 +103,8 @@ class PathChangeService:
         if request.HasField("check_removal"):
             planned = await self._plan(request, actor)
             return control_pb2.CommitReply(store_id=store.feed_id, changes=len(planned.staged))
+        if request.WhichOneof("change") in ("restore_version", "restore_removed"):
+            await self._await_entries(store)
         await self.numbers.fill(store)
         for attempt in range(TRIES):
             try:
@@ -117,6 +120,14 @@ class PathChangeService:
                 # planned again it is what is left of it: other operations, which need other ids
                 request.id.random = blake3(request.id.random).digest(ID_BYTES)
         raise AssertionError("the loop ends by return or raise")
+
+    async def _await_entries(self, store: DataStore) -> None:
+        """What was removed or overwritten can be restored only when the owner's entry about it is here."""
+        counter = self.catalog.reader.change_counter()
+        with contextlib.suppress(TimeoutError):
+            async with asyncio.timeout(ENTRY_SECONDS):
+                while outbox.awaits_entry(self.catalog.writer, store.feed_id):
+                    counter = await self.catalog.notifier.wait_past(counter, ENTRY_SECONDS)
 
     async def _plan(self, request: control_pb2.CommitRequest, actor: str) -> Plan:
         asked = getattr(request, request.WhichOneof("change") or "")
