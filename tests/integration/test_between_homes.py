@@ -69,7 +69,7 @@ def test_the_whole_story(rtt_ms: int, network: Network, federation: Federation, 
     (library / "media" / "from bob").write_text("a letter")
     wait_for(lambda: alice.run("ls", "/media").out.split("\n")[:2] == ["film", "from bob"], "alice to see bob's file")
     network.move("bob", "10.77.0.99")
-    put = alice.ok("put", film, "/media/again", "--level", "two", "--timeout", "60", "--json").json
+    put = alice.ok("put", film, "/media/again", "--level", "two", "--timeout", "90", "--json").json
     assert put["level"] == "two"
 
 

@@ -40,7 +40,8 @@ def test_a_home_on_an_object_store_that_goes_away_and_comes_back(
     node = wait_for(lambda: _failing_node(alice), "the status to name the object store")
     assert node["chunks"] == 3
     store.start()
-    alice.ok("get", "/media/film.mkv", tmp_path / "back.mkv")
+    # SeaweedFS answers 500 until its volumes are registered again
+    wait_for(lambda: alice.run("get", "/media/film.mkv", tmp_path / "back.mkv").code == 0, "the film to be read again")
     assert (tmp_path / "back.mkv").read_bytes() == film.read_bytes()
 
 
