@@ -323,9 +323,12 @@ async def test_a_large_read_on_a_thin_line_is_fetched_in_turns(
     reading = asyncio.create_task(reader.read(content, 20 * MIB, 2 * MIB))
     await until(lambda: sources.fills)
     assert (len(sources.fills), content.coming_bytes) == (4, 2 * MIB)
+    elsewhere = asyncio.create_task(reader.read(content, 10 * MIB, 256 * KIB))
+    await until(lambda: len(sources.fills) > 4)
+    assert [chunk for chunk, _, _ in sources.fills[4:]] == [1, 1], "who jumps does not wait"
     sources.gate.set()
-    assert len(await reading) == 2 * MIB
-    assert [first for _, first, _ in sources.fills[:16]] == list(range(64, 96, 2))
+    assert (len(await reading), len(await elsewhere)) == (2 * MIB, 256 * KIB)
+    assert [first for chunk, first, _ in sources.fills if chunk == 2][:16] == list(range(64, 96, 2))
 
 
 async def test_fetches_wait_their_turn_for_as_long_as_the_line_delivers(

@@ -293,7 +293,8 @@ class ContentReader:
             while not slot.holds(needed):
                 if slot.absent(needed):
                     span = content.readahead.demand(stream, start, end, step_of(source))
-                    self._fetches.launch(content, source, blocks, slot, index, span, ahead=False)
+                    in_order = stream.proven >= RUN_BYTES
+                    self._fetches.launch(content, source, blocks, slot, index, span, ahead=False, in_turn=in_order)
                 self._fetches.fetch_ahead(content)
                 await self._fetches.wait_for(slot, needed)
             self._fetches.fetch_ahead(content)
