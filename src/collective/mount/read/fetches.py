@@ -3,7 +3,7 @@
 Theory: a fetch is one `Source.fill` of up to a run, straight into the slot. A slot's segments belong to the fetch that
 fills them until it ends, then to the cache. Read-ahead is fetched while fewer than `parallel_fetches` run; each fetch
 that ends makes place for the next, other contents first, so after its reader stops no more than its window is fetched.
-On a thin line what a reader in order demands waits its turn too: what overflows a router's buffer is sent twice.
+On a thin line a sequential reader's own fetches queue too, since a router drops what overflows its buffer.
 
     a fetch ends in       segments become    waiting readers get
     bytes                 valid              them
@@ -132,7 +132,7 @@ class Fetches:
         in_turn: bool = False,
     ) -> None:
         """Start fetches for those segments of `span` in block `index` that are neither there nor on their way.
-        Not `in_turn` they begin at once: a player that looks at an index may find it in the disk cache."""
+        `in_turn`: each waits until the line has room. Others start at once, since the disk cache may have them."""
         self.check_open()
         for first, count in stretches(slot.absent(_within(blocks, index, span)), step_of(source) // SEGMENT_BYTES):
             done: asyncio.Future[CollectiveError | None] = asyncio.get_running_loop().create_future()

@@ -31,8 +31,8 @@ class PageRecovery:
     _not_before: float = 0.0
 
     async def tick(self, now: float, *, may_give_up: bool = True) -> None:
-        """One look through all versions, when one is due; `now` in monotonic seconds. Not `may_give_up`: the backup of
-        the pages may still bring those that no member has."""
+        """One look through all versions, when one is due; `now` in monotonic seconds. `may_give_up` is False while the
+        backup of the pages has not been read: no version is stated as lost then."""
         if now < self._not_before or not missing_pages.pages_wanted(self.catalog.reader):
             return
         self._not_before = now + PAUSE_SECONDS
