@@ -73,6 +73,8 @@ def status(show_connections: bool) -> None:
         )
         trouble = f": {mount['trouble']}" if mount.get("trouble") else ""  # a mount of an older version says nothing
         say(f"  mount {mount['directory']}  {waiting}{trouble}")
+        if mount.get("reads"):
+            say(f"    {_cache_line(mount)}")
         for member, path in mount.get("paths", {}).items() if show_connections else ():
             say(f"    reads from {member} over {path}")
     for row in document["pending"]:
@@ -81,6 +83,13 @@ def status(show_connections: bool) -> None:
         say(f"  pending {row['owner']}  {changes} {row['state']}{reason}  ({row['mend']})")
     for row in document["conflicts"][:CONFLICTS_SHOWN]:
         say(f"  conflict {row['wanted']}  kept as {row['kept']}  ({row['reason']})")
+
+
+def _cache_line(mount: dict[str, Any]) -> str:
+    """How often a mount's memory had what programs read, and where the bytes came from."""
+    hits = f"{100 * mount['reads_from_memory'] // mount['reads']} % of {format_count(mount['reads'], 'read')}"
+    cached = f", {format_size(mount['cache']['read_bytes'])} from the cache on disk" if mount["cache"] else ""
+    return f"{hits} answered from memory; {format_size(sum(mount['bytes_by_member'].values()))} from nodes{cached}"
 
 
 def _authority_line(document: dict[str, Any]) -> str:

@@ -26,6 +26,15 @@ class Space:
     reserve_bytes: int = 0
 
 
+@dataclass(slots=True)
+class ReadStatistics:
+    """The kernel's read requests since the mount began. `waited`: those whose bytes were not in memory."""
+
+    reads: int = 0
+    read_bytes: int = 0
+    waited: int = 0
+
+
 class ListedNode(Protocol):
     """What a listing tells of an inode without its attributes; of the mode only the type bits count."""
 

@@ -40,7 +40,7 @@ from collective.daemon.service_manager import notify_service_manager
 from collective.health.event_loop_lag import holds_document
 from collective.mount import check_cache_folder, mark_unmounted
 from collective.mount.kernel.without_trio import without_trio
-from collective.mount.library_interface import Names, Preparation, Space
+from collective.mount.library_interface import Names, Preparation, ReadStatistics, Space
 from collective.mount.merged.nearest import NearestVersion
 from collective.mount.merged.tree import MergedPath, MergedTree
 from collective.mount.writer import Writer
@@ -73,6 +73,7 @@ class _Parts:
     writer: Writer | None = None  # None: programs can only read
     committer: CoordinatorClient | None = None
     pauses: Pauses = field(default_factory=Pauses)  # of background work; they end when a program reads or writes
+    statistics: ReadStatistics = field(default_factory=ReadStatistics)
 
 
 async def run_mounter(home: Home, options: MountOptions, clock: Clock, ready_descriptor: int = -1) -> None:
@@ -177,6 +178,7 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
                 open_at_once=open_at_once,
                 preparation=preparation,
                 may_read=lambda reference: _may_read(side, reference, parts.clock.wall()),
+                statistics=parts.statistics,
             ),
         )
         stopping = group.create_task(stop.wait())
@@ -307,6 +309,8 @@ def _figures(parts: _Parts, bytes_by_member: dict[str, int], paths: dict[str, st
             "read_bytes": cache.read_bytes,
             "lacks_room": cache.lacks_room,
         },
+        "reads": parts.statistics.reads,
+        "reads_from_memory": parts.statistics.reads - parts.statistics.waited,
         "bytes_by_member": bytes_by_member,
         "paths": paths,
         "pending": writer.journal.unsettled_count if writer is not None else 0,

@@ -44,7 +44,16 @@ from collective.mount.kernel.mount_point import (
 )
 from collective.mount.kernel.preallocation import Preallocation
 from collective.mount.kernel.request_loop import DeviceWatch, Turns
-from collective.mount.library_interface import MayRead, Names, OpenAtOnce, OpenSource, Prefetch, Preparation, Space
+from collective.mount.library_interface import (
+    MayRead,
+    Names,
+    OpenAtOnce,
+    OpenSource,
+    Prefetch,
+    Preparation,
+    ReadStatistics,
+    Space,
+)
 from collective.mount.read.reader import ContentReader
 from collective.mount.settings import MountSettings
 from collective.mount.writer import Writer
@@ -68,13 +77,14 @@ async def run_mount(
     open_at_once: OpenAtOnce = lambda reference: None,
     preparation: Preparation | None = None,
     may_read: MayRead = lambda reference: True,
+    statistics: ReadStatistics | None = None,
 ) -> None:
     """Mount and serve until unmounted from outside (returns) or cancelled (unmounts, then raises CancelledError).
 
     Without a `writer` the mount is read-only; with one `names` is the tree of its library. `changes` yields whenever
     `names.change_counter()` may have grown; without it the counter is asked twice a second.
     `preparation` is for the names of a read-only mount. `space` tells `df`. `on_ready` is called once the mount
-    answers.
+    answers. Reads are counted in `statistics`.
 
     Raises: Misconfigured (mountpoint or FUSE unfit, settings impossible), with what to do.
     """
@@ -82,7 +92,7 @@ async def run_mount(
     now = asyncio.get_running_loop().time
     with await asyncio.to_thread(Mountpoint, settings.mountpoint, allow_other=settings.allow_other) as mountpoint:
         async with (
-            ContentReader(open_source, settings, observer, prefetch, open_at_once, may_read) as reader,
+            ContentReader(open_source, settings, observer, prefetch, open_at_once, may_read, statistics) as reader,
             AsyncExitStack() as stack,
         ):
             note = partial(_note, names.root().ino, observer)

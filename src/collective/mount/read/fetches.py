@@ -45,15 +45,6 @@ class _Fetch:
     after: asyncio.Future[CollectiveError | None] | None
 
 
-@dataclass(slots=True)
-class ReadStatistics:
-    """Counted since the mount began."""
-
-    reads: int = 0
-    read_bytes: int = 0
-    waited: int = 0
-
-
 class Fetches:
     """All fetches of one mount. `start` runs a task that its owner ends; `shut` lets no new fetch begin."""
 
@@ -74,7 +65,6 @@ class Fetches:
         """Under way now."""
         self._hungry: dict[Content, None] = {}
         self._closing = False
-        self.statistics = ReadStatistics()
 
     def shut(self) -> None:
         self._closing = True

@@ -20,7 +20,7 @@ from collective.core.errors import CollectiveError, Refused, Unreachable
 from collective.core.layout import SEGMENT_BYTES
 from collective.core.observe import Observer
 from collective.core.sizes import MIB
-from collective.mount.library_interface import MayRead, OpenAtOnce, OpenSource, Prefetch, Source
+from collective.mount.library_interface import MayRead, OpenAtOnce, OpenSource, Prefetch, ReadStatistics, Source
 from collective.mount.read.blocks import Blocks
 from collective.mount.read.cache import Slot, SlotCache, segment_mask
 from collective.mount.read.contents import Content, ContentTable
@@ -48,8 +48,10 @@ class ContentReader:
         prefetch: Prefetch = lambda references: references,
         open_at_once: OpenAtOnce = lambda reference: None,
         may_read: MayRead = lambda reference: True,
+        statistics: ReadStatistics | None = None,
     ) -> None:
         self.prefetch = prefetch
+        self.statistics = statistics or ReadStatistics()
         self._open_source = open_source
         self._open_at_once = open_at_once
         self._may_read = may_read
@@ -66,7 +68,6 @@ class ContentReader:
         self._beginning_bytes = MOST_SHORT_BYTES  # so much of a file is fetched before it is read
         self._opening: dict[Content, asyncio.Future[CollectiveError | None]] = {}
         self._fetches = Fetches(self._cache, settings, observer, self._start)
-        self.statistics = self._fetches.statistics
 
     async def __aenter__(self) -> ContentReader:
         await self._group.__aenter__()
