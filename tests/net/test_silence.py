@@ -2,9 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 from random import Random
 
-from collective.net.data.silence import LineReport, Silence, Step, report_of
+import pytest
+from simulation.loop import VirtualLoop
+
+from collective.net.data.silence import LineReport, LineWatch, Silence, Step, report_of
 
 SENDING = LineReport(under_way=True, taken_bytes=1)
 
@@ -26,6 +30,43 @@ def test_a_line_that_is_cut_is_asked_left_and_given_up() -> None:
     expected = [(0.5, Step.PING), (1.0, Step.LEAVE), (3.5, Step.END)]
     assert steps(Silence(), 0.0, 60.0, -1.0, LineReport()) == expected
     assert steps(Silence(), 0.0, 60.0, -1.0, SENDING)[-1] == (4.0, Step.END), "a thin line that takes nothing more"
+
+
+def test_bytes_that_were_taken_before_a_call_do_not_delay_its_failover() -> None:
+    earlier = LineReport(under_way=True, taken_bytes=1, taken_seconds=0.6)
+    assert steps(Silence(), 0.0, 60.0, -1.0, earlier)[:2] == [(0.5, Step.PING), (1.0, Step.LEAVE)]
+
+
+class Idle:
+    """A connection without calls."""
+
+    is_idle, pings, heard_at = True, 0, -1.0
+
+    def ping(self) -> None:
+        self.pings += 1
+
+    def let_leave(self) -> None: ...
+
+
+@pytest.mark.parametrize("answers", [True, False])
+def test_an_idle_connection_that_is_probed_is_pinged_once(answers: bool) -> None:
+    """One that does not answer is silent after 0.5 s, and is ended; one that does is left alone."""
+
+    async def probe() -> tuple[int, bool, int]:
+        idle, lost = Idle(), []
+        watch = LineWatch(idle, lambda: idle.heard_at, lost.append, active=True)
+        watch.probe()
+        watch.probe()
+        await asyncio.sleep(0.1)
+        if answers:
+            idle.heard_at = asyncio.get_running_loop().time()
+        await asyncio.sleep(0.45)
+        is_silent = watch.is_silent
+        await asyncio.sleep(60)
+        return idle.pings, is_silent, len(lost)
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        assert runner.run(probe()) == ((1, False, 0) if answers else (1, True, 1))
 
 
 def test_a_thin_line_that_takes_a_large_body_is_no_silent_one() -> None:

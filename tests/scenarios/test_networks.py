@@ -16,6 +16,7 @@ from support.three_lines import lines as lines
 from collective.cli.demo.film import make_noise
 
 FILM_BYTES_PER_SECOND = 8e6 / 8
+PHOTO_BYTES = 200_000
 
 
 def placed(lines: ThreeLines, name: str) -> dict[str, object]:
@@ -54,22 +55,43 @@ def test_lines_fail(
     seconds = minutes * 60
     make_noise(tmp_path / "film", int(seconds * FILM_BYTES_PER_SECOND) // BLOCK_BYTES * BLOCK_BYTES)
     alice.ok("put", tmp_path / "film", "/media/film", "--quiet")
-    film = mounted(bob) / "media" / "film"
-    wait_for(lambda: is_shown(film), "bob to see the film")
-
-    acts = [
+    failures = [
         ("the provider fails, the VPN is left", partial(lines.cut, "lan", "direct")),
-        ("all is well", partial(lines.mend, "lan", "direct")),
         ("what alice sends over the fastest line is lost", partial(lines.drop_one_way, "lan", "bob")),
-        ("all is well", lines.heal),
-        ("a router accepts everything and passes nothing on", partial(lines.drop_contents, "lan")),
-        ("it was started again", lines.heal),
+        ("a router accepts connections and passes nothing on", partial(lines.drop_contents, "lan")),
+        ("the routers restart and forget all connections", lines.forget_connections),
     ]
-    player = Player(film, FILM_BYTES_PER_SECOND)
-    for number, (_, act) in enumerate(acts, 1):
-        due = time.monotonic() + seconds / (len(acts) + 1)
-        wait_for(lambda due=due: time.monotonic() > due, f"act {number}", seconds)
-        act()
+    photos = [os.urandom(PHOTO_BYTES) for _ in range(2)]
+    for number, photo in enumerate(photos):  # each in a folder of its own, so that none is prefetched
+        alice.ok("mkdir", f"/media/{number}")
+        (tmp_path / "photo").write_bytes(photo)
+        alice.ok("put", tmp_path / "photo", f"/media/{number}/photo", "--quiet")
+    media, album = mounted(bob) / "media", tmp_path / "album"
+    album.mkdir()
+    wait_for(lambda: is_shown(media / "1" / "photo"), "bob to see the files")
+
+    def failover_seconds(fail: Callable[[], None]) -> float:
+        """The film is read too far ahead to show it. A new mount has nothing, and uses the first line."""
+        bob.ok("mount", album, "--read-only")
+        assert (album / "media" / "0" / "photo").read_bytes() == photos[0]
+        fail()
+        began = time.monotonic()
+        assert (album / "media" / "1" / "photo").read_bytes() == photos[1]
+        seconds = time.monotonic() - began
+        bob.ok("umount", album)
+        return seconds
+
+    def rest() -> None:
+        due = time.monotonic() + seconds / (2 * len(failures) + 1)
+        wait_for(lambda: time.monotonic() > due, "the film to go on", seconds)
+
+    player, failovers = Player(media / "film", FILM_BYTES_PER_SECOND), {}
+    for what, fail in failures:
+        rest()
+        failovers[what] = failover_seconds(fail)
+        rest()
+        lines.mend("lan", "direct")
+        lines.heal()
     player.join(seconds + 60)
 
     lines.cut("lan", "direct", "vpn")
@@ -85,10 +107,16 @@ def test_lines_fail(
     level = time.monotonic() - mended
 
     told(
-        f"A film came to bob's over three lines, which failed {len(acts) // 2} times in different ways. The "
+        f"A film came to bob's over three lines, which failed {len(failures)} times in different ways. The "
         f"longest wait for a piece of it was {player.longest_pause_seconds:.1f} s, and the picture stood still "
         f"for {player.stood_still_seconds:.1f} s. Then nothing connected the homes while both wrote letters: "
         f"{level:.0f} s after the lines were back, both had all of them, each once."
     )
+    told(
+        "A photo that was opened at the moment of a failure came after "
+        + "; ".join(f"{took:.1f} s when {what}" for what, took in failovers.items())
+        + "."
+    )
+    assert max(failovers.values()) < longest_pause_seconds, failovers
     assert not player.failed, player.error
     assert player.longest_pause_seconds < longest_pause_seconds

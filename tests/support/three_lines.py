@@ -119,8 +119,19 @@ class ThreeLines:
         for host in self.hosts.values():
             _run(*host.prefix, "nft", "-f", "-", text=rules)
 
+    def forget_connections(self) -> None:
+        """As routers that restart: what the open connections send is lost on all lines, new ones pass. Until `heal`.
+        The kernel tracks connections only while a rule asks for it, so it takes the open ones for new."""
+        rule = "ct state new tcp flags & syn == 0 drop"
+        chains = (
+            f'chain in {{ type filter hook input priority 0; iifname != "lo" {rule}; }}; '
+            f'chain out {{ type filter hook output priority 0; oifname != "lo" {rule}; }};'
+        )
+        for host in self.hosts.values():
+            _run(*host.prefix, "nft", "-f", "-", text=f"table ip cut {{ {chains} }}")
+
     def heal(self) -> None:
-        """Lose nothing one way any more."""
+        """Take back the rules that lose packets."""
         for host in self.hosts.values():
             _run(*host.prefix, "nft", "flush", "ruleset")
 

@@ -25,7 +25,10 @@ class Connection:
 
     def __init__(self, place: str) -> None:
         self.place = place
-        self.is_closed = self.is_silent = False
+        self.is_closed = self.is_silent = self.was_probed = False
+
+    def probe(self) -> None:
+        self.was_probed = True
 
     def abort(self, reason: CollectiveError) -> None:
         self.is_closed = True
@@ -75,6 +78,28 @@ async def test_a_silent_path_is_overtaken_and_used_again_when_it_speaks() -> Non
     first.is_silent = True
     world.cut = {VPN}
     assert await world.connection() is first, "nobody answers elsewhere: it is waited for"
+    await world.pool.close()
+
+
+async def test_another_line_is_dialled_before_another_port_on_the_silent_one() -> None:
+    world = World()
+    node = control_pb2.NodeLocation(address=NODE.address, lane_addresses=[LAN, "192.168.1.10:8001", VPN])
+    first: Any = await world.pool.get(node, 0)
+    first.is_silent = True
+    second: Any = await world.pool.get(node, 0)
+    assert (first.place, second.place) == (LAN, VPN)
+    await world.pool.close()
+
+
+async def test_silence_of_one_connection_has_the_others_to_that_home_probed() -> None:
+    world = World()
+    others: list[Any] = [
+        await world.pool.get(control_pb2.NodeLocation(address=address, lane_addresses=[LAN]), 0)
+        for address in ("coord@bob.media.collective", "coord@carol.media.collective")
+    ]
+    (await world.connection()).is_silent = True
+    await world.connection()
+    assert [other.was_probed for other in others] == [True, False]
     await world.pool.close()
 
 

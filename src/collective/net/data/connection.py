@@ -167,6 +167,11 @@ class DataConnection(asyncio.BufferedProtocol):
         self._watch.begin()
         return self._asking.begin_short(method, head, body, answer)
 
+    def probe(self) -> None:
+        """Find out whether it still carries data, before a call has to wait for that."""
+        if self._reason is None:
+            self._watch.probe()
+
     def give_up_short(self, call: ShortCall) -> None:
         """The answer is no longer wanted; `answer` is not called. May be called after the answer arrived."""
         self._asking.give_up_short(call)

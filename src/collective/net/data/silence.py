@@ -28,7 +28,7 @@ LOST_SECONDS = 3.0
 LOOK_SECONDS = 0.25  # while it is silent: it may speak again
 
 _TCP_INFO_BYTES = 160
-_UNACKED, _ROUND_TRIP, _ACKNOWLEDGED, _NOT_SENT = 24, 68, 120, 144  # offsets in Linux' struct tcp_info
+_UNACKED, _LAST_ACK, _ROUND_TRIP, _ACKNOWLEDGED, _NOT_SENT = 24, 56, 68, 120, 144  # offsets in Linux' struct tcp_info
 
 
 class Step(Enum):
@@ -42,11 +42,13 @@ class Step(Enum):
 
 @dataclass(frozen=True, slots=True)
 class LineReport:
-    """What the kernel knows. `under_way`: bytes of ours wait for the other side's kernel; `taken_bytes`: so far."""
+    """What the kernel knows. `under_way`: bytes of ours wait for the other side's kernel; `taken_bytes`: so far, the
+    last of them `taken_seconds` ago or earlier."""
 
     under_way: bool = False
     taken_bytes: int = 0
     round_trip_seconds: float | None = None
+    taken_seconds: float = 0.0
 
 
 NOTHING_KNOWN = LineReport()
@@ -56,12 +58,13 @@ def report_of(connection: Any) -> LineReport:
     """Of a TCP socket; nothing known where the kernel does not say."""
     try:
         tcp_info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)
-        unacked, not_sent = (struct.unpack_from("=I", tcp_info, at)[0] for at in (_UNACKED, _NOT_SENT))
-        (round_trip,) = struct.unpack_from("=I", tcp_info, _ROUND_TRIP)
+        unacked, not_sent, last_ack, round_trip = (
+            struct.unpack_from("=I", tcp_info, at)[0] for at in (_UNACKED, _NOT_SENT, _LAST_ACK, _ROUND_TRIP)
+        )
         (taken,) = struct.unpack_from("=Q", tcp_info, _ACKNOWLEDGED)
     except (OSError, ValueError, AttributeError, struct.error):  # uvloop's socket of a closed connection: ValueError
         return NOTHING_KNOWN
-    return LineReport(bool(unacked or not_sent), taken, round_trip / 1e6 if round_trip else None)
+    return LineReport(bool(unacked or not_sent), taken, round_trip / 1e6 if round_trip else None, last_ack / 1e3)
 
 
 class Silence:
@@ -74,6 +77,11 @@ class Silence:
         self._pinged_at: float | None = None
         self._taken_bytes = 0
 
+    @property
+    def is_asked(self) -> bool:
+        """Whether nothing came since a ping went out."""
+        return self._pinged_at is not None
+
     def begin(self, now: float) -> float:
         """Seconds until the first look."""
         self._since, self._pinged_at, self.is_silent = now, None, False
@@ -83,8 +91,9 @@ class Silence:
         """What to do, and in how many seconds to look again. `received_at`: when bytes came last."""
         moved = line.under_way and line.taken_bytes != self._taken_bytes
         self._taken_bytes = line.taken_bytes
-        if moved or received_at > self._since:
-            self._since, self._pinged_at, self.is_silent = now if moved else received_at, None, False
+        alive_at = max(received_at, now - line.taken_seconds) if moved else received_at
+        if alive_at > self._since:
+            self._since, self._pinged_at, self.is_silent = alive_at, None, False
         if self._pinged_at is None:
             wait = self._since + PING_SECONDS - now
             if wait > 0:
@@ -113,7 +122,8 @@ class Waiting(Protocol):
 
 
 class LineWatch:
-    """Keeps the time for one connection's `Silence`, only while a call waits. `lost` ends the connection."""
+    """Keeps the time for one connection's `Silence`, only while a call or a probe waits. `lost` ends the
+    connection."""
 
     def __init__(
         self,
@@ -130,6 +140,7 @@ class LineWatch:
         self._loop = asyncio.get_running_loop()
         self._silence = Silence()
         self._timer: asyncio.TimerHandle | None = None
+        self._is_probing = False
         self.connection: Any = None  # the TCP socket, once there is one
 
     @property
@@ -141,6 +152,15 @@ class LineWatch:
         if self._active and self._timer is None:
             self._timer = self._loop.call_later(self._silence.begin(self._loop.time()), self._look)
 
+    def probe(self) -> None:
+        """Ping an idle connection now, and judge it as if a call waited."""
+        if self._active and self._waiting.is_idle and not self._is_probing:
+            if self._timer is not None:
+                self._timer.cancel()
+            self._silence.begin(self._loop.time() - SILENT_SECONDS)
+            self._is_probing = True
+            self._look()
+
     def stop(self) -> None:
         """The connection has ended."""
         if self._timer is not None:
@@ -149,10 +169,11 @@ class LineWatch:
 
     def _look(self) -> None:
         self._timer = None
-        if self._waiting.is_idle:
+        if self._waiting.is_idle and not self._is_probing:
             self._silence.is_silent = False
             return
         step, wait = self._silence.look(self._loop.time(), self._received_at(), report_of(self.connection))
+        self._is_probing = self._is_probing and self._silence.is_asked
         if step is Step.END:
             self._lost(Unreachable("nothing came any more"))
             return

@@ -19,7 +19,7 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.tasks import Tasks, end_all
 from collective.net.data.connection import DataConnection
-from collective.net.paths.table import Paths, Ways
+from collective.net.paths.table import Paths, Ways, host_of
 from collective.net.racing import first_to_succeed
 from collective.transfer.peers.dialing import Dial
 from collective.wire import control_pb2
@@ -146,6 +146,10 @@ class ConnectionPool:
         ways = self._ways(node.address)
         address, ordered = ways.peer, ways.order(node.lane_addresses[:PLACES_PER_NODE])
         places = [place for place in ordered if place != but or ways.is_indirect(place)]
+        if but:  # each line before the second port of any
+            hosts = [host_of(place) for place in (but, *places)]
+            tried = {place: host_of(place) in hosts[:number] for number, place in enumerate(places, 1)}
+            places.sort(key=lambda place: (True, False) if ways.is_indirect(place) else (False, tried[place]))
         reasons = {place: self.rests(node.address, place) for place in places}
         due = [place for place in places if reasons[place] is None]
         if not due:
@@ -160,6 +164,7 @@ class ConnectionPool:
     async def _beside(self, key: Key, node: control_pb2.NodeLocation, pooled: _Pooled) -> DataConnection:
         """A data connection on another path while `pooled` is silent; that one when it speaks first, or no answer comes
         from elsewhere."""
+        self._probe_home(self._ways(node.address).peer.domain)
         dialling = asyncio.create_task(self._dial_first(node, but=pooled.place))
         try:
             while not dialling.done() and pooled.connection.is_silent and not pooled.connection.is_closed:
@@ -174,6 +179,12 @@ class ConnectionPool:
         finally:
             dialling.cancel()
         return spare.connection
+
+    def _probe_home(self, domain: str) -> None:
+        """A home's connections share its line: else a read would wait for its coordinator's silence, then its node's."""
+        for (address, _), pooled in self._current.items():
+            if self._ways(address).peer.domain == domain:
+                pooled.connection.probe()
 
     def _ways(self, node: str) -> Ways:
         if node not in self._known_ways:
