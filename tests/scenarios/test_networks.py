@@ -55,11 +55,12 @@ def test_lines_fail(
     seconds = minutes * 60
     make_noise(tmp_path / "film", int(seconds * FILM_BYTES_PER_SECOND) // BLOCK_BYTES * BLOCK_BYTES)
     alice.ok("put", tmp_path / "film", "/media/film", "--quiet")
-    failures = [
-        ("the provider fails, the VPN is left", partial(lines.cut, "lan", "direct")),
-        ("what alice sends over the fastest line is lost", partial(lines.drop_one_way, "lan", "bob")),
-        ("a router accepts connections and passes nothing on", partial(lines.drop_contents, "lan")),
-        ("the routers restart and forget all connections", lines.forget_connections),
+    failures = [  # what happens, which lines the homes lack, and the failure
+        ("the provider fails, the VPN is left", (), partial(lines.cut, "lan", "direct")),
+        ("what alice sends over the fastest line is lost", (), partial(lines.drop_one_way, "lan", "bob")),
+        ("a router accepts connections and passes nothing on", (), partial(lines.drop_contents, "lan")),
+        ("the routers restart and forget all connections", (), lines.forget_connections),
+        ("they do so where there is only one line", ("lan", "vpn"), lines.forget_connections),
     ]
     photos = [os.urandom(PHOTO_BYTES) for _ in range(2)]
     for number, photo in enumerate(photos):  # each in a folder of its own, so that none is prefetched
@@ -86,11 +87,12 @@ def test_lines_fail(
         wait_for(lambda: time.monotonic() > due, "the film to go on", seconds)
 
     player, failovers = Player(media / "film", FILM_BYTES_PER_SECOND), {}
-    for what, fail in failures:
+    for what, lacking, fail in failures:
         rest()
+        lines.cut(*lacking)
         failovers[what] = failover_seconds(fail)
         rest()
-        lines.mend("lan", "direct")
+        lines.mend("lan", "direct", "vpn")
         lines.heal()
     player.join(seconds + 60)
 

@@ -76,8 +76,18 @@ async def test_a_silent_path_is_overtaken_and_used_again_when_it_speaks() -> Non
     first.is_silent = False
     assert await world.connection() is first
     first.is_silent = True
-    world.cut = {VPN}
+    world.cut = {LAN, VPN}
     assert await world.connection() is first, "nobody answers elsewhere: it is waited for"
+    await world.pool.close()
+
+
+async def test_the_only_path_is_dialled_again_while_its_connection_is_silent() -> None:
+    """A router that restarts forgets connections, and not all of them say so."""
+    world = World()
+    node = control_pb2.NodeLocation(address=NODE.address, lane_addresses=[LAN])
+    first: Any = await world.pool.get(node, 0)
+    first.is_silent = True
+    assert await world.pool.get(node, 0) is not first
     await world.pool.close()
 
 
@@ -130,7 +140,6 @@ async def test_a_silent_line_is_made_anew() -> None:
     world.paths.known = lambda domain: {"127.0.0.1": ("line", 0)}
     node = control_pb2.NodeLocation(address="coord@bob.media.collective", lane_addresses=[line])
     first: Any = await world.pool.get(node, 0)
-    assert world.pool.has_other_path(node)
     first.is_silent = True
     second: Any = await world.pool.get(node, 0)
     assert second is not first

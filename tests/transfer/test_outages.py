@@ -60,9 +60,6 @@ class Connections:
         self.node = node.address
         return self
 
-    def has_other_path(self, node: control_pb2.NodeLocation) -> bool:
-        return False
-
     def opened(self, address: str) -> None:
         return None
 

@@ -89,9 +89,7 @@ class NodeRoute:
             except Refused as error:  # somebody else is there
                 raise Unreachable(error.message, error.hint) from error
             try:
-                got = await self._ask(
-                    connection, wanted, into, stays=not left or not self.connections.has_other_path(self.node)
-                )
+                got = await self._ask(connection, wanted, into, stays=not left)
             except Unreachable:
                 if not left or not (connection.is_silent or connection.is_closed):
                     raise

@@ -125,11 +125,6 @@ class ConnectionPool:
         for key in [key for key in self._failed if key[0] == address]:
             del self._failed[key]
 
-    def has_other_path(self, node: control_pb2.NodeLocation) -> bool:
-        """Whether a call may do better over another path while one is silent."""
-        due = [place for place in node.lane_addresses[:PLACES_PER_NODE] if self.rests(node.address, place) is None]
-        return len(due) > 1 or any(map(self._ways(node.address).is_indirect, due))
-
     async def close(self) -> None:
         await end_all([*self._improving.values(), *self._opening.values()])
         await self._tasks.cancel()
@@ -141,19 +136,19 @@ class ConnectionPool:
 
     # ------------------------------------------------------------ dialling
 
-    async def _dial_first(self, node: control_pb2.NodeLocation, but: str = "") -> _Pooled:
-        """At whichever place answers first, one apart. Raises: Unreachable, Refused."""
+    async def _dial_first(self, node: control_pb2.NodeLocation, silent: str = "") -> _Pooled:
+        """At whichever place answers first, one apart. The place that is `silent` comes after other lines: a router
+        may have forgotten that connection alone. Raises: Unreachable, Refused."""
         ways = self._ways(node.address)
-        address, ordered = ways.peer, ways.order(node.lane_addresses[:PLACES_PER_NODE])
-        places = [place for place in ordered if place != but or ways.is_indirect(place)]
-        if but:  # each line before the second port of any
-            hosts = [host_of(place) for place in (but, *places)]
+        address, places = ways.peer, ways.order(node.lane_addresses[:PLACES_PER_NODE])
+        if silent:  # each line before the second port of any
+            hosts = [host_of(place) for place in (silent, *places)]
             tried = {place: host_of(place) in hosts[:number] for number, place in enumerate(places, 1)}
             places.sort(key=lambda place: (True, False) if ways.is_indirect(place) else (False, tried[place]))
         reasons = {place: self.rests(node.address, place) for place in places}
         due = [place for place in places if reasons[place] is None]
         if not due:
-            nowhere = Unreachable(f"{address} reported no{' other' if but else ''} address for data connections")
+            nowhere = Unreachable(f"{address} reported no address for data connections")
             raise next(filter(None, reasons.values()), nowhere)
 
         def let_go(pooled: _Pooled) -> None:
@@ -162,10 +157,10 @@ class ConnectionPool:
         return await first_to_succeed([partial(self._dial_noting, address, place) for place in due], let_go)
 
     async def _beside(self, key: Key, node: control_pb2.NodeLocation, pooled: _Pooled) -> DataConnection:
-        """A data connection on another path while `pooled` is silent; that one when it speaks first, or no answer comes
-        from elsewhere."""
+        """Another data connection while `pooled` is silent; that one when it speaks first, or no other is
+        opened."""
         self._probe_home(self._ways(node.address).peer.domain)
-        dialling = asyncio.create_task(self._dial_first(node, but=pooled.place))
+        dialling = asyncio.create_task(self._dial_first(node, silent=pooled.place))
         try:
             while not dialling.done() and pooled.connection.is_silent and not pooled.connection.is_closed:
                 await asyncio.wait({dialling}, timeout=REVIVAL_SECONDS)
