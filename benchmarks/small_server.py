@@ -90,7 +90,7 @@ def watch(home: Home, work: Callable[[], dict[str, object]]) -> dict[str, object
     return found | {
         "seconds": round(seconds, 1),
         "share_of_a_core": round((after.processor_seconds - before.processor_seconds) / seconds, 4),
-        "wake_ups_per_second": round((after.wake_ups - before.wake_ups) / seconds, 1),
+        "wake_ups_per_second": round(after.wake_ups_since(before) / seconds, 1),
         "memory_mb": {name: round(memory_of(pid) / 1e6) for name, pid in running.items()},
         "peak_mb": {name: round(peak_bytes(pid) / 1e6) for name, pid in running.items()},
     }

@@ -48,8 +48,8 @@ def test_an_idle_home_leaves_the_processor_alone(federation: Federation, tmp_pat
         if (seconds := now - began) < WINDOW_SECONDS:
             return False
         share = (after.processor_seconds - before.processor_seconds) / seconds
-        wake_ups = (after.wake_ups - before.wake_ups) / seconds
-        mount_wake_ups = (mount_after.wake_ups - mount_before.wake_ups) / seconds
+        wake_ups = after.wake_ups_since(before) / seconds
+        mount_wake_ups = mount_after.wake_ups_since(mount_before) / seconds
         seen.append(f"{share:.2%} {wake_ups:.1f}/s, mount {mount_wake_ups:.1f}/s")
         is_silent = logged == logged_before > 0
         return is_silent and share < PROCESSOR_SHARE and wake_ups <= WAKE_UPS and mount_wake_ups <= MOUNT_WAKE_UPS

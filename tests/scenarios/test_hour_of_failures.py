@@ -11,7 +11,7 @@ import threading
 import time
 from collections import Counter
 from collections.abc import Callable, Iterator
-from itertools import chain, cycle
+from itertools import chain, cycle, pairwise
 from pathlib import Path
 from random import Random
 from statistics import median
@@ -21,7 +21,7 @@ import pytest
 from support.homes import Federation, Home, wait_for
 from support.networks import Network, require_namespaces
 from support.object_store import SeaweedFS
-from support.players import BUFFERED_SECONDS, Player, Read, Reader
+from support.players import BUFFERED_SECONDS, Player, Read, Reader, make_notes
 from support.processes import Use, memory_of, processes_of, used_by
 from support.troubled_store import TroubledStore
 
@@ -33,7 +33,6 @@ KILLED, SILENT = ("bob", "dave", "carol"), ("alice", "carol", "erin", "bob", "da
 OUTAGE_SECONDS, CALM_SECONDS = 60.0, 20.0
 BACK_SECONDS = 300.0  # in which a home has to be connected again, also on a busy machine
 FILMS, FILM_BYTES = 5, 48 << 20
-NOTES, NOTE_BYTES = 300, 60_000
 PATIENCE_SECONDS = 10.0  # who waits longer for a file has not found it
 AVAILABLE = 0.999
 MOST_GROWTH, MOST_GROWTH_BYTES = 1.1, 10e6
@@ -191,8 +190,9 @@ class Figures:
 
     def wake_ups(self, name: str, part: slice) -> float:
         """A second."""
-        (began, _, before), *_, (ended, _, after) = self.rows[part]
-        return (after[name].wake_ups - before[name].wake_ups) / (ended - began)
+        rows = self.rows[part]
+        count = sum(after[name].wake_ups_since(before[name]) for (*_, before), (*_, after) in pairwise(rows))
+        return count / (rows[-1][0] - rows[0][0])
 
     def processor_share(self) -> float:
         """Of one, all together."""
@@ -256,7 +256,7 @@ def test_an_hour_of_failures(
         archive, reports = Archive(erin, tmp_path, 2), Reports(alice, erin)
         players: dict[str, list[Player]] = {home.name: [] for home in homes}
         readers = {
-            name: Reader([library / "films" / "notes" / note for note in notes], list(notes.values()), seed)
+            name: Reader(library / "films" / "notes", notes, seed)
             for seed, (name, library) in enumerate(libraries.items())
         }
 
@@ -319,12 +319,14 @@ def test_an_hour_of_failures(
     wake_ups = {name: (figures.wake_ups(name, early), figures.wake_ups(name, late)) for name in lasting}
     kills, silences = (sum(kind == how for _, kind, *_ in outages) for how in ("killed", "silent"))
     late_pieces = sum(piece.seconds > BUFFERED_SECONDS for piece in pieces)
+    opens = sorted(look.seconds for of in looks.values() for look in of)
     requests = store.done.total()
     failed = 1 - store.done["passed"] / requests
     told(
         f"Ten films played in five homes for {took / 60:.0f} minutes, while {kills} times a home was switched off and "
         f"{silences} times a line fell silent. Whoever was online looked for {sum(map(len, looks.values()))} files and "
-        f"found {min(found.values()):.2%} of them or more within {PATIENCE_SECONDS:.0f} s. Of {len(pieces)} pieces of "
+        f"found {min(found.values()):.2%} of them or more within {PATIENCE_SECONDS:.0f} s; 99.9 % took up to "
+        f"{opens[len(opens) * 999 // 1000]:.1f} s, the slowest {opens[-1]:.1f} s. Of {len(pieces)} pieces of "
         f"film {late_pieces} took over {BUFFERED_SECONDS:.0f} s, the longest "
         f"{max(piece.seconds for piece in pieces):.1f} s."
     )
@@ -352,10 +354,8 @@ def test_an_hour_of_failures(
         assert after < before * MORE_WAKE_UPS + 1, name
 
 
-def fill(alice: Home, tmp_path: Path) -> tuple[list[Path], dict[str, bytes]]:
+def fill(alice: Home, tmp_path: Path) -> tuple[list[Path], dict[Path, bytes]]:
     """Films at two homes and at three, and notes at two."""
-    chance = Random(3)
-    notes = {f"{number}.txt": chance.randbytes(NOTE_BYTES) for number in range(NOTES)}
     films = []
     for store, replicas in (("films", 2), ("series", 3)):
         alice.ok("datastore", "create", f"/{store}", "--replicas", str(replicas))
@@ -365,9 +365,7 @@ def fill(alice: Home, tmp_path: Path) -> tuple[list[Path], dict[str, bytes]]:
         for number in range(FILMS):
             make_noise(source / f"{number}.mkv", FILM_BYTES)
             films.append(Path(store, f"{number}.mkv"))
-    (tmp_path / "films" / "notes").mkdir()
-    for name, content in notes.items():
-        (tmp_path / "films" / "notes" / name).write_bytes(content)
+    notes = make_notes(tmp_path / "films" / "notes", MINUTES * 60)
     for store in ("films", "series"):
         alice.ok("put", *(tmp_path / store).iterdir(), f"/{store}/", "--level", "two", "--quiet", timeout=900)
     wait_for(lambda: not any(row["below_target"] for row in alice.status()["datastores"]), "all copies", 300)

@@ -6,13 +6,15 @@ import os
 import random
 import threading
 import time
-from collections.abc import Sequence
+from collections.abc import Mapping
+from itertools import cycle
 from pathlib import Path
 from typing import NamedTuple
 
 BLOCK_BYTES = 1 << 20
 BUFFERED_SECONDS = 2.0  # of film in memory, as players have them
 LOOK_SECONDS = 1.0
+NOTE_BYTES = 60_000
 
 
 class Read(NamedTuple):
@@ -94,13 +96,29 @@ class Player(threading.Thread):
         return BLOCK_BYTES / self.pace
 
 
-class Reader(threading.Thread):
-    """Opens one of some files every second until it is told to stop, and notes what could not be read."""
+def make_notes(folder: Path, seconds: float) -> dict[Path, bytes]:
+    """Files for a `Reader` who reads for so long, by their paths in `folder`. Each lies in a folder of its own, so that
+    no mount prefetches it."""
+    notes = {Path(str(number), "note"): os.urandom(NOTE_BYTES) for number in range(int(seconds / LOOK_SECONDS) + 1)}
+    for path, content in notes.items():
+        (folder / path).parent.mkdir(parents=True)
+        (folder / path).write_bytes(content)
+    return notes
 
-    def __init__(self, paths: Sequence[Path], contents: Sequence[bytes], seed: int = 0) -> None:
+
+def are_shown(folder: Path, notes: Mapping[Path, bytes]) -> bool:
+    """Whether a mount has the names of all notes."""
+    return all((folder / path).exists() for path in notes)
+
+
+class Reader(threading.Thread):
+    """Opens another file every second until it is told to stop, so that no cache has it, and notes what could not be
+    read."""
+
+    def __init__(self, folder: Path, notes: Mapping[Path, bytes], seed: int = 0) -> None:
         super().__init__(daemon=True)
-        self._files = list(zip(paths, contents, strict=True))
-        self._random = random.Random(seed)
+        files = [(folder / path, content) for path, content in notes.items()]
+        self._files = cycle(random.Random(seed).sample(files, len(files)))
         self._over = threading.Event()
         self.looks: list[Read] = []
         self.start()
@@ -111,7 +129,7 @@ class Reader(threading.Thread):
 
     def run(self) -> None:
         while not self._over.wait(LOOK_SECONDS):
-            path, content = self._random.choice(self._files)
+            path, content = next(self._files)
             began, error = time.monotonic(), ""
             try:
                 if read_anew(path) != content:

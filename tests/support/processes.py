@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import json
+import time
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
@@ -13,7 +15,11 @@ class Use(NamedTuple):
     """Of some processes so far."""
 
     processor_seconds: float
-    wake_ups: int
+    wake_ups_by_thread: dict[str, int]
+
+    def wake_ups_since(self, before: Use) -> int:
+        """Without those of threads that ended meanwhile."""
+        return sum(count - before.wake_ups_by_thread.get(tid, 0) for tid, count in self.wake_ups_by_thread.items())
 
 
 def processes_of(home: Home) -> dict[str, int]:
@@ -33,14 +39,12 @@ def memory_of(pid: int) -> int:
 
 
 def used_by(pids: list[int]) -> Use:
-    """All their threads. Source: proc(5), /proc/pid/task/tid/schedstat and status."""
-    seconds, wake_ups = 0.0, 0
+    """Source: clock_getcpuclockid(3), which counts ended threads too; proc(5), /proc/pid/task/tid/status."""
+    seconds, wake_ups = 0.0, {}
     for pid in pids:
+        seconds += time.clock_gettime(~pid << 3 | 2)  # Linux' number of that clock
         for thread in Path(f"/proc/{pid}/task").iterdir():
-            try:
-                spent, status = (thread / "schedstat").read_text(), (thread / "status").read_text()
-            except (FileNotFoundError, ProcessLookupError):
-                continue  # it ended
-            seconds += int(spent.split()[0]) / 1e9
-            wake_ups += int(status.partition("\nvoluntary_ctxt_switches:")[2].split()[0])
+            with suppress(FileNotFoundError, ProcessLookupError):  # it ended
+                status = (thread / "status").read_text()
+                wake_ups[thread.name] = int(status.partition("\nvoluntary_ctxt_switches:")[2].split()[0])
     return Use(seconds, wake_ups)

@@ -176,7 +176,7 @@ class ConnectionPool:
         return spare.connection
 
     def _probe_home(self, domain: str) -> None:
-        """A home's connections share its line: else a read would wait for its coordinator's silence, then its node's."""
+        """A home's connections share its line: else a read waits for its coordinator's silence, then its node's."""
         for (address, _), pooled in self._current.items():
             if self._ways(address).peer.domain == domain:
                 pooled.connection.probe()
