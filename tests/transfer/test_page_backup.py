@@ -13,6 +13,7 @@ from support.catalogs import TestFederation
 
 from collective.catalog import Catalog, holdings
 from collective.chunks import page_name
+from collective.health.component_findings import page_backup_findings
 from collective.transfer.feeds.page_backup import MAGIC, PageBackup, read_pages
 
 GOLDEN = Path(__file__).parents[1] / "golden" / "chunks" / "pages-1"
@@ -127,8 +128,11 @@ async def test_a_full_disk_spoils_nothing(alice: Catalog, file: Path, monkeypatc
         patch.setattr(os, "fsync", full)
         await backup.tick(0.0)
     assert dict(read_pages(file)) == pages
+    (finding,) = page_backup_findings(backup.failure)
+    assert f"the disk is full: {file}" in finding.message
     await backup.tick(5.0)
     assert dict(read_pages(file)) == pages | more
+    assert backup.failure is None
 
 
 @pytest.mark.parametrize("seed", range(20))

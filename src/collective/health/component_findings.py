@@ -11,6 +11,7 @@ from collective.catalog.queries.copy_totals import totals_at
 from collective.catalog.queries.reader import Reader
 from collective.core.address import member_identity
 from collective.core.disk_errors import INODES_HINT
+from collective.core.errors import CollectiveError
 from collective.core.layout import CHACHA20_POLY1305
 from collective.core.sizes import format_count, format_size
 from collective.core.suspension import continue_line
@@ -279,6 +280,13 @@ def mount_findings(unserved: Mapping[str, int]) -> Iterable[Finding]:
             "mount-ended",
             directory,
         )
+
+
+def page_backup_findings(failure: CollectiveError | None) -> Iterable[Finding]:
+    """`failure`: why the second copy of the lists of chunks is behind the database."""
+    if failure is not None:
+        what = f"new files with one copy would not survive the loss of this home's database ({failure.message})"
+        yield Finding("warning", what, f"{failure.hint}; it is tried again within ten minutes", "page-backup-failed")
 
 
 def lost_file_findings(writer: FeedWriter, reasons: Mapping[bytes, str]) -> Iterable[Finding]:

@@ -27,6 +27,7 @@ from collective.health.component_findings import (
     earlier_version_notes,
     mount_findings,
     overflow_notes,
+    page_backup_findings,
     replaced_words,
     who_replaced,
 )
@@ -240,6 +241,7 @@ class CoordinatorServices:
                 *overflow_notes(context.catalog.reader, dict(self.storage.overflow.stuck)),
                 *(earlier_version_notes(context.catalog.reader) if lacks_aes() else ()),
                 *mount_findings(context.home.unserved_mounts()),
+                *page_backup_findings(self.snapshots.page_backup.failure),
             ),
             answer_times=self.gossip.answer_times.all,
             credentials=context.home_keys.coordinator,

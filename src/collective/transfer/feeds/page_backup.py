@@ -29,6 +29,7 @@ from collective.catalog import Catalog, holdings
 from collective.catalog.feeds.writer import FeedWriter
 from collective.chunks import page_name
 from collective.core.backoff import Backoff
+from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError
 from collective.core.sizes import KIB, MIB
 from collective.core.tasks import finish
@@ -63,6 +64,8 @@ class PageBackup:
         self._state: _State | None = None  # None: the file was not looked at since the start, or since a failure
         self._restored: tuple[int, int] | None = None  # id and length of the file that the database has all pages of
         self._pause = Backoff(1.0, 600.0)
+        self.failure: CollectiveError | None = None
+        """Of the disk, for as long as the file cannot be written."""
 
     @property
     def is_restored(self) -> bool:
@@ -78,9 +81,12 @@ class PageBackup:
             if await asyncio.to_thread(self._is_mounted):
                 self._state = await self._update(is_first=is_first)
                 self._pause.reset()
+                self.failure = None
         except (OSError, CollectiveError) as error:
             self._catalog.observer.event("pages.backup_failed", file=str(self._path), reason=str(error))
             self._pause.begin(now)
+            if isinstance(error, OSError):
+                self.failure = disk_error(error, f"{self._path} cannot be written")
 
     def _has_new_pages(self, state: _State) -> bool:
         last = self._catalog.reader.database.row("SELECT rowid, name FROM pages ORDER BY rowid DESC LIMIT 1")
