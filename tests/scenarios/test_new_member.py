@@ -5,11 +5,12 @@ from __future__ import annotations
 import os
 import time
 from collections.abc import Callable
+from itertools import count
 from pathlib import Path
 
 from support.homes import Federation, wait_for
 
-FILE_BYTES = 3 << 20
+FILE_BYTES, PHOTO_BYTES = 3 << 20, 100_000
 IN_WITHIN_SECONDS = 120.0
 
 
@@ -25,6 +26,8 @@ def test_a_friend_joins(federation: Federation, tmp_path: Path, minutes: float, 
         for number in range(max(2, int(10 * minutes))):
             (tmp_path / "film").write_bytes(os.urandom(FILE_BYTES))
             alice.ok("put", tmp_path / "film", f"{path}/{number}", "--quiet")
+    alice.ok("datastore", "create", "/photos", "--replicas", "2")  # which needs no third home
+    alice.ok("put", tmp_path / "film", "/photos/first", "--level", "two", "--quiet")
 
     began = time.monotonic()
     invite = alice.ok("federation", "invite", "create", "--datastores", "/media:read", "--json").json["join"]
@@ -46,10 +49,19 @@ def test_a_friend_joins(federation: Federation, tmp_path: Path, minutes: float, 
 
     wait_for(lambda: lacking() == 0, "his disk to hold the third copies", 60 + 60 * minutes)
     used = time.monotonic() - began
+    numbers = count()
+
+    def takes_a_new_photo() -> bool:
+        (tmp_path / "photo").write_bytes(os.urandom(PHOTO_BYTES))
+        put = alice.ok("put", tmp_path / "photo", f"/photos/{next(numbers)}", "--level", "two", "--json").json
+        return any("dave" in holder for holder in put["holders"])
+
+    wait_for(takes_a_new_photo, "his disk to get a share of new files", 60 + 60 * minutes)
+    shared = time.monotonic() - began
     assert "mine" not in alice.ok("ls", "/media").out
     told(
         f"Dave joined with 15 TB and a code that lets him read films: after {joined:.0f} s he watched one. He "
         f"neither saw the private folder nor could change anything, and after {used:.0f} s his disk held a copy "
-        "of every file that the other homes had stored."
+        f"of every file that lacked one. After {shared:.0f} s it also took a share of new files with two copies."
     )
     assert joined < IN_WITHIN_SECONDS
