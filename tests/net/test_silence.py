@@ -45,8 +45,6 @@ class Idle:
     def ping(self) -> None:
         self.pings += 1
 
-    def let_leave(self) -> None: ...
-
 
 @pytest.mark.parametrize("answers", [True, False])
 def test_an_idle_connection_that_is_probed_is_pinged_once(answers: bool) -> None:
@@ -54,7 +52,7 @@ def test_an_idle_connection_that_is_probed_is_pinged_once(answers: bool) -> None
 
     async def probe() -> tuple[int, bool, int]:
         idle, lost = Idle(), []
-        watch = LineWatch(idle, lambda: idle.heard_at, lost.append, active=True)
+        watch = LineWatch(idle, lambda: idle.heard_at, lambda: None, lost.append, active=True)
         watch.probe()
         watch.probe()
         await asyncio.sleep(0.1)

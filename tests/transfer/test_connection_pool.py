@@ -26,6 +26,10 @@ class Connection:
     def __init__(self, place: str) -> None:
         self.place = place
         self.is_closed = self.is_silent = self.was_probed = False
+        self.was_left = False
+
+    def let_leave(self) -> None:
+        self.was_left = True
 
     def probe(self) -> None:
         self.was_probed = True
@@ -88,6 +92,19 @@ async def test_the_only_path_is_dialled_again_while_its_connection_is_silent() -
     first: Any = await world.pool.get(node, 0)
     first.is_silent = True
     assert await world.pool.get(node, 0) is not first
+    await world.pool.close()
+
+
+async def test_reads_leave_a_silent_connection_only_for_one_that_is_open() -> None:
+    """While the whole line stalls they stay: their bytes are on the way."""
+    world = World()
+    first: Any = await world.pool.get_for_reads(NODE, 0)
+    first.is_silent, world.cut = True, {LAN, VPN}
+    await first.on_silence()
+    assert not first.was_left
+    world.cut = set()
+    await first.on_silence()
+    assert first.was_left
     await world.pool.close()
 
 

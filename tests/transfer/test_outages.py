@@ -60,6 +60,8 @@ class Connections:
         self.node = node.address
         return self
 
+    get_for_reads = get
+
     def opened(self, address: str) -> None:
         return None
 

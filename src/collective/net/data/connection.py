@@ -100,7 +100,10 @@ class DataConnection(asyncio.BufferedProtocol):
         self.heard_at = self._last_written = self._loop.time()  # when bytes came, or went, last
         self._seen_slices = 0
         self._timer: asyncio.TimerHandle | None = None
-        self._watch = LineWatch(self._asking, lambda: self.heard_at, self.abort, active=notices_silence)
+        self.on_silence: Callable[[], object] = self.let_leave
+        self._watch = LineWatch(
+            self._asking, lambda: self.heard_at, lambda: self.on_silence(), self.abort, active=notices_silence
+        )
         self._closed_by_peer = False
         self._closed = asyncio.Event()
 
@@ -154,7 +157,7 @@ class DataConnection(asyncio.BufferedProtocol):
         stays: bool = True,
     ) -> DataReply:
         """Call the other side and wait for its answer. With `into` the reply's body is written there; it must be large
-        enough. `stays=False`: fail as soon as the connection is silent. Afterwards neither `into` nor `body` is
+        enough. `stays=False`: fail at `let_leave`, by default on silence. Afterwards neither `into` nor `body` is
         touched. Raises: what the other side raised, Unreachable (closed, silent, late), Corrupt (answer too large)."""
         views = as_views(body)
         if len(head) > MAX_HEAD_BYTES or sum(map(len, views)) > MAX_BODY_BYTES:
@@ -166,6 +169,10 @@ class DataConnection(asyncio.BufferedProtocol):
         """Begin a call without a task or timeout; `answer` takes up to SHORT_ANSWER_BYTES. None: not possible now."""
         self._watch.begin()
         return self._asking.begin_short(method, head, body, answer)
+
+    def let_leave(self) -> None:
+        """Fail the calls that can be made over another connection."""
+        self._asking.let_leave()
 
     def probe(self) -> None:
         """Find out whether it still carries data, before a call has to wait for that."""

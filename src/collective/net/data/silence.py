@@ -116,19 +116,16 @@ class Waiting(Protocol):
 
     def ping(self) -> None: ...
 
-    def let_leave(self) -> None:
-        """End the calls that can be made over another connection."""
-        ...
-
 
 class LineWatch:
-    """Keeps the time for one connection's `Silence`, only while a call or a probe waits. `lost` ends the
-    connection."""
+    """Keeps the time for one connection's `Silence`, only while a call or a probe waits. `silent` is told when it
+    falls silent; `lost` ends it."""
 
     def __init__(
         self,
         waiting: Waiting,
         received_at: Callable[[], float],
+        silent: Callable[[], object],
         lost: Callable[[CollectiveError], None],
         *,
         active: bool,
@@ -136,6 +133,7 @@ class LineWatch:
         self._active = active
         self._waiting = waiting
         self._received_at = received_at
+        self._silent = silent
         self._lost = lost
         self._loop = asyncio.get_running_loop()
         self._silence = Silence()
@@ -181,4 +179,4 @@ class LineWatch:
         if step is Step.PING:
             self._waiting.ping()
         elif step is Step.LEAVE:
-            self._waiting.let_leave()
+            self._silent()

@@ -82,10 +82,11 @@ class NodeRoute:
         return self.node.address.startswith(COORDINATOR)
 
     async def read(self, wanted: WantedSegments, into: memoryview) -> tuple[int, int]:
+        get = self.connections.get if self.stands_in else self.connections.get_for_reads
         for left in reversed(range(PATHS_TRIED)):
             began = self.now()
             try:
-                connection = await self.connections.get(self.node, wanted.turn)
+                connection = await get(self.node, wanted.turn)
             except Refused as error:  # somebody else is there
                 raise Unreachable(error.message, error.hint) from error
             try:

@@ -65,7 +65,7 @@ class ConnectionPool:
         self._known_ways: dict[str, Ways] = {}  # reading an address takes longer than all else that a read needs here
         self._improving: dict[str, asyncio.Task[None]] = {}  # by node: dials a better path
         self._opening: dict[Key, asyncio.Task[DataConnection | None]] = {}  # in the background
-        self._tasks = Tasks()  # that close data connections
+        self._tasks = Tasks()  # that overtake or close data connections
 
     async def get(self, node: control_pb2.NodeLocation, turn: int) -> DataConnection:
         """A data connection to the node; `turn` picks which of the few. Raises: Unreachable, Refused."""
@@ -90,6 +90,19 @@ class ConnectionPool:
                 self._ways(node.address).answered(spare.place)
             self._current[key] = pooled = spare or await self._dial_first(node)
             return pooled.connection
+
+    async def get_for_reads(self, node: control_pb2.NodeLocation, turn: int) -> DataConnection:
+        """As `get`. Calls leave this connection only when it is silent and another one is open: after a stall of the
+        whole line their bytes would come twice."""
+        connection = await self.get(node, turn)
+
+        async def overtake() -> None:
+            other = None if connection.is_closed else await self._open(node, turn)
+            if other not in (None, connection) and connection.is_silent:
+                connection.let_leave()
+
+        connection.on_silence = lambda: self._tasks.start(overtake())
+        return connection
 
     def opened(self, address: str) -> DataConnection | None:
         """A data connection to that component if one is open and speaks; nothing is dialled."""
