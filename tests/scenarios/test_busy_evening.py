@@ -99,7 +99,7 @@ def test_ten_people_watch_one_home(
     wait_for(lambda: all(chunk.exists() for chunk in lost), "the lost pieces to come back")
     grown, mount = memory_of(processes["mount"]), figures(bob)
     hits = mount["reads_from_memory"] / mount["reads"]
-    assert "answered from memory" in bob.ok("status").out
+    assert "did not have to wait" in bob.ok("status").out
     cached, fetched = watch_again(bob, library, media / f"{len(PACES) - 1}.mkv", cache)
 
     late, blocks = sum(player.late for player in players), sum(player.blocks for player in players)

@@ -24,6 +24,7 @@ from collective.daemon.library_client import known_domains
 from collective.daemon.runtime import SystemClock, raise_memory_thresholds, run
 
 FAILURES_SHOWN = 20  # more names do not help on a terminal; --json has them all
+NOTABLE_WAIT_SECONDS = 2.0  # the rate that `put` shows is that of storing in this home
 
 
 quiet_option = click.option("--quiet", is_flag=True, help="No progress bar.")
@@ -184,6 +185,8 @@ def _print_put(result: PutResult) -> None:
         f" {_rate(result):.0f} MB/s; level {result.level}"
         + (f", held by {', '.join(result.holders)}" if result.holders else "")
     )
+    if (waited_seconds := result.level_seconds - result.seconds) >= NOTABLE_WAIT_SECONDS:
+        say(f"  then waited {waited_seconds:.0f} s for copies")
     if result.removed:
         say(f"  removed here: {result.removed} file{'s and links' if result.removed > 1 else ''}")
     if result.sent_bytes < result.bytes:

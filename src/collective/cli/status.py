@@ -24,6 +24,7 @@ from collective.core.sizes import format_count, format_size
 from collective.daemon.runtime import run
 from collective.health.finding import UNKNOWN, exit_code, summary
 from collective.net.endpoints import parse_host_port, reached_from_here
+from collective.net.paths.connector import LOCAL_PROXY
 
 CONFLICTS_SHOWN = 5
 
@@ -74,9 +75,10 @@ def status(show_connections: bool) -> None:
         trouble = f": {mount['trouble']}" if mount.get("trouble") else ""  # a mount of an older version says nothing
         say(f"  mount {mount['directory']}  {waiting}{trouble}")
         if mount.get("reads"):
-            say(f"    {_cache_line(mount)}")
+            say(f"    {_cache_line(mount, document['address'].partition('@')[2])}")
         for member, path in mount.get("paths", {}).items() if show_connections else ():
-            say(f"    reads from {member} over {path}")
+            shown = "the path that this home's coordinator uses" if path.startswith(f"{LOCAL_PROXY} ") else path
+            say(f"    reads from {member} over {shown}")
     for row in document["pending"]:
         reason = f": {row['reason']}" if row["reason"] else ""
         changes = format_count(row["changes"], "change")
@@ -85,11 +87,14 @@ def status(show_connections: bool) -> None:
         say(f"  conflict {row['wanted']}  kept as {row['kept']}  ({row['reason']})")
 
 
-def _cache_line(mount: dict[str, Any]) -> str:
+def _cache_line(mount: dict[str, Any], own_domain: str) -> str:
     """How often a mount's memory had what programs read, and where the bytes came from."""
     hits = f"{100 * mount['reads_from_memory'] // mount['reads']} % of {format_count(mount['reads'], 'read')}"
+    own = mount["bytes_by_member"].get(own_domain, 0)
+    others = sum(mount["bytes_by_member"].values()) - own
     cached = f", {format_size(mount['cache']['read_bytes'])} from the cache on disk" if mount["cache"] else ""
-    return f"{hits} answered from memory; {format_size(sum(mount['bytes_by_member'].values()))} from nodes{cached}"
+    came = f"{format_size(others)} came from other homes, {format_size(own)} from this one"
+    return f"{hits} did not have to wait; {came}{cached}"
 
 
 def _authority_line(document: dict[str, Any]) -> str:

@@ -20,7 +20,7 @@ from collective.core.buffers import BufferPool
 from collective.core.clock import Clock
 from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError
-from collective.core.layout import SEGMENT_BYTES, VersionLayout
+from collective.core.layout import SEGMENT_BYTES, VersionLayout, stretches
 from collective.core.observe import Observer
 from collective.core.sizes import MIB
 from collective.core.tasks import finish
@@ -113,7 +113,9 @@ class DiskCache:
                 with suppress(Exception):
                     await finish(reading)
             raise
-        self.read_bytes += found.bit_count() * SEGMENT_BYTES
+        self.read_bytes += sum(
+            len(out[at * SEGMENT_BYTES :][: count * SEGMENT_BYTES]) for at, count in stretches(found)
+        )
         return found
 
     def has(self, page: bytes) -> bool:
