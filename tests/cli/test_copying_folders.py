@@ -18,6 +18,7 @@ from click.testing import CliRunner, Result
 
 from collective.catalog import Reader
 from collective.cli import trash
+from collective.cli.files import _print_put
 from collective.cli.main import collective
 from collective.cli.times import note_what_is_gone
 from collective.core.timestamps import EARLIEST_NS
@@ -316,3 +317,12 @@ def test_a_time_from_which_not_all_is_kept_is_no_quiet_half(
     for path, age in ((b"/", 7300), (b"/media/films", 7300), (b"/media", 7100), (b"/other", 7300)):
         note_what_is_gone(home, path, time.time() - age)
         assert ("kept for 2 hours" in capsys.readouterr().err) == (path != b"/other" and age > 7200)
+
+
+@pytest.mark.parametrize(("level_seconds", "is_said"), [(1.5, False), (100.0, True)])
+def test_put_says_when_copies_took_long(
+    level_seconds: float, is_said: bool, capsys: pytest.CaptureFixture[str]
+) -> None:
+    """Its rate is that of storing in this home."""
+    _print_put(put.PutResult(files=1, seconds=1.0, level_seconds=level_seconds, level="two"))
+    assert ("then waited 99 s for copies" in capsys.readouterr().out) == is_said

@@ -50,6 +50,21 @@ async def read_in_new_process(world: World, folder: Path) -> bytes:
         await fetcher.close()
 
 
+async def test_a_last_segment_counts_with_the_bytes_that_it_has(tmp_path: Path) -> None:
+    world, content = World(Parts(), tmp_path), os.urandom(CHUNK + 5000)
+    node = await world.node("alice")
+    await world.put(node, content)
+    await read_in_new_process(world, tmp_path / "cache")
+    await node.stop()
+    fetcher = world.fetcher()
+    fetcher.cache = open_cache(tmp_path / "cache")
+    await fetcher.cache.open()
+    assert await world.read_all(fetcher) == content
+    assert fetcher.cache.read_bytes == len(content)
+    fetcher.cache.close()
+    await fetcher.close()
+
+
 async def test_a_damaged_page_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A disk that was full for a moment has a part of it. Without the page a film that is all here would not play once
     its holders are away."""

@@ -154,7 +154,7 @@ class ConnectionPool:
         may have forgotten that connection alone. Raises: Unreachable, Refused."""
         ways = self._ways(node.address)
         address, places = ways.peer, ways.order(node.lane_addresses[:PLACES_PER_NODE])
-        if silent:  # each line before the second port of any
+        if silent and not ways.is_indirect(silent):  # each line before the second port of any
             hosts = [host_of(place) for place in (silent, *places)]
             tried = {place: host_of(place) in hosts[:number] for number, place in enumerate(places, 1)}
             places.sort(key=lambda place: (True, False) if ways.is_indirect(place) else (False, tried[place]))
@@ -170,8 +170,7 @@ class ConnectionPool:
         return await first_to_succeed([partial(self._dial_noting, address, place) for place in due], let_go)
 
     async def _beside(self, key: Key, node: control_pb2.NodeLocation, pooled: _Pooled) -> DataConnection:
-        """Another data connection while `pooled` is silent; that one when it speaks first, or no other is
-        opened."""
+        """Another data connection while `pooled` is silent; that one when it speaks first, or no other opens."""
         self._probe_home(self._ways(node.address).peer.domain)
         dialling = asyncio.create_task(self._dial_first(node, silent=pooled.place))
         try:
