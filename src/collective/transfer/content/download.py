@@ -154,7 +154,7 @@ class VersionSource:
             fetcher.own_domain,
             fetcher.clock,
         )
-        self._pages = VersionPages(reference, store_key, self._layout, fetcher.reader.page, self._fetch_page)
+        self._pages = VersionPages(reference, store_key, self._layout, fetcher.reader.page)
         self._cached: CachedVersion | None = None
         if fetcher.cache is not None and fetcher.own_domain not in fetcher.reader.holders(
             reference.store_id, reference.version_id
@@ -234,7 +234,7 @@ class VersionSource:
 
     async def chunks(self, index: int) -> tuple[tuple[ChunkReference, ...], tuple[bytes | None, ...]]:
         """The chunks of a page and their keys. Raises: Unreachable, Corrupt, Refused."""
-        page = await self._pages.get(index)
+        page = await self._pages.get(index, self._fetch_page)
         return page.chunks, page.keys
 
     async def _fetch_page(self, index: int, take: Callable[[bytes, bytes], None]) -> None:
@@ -367,7 +367,7 @@ class VersionSource:
         """Plain bytes of a run of segments into `out`, verified. Raises, with each holder's reason: Unreachable;
         Corrupt when every holder answered, and none has them whole. Raises: Refused when READ was taken back."""
         page_index, inside = divmod(chunk_index, CHUNKS_PER_PAGE)
-        page = await self._pages.get(page_index)
+        page = await self._pages.get(page_index, self._fetch_page)
         chunk, key = page.chunks[inside], page.keys[inside]
         if chunk.id is None:
             out[:] = bytes(len(out))

@@ -7,8 +7,10 @@ holder's bytes says `routes`.
 from __future__ import annotations
 
 import asyncio
+import weakref
 from collections.abc import Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Protocol
 
 from collective.core.bounded_map import BoundedMap
@@ -146,8 +148,10 @@ class Holder:
         del opened.nodes[NODES_PER_HOLDER:]
         self.opened = opened
         now = self.clock.monotonic
-        nodes = [NodeRoute(node, self.connections, self.ticket, now, self.answered) for node in opened.nodes]
-        self._routes = [*nodes, StreamRoute(self._ask_coordinator, opened, now, self.answered)]
+        weak = weakref.proxy(self)  # in a cycle it would outlive its file, with the bytes that came with the ticket
+        ticket, answered = partial(Holder.ticket, weak), partial(Holder.answered, weak)
+        nodes = [NodeRoute(node, self.connections, ticket, now, answered) for node in opened.nodes]
+        self._routes = [*nodes, StreamRoute(partial(self.provider.read_segments, self.domain), opened, now, answered)]
         self._route = self._routes[0]
         self._route_of.clear()
         left = opened.expires_milliseconds / 1000 - self.clock.wall()
@@ -199,9 +203,6 @@ class Holder:
                 self._route = self._route_of[chunk_id] = route
             return got
         raise reasons.pop()  # a variable that refers to it would keep this frame, and so the reader's memory
-
-    async def _ask_coordinator(self, request: control_pb2.ReadSegmentsRequest, into: memoryview) -> tuple[int, int]:
-        return await self.provider.read_segments(self.domain, request, into)
 
     def answered(self, began: float) -> None:
         """The answer to a read that began then (monotonic) has arrived."""

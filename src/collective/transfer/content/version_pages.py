@@ -30,8 +30,7 @@ class Page(NamedTuple):
 
 
 class VersionPages:
-    """The pages used last. `stored` returns a page of this home's catalogue; `fetch` asks the holders, and raises
-    Unreachable."""
+    """The pages used last. `stored` returns a page of this home's catalogue."""
 
     def __init__(
         self,
@@ -39,13 +38,11 @@ class VersionPages:
         store_key: bytes,
         layout: feed_pb2.Layout,
         stored: Callable[[bytes], bytes | None],
-        fetch: Fetch,
     ) -> None:
         self._reference = reference
         self._store_key = store_key
         self._layout = layout
         self._stored = stored
-        self._fetch = fetch
         self._pages = BoundedMap[int, Page](PAGES_KEPT)
         self._fetching = asyncio.Lock()
 
@@ -53,8 +50,8 @@ class VersionPages:
         """The page, if it is here already."""
         return self._pages.get(index)
 
-    async def get(self, index: int) -> Page:
-        """Raises: Unreachable, Corrupt."""
+    async def get(self, index: int, fetch: Fetch) -> Page:
+        """`fetch` asks the holders. Raises: Unreachable, Corrupt."""
         if (found := self._pages.get(index)) is not None:
             return found
         async with self._fetching:
@@ -65,7 +62,7 @@ class VersionPages:
             if public is not None and encrypted is not None:
                 self._take(index, public, encrypted)
             else:
-                await self._fetch(index, lambda public, encrypted: self._take(index, public, encrypted))
+                await fetch(index, lambda public, encrypted: self._take(index, public, encrypted))
             return self._pages[index]
 
     def learn(self, opened: control_pb2.OpenVersionReply) -> None:
