@@ -16,6 +16,7 @@ import socket
 import threading
 import time
 from collections import Counter
+from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from random import Random
 from types import TracebackType
@@ -33,6 +34,10 @@ class _Handler(BaseHTTPRequestHandler):
     store: TroubledStore
 
     def log_message(self, *words: object) -> None: ...
+
+    def handle(self) -> None:
+        with suppress(ConnectionError):  # the node gave up its request
+            super().handle()
 
     def _pass_on(self) -> None:
         body = self.rfile.read(int(self.headers.get("Content-Length", 0)))

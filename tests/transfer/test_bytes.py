@@ -4,8 +4,10 @@ hostility."""
 from __future__ import annotations
 
 import asyncio
+import gc
 import os
 import random
+import weakref
 from typing import Any
 
 import pytest
@@ -19,6 +21,22 @@ from collective.identity import ComponentKind, generate_signing_key
 from collective.transfer.nodes.service import node_handlers
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.wire import lane_pb2
+
+
+async def test_a_version_that_was_read_is_freed_without_the_garbage_collector(world: World) -> None:
+    """That comes after a thousand files, each of which would keep the bytes that came with its ticket."""
+    await world.put(await world.node("alice"), os.urandom(60_000))
+    fetcher = world.fetcher()
+    gc.disable()
+    try:
+        source = await fetcher.open(world.reference())
+        await source.fill(0, 0, 1, memoryview(bytearray(60_000)))
+        references = [weakref.ref(source), *map(weakref.ref, source._holders.all())]
+        del source
+        assert [reference() for reference in references] == [None, None]
+    finally:
+        gc.enable()
+        await fetcher.close()
 
 
 @pytest.mark.parametrize("size", [4097, 65_536, 65_537, CHUNK, CHUNK + 1, 3 * CHUNK + 12_345])

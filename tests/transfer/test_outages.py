@@ -46,6 +46,9 @@ class Coordinator:
         ends = int((self.clock.wall() + TICKET_SECONDS) * 1000)
         return control_pb2.OpenVersionReply(expires_milliseconds=ends, nodes=self.nodes)
 
+    async def read_segments(self, *asked: object) -> tuple[int, int]:
+        raise AssertionError("its nodes answer")
+
 
 class Connections:
     """Connections to alice's nodes, of which the second one has the chunk; `meanwhile` happens before it answers."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 from support.nodes import CHUNK, CLOCK, Connection, Parts, RunningNode, World
@@ -131,7 +132,7 @@ async def test_the_beginning_comes_with_the_ticket(world: RelayWorld, size_bytes
         return opened
 
     fetcher = world.fetcher()
-    fetcher.provider = type("Provider", (), {"open": staticmethod(beginning), "is_far": lambda self, domain: True})()
+    fetcher.provider = SimpleNamespace(open=beginning, is_far=lambda domain: True, read_segments=pytest.fail)
     source = await fetcher.open(world.reference())
     at_hand = source.at_hand_bytes
     assert at_hand == min(size_bytes, 2 * SEGMENT_BYTES)
@@ -160,7 +161,7 @@ async def test_a_node_that_answers_is_not_asked_again_through_its_coordinator(wo
         return opened
 
     fetcher = world.fetcher()
-    fetcher.provider = type("Provider", (), {"open": staticmethod(plainly), "is_far": lambda self, domain: False})()
+    fetcher.provider = SimpleNamespace(open=plainly, is_far=lambda domain: False, read_segments=pytest.fail)
     with pytest.raises(Corrupt, match="no such chunk"):
         await world.read_all(fetcher)
     assert world.streamed == 0
