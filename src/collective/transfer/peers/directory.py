@@ -2,9 +2,9 @@
 
 Endpoints come from three sources, the freshest first: what a peer reported when it connected, its member record in its
 member feed, and the bundle or the configuration. An address at which a member answered although it did not report it
-(transfer/peers/discovery) comes before these, until it fails. The directory is kept across restarts through `save`;
-other processes of the home read what the coordinator saved since (`saved_since`). The address of this home's own
-coordinator is known locally (`own`), and comes first.
+(transfer/peers/discovery) comes before these, until it fails; the only one known stays. The directory is kept across
+restarts through `save`; other processes of the home read what the coordinator saved since (`saved_since`). The address
+of this home's own coordinator is known locally (`own`), and comes first.
 """
 
 from __future__ import annotations
@@ -81,6 +81,8 @@ class PeerDirectory:
         known = self._unpublished.get(domain)
         if known is not None and known.grpc == endpoint.grpc:
             return
+        if known is not None and is_indirect(endpoint) and self._is_only_address(domain):
+            return
         if not _lists(self._named(domain), endpoint):
             self._unpublished[domain] = endpoint
         elif known is not None:
@@ -90,12 +92,21 @@ class PeerDirectory:
         self.keep()
 
     def missed(self, domain: str, place: str) -> None:
-        """The member does not answer at this place: an endpoint that it did not report itself is forgotten."""
+        """The member does not answer at this place: an endpoint that it did not report itself is forgotten, unless no
+        other is known. It may have been this home's own line that failed."""
         if domain in self._answered and self._answered[domain].grpc == place:
             del self._answered[domain]
-        if domain in self._unpublished and self._unpublished[domain].grpc == place:
+        if (
+            domain in self._unpublished
+            and self._unpublished[domain].grpc == place
+            and not self._is_only_address(domain)
+        ):
             del self._unpublished[domain]
             self.keep()
+
+    def _is_only_address(self, domain: str) -> bool:
+        """Whether the member can be dialled nowhere but at the endpoint where it was met."""
+        return not is_indirect(self._unpublished[domain]) and not self._named(domain)
 
     def endpoints(self, domain: str) -> list[feed_pb2.Endpoint]:
         """Where to dial this member's coordinator, best first, without repetition."""
