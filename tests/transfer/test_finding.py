@@ -144,6 +144,14 @@ async def test_what_was_found_is_in_everybodys_book(alice: Alice) -> None:
     assert places(alice.saved[BOB]) == [("direct", TOLD)]
 
 
+async def test_the_only_address_stays_when_it_fails_or_an_indirect_path_answers(alice: Alice) -> None:
+    """It may have been alice's own address that changed."""
+    alice.book.met(BOB, Endpoint(type="lan", grpc=NEAR))
+    alice.book.missed(BOB, NEAR)
+    alice.book.met(BOB, Endpoint(type="waiting", grpc="waiting/calls"))
+    assert places(alice.book.endpoints(BOB)) == places(alice.saved[BOB]) == [("lan", NEAR)]
+
+
 async def test_a_book_that_cannot_be_saved_is_saved_later(alice: Alice) -> None:
     """A full disk ends no coordinator: it learns addresses all day long."""
     is_full, saved = True, []
