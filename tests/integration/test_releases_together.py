@@ -47,12 +47,12 @@ def test_a_release_and_today_in_one_federation(
         home.ok("datastore", "create", own, "--replicas", "2")
         home.ok("datastore", "grant", own, "read,write", f"{friend.name}@media.collective")
         home.ok("put", theirs, f"{own}/film")
+        if home.http:  # first: a friend who reads while his copy is examined is asked again only ten minutes later
+            wait_for(lambda home=home: copies(home) == {"2": 1}, f"{home.name}'s film to have two copies")
         reads(friend, f"{own}/film", theirs.read_bytes(), tmp_path / "back")
         theirs.write_bytes(b"subtitles")
         friend.ok("put", theirs, f"{own}/film.srt")
         reads(home, f"{own}/film.srt", b"subtitles", tmp_path / "back")
-    for home in (home for home in (alice, bob) if home.http):
-        wait_for(lambda home=home: copies(home) == {"2": 1}, f"{home.name}'s film to have two copies")
     for home, friend in ((alice, bob), (bob, alice)):
         home.kill()
         reads(friend, f"/of-{home.name}/film", FILM + home.name.encode(), tmp_path / "back")
