@@ -118,8 +118,8 @@ class Waiting(Protocol):
 
 
 class LineWatch:
-    """Keeps the time for one connection's `Silence`, only while a call or a probe waits. `silent` is told when it
-    falls silent; `lost` ends it."""
+    """Keeps the time for one connection's `Silence`, only while a call or a probe waits. It calls `silent` when
+    the connection falls silent, and `lost` to end it."""
 
     def __init__(
         self,
