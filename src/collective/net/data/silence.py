@@ -78,8 +78,8 @@ class Silence:
         self._taken_bytes = 0
 
     @property
-    def is_asked(self) -> bool:
-        """Whether nothing came since a ping went out."""
+    def awaits_ping_answer(self) -> bool:
+        """Whether a ping went out, and nothing came since."""
         return self._pinged_at is not None
 
     def begin(self, now: float) -> float:
@@ -171,7 +171,7 @@ class LineWatch:
             self._silence.is_silent = False
             return
         step, wait = self._silence.look(self._loop.time(), self._received_at(), report_of(self.connection))
-        self._is_probing = self._is_probing and self._silence.is_asked
+        self._is_probing = self._is_probing and self._silence.awaits_ping_answer
         if step is Step.END:
             self._lost(Unreachable("nothing came any more"))
             return

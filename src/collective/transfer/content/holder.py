@@ -148,7 +148,7 @@ class Holder:
         del opened.nodes[NODES_PER_HOLDER:]
         self.opened = opened
         now = self.clock.monotonic
-        weak = weakref.proxy(self)  # in a cycle it would outlive its file, with the bytes that came with the ticket
+        weak = weakref.proxy(self)  # a reference cycle would keep this holder, and the bytes in its ticket, in memory
         ticket, answered = partial(Holder.ticket, weak), partial(Holder.answered, weak)
         nodes = [NodeRoute(node, self.connections, ticket, now, answered) for node in opened.nodes]
         self._routes = [*nodes, StreamRoute(partial(self.provider.read_segments, self.domain), opened, now, answered)]

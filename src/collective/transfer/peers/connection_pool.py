@@ -1,6 +1,6 @@
 """A pool of data connections to other homes' nodes: over the best path, and over another while that is silent.
 
-open --nothing comes for 1 s--> a spare on the next path serves; the first is waited for
+open --nothing comes for 1 s--> a spare serves, on another path or the same; the first is waited for
   |                                 |-- it speaks again --> it serves
   |                                 +-- it is lost -------> the spare replaces it
   +--an earlier path answers again--> a new connection there replaces it, without a pause
