@@ -21,7 +21,7 @@ import secrets
 import sqlite3
 import threading
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import AbstractContextManager, contextmanager
 from pathlib import Path
 from typing import Any
 
@@ -35,6 +35,7 @@ WRITER_CACHE_KIB = 32_768  # readers have SQLite's 2 MB each, there are many, an
 WAL_PAGES = 4000  # of 4 KiB, then they go to the file: ids are random, a large entry changes as many pages as it has
 PROBE_BYTES = 4096  # as much as the least that SQLite writes
 FAILED_SYNCS = (sqlite3.SQLITE_IOERR_FSYNC, sqlite3.SQLITE_IOERR_DIR_FSYNC)  # Source: sqlite.org/rescode.html
+_Locked = tuple[sqlite3.Connection, AbstractContextManager[object]]  # with the lock that its queries hold
 
 
 class NotUpgraded(Misconfigured):
@@ -49,8 +50,9 @@ class Database:
         self.path = path
         self.unfinished_trees: set[int] = set()  # being built: not garbage, though no feed shows them
         self._local = threading.local()
-        self._connections: list[sqlite3.Connection] = []
-        self._connections_lock = threading.Lock()
+        self._readers: list[_Locked] = []
+        self._readers_lock = threading.Lock()
+        self._is_closed = False
         self.after_commit: list[Callable[[], None]] = []  # run before `change` returns: the change is durable
         self.after_rollback: list[Callable[[], None]] = []  # the change did not happen: what was read in it is void
         self.lock = threading.RLock()  # held by every change; for what must be read and changed without another between
@@ -67,30 +69,44 @@ class Database:
             raise Misconfigured(failure.message, hint).local()
 
     def close(self) -> None:
-        """Close every thread's connection; nothing may be asked afterwards."""
-        with self._connections_lock:
-            for connection in self._connections:
+        """Close every thread's connection. Queries under way are interrupted and fail, as do later ones.
+
+        Each is waited for: Python 3.11's sqlite3 crashes when a connection is closed during its query.
+        """
+        with self._readers_lock:
+            self._is_closed = True
+            readers, self._readers = self._readers, []
+        for connection, lock in readers:
+            connection.interrupt()
+            with lock:
                 connection.close()
-            self._connections.clear()
         if self._writing is not None:
             with self.lock:
                 self._writing.close()
 
     def connection(self) -> sqlite3.Connection:
+        """This thread's, opened if need be. Only `rows` and `each` may run while another thread calls `close`."""
+        return self._connection()[0]
+
+    def _connection(self) -> _Locked:
         """This thread's; inside a change the one that writes, so that it sees what it did."""
         if self._writing is not None and self._writer_thread == threading.get_ident():
-            return self._writing
-        connection: sqlite3.Connection | None = getattr(self._local, "connection", None)
-        if connection is None:
-            connection = self._local.connection = open_for_reading(self.path)
-            with self._connections_lock:
-                self._connections.append(connection)
-        return connection
+            return self._writing, self.lock
+        reader: _Locked | None = getattr(self._local, "reader", None)
+        if reader is None:
+            with self._readers_lock:
+                if self._is_closed:
+                    raise Misconfigured(f"the database {self.path} was closed").local()
+                reader = self._local.reader = open_for_reading(self.path), threading.RLock()
+                self._readers.append(reader)
+        return reader
 
     def rows(self, query: str, *values: object) -> list[tuple[Any, ...]]:
         """All rows of a query. Raises: what `database_error` makes of a failure."""
+        connection, lock = self._connection()
         try:
-            return self.connection().execute(query, values).fetchall()
+            with lock:
+                return connection.execute(query, values).fetchall()
         except sqlite3.Error as error:
             raise self._error(error) from error
 
@@ -100,8 +116,9 @@ class Database:
 
         The rows end with the block: an open query keeps this thread's connection in the past.
         """
+        connection, lock = self._connection()
         try:
-            with contextlib.closing(self.connection().execute(query, values)) as cursor:
+            with lock, contextlib.closing(connection.execute(query, values)) as cursor:
                 yield cursor
         except sqlite3.Error as error:
             raise self._error(error) from error

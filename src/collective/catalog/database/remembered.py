@@ -35,9 +35,10 @@ class RememberingDatabase(Database):
         super().close()
 
     def rows(self, query: str, *values: object) -> Rows:
-        if self._index is None:
+        index = self._index
+        if index is None:
             return super().rows(query, *values)
-        state = self._index.header()  # before SQLite is asked: an answer may only be newer than its state
+        state = index.header()  # before SQLite is asked: an answer may only be newer than its state
         seen, answers = self._answers
         if seen != state:
             answers = {}

@@ -116,7 +116,7 @@ class MergedTree:
         self.change_counter = reader.change_counter
 
     def close(self) -> None:
-        """Return when no thread reads the database any more: only then may it be closed."""
+        """End the thread that prepares folders."""
         self._thread.shutdown(cancel_futures=True)
 
     # ------------------------------------------------------------ what a mount asks
