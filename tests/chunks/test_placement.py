@@ -96,6 +96,19 @@ def test_media_prefers_fast_lines_twice_to_one() -> None:
     assert won["bob"] / 3000 == pytest.approx(2 / 3, abs=0.03)
 
 
+def test_films_go_to_a_home_that_is_often_away_only_where_no_other_has_room() -> None:
+    nightly = replace(member("nightly", 100 * TB, bandwidth="10gbps"), often_away=True)
+
+    def seconds(strategy: int, other: CandidateMember) -> set[str]:
+        keys = (bytes([number]) for number in range(200))
+        return {place_members(PlacementInput(key, strategy, 2, "own", 1000, [nightly, other]))[1] for key in keys}
+
+    steady = member("steady")
+    assert seconds(feed_pb2.MEDIA, steady) == {steady.domain}
+    assert seconds(feed_pb2.MEDIA, replace(steady, free_bytes=999)) == {nightly.domain}
+    assert seconds(feed_pb2.BACKUP, steady) == {steady.domain, nightly.domain}
+
+
 def test_backup_goes_to_another_location_before_a_second_copy_in_one() -> None:
     members = [
         member("alice", location="cellar"),

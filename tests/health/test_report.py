@@ -132,6 +132,23 @@ def test_silence_is_counted_in_running_time() -> None:
     assert list(history.long_silent()) == [BOB]
 
 
+def test_who_is_off_each_night_is_often_away_until_that_ends() -> None:
+    history = HealthHistory()
+
+    def live(days: int, hours_off: int) -> None:
+        for hour in range(24 * days):
+            history.note(0, 3600, {}, {BOB: hour % 24 >= hours_off, CAROL: True})
+
+    live(1, 12)
+    history.note(0, 9 * DAY_SECONDS, {}, {BOB: False, CAROL: False})
+    assert not history.often_away(), "one outage of his, and a long one of this home's line"
+    live(7, 7)
+    history = HealthHistory.read(json.loads(json.dumps(history.to_document())))
+    assert history.often_away() == {BOB}
+    live(21, 0)
+    assert not history.often_away()
+
+
 def test_a_home_whose_own_line_is_down_holds_nobody_for_gone() -> None:
     history = HealthHistory()
     history.note(0, 30 * 3600, {}, {BOB: False, CAROL: False})
@@ -223,6 +240,7 @@ def test_what_version_1_stored_is_read() -> None:
         "missed_seconds": {},
         "missed_by_day": {},
         "key_backups": {},
+        "attendance": {},
     }
     with pytest.raises(ValueError, match="format 2"):
         HealthHistory.read({**stored, "format": 2})

@@ -118,14 +118,22 @@ class World:
     """The first home's catalogue, with what the others said: their member records, and which copies they hold."""
 
     def __init__(
-        self, folder: Path, files: int, replicas: int = 2, strategy: int = feed_pb2.MEDIA, size_bytes: int = 5000
+        self,
+        folder: Path,
+        files: int,
+        replicas: int = 2,
+        strategy: int = feed_pb2.MEDIA,
+        size_bytes: int = 5000,
+        often_away: Callable[[], frozenset[str]] = frozenset,
     ) -> None:
         self.federation = TestFederation(folder)
         self.own = self.federation.add(HOMES[0])
         for number, domain in enumerate(DOMAINS[1:], 1):
             self.admit(number, domain)
         self.store = create_datastore(self.own.writer, b"/media", strategy, replicas, {}).feed_id
-        self.choose = member_chooser(self.own, cast(Any, SimpleNamespace(all=tuple)), DOMAINS[0], frozenset(DOMAINS))
+        self.choose = member_chooser(
+            self.own, cast(Any, SimpleNamespace(all=tuple)), DOMAINS[0], frozenset(DOMAINS), often_away
+        )
         self.gone: set[str] = set()
         self.restless: set[str] = set()
         self.retry = PlacementRetry(

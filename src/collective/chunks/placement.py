@@ -7,7 +7,7 @@ score = -w / ln(h), Schindelhauer and Schomaker, "Weighted distributed hash tabl
 
 | strategy | the writer's member | tiers of the others | weight |
 |---|---|---|---|
-| media | first | one | free bytes, twice for 10 Gbit/s and more |
+| media | first | those that are often away last | free bytes, twice for 10 Gbit/s and more |
 | backup | first; every copy in another member | one of each location before a second | free bytes |
 | hybrid | first, the only local copy | by load, then as for backup | free bytes |
 """
@@ -39,6 +39,7 @@ class CandidateMember:
     pledge_bytes: int
     labels: Mapping[str, str] = field(default_factory=dict)
     alive: bool = True
+    often_away: bool = False
 
 
 @dataclass(frozen=True)
@@ -116,8 +117,9 @@ def _member_order(wanted: PlacementInput, member: CandidateMember) -> tuple[int,
     """The sort key: tier, score, name."""
     tier = _load_tier(member) if wanted.strategy == feed_pb2.HYBRID else 0
     weight = float(member.free_bytes)
-    if wanted.strategy == feed_pb2.MEDIA and _gigabits(member.labels) >= FAST_GIGABITS:
-        weight *= 2
+    if wanted.strategy == feed_pb2.MEDIA:
+        tier = int(member.often_away)
+        weight *= 2 if _gigabits(member.labels) >= FAST_GIGABITS else 1
     return (tier, -score(wanted.key, member.domain, max(1.0, weight)), member.domain)
 
 

@@ -6,6 +6,7 @@ counted in running time: a clock that jumps makes no member dead.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import Any, Self
@@ -17,6 +18,8 @@ DAYS = 30
 DAY_SECONDS = 86400
 NOTED_SECONDS = 600.0  # a shorter silence is no absence
 SILENT_SECONDS = 86400.0  # copies at homes that were silent for so long do not count
+OFTEN_SHARE = 0.1  # of the time; a provider that fails for a day each month takes 0.03, nights 0.3
+LEAST_WATCHED_SECONDS = 7 * DAY_SECONDS  # a shorter record counts as a week: one outage is no habit
 
 
 @dataclass
@@ -29,6 +32,7 @@ class HealthHistory:
     alerts: dict[str, AlertBook] = field(default_factory=dict)  # by the way that messages take
     missed_by_day: dict[str, dict[int, float]] = field(default_factory=dict)  # the most of it, by day since 1970
     key_backups: dict[str, int] = field(default_factory=dict)  # see `homes_with_backup`
+    attendance: dict[str, tuple[float, float]] = field(default_factory=dict)  # by member: seconds looked at, away
 
     def note(
         self, wall: float, elapsed_seconds: float, stores: Mapping[str, bool | None], members: Mapping[str, bool]
@@ -46,9 +50,9 @@ class HealthHistory:
         for gone in self.seen.keys() - stores.keys():
             del self.seen[gone]
         self.silent_seconds = _without_answer(self.silent_seconds, members, elapsed_seconds)
-        self.missed_seconds = _without_answer(
-            self.missed_seconds, members, elapsed_seconds if any(members.values()) else 0.0
-        )
+        online_seconds = elapsed_seconds if any(members.values()) else 0.0
+        self.missed_seconds = _without_answer(self.missed_seconds, members, online_seconds)
+        self.attendance = _attended(self.attendance, members, online_seconds)
         for domain, seconds in self.missed_seconds.items():
             if seconds >= NOTED_SECONDS:
                 self.missed_by_day.setdefault(domain, {})[today] = seconds
@@ -84,6 +88,14 @@ class HealthHistory:
             return frozenset()
         return frozenset(domain for domain, days in self.missed_by_day.items() if max(days.values()) >= after_seconds)
 
+    def often_away(self) -> frozenset[str]:
+        """Members that did not answer for a tenth of the time lately while others did, such as those off at night."""
+        return frozenset(
+            domain
+            for domain, (looked, away) in self.attendance.items()
+            if away >= OFTEN_SHARE * max(looked, LEAST_WATCHED_SECONDS)
+        )
+
     def to_document(self) -> dict[str, Any]:
         """As JSON takes it."""
         alerts = {name: book.to_document() for name, book in self.alerts.items()}
@@ -95,6 +107,7 @@ class HealthHistory:
             "missed_by_day": self.missed_by_day,
             "alerts": alerts,
             "key_backups": self.key_backups,
+            "attendance": self.attendance,
         }
 
     @classmethod
@@ -117,7 +130,22 @@ class HealthHistory:
             if days
         }
         key_backups = {str(domain): int(seq) for domain, seq in document.get("key_backups", {}).items()}
-        return cls(seen, silent, missed, alerts, by_day, key_backups)
+        attendance = {
+            str(domain): (float(looked), float(away))
+            for domain, (looked, away) in document.get("attendance", {}).items()
+        }
+        return cls(seen, silent, missed, alerts, by_day, key_backups, attendance)
+
+
+def _attended(
+    before: Mapping[str, tuple[float, float]], members: Mapping[str, bool], elapsed: float
+) -> dict[str, tuple[float, float]]:
+    """Both sums decay exponentially, with a time constant of `DAYS`."""
+    weight, after = math.exp(-elapsed / (DAYS * DAY_SECONDS)), {}
+    for domain, answers in members.items():
+        looked, away = before.get(domain, (0.0, 0.0))
+        after[domain] = looked * weight + elapsed, away * weight + (0.0 if answers else elapsed)
+    return after
 
 
 def _without_answer(before: Mapping[str, float], members: Mapping[str, bool], elapsed: float) -> dict[str, float]:

@@ -23,6 +23,7 @@ from collective.daemon.home import Home
 from collective.daemon.home_folder import bucket_of, is_folder
 from collective.daemon.path_blocks import PathBlocks
 from collective.daemon.runtime import Writer
+from collective.health.history import HealthHistory
 from collective.identity import PeerIdentity, TrustStore, load_certificate
 from collective.net.data.dial import Dialer
 from collective.net.paths.table import Paths
@@ -89,6 +90,7 @@ class HomeContext:
     tickets: TicketIssuer
     writer: Writer
     choose_members: ChooseMembers
+    history: HealthHistory
     endpoints: list[feed_pb2.Endpoint]
     node_disk: Path | None = None
     guard: ChunkGuard = field(default_factory=ChunkGuard)
@@ -203,6 +205,7 @@ def open_context(
     book = PeerDirectory(catalog.reader, without_indirect(home.saved_peers()), home.save_peers)
     paths.known = book.kinds
     paths.blocked = PathBlocks(home.path, clock).kinds
+    history = home.health_history()
     context = HomeContext(
         home=home,
         config=config,
@@ -224,7 +227,8 @@ def open_context(
         nodes=nodes,
         tickets=TicketIssuer(own_domain, home_keys.keys.signing_key, clock, catalog.reader.policy_epoch()),
         writer=writer,
-        choose_members=member_chooser(catalog, nodes, own_domain, book.present),
+        choose_members=member_chooser(catalog, nodes, own_domain, book.present, history.often_away),
+        history=history,
         endpoints=own_endpoints(config, catalog.reader, settings),
         node_disk=_node_disk(settings),
     )

@@ -193,7 +193,7 @@ def _library_jobs(parts: CoordinatorServices, maintenance: Maintenance) -> Jobs:
     """The jobs that keep the library whole and watch over it. Figures are the seconds between two rounds."""
     context, catalog, storage = parts.context, parts.context.catalog, parts.storage
     look = partial(parts.status.look, connections=False, fresh=False)
-    health = HealthWatch(look, parts.history, context.home.save_health, parts.alerts, context.clock, context.observer)
+    health = HealthWatch(look, context.history, context.home.save_health, parts.alerts, context.clock, context.observer)
     return {
         "loop watch": parts.watch.run,
         "health": health.run,

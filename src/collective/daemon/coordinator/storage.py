@@ -76,7 +76,9 @@ class Storage:
         self.overflow = Overflow(
             catalog,
             nodes,
-            member_chooser(catalog, nodes, own_domain, context.book.present, surely_room=True),
+            member_chooser(
+                catalog, nodes, own_domain, context.book.present, context.history.often_away, surely_room=True
+            ),
             self.examiner.shows_every_chunk,
             gossip.in_step,
             self.deletion.soon,

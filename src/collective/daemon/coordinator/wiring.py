@@ -67,9 +67,10 @@ class CoordinatorServices:
         self.watch = LoopWatch(clock, observer)
         self.audit = AuditLog(context.home.path, clock)
         self.http = HttpService(observer)
-        self.history = context.home.health_history()
         alerts = context.config.alerts
-        self.alerts = AlertService(own_domain, configured_senders(alerts), self.history.alerts, alerts.after, observer)
+        self.alerts = AlertService(
+            own_domain, configured_senders(alerts), context.history.alerts, alerts.after, observer
+        )
 
         self.snapshots = build_snapshots(context)
         self.taker = EntryTaker(catalog, coordinators, context.after_receive, self.snapshots.taker.take)
@@ -171,8 +172,8 @@ class CoordinatorServices:
             context.choose_members,
             storage.deletion.in_step,
             storage.chunk_repair.has_compared,
-            lambda: self.history.gone(after_seconds) | failed_members(context.catalog.writer),
-            lambda: self.history.gone_lately(after_seconds),
+            lambda: context.history.gone(after_seconds) | failed_members(context.catalog.writer),
+            lambda: context.history.gone_lately(after_seconds),
             storage.overflow.leaving,
         )
         return Maintenance(context, storage.relay.policy, placement)
@@ -231,7 +232,7 @@ class CoordinatorServices:
             loop=self.watch.report,
             journals=lambda: read_unsent(context.home.mounts),
             http_address=lambda: self.http.address,
-            history=self.history,
+            history=context.history,
             sleepers=parse_machine_names(context.config.alerts.not_always_on, own.address, own.federation_domain),
             process_findings=lambda: (
                 *self.http.findings(),

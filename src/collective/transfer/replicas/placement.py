@@ -39,6 +39,7 @@ def member_chooser(
     nodes: NodeDirectory,
     own_domain: str,
     present: Set[str] = frozenset(),
+    often_away: Callable[[], Set[str]] = frozenset,
     *,
     surely_room: bool = False,
 ) -> ChooseMembers:
@@ -67,7 +68,8 @@ def member_chooser(
         nonlocal known, offered, known_at
         if (counter := catalog.reader.change_counter()) != known_at:
             members = [member for member in catalog.reader.members() if not member.removed]
-            known = {one.domain: _candidate(catalog.reader, one, nodes) for one in members}
+            away = often_away()
+            known = {one.domain: _candidate(catalog.reader, one, nodes, one.domain in away) for one in members}
             offered = {one.domain: offered_by(catalog.reader, one) for one in members}
             known_at = counter
         allowed, able = {own_domain, writer, *store.hosts}, present - failed_members(catalog.writer)
@@ -215,7 +217,7 @@ def members_without_room(reader: Reader) -> frozenset[str]:
     )
 
 
-def _candidate(reader: Reader, member: Member, nodes: NodeDirectory) -> CandidateMember:
+def _candidate(reader: Reader, member: Member, nodes: NodeDirectory, often_away: bool) -> CandidateMember:
     """What is known of a member: pledge, nodes and room from its member record."""
     card = member.card
     capacity = sum(node.capacity_bytes for node in card.nodes) if card else 0
@@ -226,6 +228,4 @@ def _candidate(reader: Reader, member: Member, nodes: NodeDirectory) -> Candidat
         statuses = [node.status for node in nodes.all() if node.status is not None]
         free = max((status.free_bytes for status in statuses), default=free)
         pledge = max(pledge, capacity)  # it says what others may use
-    return CandidateMember(
-        domain=member.domain, capacity_bytes=capacity, free_bytes=free, pledge_bytes=pledge, labels=labels, alive=True
-    )
+    return CandidateMember(member.domain, capacity, free, pledge, labels, often_away=often_away)
