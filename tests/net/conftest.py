@@ -9,7 +9,6 @@ from dataclasses import dataclass, field
 from typing import Any
 
 import pytest
-import uvloop
 
 from collective.core.address import FederatedAddress
 from collective.core.observe import Observer
@@ -24,6 +23,7 @@ from collective.identity import (
 from collective.identity.trust import certified_key_hash
 from collective.net.data.guests import GuestService
 from collective.net.data.server import ConnectionLimits, DataConnection, DataHandler, DataServer, open_data_connection
+from collective.net.event_loop import EventLoop
 
 LIMITS = ConnectionLimits()
 CLIENT = "client"
@@ -34,7 +34,7 @@ KINDS = {CLIENT: ComponentKind.CLIENT, NODE: ComponentKind.NODE, COORDINATOR: Co
 
 def pytest_asyncio_loop_factories(config: pytest.Config, item: pytest.Item) -> Mapping[str, Any]:
     """Daemons run on uvloop, and so do these tests."""
-    return {"uvloop": uvloop.new_event_loop}
+    return {"uvloop": EventLoop}
 
 
 class WallClock:

@@ -4,17 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 import socket
 
 import pytest
-import uvloop
 from support.clocks import ManualClock
 
 from collective.core.rare_events import RareEvents
 from collective.net import acceptor
 from collective.net.acceptor import Acceptor, network_of
-from collective.net.racing import open_socket
 from collective.net.request_memory import RequestMemory
 from collective.net.rpc.http2_frames import Frame, FrameFinder
 
@@ -45,47 +42,6 @@ async def test_silent_callers_make_room(recorder, clock) -> None:
         assert entrance.greeting_count <= acceptor.GREETINGS_OF_ONE_NETWORK
     assert len([name for name, _ in recorder.events if name == "greeting.cut"]) == 1, "told once, not for each"
     await entrance.close()
-
-
-def test_a_connection_whose_descriptor_was_closed_holds_up_nobody_else(recorder, clock) -> None:
-    """uvloop refuses each socket that gets its number: one caller and one call are lost, not all."""
-
-    async def lose_one(port: int) -> asyncio.Transport:
-        transport, _ = await asyncio.get_running_loop().create_connection(asyncio.Protocol, "127.0.0.1", port)
-        os.close(transport.get_extra_info("socket").fileno())
-        return transport
-
-    async def main() -> None:
-        greeted = asyncio.Event()
-
-        async def greet(arrived: socket.socket, address: str) -> None:
-            greeted.set()
-            arrived.close()
-
-        entrance = Acceptor(greet, 30.0, clock, recorder)
-        port = await entrance.open("127.0.0.1", 0)
-        callers = [socket.socket() for _ in range(2)]
-        lost = [await lose_one(port)]
-        for caller in callers:
-            caller.connect(("127.0.0.1", port))
-            caller.send(b"hello")
-        async with asyncio.timeout(10):
-            await greeted.wait()
-        lost.append(await lose_one(port))
-        with pytest.raises(ConnectionAbortedError):
-            await open_socket("127.0.0.1", port)
-        greeted.clear()
-        callers.append(await open_socket("127.0.0.1", port))
-        callers[-1].send(b"hello")
-        async with asyncio.timeout(10):
-            await greeted.wait()
-        for open_end in (*callers, *lost):
-            open_end.close()
-        while entrance.greeting_count:
-            await asyncio.sleep(0.01)
-        await entrance.close()
-
-    uvloop.run(main())
 
 
 @pytest.mark.parametrize(

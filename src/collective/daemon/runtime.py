@@ -17,12 +17,11 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import IO, TypeVar
 
-import uvloop
-
 from collective.core.errors import CollectiveError
 from collective.core.printable import printable
 from collective.daemon.log_files import LogFile, Logged
 from collective.daemon.service_manager import notify_service_manager, watched
+from collective.net.event_loop import EventLoop
 
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 _PR_SET_PDEATHSIG = 1
@@ -113,7 +112,7 @@ def run(main: Coroutine[object, object, Result]) -> Result:
     gc.freeze()  # modules and message types live for ever; walking them again and again took 4 % of a busy mount
     gc.set_threshold(_GC_YOUNG_OBJECTS, _GC_YOUNG_ROUNDS, _GC_MIDDLE_ROUNDS)
     try:
-        with asyncio.Runner(loop_factory=uvloop.new_event_loop) as runner:
+        with asyncio.Runner(loop_factory=EventLoop) as runner:
             return runner.run(main)
     except BaseExceptionGroup as group:
         raise first_error(group) from group

@@ -21,7 +21,6 @@ from collective.core.observe import Observer
 from collective.core.rare_events import RareEvents
 from collective.core.tasks import Tasks
 from collective.net.listeners import open_listeners
-from collective.net.racing import number_is_taken
 
 GREETINGS_AT_ONCE = 256  # one in the middle of TLS takes 300 KiB
 GREETINGS_OF_ONE_NETWORK = 128  # ten homes behind one address that all begin anew have fewer
@@ -139,14 +138,9 @@ def network_of(address: str) -> str:
 
 
 async def _readable(connection: socket.socket) -> None:
-    """Wait for the first byte, or the end. Raises: OSError."""
+    """Wait for the first byte, or the end."""
     loop, ready = asyncio.get_running_loop(), asyncio.Event()
-    try:
-        loop.add_reader(connection.fileno(), ready.set)
-    except RuntimeError as error:
-        connection.shutdown(socket.SHUT_RDWR)
-        connection.detach()
-        raise number_is_taken(error) from error
+    loop.add_reader(connection.fileno(), ready.set)
     try:
         await ready.wait()
     finally:

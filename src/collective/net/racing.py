@@ -57,18 +57,4 @@ async def first_to_succeed(
 async def open_socket(host: str, port: int) -> socket.socket:
     """A TCP connection to whichever address of the host answers first, both families in turn. Raises: OSError."""
     found = await asyncio.get_running_loop().getaddrinfo(host, port, type=socket.SOCK_STREAM)
-    try:
-        return await start_connection(found[:MAX_ADDRESSES], happy_eyeballs_delay=STAGGER_SECONDS)
-    except RuntimeError as error:
-        socket.socket().detach()
-        raise number_is_taken(error) from error
-
-
-def number_is_taken(error: RuntimeError) -> OSError:
-    """What to raise when uvloop refuses a new socket, since one of its connections has the same descriptor.
-
-    That connection's descriptor was closed by something else, which it notices when its peer falls silent. Until then
-    every new socket would get the number and be refused. So whoever meets this leaves a socket open under that number;
-    the connection closes it when it ends. Source: https://github.com/MagicStack/uvloop/issues/653
-    """
-    return ConnectionAbortedError(f"this process lost another connection: {error}")
+    return await start_connection(found[:MAX_ADDRESSES], happy_eyeballs_delay=STAGGER_SECONDS)
