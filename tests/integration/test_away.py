@@ -115,3 +115,30 @@ def test_copies_at_a_home_that_does_not_come_back(federation: Federation, tmp_pa
     alice.stop()
     left.ok("get", "/shared/film", tmp_path / "back")
     assert (tmp_path / "back").read_bytes() == film.read_bytes()
+
+
+def test_films_avoid_a_home_that_is_often_away(federation: Federation, tmp_path: Path) -> None:
+    """bob answers now, but alice's home has seen him off every night for two weeks. Backups go to him all the same."""
+    alice = federation.found("alice")
+    seen = {"attendance": {"bob.media.collective": [14 * 86400, 14 * 7 * 3600]}}
+    alice.start()
+    for name in ("bob", "carol"):
+        federation.join(name).start()
+    alice.stop()
+    (alice.path / "health.json").write_text(json.dumps(seen))
+    alice.start()
+    federation.connected()
+    source = tmp_path / "files"
+    source.mkdir()
+    for number in range(24):
+        (source / str(number)).write_bytes(os.urandom(100_000))
+
+    def holders(path: str, strategy: str) -> set[str]:
+        alice.ok("datastore", "create", path, "--strategy", strategy, "--replicas", "2")
+        wait_for(lambda: len(alice.ok("datastore", "show", path, "--json").json["hosts"]) == 2, "both to be hosts")
+        alice.ok("put", source, f"{path}/files", "--level", "two")
+        files = alice.ok("ls", "--json", f"{path}/files").json["files"]
+        return {holder.partition(".")[0] for listed in files for holder in listed["holders"]}
+
+    assert holders("/saved", "backup") == {"alice", "bob", "carol"}
+    assert holders("/films", "media") == {"alice", "carol"}
