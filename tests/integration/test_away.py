@@ -7,7 +7,7 @@ import os
 from pathlib import Path
 
 import pytest
-from integration.test_snapshots import fold_often, told
+from integration.test_snapshots import DROP_SECONDS, fold_often, told
 from support.calendar import days_later
 from support.homes import Federation, Home, wait_for
 
@@ -63,7 +63,7 @@ def test_a_member_away_for_a_year(federation: Federation, tmp_path: Path) -> Non
     for number in range(22):  # one after the other: what is put at once may share an entry
         put(alice, tmp_path, f"{lent}/new-{number}")
     put(alice, tmp_path, "/shared/new")
-    wait_for(lambda: told(alice, "snapshot.dropped"), "alice to drop entries that carol may not follow", 90)
+    wait_for(lambda: told(alice, "snapshot.dropped"), "alice to drop entries that carol may not follow", DROP_SECONDS)
 
     a_year_later(carol)
     carol.start("--pledge", "0")

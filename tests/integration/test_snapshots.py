@@ -10,6 +10,8 @@ import pytest
 from support.homes import Federation, Home, wait_for
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]  # many commands, each a process of its own
+# At worst: a comparison of heads with each peer, the next look at what gossip knows, an idle round of the snapshots.
+DROP_SECONDS = 200
 
 
 def fold_often(home: Home) -> None:
@@ -47,8 +49,8 @@ def test_a_new_member_starts_from_a_snapshot(federation: Federation, tmp_path: P
         (tmp_path / f"file-{number}").write_text(f"content {number}")
         alice.ok("put", tmp_path / f"file-{number}", f"/media/many/file-{number}")
     wait_for(lambda: told(alice, "snapshot.made"), "a snapshot")
-    wait_for(lambda: told(alice, "snapshot.dropped"), "alice to drop entries", 90)
-    wait_for(lambda: told(bob, "snapshot.dropped"), "bob to drop entries", 90)
+    wait_for(lambda: told(alice, "snapshot.dropped"), "alice to drop entries", DROP_SECONDS)
+    wait_for(lambda: told(bob, "snapshot.dropped"), "bob to drop entries", DROP_SECONDS)
     wait_for(lambda: entries(alice) < 14, "alice to sweep what she dropped")
     carol = federation.join("carol")
     carol.start()
