@@ -64,6 +64,7 @@ async def test_a_film_can_be_watched(
     told = f"with {replicas} copies {fmean(shares):.3%} of the films that were looked for could be read"
     record_property("told", f"{told}, in the worst week {min(shares):.3%}")
     assert fmean(shares) >= least
+    assert min(shares) >= 0.99
 
 
 async def live_for_a_week(seed: int, replicas: int, homes_are_known: bool, folder: Path) -> float:
