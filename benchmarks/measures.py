@@ -225,12 +225,13 @@ def small_once(contender: Contender, root: Path, number: int) -> dict[str, objec
 
 def write_once(contender: Contender, root: Path, number: int, size_bytes: int) -> dict[str, object]:
     """Write one file of `size_bytes` in 1 MiB steps and fsync it: from the open until fsync returned."""
-    block = os.urandom(1 << 20)
+    block = bytearray(os.urandom(1 << 20))
     meter = CostMeter(contender)
     began = time.perf_counter()
     with (root / f"big-{number}").open("xb", buffering=0) as out:
         for step in range(size_bytes // len(block)):
-            out.write(step.to_bytes(8, "big") + block[8:])
+            block[:8] = step.to_bytes(8, "big")  # in place: a new block would cost the driver as much as the write
+            out.write(block)
         written = time.perf_counter() - began
         os.fsync(out.fileno())
         took = time.perf_counter() - began

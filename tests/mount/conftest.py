@@ -18,6 +18,7 @@ from replay_world import World, world_in_memory
 from served_mount import serving
 
 from collective.core.sizes import MIB
+from collective.mount.library_interface import Library, Sources
 from collective.mount.settings import MountSettings
 
 Mounted = Callable[..., AbstractAsyncContextManager[Path]]
@@ -83,7 +84,7 @@ def mounted(
         chosen = MountSettings(directory, **{"cache_size_bytes": 32 * MIB, **settings})  # type: ignore[arg-type]
         ready = asyncio.Event()
         running = asyncio.create_task(
-            run_mount(names, sources.open, chosen, observer, on_ready=ready.set, changes=changes)
+            run_mount(Library(names, Sources(sources.open), changes), chosen, observer, on_ready=ready.set)
         )
         waiting = asyncio.create_task(ready.wait())
         await asyncio.wait({running, waiting}, return_when=asyncio.FIRST_COMPLETED)

@@ -24,7 +24,7 @@ from collective.mount.files.file_system import FileSystem
 from collective.mount.files.kernel_cache import KernelCache
 from collective.mount.journal.directory import JournalFolder
 from collective.mount.journal.journal import JournalSettings
-from collective.mount.library_interface import Space
+from collective.mount.library_interface import Sources, Space
 from collective.mount.read.reader import ContentReader
 from collective.mount.settings import MountSettings
 from collective.mount.writer import Writer, Writing
@@ -259,8 +259,8 @@ async def mount_in_memory(
     writer = Writer(committer, journal, Author(domain, f"client@{domain}"), clock, names)
     try:
         async with (
-            ContentReader(coordinator.open_source, MountSettings(journals), observer) as reader,
-            writer.begin(reader, coordinator.open_source, observer) as writing,
+            ContentReader(Sources(coordinator.open_source), MountSettings(journals), observer) as reader,
+            writer.begin(reader, observer) as writing,
         ):
             cache = KernelCache(writing.view, 5.0, writing.certain_since)
             files = FileSystem(writing.view, writing.files, cache, clock.monotonic, committer.space, writing.changes)

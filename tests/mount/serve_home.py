@@ -20,9 +20,11 @@ from support.catalogs import TestFederation
 from collective.core.observe import SILENT
 from collective.core.sizes import MIB
 from collective.mount.coordinator_interface import Author
+from collective.mount.files.file_system import FileSystem
 from collective.mount.journal.directory import JournalFolder
 from collective.mount.journal.journal import JournalSettings
 from collective.mount.kernel.session import run_mount
+from collective.mount.library_interface import Library, Sources
 from collective.mount.settings import MountSettings
 from collective.mount.writer import Writer
 
@@ -33,6 +35,18 @@ class PrintingObserver:
     def event(self, name: str, **fields: object) -> None:
         if name in ("mount.unexpected", "mount.call_failed", "mount.change_refused", "replay.not_as_asked"):
             print(name, fields, file=sys.stderr, flush=True)
+
+
+def note_syncs(file: Path) -> None:
+    """Add a character to the file with each sync of a file's content."""
+    sync = FileSystem.fsync
+
+    async def noted(self: FileSystem, number: int) -> None:
+        await sync(self, number)
+        file.write_text(file.read_text() + ".")
+
+    file.write_text("")
+    FileSystem.fsync = noted
 
 
 async def serve(folder: Path, federation: TestFederation) -> None:
@@ -51,13 +65,11 @@ async def serve(folder: Path, federation: TestFederation) -> None:
         writer = Writer(committer, journal, Author(ALICE, f"client@{ALICE}"), RealClock(), library)
         try:
             await run_mount(
-                library.tree,
-                coordinator.open_source,
+                Library(library.tree, Sources(coordinator.open_source), space=writer.space),
                 MountSettings(folder / "mount", cache_size_bytes=32 * MIB, allow_other="--allow-other" in sys.argv),
                 PrintingObserver(),
                 on_ready=lambda: print("ready", flush=True),
                 writer=writer,
-                space=writer.space,
             )
         except asyncio.CancelledError:
             return
@@ -81,6 +93,8 @@ def serve_until_told(folder: Path, run: Callable[[Coroutine[Any, Any, None]], No
 
 
 if __name__ == "__main__":
+    if "--note-syncs" in sys.argv:
+        note_syncs(Path(sys.argv[1]) / "syncs")
     if "--uvloop" in sys.argv:
         import uvloop
 

@@ -11,6 +11,7 @@ from memory_library import MemoryNames, MemorySources, pattern_bytes
 
 from collective.core.sizes import MIB
 from collective.mount.kernel.session import run_mount
+from collective.mount.library_interface import Library, Sources
 from collective.mount.settings import MountSettings
 
 
@@ -22,7 +23,9 @@ async def serve(directory: Path) -> None:
     asyncio.get_running_loop().add_signal_handler(signal.SIGTERM, running.cancel)
     try:
         await run_mount(
-            names, MemorySources(names).open, MountSettings(directory), on_ready=lambda: print("ready", flush=True)
+            Library(names, Sources(MemorySources(names).open)),
+            MountSettings(directory),
+            on_ready=lambda: print("ready", flush=True),
         )
     except asyncio.CancelledError:
         return

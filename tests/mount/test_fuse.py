@@ -31,6 +31,7 @@ from collective.core.sizes import KIB, MIB
 from collective.mount.files import file_system
 from collective.mount.kernel.mount_point import clean_stale, find_mount, unmount
 from collective.mount.kernel.session import run_mount
+from collective.mount.library_interface import Library, Sources
 from collective.mount.settings import MountSettings
 
 Mounted = Callable[..., AbstractAsyncContextManager[Path]]
@@ -476,7 +477,9 @@ async def test_unmounted_from_outside_it_returns(
 ) -> None:
     names.make_file(b"film", b"12345")
     ready = asyncio.Event()
-    running = asyncio.create_task(run_mount(names, sources.open, MountSettings(tmp_path), on_ready=ready.set))
+    running = asyncio.create_task(
+        run_mount(Library(names, Sources(sources.open)), MountSettings(tmp_path), on_ready=ready.set)
+    )
     await ready.wait()
     # another process holds the file: one that serves a mount must not fork with a file of it open (the child's
     # close would wait for the very process that waits for the child)
@@ -495,12 +498,12 @@ async def test_unmounted_from_outside_it_returns(
 async def test_a_mountpoint_in_use_is_refused(mounted: Mounted, names: MemoryNames, sources: MemorySources) -> None:
     async with mounted() as directory:
         with pytest.raises(Misconfigured, match=r"mounted at .* already"):
-            await run_mount(names, sources.open, MountSettings(directory))
+            await run_mount(Library(names, Sources(sources.open)), MountSettings(directory))
 
 
 async def test_impossible_settings_are_refused(tmp_path: Path, names: MemoryNames, sources: MemorySources) -> None:
     with pytest.raises(Misconfigured, match="--vfs-cache-max-size"):
-        await run_mount(names, sources.open, MountSettings(tmp_path, cache_size_bytes=MIB))
+        await run_mount(Library(names, Sources(sources.open)), MountSettings(tmp_path, cache_size_bytes=MIB))
 
 
 async def test_a_dead_mount_is_cleaned_and_mounted_again(mounted: Mounted, names: MemoryNames, tmp_path: Path) -> None:

@@ -30,6 +30,7 @@ from collective.mount.files.prefetch import (
     PAGE,
     Prefetcher,
 )
+from collective.mount.library_interface import Sources
 from collective.mount.read.reader import EDGE_BYTES, ContentReader
 from collective.mount.settings import MountSettings
 
@@ -54,6 +55,7 @@ class Folder:
         self.calls: list[int] = []
         self.listed: list[int] = []
         self.time = 0.0
+        self.sources = self
         self.prefetcher = Prefetcher(cast(Any, self), self.unread, cast(Any, self), lambda: self.time)
 
     def name(self, number: int) -> bytes:
@@ -318,7 +320,7 @@ async def test_the_next_episode_comes_in_the_last_quarter(
     names.make_file(b"S01E01.srt", pattern_bytes(2, MIB))
     names.make_file(b"S01E02.mkv", pattern_bytes(3, size))
     settings = MountSettings(tmp_path, has_disk_cache=True)
-    async with ContentReader(sources.open, settings, observer) as reader:
+    async with ContentReader(Sources(sources.open), settings, observer) as reader:
         files = OpenFiles(names, reader)
         files.on_nearly_played = Prefetcher(names, files.unread, reader, lambda: 0.0).nearly_played
         handle = files.open(names.get(first), os.O_RDONLY).handle

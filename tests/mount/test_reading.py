@@ -12,6 +12,7 @@ from memory_library import MemoryNames, MemorySource, MemorySources, pattern_byt
 from collective.catalog.models import VersionReference
 from collective.core.errors import Corrupt, Unreachable
 from collective.core.sizes import KIB, MIB
+from collective.mount.library_interface import Sources
 from collective.mount.read.reader import ContentReader
 from collective.mount.settings import MountSettings
 
@@ -33,7 +34,7 @@ def data(names: MemoryNames, film: VersionReference) -> bytes:
 @pytest.fixture
 async def reader(sources: MemorySources, observer: object, tmp_path: object) -> AsyncIterator[ContentReader]:
     settings = MountSettings(tmp_path, cache_size_bytes=24 * MIB, deadline_seconds=20)  # type: ignore[arg-type]
-    async with ContentReader(sources.open, settings, observer) as reader:  # type: ignore[arg-type]
+    async with ContentReader(Sources(sources.open), settings, observer) as reader:  # type: ignore[arg-type]
         yield reader
 
 
@@ -85,7 +86,7 @@ async def quick_reader(
 ) -> AsyncIterator[ContentReader]:
     """What it opens needs no waiting: the tickets are here."""
     settings = MountSettings(tmp_path)  # type: ignore[arg-type]
-    async with ContentReader(sources.open, settings, observer, open_at_once=sources.open_now) as reader:  # type: ignore[arg-type]
+    async with ContentReader(Sources(sources.open, sources.open_now), settings, observer) as reader:  # type: ignore[arg-type]
         yield reader
 
 
@@ -132,7 +133,7 @@ async def test_an_unmount_does_not_wait_for_first_bytes(
 ) -> None:
     sources.gate.clear()
     settings = MountSettings(tmp_path)
-    async with ContentReader(sources.open, settings, observer, open_at_once=sources.open_now) as reader:  # type: ignore[arg-type]
+    async with ContentReader(Sources(sources.open, sources.open_now), settings, observer) as reader:  # type: ignore[arg-type]
         reader.fetch_beginning(film)
         await until(lambda: bool(sources.fills))
     sources.gate.set()
@@ -146,7 +147,7 @@ async def test_a_dozen_folders_can_be_copied_at_once(
     """What was fetched ahead in one is still there when its turn comes."""
     files = [names.get(names.make_file(b"%d" % number, pattern_bytes(number, 130 * KIB))) for number in range(12 * 8)]
     references = [reference for file in files if isinstance(reference := names.content(file), VersionReference)]
-    async with ContentReader(sources.open, MountSettings(tmp_path), observer) as reader:  # type: ignore[arg-type]
+    async with ContentReader(Sources(sources.open), MountSettings(tmp_path), observer) as reader:  # type: ignore[arg-type]
         for reference in references:
             reader.fetch_beginning(reference)
         await until(lambda: not reader._tasks)
@@ -249,7 +250,7 @@ async def test_a_surprise_ahead_of_readers_does_not_end_the_mount(
     has_disk_cache: bool,
 ) -> None:
     settings = MountSettings(tmp_path, has_disk_cache=has_disk_cache)
-    async with ContentReader(sources.open, settings, observer) as reader:  # type: ignore[arg-type]
+    async with ContentReader(Sources(sources.open), settings, observer) as reader:  # type: ignore[arg-type]
         sources.failure = ZeroDivisionError("surprise")
         reader.fetch_edge(film)
         await until(lambda: observer.named("mount.unexpected") and not reader._tasks)  # type: ignore[attr-defined]
@@ -384,7 +385,7 @@ async def test_idle_contents_are_forgotten_and_their_sources_closed(
     names: MemoryNames, sources: MemorySources, observer: object, tmp_path: object
 ) -> None:
     settings = MountSettings(tmp_path, cache_size_bytes=16 * MIB, idle_contents=2)  # type: ignore[arg-type]
-    async with ContentReader(sources.open, settings, observer) as reader:  # type: ignore[arg-type]
+    async with ContentReader(Sources(sources.open), settings, observer) as reader:  # type: ignore[arg-type]
         for seed in range(5):
             reference = names.content(names.get(names.make_file(b"%d" % seed, pattern_bytes(seed, 10_000))))
             content = reader.open(reference)  # type: ignore[arg-type]
@@ -400,7 +401,7 @@ async def test_the_deadline_ends_a_read_that_nobody_answers(
 ) -> None:
     settings = MountSettings(tmp_path, cache_size_bytes=16 * MIB, deadline_seconds=0.05)  # type: ignore[arg-type]
     sources.gate.clear()
-    async with ContentReader(sources.open, settings, observer) as reader:  # type: ignore[arg-type]
+    async with ContentReader(Sources(sources.open), settings, observer) as reader:  # type: ignore[arg-type]
         content = reader.open(film)
         with pytest.raises((TimeoutError, Unreachable)):
             await reader.read(content, 0, 4096)
@@ -414,7 +415,7 @@ async def test_leaving_breaks_off_what_is_under_way(
 ) -> None:
     settings = MountSettings(tmp_path, cache_size_bytes=16 * MIB)  # type: ignore[arg-type]
     sources.gate.clear()
-    async with ContentReader(sources.open, settings, observer) as reader:  # type: ignore[arg-type]
+    async with ContentReader(Sources(sources.open), settings, observer) as reader:  # type: ignore[arg-type]
         reads = [asyncio.create_task(reader.read(reader.open(film), place, 4096)) for place in (0, 20 * MIB)]
         await until(lambda: len(sources.fills) >= 2)
     outcomes = await asyncio.gather(*reads, return_exceptions=True)
@@ -441,7 +442,7 @@ async def test_what_is_gone_for_long_is_told_once_and_then_answers_at_once(
     the holder is there all is well."""
     sources.failure = Unreachable("alice is away")
     settings = MountSettings(tmp_path, cache_size_bytes=16 * MIB, away_seconds=0.5)
-    async with ContentReader(sources.open, settings, observer) as reader:  # type: ignore[arg-type]
+    async with ContentReader(Sources(sources.open), settings, observer) as reader:  # type: ignore[arg-type]
         content = reader.open(film)
         with pytest.raises(Unreachable, match="alice is away"):
             await reader.read(content, 0, 4096)

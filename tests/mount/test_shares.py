@@ -15,6 +15,7 @@ from collective.catalog.models import VersionReference
 from collective.core.layout import SEGMENT_BYTES, VersionLayout
 from collective.core.observe import SILENT
 from collective.core.sizes import KIB, MIB
+from collective.mount.library_interface import Sources
 from collective.mount.read.blocks import Blocks
 from collective.mount.read.read_ahead import RUN_BYTES, Stream
 from collective.mount.read.reader import ContentReader
@@ -71,7 +72,7 @@ async def test_ten_films_at_once_are_fetched_once(
     dice = random.Random(seed)
     settings = MountSettings(tmp_path, cache_size_bytes=64 * MIB)
     size = 12 * MIB
-    async with ContentReader(sources.open, settings, SILENT) as reader:
+    async with ContentReader(Sources(sources.open), settings, SILENT) as reader:
         films = []
         for number in range(10):
             reference = names.content(names.get(names.make_file(b"%d" % number, pattern_bytes(number, size))))

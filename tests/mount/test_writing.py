@@ -28,7 +28,7 @@ from collective.catalog.tree.namespace import located
 from collective.core.errors import CollectiveError, Full, NotFound, Refused, Unreachable
 from collective.mount.changes.operations import AttributeChange, NewInode
 from collective.mount.files.kernel_cache import Stale
-from collective.mount.library_interface import Space
+from collective.mount.library_interface import Sources, Space
 from collective.transfer.writes.validation import ordering_directories, touched_directories
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
@@ -446,7 +446,8 @@ async def test_who_may_only_write_replaces_a_content_whole(
     mount, _ = bob
     node = await create(mount, top(mount), b"film", b"old" * 10_000)
     await mount.settled()
-    monkeypatch.setattr(mount.files._files.reader, "_may_read", lambda reference: False)
+    reader = mount.files._files.reader
+    monkeypatch.setattr(reader, "sources", Sources(reader.sources.open, may_read=lambda reference: False))
     with pytest.raises(Refused):
         await mount.files.open(node.ino, os.O_WRONLY)
     opened = await mount.files.open(node.ino, os.O_WRONLY | os.O_TRUNC)
@@ -807,6 +808,8 @@ async def test_a_direct_write_leaves_no_page_that_was_read_before(home: Home, mo
     await mount.files.write(machine, 0, b"new")
     assert not dropped
     await mount.files.read(copying, 0, 4096)
+    await mount.files.write(machine, 4096, b"behind what was read")
+    assert not dropped
     await mount.files.write(machine, 0, b"new")
     await mount.files.write(machine, 3, b"new")
     assert dropped == [Stale(disk.ino)]

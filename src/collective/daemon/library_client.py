@@ -73,10 +73,6 @@ class ReadSide:
         """A source of one version's bytes."""
         return await self.fetcher.open(reference)
 
-    def open_at_once(self, reference: VersionReference) -> VersionSource | None:
-        """As `open`, where that needs no call."""
-        return self.fetcher.open_at_once(reference)
-
     def prefetch(self, references: Sequence[VersionReference]) -> list[VersionReference]:
         """Programs will probably open these files of one folder soon: ask for their tickets and first bytes, many with
         one question. Returns those that lie where that is not possible."""

@@ -10,7 +10,7 @@ directory without asking.
     a write    handlers -> file_system -> open_files -> journal -> the dirty file's extents
     later      writeback/pipeline -> the coordinator, the nodes -> the names show it -> the overlay forgets it
 
-Only modules in `kernel` import pyfuse3. Bytes come through `OpenSource`, names
+Only modules in `kernel` import pyfuse3. Bytes come through `Sources`, names
 through `Names`. The adapter stays out of this package's API: `from collective.mount.kernel.session import run_mount`.
 """
 

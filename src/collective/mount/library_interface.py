@@ -7,7 +7,7 @@ a library in memory.
 from __future__ import annotations
 
 from asyncio import Future
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -120,13 +120,20 @@ class Source(Protocol):
 
 
 OpenSource = Callable[[VersionReference], Awaitable[Source]]
-OpenAtOnce = Callable[[VersionReference], Source | None]
-"""The same without waiting, if all that it needs was prefetched."""
-MayRead = Callable[[VersionReference], bool]
-"""Whether this home may read it now."""
-Prefetch = Callable[[Sequence[VersionReference]], Sequence[VersionReference]]
-"""Programs will probably open these soon: fetches their first bytes and all that `OpenAtOnce` needs, many with one
-call. Returns those for which that is not possible."""
+
+
+@dataclass(frozen=True)
+class Sources:
+    """Where the bytes of versions come from."""
+
+    open: OpenSource
+    open_at_once: Callable[[VersionReference], Source | None] = lambda reference: None
+    """The same without waiting, if all that it needs was prefetched."""
+    prefetch: Callable[[Sequence[VersionReference]], Sequence[VersionReference]] = lambda references: references
+    """Programs will probably open these soon: fetches their first bytes and all that `open_at_once` needs, many with
+    one call. Returns those for which that is not possible."""
+    may_read: Callable[[VersionReference], bool] = lambda reference: True
+    """Whether this home may read it now."""
 
 
 @dataclass(frozen=True)
@@ -137,3 +144,16 @@ class Preparation:
     folder: Callable[[int], Awaitable[None]]
     file: Callable[[int], Awaitable[None]]
     list_names: Callable[[int, bytes, int], Sequence[tuple[bytes, ListedNode]]]
+
+
+@dataclass(frozen=True)
+class Library:
+    """What one mount shows."""
+
+    names: Names
+    sources: Sources
+    changes: AsyncIterator[object] | None = None
+    """Yields whenever `names.change_counter()` may have grown; without it the counter is asked twice a second."""
+    space: Callable[[], Space] = Space
+    preparation: Preparation | None = None
+    """For the names of a read-only mount."""

@@ -35,7 +35,7 @@ from collective.mount.files.file_contents import FileContents
 from collective.mount.files.name_changes import NameChanges
 from collective.mount.files.open_files import OpenFiles
 from collective.mount.journal.journal import Journal
-from collective.mount.library_interface import OpenSource, Space
+from collective.mount.library_interface import Space
 from collective.mount.read.reader import ContentReader
 from collective.mount.writeback.described import Described
 from collective.mount.writeback.dirty_files import DirtyTable
@@ -60,10 +60,8 @@ class Writer:
     library: Reader
     writing: Writing | None = None
 
-    def begin(self, reader: ContentReader, open_source: OpenSource, observer: Observer) -> Writing:
-        self.writing = Writing(
-            self.library, reader, open_source, self.committer, self.journal, self.author, self.clock, observer
-        )
+    def begin(self, reader: ContentReader, observer: Observer) -> Writing:
+        self.writing = Writing(self.library, reader, self.committer, self.journal, self.author, self.clock, observer)
         return self.writing
 
     def space(self) -> Space:
@@ -72,16 +70,12 @@ class Writer:
 
 
 class Writing:
-    """The writing half of one mount. An async context manager: inside it changes are sent in the background.
-
-    `open_source` opens library contents for the task that uploads over them.
-    """
+    """The writing half of one mount. An async context manager: inside it changes are sent in the background."""
 
     def __init__(
         self,
         library: Reader,
         reader: ContentReader,
-        open_source: OpenSource,
         committer: Committer,
         journal: Journal,
         author: Author,
@@ -101,7 +95,7 @@ class Writing:
         self._overlay = Overlay(self._leased)
         self._committed = CommittedChanges(self._overlay, library.has_change, clock.monotonic)
         self._write_back = WriteBack(
-            journal, self._dirty, committer, open_source, author, clock, observer, self._settled, self._may_rest
+            journal, self._dirty, committer, reader.sources.open, author, clock, observer, self._settled, self._may_rest
         )
         self.view = TreeView(
             library.tree,

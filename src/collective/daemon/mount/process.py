@@ -40,7 +40,7 @@ from collective.daemon.service_manager import notify_service_manager
 from collective.health.event_loop_lag import holds_document
 from collective.mount import check_cache_folder, mark_unmounted
 from collective.mount.kernel.without_trio import without_trio
-from collective.mount.library_interface import Names, Preparation, ReadStatistics, Space
+from collective.mount.library_interface import Library, Names, Preparation, ReadStatistics, Sources, Space
 from collective.mount.merged.nearest import NearestVersion
 from collective.mount.merged.tree import MergedPath, MergedTree
 from collective.mount.writer import Writer
@@ -137,28 +137,18 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
     with without_trio():  # pyfuse3 is an expensive adapter that no other command loads
         from collective.mount.kernel.session import run_mount
 
-    options, side, writer, pauses = parts.options, parts.side, parts.writer, parts.pauses
-
-    async def open_source(reference: VersionReference) -> VersionSource:
-        pauses.end()
-        return await side.open(reference)
-
-    def open_at_once(reference: VersionReference) -> VersionSource | None:
-        pauses.end()
-        return side.open_at_once(reference)
-
     async def report_ready() -> None:
         if parts.committer is not None:
             await parts.committer.first_try()
         is_ready()
-        notify_service_manager("READY=1", f"ready: the library is at {options.directory}")
+        notify_service_manager("READY=1", f"ready: the library is at {parts.options.directory}")
 
     def on_ready() -> None:
         _write_record(record, _figures(parts, {}, {}))
         background.append(group.create_task(report_ready()))
 
-    names, preparation = _shown(side, options, parts.clock, stack)
     media_servers = _media_servers(parts)
+    library = _library(parts, media_servers, stack)
     group = await stack.enter_async_context(asyncio.TaskGroup())
     background = [group.create_task(kept_up(one, parts.observer)) for one in _background(parts, record, media_servers)]
     if parts.committer is not None:
@@ -166,18 +156,11 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
     with until_stopped() as stop:
         serving = group.create_task(
             run_mount(
-                names,
-                open_source,
-                options.settings(),
+                library,
+                parts.options.settings(),
                 parts.observer,
+                writer=parts.writer,
                 on_ready=on_ready,
-                changes=_changes(side, media_servers.changed),
-                writer=writer,
-                space=writer.space if writer is not None else lambda: _space(side),
-                prefetch=side.prefetch,
-                open_at_once=open_at_once,
-                preparation=preparation,
-                may_read=lambda reference: _may_read(side, reference, parts.clock.wall()),
                 statistics=parts.statistics,
             ),
         )
@@ -189,6 +172,24 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
             await serving
     for task in background:
         task.cancel()
+
+
+def _library(parts: _Parts, media_servers: MediaServers, stack: AsyncExitStack) -> Library:
+    """What the mount shows. Raises: as `_shown`."""
+    side = parts.side
+
+    async def open_source(reference: VersionReference) -> VersionSource:
+        parts.pauses.end()
+        return await side.fetcher.open(reference)
+
+    def open_at_once(reference: VersionReference) -> VersionSource | None:
+        parts.pauses.end()
+        return side.fetcher.open_at_once(reference)
+
+    names, preparation = _shown(side, parts.options, parts.clock, stack)
+    sources = Sources(open_source, open_at_once, side.prefetch, partial(_may_read, side, parts.clock))
+    space = partial(_space, side) if parts.writer is None else parts.writer.space
+    return Library(names, sources, _changes(side, media_servers.changed), space, preparation)
 
 
 def _media_servers(parts: _Parts) -> MediaServers:
@@ -227,10 +228,10 @@ def _shown(
     return tree, Preparation(tree.prepare, NearestVersion(tree, side.open, lies_here).choose, tree.list_names)
 
 
-def _may_read(side: ReadSide, reference: VersionReference, now: float) -> bool:
+def _may_read(side: ReadSide, clock: Clock, reference: VersionReference) -> bool:
     """Its own files a home always may, also after it was removed from the federation."""
     is_own = any(store.feed_id == reference.store_id for store in side.reader.own_datastores())
-    return is_own or side.reader.may_read_here(reference.store_id, now)
+    return is_own or side.reader.may_read_here(reference.store_id, clock.wall())
 
 
 async def kept_up(work: Work, observer: Observer) -> None:

@@ -480,7 +480,7 @@ class FileSystem:
         if node is not None:
             await self._content_changes(node, by_root=False)
         self._kernel_cache.changed_here(await self._files.write(number, offset, data))
-        opened = self._files.with_old_pages(number)
+        opened = self._files.with_old_pages(number, offset)
         if opened is not None:
             await asyncio.wait({self._begin(self._drop_pages(opened))}, timeout=DROP_SECONDS)
 

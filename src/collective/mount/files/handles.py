@@ -25,7 +25,8 @@ class OpenInode:
     """A file a program has open: its bytes as they stand in the library (`inline` or `content`; `key` tells them
     apart), and the `node` it last was. `seen`: the library's change counter when that was looked up; CHANGED_HERE when
     a program of this machine wrote to it since. `cached_reads`: how often the kernel asked for pages to keep, and
-    `dropped_reads` how many of these had been asked for when it was last made to drop its pages."""
+    `dropped_reads` how many of these had been asked for when it was last made to drop its pages. No such page lies
+    behind `cached_end`."""
 
     node: Node
     key: Hashable = None
@@ -35,6 +36,7 @@ class OpenInode:
     handles: set[FileHandle] = field(default_factory=set)
     cached_reads: int = 0
     dropped_reads: int = 0
+    cached_end: int = 0
 
     @property
     def ino(self) -> int:

@@ -295,7 +295,9 @@ class OpenFiles:
         """The bytes are valid until the caller's next `await`. Raises: OSError, CollectiveError, TimeoutError."""
         handle = self._handles.get(number)
         opened = handle.opened
-        opened.cached_reads += not handle.direct
+        if not handle.direct:
+            opened.cached_reads += 1
+            opened.cached_end = max(opened.cached_end, offset + length)
         dirty = self._written.dirty(opened.ino) if self._written is not None else None
         if dirty is not None:
             self._use_base(opened, dirty)
@@ -359,14 +361,15 @@ class OpenFiles:
         opened.seen = CHANGED_HERE
         return opened.ino
 
-    def with_old_pages(self, number: int) -> OpenInode | None:
-        """The file to which this handle just wrote, if the kernel may keep pages that it read before: where a program
-        writes directly (O_DIRECT) and asynchronously, it drops what it has when the write begins, and not what others
-        read until the end. Source: generic_file_direct_write in the kernel's mm/filemap.c.
+    def with_old_pages(self, number: int, offset: int) -> OpenInode | None:
+        """The file to which this handle just wrote at `offset`, if the kernel may keep pages of before: where a program
+        writes past them, it drops what it has when the write begins, and not what others read until the end. Source:
+        generic_file_direct_write in the kernel's mm/filemap.c.
         """
         handle = self._handles.get(number)
         opened = handle.opened
-        return opened if handle.direct and opened.dropped_reads != opened.cached_reads else None
+        was_read = opened.dropped_reads != opened.cached_reads and offset < opened.cached_end
+        return opened if handle.direct and was_read else None
 
     def loses_set_ids(self, number: int) -> Node | None:
         """The file of a handle, when a write through it takes set-user-id or set-group-id bits away."""

@@ -214,7 +214,7 @@ class Prefetcher:
     def _fetch(self, plan: _Plan, folder: _Folder) -> None:
         """Let the plan grow, and fetch what is due of it."""
         if added := self._next_files(plan, folder, plan.growth()):
-            distant = {content.version_id for content in self._reader.prefetch(list(added.values()))}
+            distant = {content.version_id for content in self._reader.sources.prefetch(list(added.values()))}
             plan.files.update((name, one if one.version_id in distant else None) for name, one in added.items())
         for name in plan.due():
             content, plan.files[name] = plan.files[name], None

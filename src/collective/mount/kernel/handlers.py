@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import os
 import stat
 from collections.abc import Callable, Coroutine, Sequence
 from functools import wraps
@@ -26,6 +27,8 @@ from collective.core.errors import CollectiveError, NotFound, codes_of
 from collective.core.observe import Observer
 from collective.mount.changes.operations import AttributeChange, NewInode
 from collective.mount.files.file_system import MOST_IN_REPLY, FileSystem
+from collective.mount.files.open_files import OpenedFile
+from collective.mount.kernel.direct_io import DirectIo
 from collective.mount.kernel.name_alone import NameAlone
 from collective.mount.kernel.request_loop import Waiting, within
 from collective.mount.settings import MountSettings
@@ -103,6 +106,7 @@ class Operations(pyfuse3.Operations):
         self.deadline_seconds = settings.deadline_seconds
         self.read_seconds = settings.deadline_seconds + settings.away_seconds
         self.waiting, self.waiting_reads = Waiting(), Waiting()
+        self.direct_io = DirectIo()
         self._told: dict[tuple[str, str], float] = {}
         self._files = files
         self._settings = settings
@@ -315,17 +319,23 @@ class Operations(pyfuse3.Operations):
         self, parent_inode: int, name: bytes, mode: int, flags: int, ctx: pyfuse3.RequestContext
     ) -> tuple[pyfuse3.FileInfo, pyfuse3.EntryAttributes]:
         new = NewInode(stat.S_IFREG | stat.S_IMODE(mode), ctx.uid, ctx.gid)
-        opened, node = await self._files.create(self._ino(parent_inode), name, new, flags)
-        entry = self._entry(parent_inode, name, node)
-        return pyfuse3.FileInfo(fh=opened.handle, keep_cache=opened.keep_cache), entry
+        direct = os.O_DIRECT if self.direct_io.suits(flags) else 0
+        opened, node = await self._files.create(self._ino(parent_inode), name, new, flags | direct)
+        return self._file_info(opened, direct=bool(direct)), self._entry(parent_inode, name, node)
 
     @_answering
     async def open(self, inode: int, flags: int, ctx: pyfuse3.RequestContext) -> pyfuse3.FileInfo:
+        direct = os.O_DIRECT if flags & os.O_TRUNC and self.direct_io.suits(flags) else 0
         try:
-            opened = await self._files.open(inode, flags, by_root=not ctx.uid, thread=ctx.pid)
+            opened = await self._files.open(inode, flags | direct, by_root=not ctx.uid, thread=ctx.pid)
         except NotFound:  # replaced since its name was looked up: the kernel looks again, once
             raise OSError(errno.ESTALE, "another file has the name") from None
-        return pyfuse3.FileInfo(fh=opened.handle, keep_cache=opened.keep_cache)
+        return self._file_info(opened, direct=bool(direct))
+
+    def _file_info(self, opened: OpenedFile, *, direct: bool) -> pyfuse3.FileInfo:
+        if direct:
+            self.direct_io.handles.add(opened.handle)
+        return pyfuse3.FileInfo(fh=opened.handle, direct_io=direct, keep_cache=opened.keep_cache)
 
     @_answering
     async def read(self, fh: int, off: int, size: int) -> bytes:
@@ -333,7 +343,10 @@ class Operations(pyfuse3.Operations):
 
     @_answering
     async def write(self, fh: int, off: int, buf: bytes) -> int:
+        must_sync = self.direct_io.must_sync(fh)
         await self._files.write(fh, off, buf)
+        if must_sync:
+            await self._files.fsync(fh)
         return len(buf)
 
     @_answering
@@ -353,6 +366,7 @@ class Operations(pyfuse3.Operations):
 
     @_answering
     async def release(self, fh: int) -> None:
+        self.direct_io.handles.discard(fh)
         self._files.release(fh)
 
     def _entry(self, parent: int, name: bytes, node: Node) -> pyfuse3.EntryAttributes:

@@ -18,7 +18,7 @@ import contextlib
 import errno
 import logging
 import os
-from collections.abc import AsyncIterator, Callable, Coroutine
+from collections.abc import Callable, Coroutine
 from contextlib import AsyncExitStack
 from functools import partial
 from typing import Any
@@ -34,6 +34,7 @@ from collective.mount.files.open_files import OpenFiles
 from collective.mount.kernel import apparmor
 from collective.mount.kernel.cache_invalidation import follow_changes, take_back
 from collective.mount.kernel.file_locks import FileLocks
+from collective.mount.kernel.handler_table import in_new_session
 from collective.mount.kernel.handlers import Operations, kernel_ino
 from collective.mount.kernel.mount_point import (
     DEFAULT_REQUESTS,
@@ -44,19 +45,10 @@ from collective.mount.kernel.mount_point import (
 )
 from collective.mount.kernel.preallocation import Preallocation
 from collective.mount.kernel.request_loop import DeviceWatch, Turns
-from collective.mount.library_interface import (
-    MayRead,
-    Names,
-    OpenAtOnce,
-    OpenSource,
-    Prefetch,
-    Preparation,
-    ReadStatistics,
-    Space,
-)
+from collective.mount.library_interface import Library, ReadStatistics
 from collective.mount.read.reader import ContentReader
 from collective.mount.settings import MountSettings
-from collective.mount.writer import Writer
+from collective.mount.writer import Writer, Writing
 
 PYFUSE3_LOG = logging.getLogger("pyfuse3")
 IDLE_WORKERS = 8  # tasks kept waiting for requests
@@ -64,70 +56,30 @@ MAXIMUM_WORKERS = 128  # requests answered at one time; the kernel queues the re
 
 
 async def run_mount(
-    names: Names,
-    open_source: OpenSource,
+    library: Library,
     settings: MountSettings,
     observer: Observer = SILENT,
     *,
-    on_ready: Callable[[], None] | None = None,
-    changes: AsyncIterator[object] | None = None,
-    space: Callable[[], Space] = Space,
     writer: Writer | None = None,
-    prefetch: Prefetch = lambda references: references,
-    open_at_once: OpenAtOnce = lambda reference: None,
-    preparation: Preparation | None = None,
-    may_read: MayRead = lambda reference: True,
+    on_ready: Callable[[], None] | None = None,
     statistics: ReadStatistics | None = None,
 ) -> None:
     """Mount and serve until unmounted from outside (returns) or cancelled (unmounts, then raises CancelledError).
 
-    Without a `writer` the mount is read-only; with one `names` is the tree of its library. `changes` yields whenever
-    `names.change_counter()` may have grown; without it the counter is asked twice a second.
-    `preparation` is for the names of a read-only mount. `space` tells `df`. `on_ready` is called once the mount
-    answers. Reads are counted in `statistics`.
+    Without a `writer` the mount is read-only; with one the library's names are the tree of the writer's catalogue.
+    `on_ready` is called once the mount answers. Reads are counted in `statistics`.
 
     Raises: Misconfigured (mountpoint or FUSE unfit, settings impossible), with what to do.
     """
     settings.check()
-    now = asyncio.get_running_loop().time
     with await asyncio.to_thread(Mountpoint, settings.mountpoint, allow_other=settings.allow_other) as mountpoint:
-        async with (
-            ContentReader(open_source, settings, observer, prefetch, open_at_once, may_read, statistics) as reader,
-            AsyncExitStack() as stack,
-        ):
-            note = partial(_note, names.root().ino, observer)
+        async with ContentReader(library.sources, settings, observer, statistics) as reader, AsyncExitStack() as stack:
+            writing = None
+            if writer is not None and not settings.read_only:
+                writing = await stack.enter_async_context(writer.begin(reader, observer))
+            note = partial(_note, library.names.root().ino, observer)
             locks = FileLocks()
-
-            async def take_back_name(stale: Stale) -> None:
-                await take_back([stale], kernel_cache, note)
-
-            if writer is None or settings.read_only:
-                kernel_cache = KernelCache(names, settings.names_timeout_seconds)
-                files = FileSystem(
-                    names,
-                    OpenFiles(names, reader),
-                    kernel_cache,
-                    now,
-                    space,
-                    take_back=take_back_name,
-                    preparation=preparation,
-                    is_locked=locks.has,
-                )
-                changed: Callable[[], None] = _nothing
-            else:
-                writing = await stack.enter_async_context(writer.begin(reader, open_source, observer))
-                kernel_cache = KernelCache(writing.view, settings.names_timeout_seconds, writing.certain_since)
-                files = FileSystem(
-                    writing.view,
-                    writing.files,
-                    kernel_cache,
-                    now,
-                    space,
-                    writing.changes,
-                    take_back_name,
-                    is_locked=locks.has,
-                )
-                changed = writing.refresh
+            files, kernel_cache = _file_system(library, reader, writing, settings, note, locks)
             operations = Operations(files, settings, observer)
             watch = DeviceWatch(
                 pyfuse3.asyncio.ClosedResourceError, lambda: operations.is_waiting or reader.is_fetching
@@ -136,17 +88,44 @@ async def run_mount(
             stack.callback(PYFUSE3_LOG.removeHandler, refusals)
             PYFUSE3_LOG.addHandler(refusals)
             preallocation = Preallocation(operations.preallocate)
-            with preallocation.in_new_session():
-                _mount(operations, watch, mountpoint, settings, read_only=writer is None or settings.read_only)
+            with in_new_session(preallocation, operations.direct_io):
+                _mount(operations, watch, mountpoint, settings, read_only=writing is None)
             if not preallocation.works:
                 observer.event("mount.without_preallocation", reason="this build of pyfuse3 is of an unknown form")
             try:
-                keeping = follow_changes(names, kernel_cache, note, changes, observer, changed)
+                changed = _nothing if writing is None else writing.refresh
+                keeping = follow_changes(library.names, kernel_cache, note, library.changes, observer, changed)
                 await _serve(reader, files, mountpoint, settings, observer, keeping, locks, on_ready)
             finally:
                 watch.stop()
                 await preallocation.finish()
                 pyfuse3.close(unmount=True)
+
+
+def _file_system(
+    library: Library,
+    reader: ContentReader,
+    writing: Writing | None,
+    settings: MountSettings,
+    note: Callable[[Stale], None],
+    locks: FileLocks,
+) -> tuple[FileSystem, KernelCache]:
+    """Read-only without `writing`."""
+    if writing is None:
+        names, files, changes = library.names, OpenFiles(library.names, reader), None
+        cache = KernelCache(names, settings.names_timeout_seconds)
+    else:
+        names, files, changes = writing.view, writing.files, writing.changes
+        cache = KernelCache(names, settings.names_timeout_seconds, writing.certain_since)
+
+    async def take_back_one(stale: Stale) -> None:
+        await take_back([stale], cache, note)
+
+    now = asyncio.get_running_loop().time
+    file_system = FileSystem(
+        names, files, cache, now, library.space, changes, take_back_one, library.preparation, locks.has
+    )
+    return file_system, cache
 
 
 class _Refusals(logging.Handler):

@@ -20,7 +20,7 @@ from collective.core.errors import CollectiveError, Refused, Unreachable
 from collective.core.layout import SEGMENT_BYTES
 from collective.core.observe import Observer
 from collective.core.sizes import MIB
-from collective.mount.library_interface import MayRead, OpenAtOnce, OpenSource, Prefetch, ReadStatistics, Source
+from collective.mount.library_interface import ReadStatistics, Source, Sources
 from collective.mount.read.blocks import Blocks
 from collective.mount.read.cache import Slot, SlotCache, segment_mask
 from collective.mount.read.contents import Content, ContentTable
@@ -41,20 +41,10 @@ class ContentReader:
     """Reads contents through the cache. An async context manager: leaving it breaks off all fetches."""
 
     def __init__(
-        self,
-        open_source: OpenSource,
-        settings: MountSettings,
-        observer: Observer,
-        prefetch: Prefetch = lambda references: references,
-        open_at_once: OpenAtOnce = lambda reference: None,
-        may_read: MayRead = lambda reference: True,
-        statistics: ReadStatistics | None = None,
+        self, sources: Sources, settings: MountSettings, observer: Observer, statistics: ReadStatistics | None = None
     ) -> None:
-        self.prefetch = prefetch
+        self.sources = sources
         self.statistics = statistics or ReadStatistics()
-        self._open_source = open_source
-        self._open_at_once = open_at_once
-        self._may_read = may_read
         self._allowed: dict[bytes, float] = {}  # store -> when the right was seen last
         self._settings = settings
         self._observer = observer
@@ -110,7 +100,7 @@ class ContentReader:
         `valid_seconds` ago counts."""
         now = asyncio.get_running_loop().time()
         if now - self._allowed.get(reference.store_id, float("-inf")) > valid_seconds:
-            if not self._may_read(reference):
+            if not self.sources.may_read(reference):
                 raise Refused("this home may not read that DataStore any more", "its owner can grant READ again")
             self._allowed[reference.store_id] = now
 
@@ -332,7 +322,7 @@ class ContentReader:
     def _opened_at_once(self, content: Content) -> bool:
         """Open the content without waiting, if that is possible."""
         with suppress(CollectiveError):  # who reads it opens it again, and gets the error
-            source = self._open_at_once(content.reference)
+            source = self.sources.open_at_once(content.reference)
             if source is not None:
                 self._take_source(content, source)
         return content.source is not None
@@ -347,7 +337,7 @@ class ContentReader:
         content.busy += 1
         try:
             async with asyncio.timeout(self._settings.deadline_seconds):
-                self._take_source(content, await self._open_source(content.reference))
+                self._take_source(content, await self.sources.open(content.reference))
             error = None
         except CollectiveError as failure:
             error = failure.bare()

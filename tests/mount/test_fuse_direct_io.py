@@ -1,0 +1,117 @@
+"""New contents are written past the kernel's page cache, and programs cannot tell."""
+
+from __future__ import annotations
+
+import ctypes
+import mmap
+import os
+import threading
+from pathlib import Path
+from random import Random
+
+import pytest
+from served_mount import away, serving
+
+from collective.core.sizes import MIB
+from collective.mount.kernel.direct_io import LEAST_KERNEL, kernel_version
+
+NEW = os.O_WRONLY | os.O_CREAT | os.O_TRUNC
+
+
+def first_page_is_cached(mapped: mmap.mmap) -> bool:
+    resident = ctypes.c_ubyte()
+    address = ctypes.c_void_p(ctypes.addressof(ctypes.c_char.from_buffer(mapped)))
+    assert ctypes.CDLL(None).mincore(address, ctypes.c_size_t(mmap.PAGESIZE), ctypes.byref(resident)) == 0
+    return bool(resident.value & 1)
+
+
+@pytest.mark.parametrize(
+    ("release", "version"),
+    [("6.1.0-37-amd64", (6, 1)), ("6.12.34+rpt-rpi-v8", (6, 12)), ("4.4.302+", (4, 4)), ("7.0-rc1", (7, 0))],
+)
+def test_kernel_versions_are_compared_as_numbers(release: str, version: tuple[int, int]) -> None:
+    assert kernel_version(release) == version
+
+
+@pytest.mark.parametrize(
+    ("flags", "is_direct"),
+    [(NEW, True), (NEW | os.O_APPEND, False), (NEW | os.O_DSYNC, False), (os.O_RDWR | os.O_CREAT, False)],
+)
+async def test_only_what_is_just_written_stays_out_of_the_page_cache(media: Path, flags: int, is_direct: bool) -> None:
+    def work() -> None:
+        data, file = os.urandom(2 * MIB), os.open(media / "film", flags)
+        with open(file, "wb", buffering=0) as writer, (media / "film").open("rb") as reader:
+            writer.write(data[: 2 * mmap.PAGESIZE])
+            with mmap.mmap(reader.fileno(), 0, access=mmap.ACCESS_COPY) as mapped:  # first: its fstat empties the cache
+                writer.truncate(0)
+                writer.seek(0)
+                writer.write(data)
+                is_cached = first_page_is_cached(mapped)
+            assert reader.read() == data
+        assert is_cached != (is_direct and kernel_version(os.uname().release) >= LEAST_KERNEL)
+
+    await away(work)
+
+
+@pytest.mark.parametrize("flags", [NEW, NEW | os.O_DSYNC, NEW | os.O_SYNC, os.O_RDWR | os.O_CREAT])
+async def test_a_write_that_asks_to_be_synced_is_synced_once(need_fuse: None, tmp_path: Path, flags: int) -> None:
+    """Past the cache the kernel leaves that to the mount; an NFS server writes so."""
+
+    def work() -> None:
+        syncs = tmp_path / "syncs"
+        file = os.open(tmp_path / "mount" / "media" / "ledger", flags)
+        try:
+            os.write(file, b"one")
+            before = len(syncs.read_text())
+            assert before == bool(flags & os.O_DSYNC)
+            for count, asked in enumerate((os.RWF_DSYNC, os.RWF_SYNC), 1):
+                os.pwritev(file, [b"two"], 3 * count, asked)
+                assert len(syncs.read_text()) == before + count
+        finally:
+            os.close(file)
+
+    async with serving(tmp_path, "--uvloop", "--note-syncs"):
+        await away(work)
+
+
+async def test_readers_and_mappings_see_each_write_while_another_reads_all_the_time(media: Path) -> None:
+    def work() -> None:
+        chance, path, done = Random(1), media / "recording", threading.Event()
+        expected = bytearray(chance.randbytes(20_000))
+        with path.open("wb", buffering=0) as writer, path.open("rb", buffering=0) as reader:
+            writer.write(expected)
+
+            def read_on() -> None:
+                while not done.is_set():
+                    os.pread(reader.fileno(), MIB, 0)
+
+            other = threading.Thread(target=read_on)
+            other.start()
+            try:
+                with mmap.mmap(reader.fileno(), 20_000, prot=mmap.PROT_READ) as mapped:
+                    for _ in range(300):
+                        at = chance.choice((len(expected), chance.randrange(len(expected))))
+                        data = chance.randbytes(chance.randrange(1, 6000))
+                        os.pwrite(writer.fileno(), data, at)
+                        expected[at : at + len(data)] = data
+                        assert os.pread(reader.fileno(), MIB, 0) == expected
+                        assert mapped[:] == expected[:20_000]
+            finally:
+                done.set()
+                other.join()
+
+    await away(work)
+
+
+async def test_a_direct_write_keeps_what_was_changed_in_a_mapping_of_the_same_page(media: Path) -> None:
+    def work() -> None:
+        path = media / "shared"
+        with path.open("wb", buffering=0) as writer, path.open("r+b", buffering=0) as other:
+            writer.write(b"." * 10)
+            with mmap.mmap(other.fileno(), 10) as mapped:
+                mapped[:2] = b"ab"
+                os.pwrite(writer.fileno(), b"yz", 8)
+                assert mapped[:] == b"ab......yz"
+        assert path.read_bytes() == b"ab......yz"
+
+    await away(work)
