@@ -23,6 +23,7 @@ FIRST_FILES, FIRST_BYTES = 600, 1 << 20
 LIST_FOLDERS, LIST_FILES = 100, 100
 RANDOM_READS, RANDOM_BYTES = 400, 64 << 10
 SMALL_FOLDERS, SMALL_FILES, SMALL_BYTES = 100, 100, 4096
+LOOK_SECONDS, QUIET_LOOKS, IDLE_SHARE = 0.5, 6, 0.02  # idle: for three seconds under a fiftieth of a core
 
 
 @dataclass(frozen=True)
@@ -46,6 +47,15 @@ class CostMeter:
     def stop(self) -> Cost:
         after = {"reader": own_cpu_seconds()} | self._others()
         return Cost({role: round(after[role] - self._before.get(role, 0.0), 3) for role in after})
+
+    def stop_when_idle(self) -> Cost:
+        """As `stop`, with the work that the contender has put off: a mount sends what is in its journal."""
+        own, quiet = own_cpu_seconds() - self._before["reader"], 0
+        while quiet < QUIET_LOOKS:
+            before = sum(self._others().values())
+            time.sleep(LOOK_SECONDS)
+            quiet = quiet + 1 if sum(self._others().values()) - before < IDLE_SHARE * LOOK_SECONDS else 0
+        return Cost(self.stop().seconds | {"reader": round(own, 3)})
 
     def _others(self) -> dict[str, float]:
         return {role: cpu_seconds(tree([pid])) for role, pid in self._contender.roots().items()}
@@ -180,7 +190,7 @@ def hash_of(path: Path) -> tuple[str, int, float]:
 
 def small_once(contender: Contender, root: Path, number: int) -> dict[str, object]:
     """Create 10,000 files of 4 KiB in 100 folders, list them with their attributes, read them; each from fresh
-    kernel caches for the reading (dropped between), nothing waited for but what the calls themselves wait for."""
+    kernel caches for the reading (dropped between), the clock waits for the calls alone."""
     top = root / f"small-{number}"
     content = os.urandom(SMALL_BYTES)
     meter = CostMeter(contender)
@@ -193,7 +203,7 @@ def small_once(contender: Contender, root: Path, number: int) -> dict[str, objec
             with (inner / f"{file:03}").open("xb", buffering=0) as out:
                 out.write(content)
     created = time.perf_counter() - began
-    cost = meter.stop()
+    cost = meter.stop_when_idle()
     drop_caches()
     meter = CostMeter(contender)
     began = time.perf_counter()
@@ -235,7 +245,7 @@ def write_once(contender: Contender, root: Path, number: int, size_bytes: int) -
         written = time.perf_counter() - began
         os.fsync(out.fileno())
         took = time.perf_counter() - began
-    cost = meter.stop()
+    cost = meter.stop_when_idle()
     return {
         "mb_per_s": round(size_bytes / took / 1e6, 1),
         "before_fsync_mb_per_s": round(size_bytes / written / 1e6, 1),

@@ -140,8 +140,9 @@ def test_a_film_goes_on_while_its_home_is_upgraded(federation: Federation, needs
     for name, content in contents.items():
         (tmp_path / name).write_bytes(content)
         alice.ok("put", tmp_path / name, f"/media/{name}")
-    for home in (alice, bob):
-        home.ok("mount", make_folder(tmp_path / home.name / "mnt"))
+    alice.ok("mount", make_folder(tmp_path / "alice" / "mnt"))
+    # not by the fork server, which has loaded every module
+    subprocess.run(bob.command("mount", make_folder(tmp_path / "bob" / "mnt")), check=True, capture_output=True)
     own, friends = (tmp_path / home.name / "mnt" / "media" for home in (alice, bob))
     wait_for(lambda: is_shown(friends / "next"), "the files at bob's")
     with (own / "film").open("rb") as film, (friends / "film").open("rb") as far_film:
@@ -157,6 +158,10 @@ def test_a_film_goes_on_while_its_home_is_upgraded(federation: Federation, needs
         alice.start()
         far_film.seek(20 << 20)
         assert far_film.read() == contents["film"][20 << 20 :]
+    (record,) = (bob.path / "mounts").glob("*.json")
+    libraries = Path(f"/proc/{json.loads(record.read_text())['pid']}/maps").read_text()
+    assert "pyfuse3" in libraries
+    assert "cygrpc" not in libraries, "a home that is down is no reason to load gRPC"
 
 
 def make_folder(path: Path) -> Path:

@@ -6,6 +6,7 @@ from collections.abc import Sequence
 from typing import Any
 
 from support.clocks import ManualClock
+from support.grpc_only import calls_by_grpc
 
 from collective.core.address import FederatedAddress
 from collective.net.calls import PING
@@ -37,7 +38,7 @@ class Lines:
 
 
 def coordinators(lines: Lines) -> PeerCalls:
-    return PeerCalls(lines, lines, lines.paths)  # type: ignore[arg-type]
+    return calls_by_grpc(lines, lines, lines.paths)
 
 
 async def ping(asking: PeerCalls) -> None:

@@ -82,7 +82,7 @@ async def test_first_bytes_are_asked_of_homes_that_are_far(monkeypatch: pytest.M
         requests.append(request)
         return control_pb2.OpenVersionReply()
 
-    coordinators: Any = SimpleNamespace(call=call, connections=None)
+    coordinators: Any = SimpleNamespace(call=call, connections=SimpleNamespace(opened=lambda address: None))
     mount, command = RpcTicketProvider(coordinators, with_beginnings=True), RpcTicketProvider(coordinators)
     for provider, far_seconds, with_content in [
         (mount, 0.0, True),

@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from support.catalogs import TestFederation, copies_to_send, operation_id, put_versions, steps
+from support.grpc_only import calls_by_grpc
 
 from collective.catalog import Catalog, datastores, holdings
 from collective.catalog.hosted import hosted_here
@@ -19,7 +20,6 @@ from collective.core.errors import Refused, Unreachable
 from collective.core.layout import ChunkReference, encrypted_size
 from collective.net.paths.table import Paths
 from collective.transfer.nodes.chunk_lists import chunks_of_pages
-from collective.transfer.peers.client import PeerCalls
 from collective.transfer.replicas import sender
 from collective.transfer.replicas.placement import PlacementRetry
 from collective.transfer.replicas.receiver import ReplicaReceiver
@@ -88,7 +88,7 @@ class World:
         catalog = self.federation.catalogs["alice"]
         nodes: Any = self.nodes[ALICE]
         here: Any = self
-        return ReplicaSender(catalog, nodes, PeerCalls(here, here, Paths(self.federation.clock)))
+        return ReplicaSender(catalog, nodes, calls_by_grpc(here, here, Paths(self.federation.clock)))
 
     def endpoints(self, domain: str) -> list[feed_pb2.Endpoint]:
         return [feed_pb2.Endpoint(grpc=f"{domain}:8001")]

@@ -12,13 +12,13 @@ import pytest
 from google.protobuf.message import Message
 from support.catalogs import FEDERATION, TestFederation
 from support.clocks import ManualClock
+from support.grpc_only import calls_by_grpc
 from support.writing import Events
 
 from collective.core.address import FederatedAddress
 from collective.core.errors import Refused, Unreachable
 from collective.net.paths.table import Paths
 from collective.transfer.feeds.gossip_transport import GossipDial
-from collective.transfer.peers.client import PeerCalls
 from collective.transfer.peers.directory import PeerDirectory
 from collective.transfer.peers.discovery import FIRST_PAUSE_SECONDS, HINTS_PER_SOURCE, LAST_PAUSE_SECONDS, Discovery
 from collective.wire import control_pb2
@@ -53,7 +53,7 @@ class Alice:
         self.catalog = federation.catalogs["alice"]
         self.book = PeerDirectory(self.catalog.reader, {}, self._save)
         self.events = Events()
-        calls = PeerCalls(self, self.book, Paths(ManualClock()))  # type: ignore[arg-type]
+        calls = calls_by_grpc(self, self.book, Paths(ManualClock()))
         self.dial = GossipDial(calls, self.finder, self.events, ManualClock())
         self.at: set[str] = set()
         self.liars: set[str] = set()

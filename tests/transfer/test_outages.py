@@ -59,6 +59,9 @@ class Connections:
         self.meanwhile = meanwhile
         self.node = ""
 
+    def is_last_resort(self, address: str) -> bool:
+        return False
+
     async def get(self, node: control_pb2.NodeLocation, turn: int) -> Connections:
         self.node = node.address
         return self

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any, cast
@@ -35,7 +36,9 @@ class Owner:
     round_trip_seconds = 0.001
     is_closed = is_silent = False
 
-    def __init__(self) -> None:
+    def __init__(self, *, is_current: bool = False) -> None:
+        self.opens = asyncio.Event()
+        self.opens.set()
         self.asked: list[str] = []
         self.dialled: list[str] = []
         self.looks = 0
@@ -50,9 +53,11 @@ class Owner:
             ),
         )
         dial, book = cast(Any, self.dial), SimpleNamespace(endpoints=self.endpoints)
-        self.pool = ConnectionPool(dial, ManualClock())
+        self.clock = ManualClock()
+        paths = Paths(self.clock, is_current=lambda domain: is_current)
+        self.pool = ConnectionPool(dial, self.clock, paths)
         channels = SimpleNamespace(unary=self.call_by_grpc, first_place=self.first_place)
-        self.calls = PeerCalls(cast(Any, channels), cast(Any, book), Paths(ManualClock()), self.pool)
+        self.calls = PeerCalls(cast(Any, channels), cast(Any, book), paths, self.pool)
 
     async def receive(self, member: str, request: submit_pb2.SubmitRequest) -> submit_pb2.SubmitReply:
         assert (member, request.store_id) == (BOB, b"store")
@@ -63,7 +68,9 @@ class Owner:
     async def dial(self, address: FederatedAddress, place: str) -> Owner:
         assert str(address) == f"coord@{ALICE}"
         self.dialled.append(place)
+        await self.opens.wait()
         if self.port_is_closed or self.opens_at not in ("", place):
+            self.clock.advance(3)  # so that the place rests
             raise Unreachable("nothing listens there")
         self.is_closed = False
         return self
@@ -93,6 +100,8 @@ class Owner:
         return places[0]
 
     async def close(self) -> None: ...
+
+    def abort(self, reason: CollectiveError) -> None: ...
 
     async def submit(self) -> str:
         """One change; over what it went."""
@@ -142,6 +151,41 @@ async def test_grpc_helps_out(lacks: str) -> None:
     """Where the data port is closed, and where the owner's release does not know the call."""
     owner = Owner()
     owner.port_is_closed, owner.is_of_today = lacks == "port", lacks != "method"
+    assert await owner.submit() == "gRPC"
+    await owner.pool.close()
+
+
+async def test_a_current_home_is_dialled_anew_with_each_call_and_never_by_grpc() -> None:
+    """It answers as soon as it is back, though its places would still rest."""
+    owner = Owner(is_current=True)
+    owner.port_is_closed = True
+    with pytest.raises(Unreachable, match="nothing listens there"):
+        await owner.submit()
+    assert not owner.asked
+    owner.port_is_closed = False
+    assert await owner.submit() == "lane"
+    owner.connection_fails = Unreachable("lost")
+    with pytest.raises(Unreachable, match="lost"):
+        await owner.submit()
+    assert owner.asked == ["lane"] * 3
+    await owner.pool.close()
+
+
+async def test_a_dial_over_a_slow_line_outlasts_the_call_that_began_it() -> None:
+    owner = Owner(is_current=True)
+    owner.opens.clear()
+    with pytest.raises(Unreachable, match=r"does not answer at 192\.168\.1\.10:8001$"):
+        await owner.submit()
+    owner.opens.set()
+    assert await owner.submit() == "lane"
+    assert owner.dialled.count("192.168.1.10:8002") == 1
+    await owner.pool.close()
+
+
+async def test_a_home_that_went_back_to_an_earlier_release_is_called_by_grpc() -> None:
+    """Its member record is still the current one."""
+    owner = Owner(is_current=True)
+    owner.is_of_today = False
     assert await owner.submit() == "gRPC"
     await owner.pool.close()
 

@@ -140,7 +140,7 @@ async def open_read_side(
     paths = Paths(clock, rules=home.path_rules())
     saved_since, saved = home.peers_saved_since(), home.saved_peers()
     book = PeerDirectory(reader, saved, own=home.listening, saved_since=saved_since)
-    paths.known = book.kinds
+    paths.known, paths.is_current = book.kinds, book.is_current
     paths.blocked = PathBlocks(home.path, clock).kinds
     dial = Dialer(credentials, trust, paths, clock, DIAL_TIMEOUT_SECONDS)
     connections = ConnectionPool(dial, clock, paths)

@@ -165,6 +165,13 @@ class TrustStore:
         with self._lock:
             return domain in self._removed
 
+    def check_may_call(self, domain: str) -> None:
+        """Raises: Refused, for a member that is not even dialled."""
+        if self.is_removed(domain):
+            raise Refused(f"{domain} was removed from the federation")
+        if not self.is_trusted(domain):
+            raise Refused(f"this home does not trust {domain}", "see `federation.trusted_domains` in config.json")
+
     def is_trusted(self, domain: str) -> bool:
         """Whether a member may be at the other end at all: it was not removed, and this home does not leave it out."""
         with self._lock:

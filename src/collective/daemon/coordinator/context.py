@@ -203,7 +203,7 @@ def open_context(
     heads.attach(nodes, frozenset({f"{CARRIED_NODE}@{own_domain}"} if carried else ()))
     connections = ConnectionPool(dial, clock, paths)
     book = PeerDirectory(catalog.reader, without_indirect(home.saved_peers()), home.save_peers)
-    paths.known = book.kinds
+    paths.known, paths.is_current = book.kinds, book.is_current
     paths.blocked = PathBlocks(home.path, clock).kinds
     history = home.health_history()
     context = HomeContext(

@@ -23,7 +23,7 @@ class OwnersNames:
         """False also where no data connection to the owner is open: one will be soon. Raises: FileExistsError."""
         request = submit_pb2.ReserveNameRequest(store_id=store.feed_id, operation=operation, given_up=given_up)
         try:
-            reply = await self._side.coordinators.call_by_data(store.owner, RESERVE_NAME, request, TIMEOUT_SECONDS, 0.0)
+            reply = await self._side.coordinators.call_if_connected(store.owner, RESERVE_NAME, request, TIMEOUT_SECONDS)
         except CollectiveError:
             return False
         if reply is None:

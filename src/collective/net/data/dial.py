@@ -17,7 +17,9 @@ from collective.net.endpoints import parse_host_port
 from collective.net.paths.connector import indirect_kind
 from collective.net.paths.table import Paths
 
-INDIRECT_SECONDS = 9.0  # other homes help; one may have to dial its reverse connection anew first
+# Where other homes help, one may have to dial its reverse connection anew first. And the last resort has to work on a
+# line so full that a round trip takes two seconds.
+PATIENT_SECONDS = 9.0
 THIS_MACHINE = frozenset({"127.0.0.1", "::1"})  # no line there that could be cut
 
 
@@ -35,6 +37,7 @@ class Dialer:
         self, address: FederatedAddress, place: str, handlers: Mapping[int, DataHandler] | None = None
     ) -> DataConnection:
         """Connect to a component at one of its places; `handlers` answer what it asks. Raises: Unreachable, Refused."""
+        self.trust.check_may_call(address.domain)
         ways = self.paths.to(address)
 
         def ended(connection: DataConnection) -> None:
@@ -44,6 +47,7 @@ class Dialer:
                 self.paths.lost(address.domain)
 
         is_indirect = ways.is_indirect(place)
+        is_patient = is_indirect or self.paths.is_last_resort(address)
         host, port = (place, 0) if indirect_kind(place) else parse_host_port(place)
         try:
             connection = await open_data_connection(
@@ -54,7 +58,7 @@ class Dialer:
                 clock=self.clock,
                 expected=address,
                 handlers=handlers,
-                timeout_seconds=max(self.timeout_seconds, INDIRECT_SECONDS) if is_indirect else self.timeout_seconds,
+                timeout_seconds=max(self.timeout_seconds, PATIENT_SECONDS) if is_patient else self.timeout_seconds,
                 open_path=partial(self.paths.connector.open, address, place),
                 notices_silence=is_indirect or host not in THIS_MACHINE,
                 on_ended=ended,

@@ -42,14 +42,15 @@ def kind_of_address(host: str) -> str:
 @dataclass
 class Paths:
     """`known`: the kind and the preference of a member's hosts, by host; `blocked`: kinds that are out of use to it.
-    Each of `on_lost` is called with a member's domain when a path to it that was in use has failed, or its connection
-    broke."""
+    `is_current`: whether a member answers every call on data connections, at each of its ports. Each of `on_lost` is
+    called with a member's domain when a path to it that was in use has failed, or its connection broke."""
 
     clock: Clock
     random: Random = field(default_factory=Random)
     rules: PathRules = field(default_factory=PathRules)
     known: Callable[[str], Mapping[str, tuple[str, int]]] = lambda domain: {}
     blocked: Callable[[str], Iterable[str]] = lambda domain: ()
+    is_current: Callable[[str], bool] = lambda domain: False
     on_lost: list[Callable[[str], None]] = field(default_factory=list)
     connector: Connector = field(default_factory=Connector)
     _ways: dict[str, Ways] = field(default_factory=dict)
@@ -61,6 +62,11 @@ class Paths:
         if key not in self._ways:
             self._ways[key] = Ways(self, peer, PathChoice(self.random, self.rules))
         return self._ways[key]
+
+    def is_last_resort(self, peer: FederatedAddress) -> bool:
+        """Whether nothing else is tried when no data connection to the component opens. A node has its coordinator to
+        stand in, and a coordinator of an earlier release gRPC."""
+        return peer.local_part == "coord" and self.is_current(peer.domain)
 
     def kinds_of(self, domain: str) -> Mapping[str, tuple[str, int]]:
         """As `known`, which reads a database; cached for a second."""

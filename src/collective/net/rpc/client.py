@@ -17,7 +17,7 @@ from typing import TypeVar
 from google.protobuf.message import Message
 
 from collective.core.address import FederatedAddress
-from collective.core.errors import Refused, Unreachable
+from collective.core.errors import Unreachable
 from collective.core.tasks import Tasks
 from collective.identity import Credentials, TrustStore
 from collective.net.paths.connector import Connector, indirect_kind
@@ -49,6 +49,12 @@ class _Link:
     calls: int = 0
     idle: asyncio.TimerHandle | None = None
     is_closed: bool = False
+
+
+def no_answer(peer: FederatedAddress, places: Sequence[str]) -> Unreachable:
+    """The error when none of these places was connected in time."""
+    dialled = " or ".join(place for place in places if not indirect_kind(place))
+    return Unreachable(f"{peer} does not answer {f'at {dialled}' if dialled else 'through other homes'}")
 
 
 class Channels:
@@ -107,9 +113,7 @@ class Channels:
             async with asyncio.timeout(timeout_seconds):
                 return await first_to_succeed([partial(connect, place) for place in places], dispose=str)
         except TimeoutError:
-            dialled = " or ".join(place for place in places if not indirect_kind(place))
-            where = f"at {dialled}" if dialled else "through other homes"
-            raise Unreachable(f"{peer} does not answer {where}") from None
+            raise no_answer(peer, places) from None
         except Unreachable:
             return places[0]
 
@@ -145,10 +149,7 @@ class Channels:
                 self._close(link)
 
     def _link(self, peer: FederatedAddress, place: str) -> _Link:
-        if self._trust.is_removed(peer.domain):
-            raise Refused(f"{peer.domain} was removed from the federation")
-        if not self._trust.is_trusted(peer.domain):
-            raise Refused(f"this home does not trust {peer.domain}", "see `federation.trusted_domains` in config.json")
+        self._trust.check_may_call(peer.domain)
         if self._loop is None:
             self._loop = asyncio.get_running_loop()
             self._trust.subscribe(self._trust_changed)

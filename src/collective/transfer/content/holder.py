@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import weakref
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
@@ -150,13 +150,19 @@ class Holder:
         now = self.clock.monotonic
         weak = weakref.proxy(self)  # a reference cycle would keep this holder, and the bytes in its ticket, in memory
         ticket, answered = partial(Holder.ticket, weak), partial(Holder.answered, weak)
-        nodes = [NodeRoute(node, self.connections, ticket, now, answered) for node in opened.nodes]
-        self._routes = [*nodes, StreamRoute(partial(self.provider.read_segments, self.domain), opened, now, answered)]
-        self._route = self._routes[0]
+        self._routes = [NodeRoute(node, self.connections, ticket, now, answered) for node in opened.nodes]
+        self._route = next(iter(self._routes), None)
         self._route_of.clear()
         left = opened.expires_milliseconds / 1000 - self.clock.wall()
         self._renew_at = self.clock.wall() + max(left - RENEW_BEFORE_SECONDS, left / 2)
         return opened
+
+    def _all_routes(self, opened: control_pb2.OpenVersionReply) -> Iterator[Route]:
+        """Those to its nodes and its coordinator; then gRPC, where that may lead further."""
+        yield from self._routes  # as they are now: a renewed ticket brings others
+        if not self.connections.is_last_resort(opened.nodes[-1].address):
+            ask = partial(self.provider.read_segments, self.domain)
+            yield StreamRoute(ask, opened, self.clock.monotonic, partial(Holder.answered, weakref.proxy(self)))
 
     def _ends(self) -> float:
         """When the ticket is no longer usable (wall clock)."""
@@ -188,7 +194,7 @@ class Holder:
         wanted = WantedSegments(request, page_index, page, turn)
         reasons: list[CollectiveError] = [NotFound(f"{self.domain} does not have that chunk")]
         unreached = False
-        for route in self._routes:  # a renewed ticket brings others
+        for route in self._all_routes(opened):
             if route.stands_in and not unreached:
                 break  # the nodes themselves have answered
             try:

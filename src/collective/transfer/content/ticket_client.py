@@ -83,8 +83,7 @@ class RpcTicketProvider:
 
     def _connection(self, domain: str) -> DataConnection | None:
         """To its coordinator, if one is open."""
-        connections = self._coordinators.connections
-        return None if connections is None else connections.opened(str(FederatedAddress("coord", domain)))
+        return self._coordinators.connections.opened(str(FederatedAddress("coord", domain)))
 
     def prefetch(self, holder_domain: str, store_id: bytes, version_ids: Sequence[bytes]) -> bool:
         """Programs will probably open these: ask for their tickets and first bytes ahead. False: the home is far, where

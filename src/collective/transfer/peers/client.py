@@ -1,9 +1,10 @@
 """Calls other members' coordinators.
 
-a data connection is open, or opens soon  -->  asked there; when it falls silent or breaks, over another path
-none, or the home does not know the call  -->  asked by gRPC, where it connects first
+a data connection is open, or opens                asked there; when it falls silent or breaks, over another path
+none opens soon, to a home of an earlier release   asked by gRPC, where it connects first
+the home does not know the call there              the same
 
-The pool chooses the paths of data connections, and notices silence. gRPC is for homes of earlier releases.
+The pool chooses the paths of data connections, and notices silence.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ from typing import TypeVar
 from google.protobuf.message import Message
 
 from collective.core.address import FederatedAddress, parse_address
-from collective.core.errors import Unreachable
+from collective.core.errors import CollectiveError, Unreachable
 from collective.core.sizes import KIB
 from collective.net.calls import BodyMethod, PeerMethod
 from collective.net.data.connection import DataConnection
@@ -26,7 +27,7 @@ from collective.net.data.frames import MAX_BODY_BYTES
 from collective.net.endpoints import EVERYWHERE, join_host_port, parse_host_port
 from collective.net.paths.connector import LOCAL_PROXY, indirect_kind
 from collective.net.paths.table import Paths, host_of, kind_of_address
-from collective.net.rpc.client import Channels
+from collective.net.rpc.client import Channels, no_answer
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.peers.directory import PeerDirectory
 from collective.transfer.peers.nat_traversal import EMBEDDED_NODE, INDIRECT_KINDS, is_indirect
@@ -43,12 +44,12 @@ _Reply = TypeVar("_Reply", bound=Message)
 
 @dataclass(frozen=True)
 class PeerCalls:
-    """Every call to another member's coordinator. Without `connections` all go by gRPC."""
+    """Every call to another member's coordinator."""
 
     channels: Channels
     book: PeerDirectory
     paths: Paths
-    connections: ConnectionPool | None = None
+    connections: ConnectionPool
     _by_grpc: dict[str, str] = field(default_factory=dict)  # members that answered so last, and where
 
     async def call(
@@ -57,8 +58,7 @@ class PeerCalls:
         """One call; it may arrive twice when a path falls silent. Raises: Unreachable, and what the peer raised."""
         now = asyncio.get_running_loop().time
         deadline = now() + timeout_seconds
-        patience_seconds = min(OPENING_SECONDS, timeout_seconds / 2)
-        reply = await self.call_by_data(domain, method, request, timeout_seconds, patience_seconds)
+        reply = await self.call_by_data(domain, method, request, timeout_seconds)
         if reply is not None:
             return reply
         place, reply = await self.call_at(domain, self._grpc_places(domain), method, request, deadline - now())
@@ -71,27 +71,36 @@ class PeerCalls:
         method: BodyMethod[_Request, _Reply],
         request: _Request,
         timeout_seconds: float,
-        patience_seconds: float = OPENING_SECONDS,
     ) -> _Reply | None:
-        """As `call`, over a data connection that is open or opens in so long; None where there is none, or the home
-        does not know the method."""
+        """As `call`; None where it has to go by gRPC."""
         now = asyncio.get_running_loop().time
         deadline = now() + timeout_seconds
         size_bytes = request.ByteSize()
         turn = int(size_bytes > SMALL_BYTES or (isinstance(method, PeerMethod) and method.is_large))
-        for _ in range(PATHS_TRIED if size_bytes <= MAX_BODY_BYTES else 0):
-            connection = await self._connection(domain, method, turn, patience_seconds)
-            if connection is None:
+        for left in reversed(range(PATHS_TRIED if size_bytes <= MAX_BODY_BYTES else 0)):
+            connection = await self._connection(domain, turn, deadline - now())
+            if connection is None or not connection.answers(method.number):
                 break
+            is_last = not left and self.paths.is_current(domain)
             try:
-                reply = await method.ask(connection, request, deadline - now(), stays=False)
+                reply = await method.ask(connection, request, deadline - now(), stays=is_last)
             except Unreachable:
-                if not (connection.is_silent or connection.is_closed) or now() >= deadline:
+                if is_last or not (connection.is_silent or connection.is_closed) or now() >= deadline:
                     raise
             else:
                 self._by_grpc.pop(domain, None)
                 return reply
         return None
+
+    async def call_if_connected(
+        self, domain: str, method: BodyMethod[_Request, _Reply], request: _Request, timeout_seconds: float
+    ) -> _Reply | None:
+        """One call over the data connection that is open. None where the home does not know the method, or there is
+        none: then one is opened for the next call. Raises: as `call`."""
+        connection = await self._opened_within(domain, 0, 0.0)
+        if connection is None or not connection.answers(method.number):
+            return None
+        return await method.ask(connection, request, timeout_seconds, stays=False)
 
     async def call_at(
         self,
@@ -128,24 +137,34 @@ class PeerCalls:
     def heard(self, domain: str, *, answers: bool) -> None:
         """Gossip sees that a member answers, or that it does not any more."""
         self.book.heard(domain, answers=answers)
-        if answers and self.connections is not None:
+        if answers:
             self.connections.forgive(str(FederatedAddress("coord", domain)))
 
-    async def _connection(
-        self, domain: str, method: BodyMethod[_Request, _Reply], turn: int, patience_seconds: float
-    ) -> DataConnection | None:
-        """A data connection over which this method is answered."""
+    async def _connection(self, domain: str, turn: int, timeout_seconds: float) -> DataConnection | None:
+        """A data connection to the member's coordinator; None where gRPC may reach it. Raises: Unreachable, Refused."""
+        soon_seconds = min(OPENING_SECONDS, timeout_seconds / 2)
+        try:
+            connection = await self._opened_within(domain, turn, soon_seconds)
+        except CollectiveError:
+            if not self.paths.is_current(domain):
+                return None
+            self._grpc_places(domain)  # where there is none, it says why
+            raise
+        if connection is None and self.paths.is_current(domain):
+            connection = await self._opened_within(domain, turn, timeout_seconds - soon_seconds)
+            if connection is None:
+                raise no_answer(FederatedAddress("coord", domain), self._grpc_places(domain))
+        return connection
+
+    async def _opened_within(self, domain: str, turn: int, seconds: float) -> DataConnection | None:
+        """As `ConnectionPool.soon`."""
 
         def places() -> list[str]:
             """The ports for gRPC too: where a router forwards those alone, indirect paths would be used."""
             known = self.places(domain)
             return [*known, *(end.grpc for end in known.values() if not is_indirect(end) and end.grpc not in known)]
 
-        if self.connections is None:
-            return None
-        address = str(FederatedAddress("coord", domain))
-        connection = await self.connections.soon(address, places, patience_seconds, turn)
-        return connection if connection is not None and connection.answers(method.number) else None
+        return await self.connections.soon(str(FederatedAddress("coord", domain)), places, seconds, turn)
 
     def places(self, domain: str) -> dict[str, feed_pb2.Endpoint]:
         """Where data connections to the member are opened, with its endpoints: at the data port, or, while that does
@@ -153,7 +172,7 @@ class PeerCalls:
         address = FederatedAddress("coord", domain)
         used, found = self.paths.to(address).in_use, {}
         for end in self.book.endpoints(domain):
-            rests = self.connections is not None and self.connections.rests(str(address), end.lane) is not None
+            rests = self.connections.rests(str(address), end.lane) is not None
             found[end.grpc if not end.lane or used == end.grpc or (rests and not is_indirect(end)) else end.lane] = end
         return found
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -52,7 +53,8 @@ class _Pooled:
 
 
 class ConnectionPool:
-    """Data connections by node, dialled when needed. A place that could not be dialled rests for a while."""
+    """Data connections by node, dialled when needed. A place that could not be dialled rests for a while, unless it
+    is the last resort: then only the callers that waited for that attempt share its failure."""
 
     def __init__(self, dial: Dial, clock: Clock, paths: Paths | None = None) -> None:
         self._dial = dial
@@ -64,7 +66,7 @@ class ConnectionPool:
         self._failed: dict[tuple[str, str], tuple[float, CollectiveError]] = {}  # (node, place) -> until, why
         self._known_ways: dict[str, Ways] = {}  # reading an address takes longer than all else that a read needs here
         self._improving: dict[str, asyncio.Task[None]] = {}  # by node: dials a better path
-        self._opening: dict[Key, asyncio.Task[DataConnection | None]] = {}  # in the background
+        self._opening: dict[Key, asyncio.Task[DataConnection | CollectiveError]] = {}  # in the background
         self._tasks = Tasks()  # that overtake or close data connections
 
     async def get(self, node: control_pb2.NodeLocation, turn: int) -> DataConnection:
@@ -76,6 +78,8 @@ class ConnectionPool:
         if pooled is not None and pooled.carries:
             self._improve(key, pooled)
             return pooled.connection
+        if self._failed and self.is_last_resort(node.address):
+            self.forgive(node.address)
         async with self._gates.setdefault(key, asyncio.Lock()):
             pooled, spare = self._current.get(key), self._spares.get(key)
             if pooled is not None and pooled.carries:
@@ -97,9 +101,9 @@ class ConnectionPool:
         connection = await self.get(node, turn)
 
         async def overtake() -> None:
-            other = None if connection.is_closed else await self._open(node, turn)
-            if other not in (None, connection) and connection.is_silent:
-                connection.let_leave()
+            with suppress(CollectiveError):
+                if not connection.is_closed and await self.get(node, turn) is not connection and connection.is_silent:
+                    connection.let_leave()
 
         connection.on_silence = lambda: self._tasks.start(overtake())
         return connection
@@ -112,8 +116,8 @@ class ConnectionPool:
     async def soon(
         self, address: str, places: Callable[[], Sequence[str]], patience_seconds: float, turn: int = 0
     ) -> DataConnection | None:
-        """As `get`, if a data connection is open and speaks, or is opened in so long at one of `places()`. Dialling
-        goes on in the background."""
+        """As `get`, if a data connection is open and speaks, or is opened in so long at one of `places()`; None
+        while dialling goes on in the background. Raises: as `get`."""
         key = (address, turn % CONNECTIONS_PER_NODE)
         pooled = self._current.get(key)
         if pooled is not None and pooled.carries and not self._ways(address).is_blocked(pooled.place):
@@ -125,13 +129,20 @@ class ConnectionPool:
             opening = self._opening[key] = asyncio.create_task(self._open(node, turn))
             opening.add_done_callback(lambda _: self._opening.pop(key, None))
         await asyncio.wait({opening}, timeout=patience_seconds)
-        return opening.result() if opening.done() and not opening.cancelled() else None
+        opened = opening.result() if opening.done() and not opening.cancelled() else None
+        if isinstance(opened, CollectiveError):
+            raise opened.bare()
+        return opened
 
-    async def _open(self, node: control_pb2.NodeLocation, turn: int) -> DataConnection | None:
+    async def _open(self, node: control_pb2.NodeLocation, turn: int) -> DataConnection | CollectiveError:
         try:
             return await self.get(node, turn)
-        except CollectiveError:
-            return None  # the place rests for a while
+        except CollectiveError as error:
+            return error.bare()
+
+    def is_last_resort(self, address: str) -> bool:
+        """See `Paths`."""
+        return self._paths.is_last_resort(self._ways(address).peer)
 
     def forgive(self, address: str) -> None:
         """The component was heard: places that rest may answer now."""

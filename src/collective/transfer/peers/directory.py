@@ -131,6 +131,11 @@ class PeerDirectory:
                     found.setdefault(host_of(place), (endpoint.type, endpoint.preference))
         return found
 
+    def is_current(self, domain: str) -> bool:
+        """See `Paths`. The releases that need gRPC name no chunk format in their member record."""
+        member = self._catalog.active_members().get(domain)
+        return member is not None and member.card is not None and member.card.chunk_format > 0
+
     def members(self) -> list[str]:
         """Every other member that is not removed."""
         own = self._catalog.own_domain

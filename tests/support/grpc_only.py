@@ -1,0 +1,20 @@
+"""Calls to homes that no data connection reaches."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from collective.core.errors import Unreachable
+from collective.net.paths.table import Paths
+from collective.transfer.peers.client import PeerCalls
+from collective.transfer.peers.connection_pool import ConnectionPool
+
+
+def calls_by_grpc(channels: Any, book: Any, paths: Paths) -> PeerCalls:
+    """All of them go to `channels`."""
+
+    class Closed(ConnectionPool):
+        async def soon(self, *asked: object) -> None:
+            raise Unreachable("the data port is closed")
+
+    return PeerCalls(channels, book, paths, Closed(None, paths.clock, paths))
