@@ -21,6 +21,7 @@ from collective.mount.files.prefetch import (
     DISTANT_IN_ORDER,
     DISTANT_LAST,
     DISTANT_STEP,
+    DOUBLED_TO,
     FIRST_WITHOUT_ORDER,
     MOST_IN_ORDER,
     MOST_LOOKED_AT,
@@ -33,6 +34,7 @@ from collective.mount.files.prefetch import (
 from collective.mount.library_interface import Sources
 from collective.mount.read.reader import EDGE_BYTES, ContentReader
 from collective.mount.settings import MountSettings
+from collective.transfer.content.tickets_ahead import VERSIONS_PER_CALL
 
 COUNT = 40
 CONTENT = bytes(5 * KIB)
@@ -110,7 +112,7 @@ def test_a_folder_looked_through_by_name(names: MemoryNames, step: int, distant:
     folder = Folder(names, distant=distant)
     for number in range(0, COUNT, step):
         assert folder.open(number) or number < 2 * step + (step > 2) * step
-        assert max(folder.fetched, default=0) <= number + (DISTANT_IN_ORDER if distant else MOST_IN_ORDER)
+        assert max(folder.fetched, default=0) <= number + (DISTANT_IN_ORDER if distant else max(DOUBLED_TO, number))
     assert folder.fetched == sorted(folder.fetched)
     assert folder.fetched[-1] == COUNT - 1
 
@@ -118,8 +120,9 @@ def test_a_folder_looked_through_by_name(names: MemoryNames, step: int, distant:
 def test_more_with_each_file_then_many_together(names: MemoryNames) -> None:
     folder = Folder(names, range(200))
     folder.misses(range(150))
-    assert sum(folder.calls[:4]) < MOST_IN_ORDER
-    assert set(folder.calls[5:]) == {MOST_IN_ORDER // 3 + 1}
+    assert sum(folder.calls[:4]) <= DOUBLED_TO
+    assert set(folder.calls[-6:]) == {VERSIONS_PER_CALL}
+    assert max(folder.fetched) < 150 + MOST_IN_ORDER
 
 
 def test_a_large_folder_by_name(names: MemoryNames) -> None:

@@ -4,10 +4,10 @@ Each folder in which programs open files has one *plan*: the files that are expe
 opened there, since many a program wants only the films. A file that is opened and was planned is a hit, and hits let
 the plan grow. Misses decide its order.
 
-    files are opened                    the plan begins     has at most                  from a distant home are fetched
-    by name                             with the 2nd file   2, doubled by each hit, 24   the first 8 of the plan
-    backwards, or by inode (`cp -r`)    with the 4th        the same                     the same
-    in no order                         after 4 misses      128, 7 more for a hit, 256   the last 64 of the folder
+    files are opened                  the plan begins    has at most                        from a distant home
+    by name                           with the 2nd file  2, doubled by each hit; later 48   the first 8 of the plan
+    backwards, or by inode (`cp -r`)  with the 4th       the same                           the same
+    in no order                       after 4 misses     128, 7 more for a hit, 256         the last 64 of the folder
 
 A home that is near sends many planned files with one answer. From a distant one each takes a call of its own, and time
 on a thin line, so they wait in the plan until they are likely to be needed.
@@ -37,7 +37,7 @@ MOST_SORTED = 4000  # entries: 10 ms
 MOST_SKIPPED = 7  # files between two that are opened in an order
 MOST_SUFFIXES = 12  # a program that opened so many wants all files: the parts of an archive each have their own
 
-MOST_IN_ORDER = 24
+DOUBLED_TO, MOST_IN_ORDER = 24, 48  # between them one more for each hit; a third of the latter is one call
 DISTANT_IN_ORDER = 8
 
 MISSES_WITHOUT_ORDER = 4  # in a row; such a plan also grows only with every fourth file …
@@ -90,8 +90,8 @@ class _Plan:
     def growth(self) -> int:
         """How many files to add now: many at a time, since one call for all takes little more than one for each."""
         if self.order is not None:
-            most = min(1 << min(self.hits, MOST_IN_ORDER), MOST_IN_ORDER)
-            return most - len(self.files) if 3 * len(self.files) < 2 * most else 0
+            most = min(self.hits, MOST_IN_ORDER) if self.hits > DOUBLED_TO else min(1 << self.hits, DOUBLED_TO)
+            return most - len(self.files) if 3 * len(self.files) <= 2 * most else 0
         if self.opened % MISSES_WITHOUT_ORDER:
             return 0
         most = min(FIRST_WITHOUT_ORDER + MORE_FOR_A_HIT * self.hits, MOST_WITHOUT_ORDER)
