@@ -40,7 +40,7 @@ from collective.mount.kernel.handlers import Operations
 from collective.mount.settings import MountSettings
 from collective.transfer.api.control import ControlService
 from collective.transfer.api.listing import file_info
-from collective.transfer.replicas.placement import member_chooser
+from collective.transfer.replicas.placement import MemberChooser
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 pytestmark = pytest.mark.xdist_group("hostile entries")  # one home for all
@@ -170,7 +170,7 @@ def look_into(catalog: Catalog) -> None:
 
 def find_members(catalog: Catalog) -> None:
     """Whatever the member records say of pledges and nodes, a new version is placed, its writer's home first."""
-    choose = member_chooser(catalog, cast(Any, SimpleNamespace(all=tuple)), catalog.own_domain)
+    choose = MemberChooser(catalog, cast(Any, SimpleNamespace(all=tuple)), catalog.own_domain)
     for store in catalog.reader.datastores():
         if store.owner == catalog.own_domain:
             assert choose(store, os.urandom(16), 1000, catalog.own_domain)[0] == catalog.own_domain

@@ -142,3 +142,5 @@ def test_films_avoid_a_home_that_is_often_away(federation: Federation, tmp_path:
 
     assert holders("/saved", "backup") == {"alice", "bob", "carol"}
     assert holders("/films", "media") == {"alice", "carol"}
+    assert [peer["often_away"] for peer in alice.status()["peers"]] == [True, False]
+    assert alice.run("status").out.count("often away") == 1

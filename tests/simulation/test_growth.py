@@ -30,7 +30,7 @@ from collective.net.data.server import DataConnection
 from collective.transfer.content.upload import Previous, UploadPlan, upload_content
 from collective.transfer.nodes.chunk_lists import chunks_of_pages
 from collective.transfer.nodes.service import NodeService
-from collective.transfer.replicas.placement import PlacementRetry, choose_hosts, member_chooser
+from collective.transfer.replicas.placement import MemberChooser, PlacementRetry, choose_hosts
 from collective.wire import feed_pb2, lane_pb2
 
 TB, GB, MB = 10**12, 10**9, 10**6
@@ -86,7 +86,7 @@ def test_new_files_follow_the_free_space(files: int, within: float) -> None:
     """Of homes, and of the nodes in each, within a tenth; of few files chance has more. Who has more disks has more."""
     random, ledger = Random(1), Ledger()
     own_nodes, catalog = cast(Any, SimpleNamespace(all=tuple)), cast(Catalog, ledger)
-    choosers = [member_chooser(catalog, own_nodes, domain, frozenset(DOMAINS)) for domain in DOMAINS]
+    choosers = [MemberChooser(catalog, own_nodes, domain, frozenset(DOMAINS)) for domain in DOMAINS]
     stores: list[Any] = []
     for domain in DOMAINS:
         hosts = choose_hosts(domain.encode(), 2, [other for other in DOMAINS if other != domain])
@@ -131,7 +131,7 @@ class World:
         for number, domain in enumerate(DOMAINS[1:], 1):
             self.admit(number, domain)
         self.store = create_datastore(self.own.writer, b"/media", strategy, replicas, {}).feed_id
-        self.choose = member_chooser(
+        self.choose = MemberChooser(
             self.own, cast(Any, SimpleNamespace(all=tuple)), DOMAINS[0], frozenset(DOMAINS), often_away
         )
         self.gone: set[str] = set()

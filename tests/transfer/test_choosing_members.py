@@ -10,7 +10,7 @@ from support.catalogs import FEDERATION, TestFederation, operation_id, put_versi
 
 from collective.catalog import datastores
 from collective.catalog.hosted import room_to_state
-from collective.transfer.replicas.placement import member_chooser
+from collective.transfer.replicas.placement import MemberChooser
 from collective.wire import feed_pb2
 
 ALICE, BOB, CAROL = (f"{name}.{FEDERATION}" for name in ("alice", "bob", "carol"))
@@ -37,7 +37,7 @@ def test_copies_go_to_homes_that_answer(tmp_path: Path) -> None:
     alice = federation.catalogs["alice"]
     store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 2, {})
     present = {BOB}
-    choose = member_chooser(alice, cast(Any, SimpleNamespace(all=tuple)), ALICE, present)
+    choose = MemberChooser(alice, cast(Any, SimpleNamespace(all=tuple)), ALICE, present)
 
     def chosen() -> set[tuple[str, ...]]:
         return {tuple(choose(store, bytes([number]) * 16, 1000, ALICE)) for number in range(40)}
@@ -60,10 +60,10 @@ def test_a_home_that_edits_large_files_still_gets_copies(tmp_path: Path) -> None
     federation.sync()
     assert alice.reader.stored_bytes(BOB) > 10**7
     store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 2, {})
-    choose = member_chooser(alice, cast(Any, SimpleNamespace(all=tuple)), ALICE, {BOB})
+    choose = MemberChooser(alice, cast(Any, SimpleNamespace(all=tuple)), ALICE, {BOB})
     assert choose(store, bytes(16), 1000, ALICE) == (ALICE, BOB)
     assert choose(store, bytes(16), 10**8, ALICE) == (ALICE,)
-    surely = member_chooser(alice, cast(Any, SimpleNamespace(all=tuple)), ALICE, {BOB}, surely_room=True)
+    surely = MemberChooser(alice, cast(Any, SimpleNamespace(all=tuple)), ALICE, {BOB}, surely_room=True)
     assert surely(store, bytes(16), 1000, ALICE) == (ALICE,), "what leaves a full home goes to no other one"
 
 
@@ -76,7 +76,7 @@ def test_a_changed_file_stays_where_it_was(tmp_path: Path) -> None:
         alice = federation.catalogs["alice"]
         store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 2, {})
         present = {f"{name}.{FEDERATION}" for name in ("alice", "bob", "carol", "dave", "erin")}
-        choose = member_chooser(alice, cast(Any, SimpleNamespace(all=tuple)), ALICE, present)
+        choose = MemberChooser(alice, cast(Any, SimpleNamespace(all=tuple)), ALICE, present)
         new = {choose(store, bytes([number]) * 16, 9 * 10**5, ALICE) for number in range(30)}
         assert len(new) > 1
         for number in range(30):

@@ -127,4 +127,6 @@ def describe_peer(peer: dict[str, Any]) -> str:
         parts.append(f"{peer['entries_ahead']} entries ahead of this home")
     if peer["heard_seconds_ago"] is not None:
         parts.append(f"heard {peer['heard_seconds_ago']:.0f} s ago")
+    if peer.get("often_away"):
+        parts.append("often away: copies of films go there last")
     return ", ".join(parts)

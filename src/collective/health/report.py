@@ -238,6 +238,7 @@ class StatusService:
             "endpoint": state.endpoint,
             "heard_seconds_ago": state.heard_seconds_ago,
             "reason": state.reason,
+            "often_away": domain in self.history.often_away(),
             "paths": [
                 {
                     "type": path,

@@ -35,7 +35,7 @@ from collective.transfer.peers.client import PeerCalls, open_peer_calls
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.peers.directory import PeerDirectory
 from collective.transfer.peers.nat_traversal import without_indirect
-from collective.transfer.replicas.placement import member_chooser
+from collective.transfer.replicas.placement import MemberChooser
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 ASK_NODES_SECONDS = 6.0
@@ -227,7 +227,7 @@ def open_context(
         nodes=nodes,
         tickets=TicketIssuer(own_domain, home_keys.keys.signing_key, clock, catalog.reader.policy_epoch()),
         writer=writer,
-        choose_members=member_chooser(catalog, nodes, own_domain, book.present, history.often_away),
+        choose_members=MemberChooser(catalog, nodes, own_domain, book.present, history.often_away),
         history=history,
         endpoints=own_endpoints(config, catalog.reader, settings),
         node_disk=_node_disk(settings),

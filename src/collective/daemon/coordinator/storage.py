@@ -30,7 +30,7 @@ from collective.transfer.replicas.kept_copies import KeptCopies
 from collective.transfer.replicas.node_drain import NodeDrain
 from collective.transfer.replicas.node_tiers import NodeTiers
 from collective.transfer.replicas.overflow import Overflow
-from collective.transfer.replicas.placement import member_chooser
+from collective.transfer.replicas.placement import MemberChooser
 from collective.transfer.replicas.popular_copies import PopularCopies
 from collective.transfer.replicas.sender import ReplicaSender
 
@@ -76,7 +76,7 @@ class Storage:
         self.overflow = Overflow(
             catalog,
             nodes,
-            member_chooser(
+            MemberChooser(
                 catalog, nodes, own_domain, context.book.present, context.history.often_away, surely_room=True
             ),
             self.examiner.shows_every_chunk,

@@ -34,16 +34,9 @@ def choose_hosts(store_id: bytes, replicas: int, others: Sequence[str]) -> list[
     return rank_hosts(store_id, others)[: max(HOSTS_AT_MOST, replicas)]
 
 
-def member_chooser(
-    catalog: Catalog,
-    nodes: NodeDirectory,
-    own_domain: str,
-    present: Set[str] = frozenset(),
-    often_away: Callable[[], Set[str]] = frozenset,
-    *,
-    surely_room: bool = False,
-) -> ChooseMembers:
-    """A function that ranks the members which may hold a version of an own DataStore. Those that are not `present`
+@dataclass
+class MemberChooser:
+    """Ranks the members which may hold a version of an own DataStore; a `ChooseMembers`. Those that are not `present`
     come last, as do those that could not show what they hold: the file might have one copy for so long.
 
     A file that was changed stays where it was: only what changed is sent there. Where too few are sure to have room,
@@ -53,11 +46,18 @@ def member_chooser(
     the owner to the rest.
     """
 
-    known: dict[str, CandidateMember] = {}  # at a change of the catalogue, less what was placed since
-    offered: dict[str, int] = {}  # what members may still take, as the most hopeful count has it
-    known_at = -1
+    catalog: Catalog
+    nodes: NodeDirectory
+    own_domain: str
+    present: Set[str] = frozenset()
+    often_away: Callable[[], Set[str]] = frozenset
+    surely_room: bool = False
+    _known: dict[str, CandidateMember] = field(default_factory=dict)  # at `_known_at`, less what was placed since
+    _offered: dict[str, int] = field(default_factory=dict)  # what members may still take, by the most hopeful count
+    _known_at: int = -1  # the catalogue's change counter
 
-    def choose(
+    def __call__(
+        self,
         store: DataStore,
         version_id: bytes,
         encrypted_bytes: int,
@@ -65,49 +65,56 @@ def member_chooser(
         /,
         earlier: Mapping[str, int] = NO_MEMBERS,
     ) -> Sequence[str]:
-        nonlocal known, offered, known_at
-        if (counter := catalog.reader.change_counter()) != known_at:
-            members = [member for member in catalog.reader.members() if not member.removed]
-            away = often_away()
-            known = {one.domain: _candidate(catalog.reader, one, nodes, one.domain in away) for one in members}
-            offered = {one.domain: offered_by(catalog.reader, one) for one in members}
-            known_at = counter
-        allowed, able = {own_domain, writer, *store.hosts}, present - failed_members(catalog.writer)
-        candidates = [known[domain] for domain in sorted(allowed & known.keys())]
+        self._refresh()
+        own, able = self.own_domain, self.present - failed_members(self.catalog.writer)
+        allowed = [self._known[domain] for domain in sorted({own, writer, *store.hosts} & self._known.keys())]
         wanted = PlacementInput(
             key=version_id,
             strategy=store.strategy,
             copies=store.replicas,
             writer=writer,
             needed_bytes=encrypted_bytes,
-            members=[one for one in candidates if one.domain in able or one.domain in (own_domain, writer)],
+            members=[one for one in allowed if one.domain in able or one.domain in (own, writer)],
         )
+        chosen = self._ranked(wanted, allowed, earlier)
+        for domain in self._known.keys() & chosen:  # those placed together must not all count on the same room
+            there, taken_bytes = self._known[domain], earlier.get(domain, encrypted_bytes)
+            self._known[domain] = replace(there, free_bytes=max(0, there.free_bytes - taken_bytes))
+            self._offered[domain] -= taken_bytes
+        if writer == own:
+            return chosen
+        others = [domain for domain in chosen[1:] if domain != own]
+        return [writer, own, *others[: max(0, store.replicas - 2)]]
+
+    def _refresh(self) -> None:
+        reader = self.catalog.reader
+        if (counter := reader.change_counter()) != self._known_at:
+            members, away = {one.domain: one for one in reader.members() if not one.removed}, self.often_away()
+            self._known = {name: _candidate(reader, one, self.nodes, name in away) for name, one in members.items()}
+            self._offered = {name: offered_by(reader, one) for name, one in members.items()}
+            self._known_at = counter
+
+    def _ranked(
+        self, wanted: PlacementInput, allowed: Sequence[CandidateMember], earlier: Mapping[str, int]
+    ) -> tuple[str, ...]:
+        """As many as wanted of: the writer, those with the version before, those sure to have room, those that may have
+        it, all who are `allowed`."""
         staying = [
             one.domain
             for one in wanted.members
             if one.domain in earlier
-            and min(one.pledge_bytes, max(one.free_bytes, offered.get(one.domain, 0))) >= max(1, earlier[one.domain])
+            and min(one.pledge_bytes, self._hopeful(one).free_bytes) >= max(1, earlier[one.domain])
         ]
-        chosen = tuple(dict.fromkeys([writer, *staying, *place_members(wanted)]))[: max(1, store.replicas)]
-        for among in (wanted.members, candidates):
-            if len(chosen) >= store.replicas:
-                break
-            # who edits large files has more room than it seems: each version counts whole; and who is full offers none
-            if not surely_room:
-                among = [replace(one, free_bytes=max(one.free_bytes, offered.get(one.domain, 0))) for one in among]
-            later = place_members(replace(wanted, members=among))
-            chosen = (*chosen, *(domain for domain in later if domain not in chosen))[: store.replicas]
-        for domain in chosen:  # those placed together must not all count on the same room
-            if there := known.get(domain):
-                taken_bytes = earlier.get(domain, encrypted_bytes)
-                known[domain] = replace(there, free_bytes=max(0, there.free_bytes - taken_bytes))
-                offered[domain] = offered.get(domain, 0) - taken_bytes
-        if writer == own_domain:
-            return chosen
-        others = [domain for domain in chosen[1:] if domain != own_domain]
-        return [writer, own_domain, *others[: max(0, store.replicas - 2)]]
+        chosen = dict.fromkeys([wanted.writer, *staying, *place_members(wanted)])
+        for among in (wanted.members, allowed):
+            if len(chosen) < wanted.copies:
+                members = among if self.surely_room else [self._hopeful(one) for one in among]
+                chosen |= dict.fromkeys(place_members(replace(wanted, members=members)))
+        return tuple(chosen)[: max(1, wanted.copies)]
 
-    return choose
+    def _hopeful(self, member: CandidateMember) -> CandidateMember:
+        """Who edits large files has more room than it seems: each version counts whole. Who is full offers none."""
+        return replace(member, free_bytes=max(member.free_bytes, self._offered[member.domain]))
 
 
 @dataclass
