@@ -23,6 +23,7 @@ FIRST_FILES, FIRST_BYTES = 600, 1 << 20
 LIST_FOLDERS, LIST_FILES = 100, 100
 RANDOM_READS, RANDOM_BYTES = 400, 64 << 10
 SMALL_FOLDERS, SMALL_FILES, SMALL_BYTES = 100, 100, 4096
+IDLE_WITHIN_SECONDS = 300
 LOOK_SECONDS, QUIET_LOOKS, IDLE_SHARE = 0.5, 6, 0.02  # idle: for three seconds under a fiftieth of a core
 
 
@@ -51,7 +52,10 @@ class CostMeter:
     def stop_when_idle(self) -> Cost:
         """As `stop`, with the work that the contender has put off: a mount sends what is in its journal."""
         own, quiet = own_cpu_seconds() - self._before["reader"], 0
+        deadline = time.monotonic() + IDLE_WITHIN_SECONDS
         while quiet < QUIET_LOOKS:
+            if time.monotonic() > deadline:
+                raise SystemExit(f"{self._contender.name} is still busy {IDLE_WITHIN_SECONDS} s after its turn")
             before = sum(self._others().values())
             time.sleep(LOOK_SECONDS)
             quiet = quiet + 1 if sum(self._others().values()) - before < IDLE_SHARE * LOOK_SECONDS else 0
