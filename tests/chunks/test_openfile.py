@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import ctypes
 import errno
+import fcntl
 import mmap
 import os
 import random
@@ -11,7 +12,15 @@ from pathlib import Path
 
 import pytest
 
-from collective.chunks.chunk_file import BLOCK_BYTES, DIRECT_BYTES, BrokenFileError, OpenFile, room_for
+from collective.chunks.chunk_file import (
+    BLOCK_BYTES,
+    DIRECT_BYTES,
+    BrokenFileError,
+    OpenFile,
+    room_for,
+    trailer_of,
+    write_chunk,
+)
 from collective.core.buffers import fresh_buffer
 
 SIZE_BYTES = 3 * DIRECT_BYTES + 12_345
@@ -127,3 +136,25 @@ def test_both_descriptors_are_closed(path: Path) -> None:
     file.dropped = True
     file.close_if_unused()
     assert len(os.listdir("/proc/self/fd")) == before
+
+
+@pytest.mark.parametrize("hindrance", ["none", "unaligned memory", "the file system", "a short write"])
+def test_a_large_chunk_is_written_whole_past_the_cache_or_through_it(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hindrance: str
+) -> None:
+    data, hashes = os.urandom(2 * DIRECT_BYTES + 512 + 16), os.urandom(32)
+    encrypted = memory_for(len(data))[hindrance == "unaligned memory" :][: len(data)]
+    encrypted[:] = data
+    write, modes = os.write, []
+
+    def hindered(descriptor: int, part: memoryview) -> int:
+        modes.append(fcntl.fcntl(descriptor, fcntl.F_GETFL) & os.O_DIRECT)
+        if hindrance == "the file system":
+            raise OSError(errno.EINVAL, "no such thing here")
+        return write(descriptor, part[:DIRECT_BYTES] if hindrance == "a short write" else part)
+
+    with (tmp_path / "chunk").open("wb") as file, monkeypatch.context() as patched:
+        patched.setattr(os, "write", hindered)
+        write_chunk(file.fileno(), encrypted, hashes, direct=True)
+    assert modes in ([os.O_DIRECT], [])  # none: this folder's file system has no such mode
+    assert (tmp_path / "chunk").read_bytes() == data + trailer_of(hashes)

@@ -421,7 +421,7 @@ async def test_errors_of_the_disk_are_counted(
 ) -> None:
     """Its owner learns of them from `status`, not from whoever wrote."""
 
-    def fail(*_: object) -> None:
+    def fail(*_: object, direct: bool) -> None:
         raise OSError(errno.EIO, "Input/output error")
 
     chunk = make_chunk(1, 1000)

@@ -71,8 +71,9 @@ def is_in_page_cache(path: Path) -> bool:
     return all(page & 1 for page in pages.raw)
 
 
-async def test_chunks_leave_the_page_cache(world: World) -> None:
+async def test_chunks_leave_the_page_cache(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """Beyond the limit the ones that were not used for longest."""
+    monkeypatch.setattr("collective.chunks.disk.syncs_as_one", lambda descriptor: False)  # so they are written there
     node = await world.node("alice")
     node.service.limits = NodeLimits(cache_bytes=2 * CHUNK + CHUNK // 2)
     await world.put(node, os.urandom(12 * CHUNK))

@@ -22,7 +22,7 @@ from pathlib import Path
 
 from collective.chunks.backend import Changes, Settle
 from collective.chunks.chunk_file import Descriptors, OpenFile, write_chunk
-from collective.chunks.file_sync import sync_everything
+from collective.chunks.file_sync import sync_everything, syncs_as_one
 from collective.chunks.group_commit import GroupCommitter, WrittenFile
 from collective.chunks.heads import FeedHeads
 from collective.core.disk_errors import disk_error, lacks_inodes
@@ -67,6 +67,7 @@ class Disk:
         self.heads = FeedHeads(directory / "heads")
         self._files = Descriptors(OPEN_FILES)
         self._committer = GroupCommitter(directory)
+        self._is_local = syncs_as_one(lock_descriptor)  # FUSE and network file systems have their own ideas of O_DIRECT
 
     @classmethod
     def open(cls, directory: Path, expected_marker: str | None) -> Disk:
@@ -153,7 +154,7 @@ class Disk:
         descriptor = -1
         try:
             descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-            write_chunk(descriptor, encrypted, hashes)
+            write_chunk(descriptor, encrypted, hashes, direct=self._is_local)
         except OSError as error:
             if descriptor >= 0:
                 with contextlib.suppress(OSError):  # emptied at the next opening

@@ -277,6 +277,7 @@ NODE_DATA: Mapping[int, Method] = {
     calls.OPEN_READ.number: _READ,
     calls.WRITE.number: _WRITE,
     calls.WRITE_MANY.number: _WRITE,
+    calls.WRITE_SHARED.number: _WRITE._replace(callers=OWN_PROGRAMS),
     calls.HAS.number: Method(
         ANYBODY, "an upload ticket; none for the own coordinator", "which chunks are there, of those whose ids he knows"
     ),

@@ -95,6 +95,8 @@ class _LaneMethodEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LaneMethod
     """one of its answers; the next question says how far that came"""
     LANE_WRITE_MANY: _LaneMethod.ValueType  # 47
     """as 4, several small chunks; body: their bytes, one after the other"""
+    LANE_WRITE_SHARED: _LaneMethod.ValueType  # 48
+    """as 4, of a chunk that lies in the caller's memory on the same machine"""
     LANE_WAIT: _LaneMethod.ValueType  # 23
     """homes that cannot be dialled (reverse-connections.md)
     this connection is a waiting line of the caller's
@@ -185,6 +187,8 @@ LANE_FOLLOW: LaneMethod.ValueType  # 46
 """one of its answers; the next question says how far that came"""
 LANE_WRITE_MANY: LaneMethod.ValueType  # 47
 """as 4, several small chunks; body: their bytes, one after the other"""
+LANE_WRITE_SHARED: LaneMethod.ValueType  # 48
+"""as 4, of a chunk that lies in the caller's memory on the same machine"""
 LANE_WAIT: LaneMethod.ValueType  # 23
 """homes that cannot be dialled (reverse-connections.md)
 this connection is a waiting line of the caller's
@@ -745,6 +749,41 @@ class WriteReply(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___WriteReply: _TypeAlias = WriteReply  # noqa: Y015
+
+@_typing.final
+class WriteSharedRequest(_message.Message):
+    """The chunk is the beginning of a memfd named "collective-" and `name` in hex. Answered by a WriteReply."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    WRITE_FIELD_NUMBER: _builtins.int
+    PROCESS_ID_FIELD_NUMBER: _builtins.int
+    FILE_DESCRIPTOR_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    SIZE_BYTES_FIELD_NUMBER: _builtins.int
+    process_id: _builtins.int
+    file_descriptor: _builtins.int
+    name: _builtins.bytes
+    """16 random bytes"""
+    size_bytes: _builtins.int
+    @_builtins.property
+    def write(self) -> Global___WriteRequest: ...
+    def __init__(
+        self,
+        *,
+        write: Global___WriteRequest | None = ...,
+        process_id: _builtins.int = ...,
+        file_descriptor: _builtins.int = ...,
+        name: _builtins.bytes = ...,
+        size_bytes: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["write", b"write"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["file_descriptor", b"file_descriptor", "name", b"name", "process_id", b"process_id", "size_bytes", b"size_bytes", "write", b"write"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___WriteSharedRequest: _TypeAlias = WriteSharedRequest  # noqa: Y015
 
 @_typing.final
 class WriteManyRequest(_message.Message):

@@ -19,6 +19,7 @@ from collective.core.layout import AES_GCM, CHACHA20_POLY1305
 from collective.core.tasks import end_all
 from collective.net.calls import HAS, PRESENT
 from collective.net.data.connection import DataConnection
+from collective.transfer.content.shared_memory import SharedSender
 from collective.transfer.content.small_chunks import Chunk, bundles, write_bundle
 from collective.transfer.peers.dialing import Dial, dial_first
 from collective.wire import control_pb2, lane_pb2
@@ -61,8 +62,9 @@ class NodeClient:
     """The way to this home's nodes for one plan: what any of them has is not sent again, the rest goes to the first
     with room. May serve several uploads at once. Close it when the last is over."""
 
-    def __init__(self, plan: UploadPlan, dial: Dial) -> None:
-        self._nodes = [_Node(node, plan.signed_ticket, dial) for node in plan.nodes]
+    def __init__(self, plan: UploadPlan, dial: Dial, *, is_own: bool = True) -> None:
+        """Not `is_own`: the nodes are another member's."""
+        self._nodes = [_Node(node, plan.signed_ticket, dial, SharedSender(works=is_own)) for node in plan.nodes]
 
     async def present(self, ids: Sequence[bytes], encrypted_sizes: Sequence[int]) -> list[bool]:
         """Which chunks are there, whole. What only a silent node has counts as missing, unless all are silent.
@@ -140,7 +142,8 @@ def _no_node() -> Unreachable:
 class _Node:
     """One node of a plan, dialled when needed, and again when the connection breaks."""
 
-    def __init__(self, node: control_pb2.NodeLocation, signed_ticket: bytes, dial: Dial) -> None:
+    def __init__(self, node: control_pb2.NodeLocation, signed_ticket: bytes, dial: Dial, shared: SharedSender) -> None:
+        self._shared = shared
         self._node = node
         self._signed_ticket = signed_ticket
         self._dial = dial
@@ -161,9 +164,15 @@ class _Node:
     async def write(self, chunks: Mapping[bytes, memoryview]) -> set[bytes]:
         """Have the node keep what goes together, encrypted bytes by id; which it had. Raises: Full (it may have kept
         some), Unreachable and others."""
-        return await self._call(
-            lambda connection, handle: write_bundle(connection, handle, chunks, WRITE_TIMEOUT_SECONDS)
-        )
+        return await self._call(partial(self._write, chunks))
+
+    async def _write(self, chunks: Mapping[bytes, memoryview], connection: DataConnection, handle: int) -> set[bytes]:
+        if len(chunks) == 1:
+            ((id_, encrypted),) = chunks.items()
+            was_there = await self._shared.write(connection, handle, id_, encrypted, WRITE_TIMEOUT_SECONDS)
+            if was_there is not None:
+                return {id_} if was_there else set()
+        return await write_bundle(connection, handle, chunks, WRITE_TIMEOUT_SECONDS)
 
     async def _call(self, ask: Callable[[DataConnection, int], Awaitable[_Answer]]) -> _Answer:
         """A call with the handle of this connection. A node that stays away is asked once in a while only."""
@@ -198,6 +207,7 @@ class _Node:
             return self._connection, self._handle
 
     async def close(self) -> None:
+        self._shared.close()
         if self._connection is not None:
             await self._connection.close()
 

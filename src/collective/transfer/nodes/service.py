@@ -40,10 +40,12 @@ from collective.net.calls import (
     READ,
     WRITE,
     WRITE_MANY,
+    WRITE_SHARED,
 )
 from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataCaller, DataHandler, QuickHandler, ShortReply
 from collective.net.methods import NODE_DATA, guarded
+from collective.transfer.content.shared_memory import SharedReceiver
 from collective.transfer.content.small_chunks import bundles, write_chunks
 from collective.transfer.nodes.limits import NodeLimits
 from collective.transfer.nodes.ticket_sessions import NodePolicy, TicketSessions, no_such_chunk, segment_run
@@ -83,6 +85,7 @@ class NodeService:
 
     def __post_init__(self) -> None:
         self._heads_gate = asyncio.Lock()
+        self._shared = SharedReceiver()
         self.shown = TicketSessions(self.policy, self.clock)
 
     # ------------------------------------------------------------ bytes
@@ -180,6 +183,12 @@ class NodeService:
         request = lane_pb2.WriteRequest.FromString(head)
         there = await self._keep(caller, request.handle, [(request.chunk_id, body)])
         return lane_pb2.WriteReply(already_there=there[0]).SerializeToString(), ()
+
+    async def write_shared(self, caller: DataCaller, request: lane_pb2.WriteSharedRequest) -> lane_pb2.WriteReply:
+        self.shown.upload_scope(caller, request.write.handle)  # before any file is looked for
+        async with self._shared.copy(request) as chunk:
+            there = await self._keep(caller, request.write.handle, [(request.write.chunk_id, chunk)])
+        return lane_pb2.WriteReply(already_there=there[0])
 
     async def write_many(self, caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
         request = lane_pb2.WriteManyRequest.FromString(head)
@@ -411,6 +420,7 @@ def node_handlers(service: NodeService) -> Mapping[int, DataHandler]:
         OPEN_READ.number: QuickHandler(service.open_read_at_once, service.open_read),
         WRITE.number: service.write,
         WRITE_MANY.number: service.write_many,
+        WRITE_SHARED.number: WRITE_SHARED.answered_by(service.write_shared),
         HAS.number: HAS.answered_by(service.has),
         PUSH.number: PUSH.answered_by(service.push),
         NODE_STATUS.number: NODE_STATUS.answered_by(service.status),

@@ -107,7 +107,7 @@ class Forwarding:
                 connection.limit_rate(bytes_per_second)
             return connection
 
-        client = NodeClient(UploadPlan(version[0], b"", b"", 0, offer.signed_ticket, [offer.node]), dial)
+        client = NodeClient(UploadPlan(version[0], b"", b"", 0, offer.signed_ticket, [offer.node]), dial, is_own=False)
         try:
             there = await client.present([id_ for id_, _ in chunks], [size for _, size in chunks])
             missing = [chunk for chunk, is_there in zip(chunks, there, strict=True) if not is_there]
