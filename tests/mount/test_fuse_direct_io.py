@@ -5,6 +5,8 @@ from __future__ import annotations
 import ctypes
 import mmap
 import os
+import stat
+import subprocess
 import threading
 from pathlib import Path
 from random import Random
@@ -115,3 +117,18 @@ async def test_a_direct_write_keeps_what_was_changed_in_a_mapping_of_the_same_pa
         assert path.read_bytes() == b"ab......yz"
 
     await away(work)
+
+
+@pytest.mark.parametrize(("user", "mode"), [(0, 0o6777), (65534, 0o777)])
+async def test_set_id_bits_go_by_who_writes_not_by_who_opened(
+    need_fuse: None, tmp_path: Path, user: int, mode: int
+) -> None:
+    def work() -> None:
+        path = tmp_path / "mount" / "media" / "program"
+        with path.open("wb") as file:
+            path.chmod(0o6777)
+            subprocess.run(["echo", "text"], stdout=file, user=user, check=True)
+        assert stat.S_IMODE(path.stat().st_mode) == mode
+
+    async with serving(tmp_path, "--uvloop", "--allow-other"):
+        await away(work)

@@ -474,9 +474,10 @@ class FileSystem:
         TimeoutError."""
         return await self._files.read(number, offset, length)
 
-    async def write(self, number: int, offset: int, data: bytes) -> None:
-        """In the journal when this returns. Raises: OSError, CollectiveError."""
-        node = self._files.loses_set_ids(number)
+    async def write(self, number: int, offset: int, data: bytes, *, by_root: bool | None = None) -> None:
+        """In the journal when this returns. `by_root` None: who writes is not known. Raises: OSError,
+        CollectiveError."""
+        node = self._files.loses_set_ids(number, by_root)
         if node is not None:
             await self._content_changes(node, by_root=False)
         self._kernel_cache.changed_here(await self._files.write(number, offset, data))

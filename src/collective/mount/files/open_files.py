@@ -371,10 +371,12 @@ class OpenFiles:
         was_read = opened.dropped_reads != opened.cached_reads and offset < opened.cached_end
         return opened if handle.direct and was_read else None
 
-    def loses_set_ids(self, number: int) -> Node | None:
-        """The file of a handle, when a write through it takes set-user-id or set-group-id bits away."""
+    def loses_set_ids(self, number: int, by_root: bool | None) -> Node | None:
+        """The file of a handle, when a write through it takes set-user-id or set-group-id bits away. Where the writer
+        is not known, who opened it counts."""
         handle = self._handles.get(number)
-        return handle.opened.node if handle.opened.node.mode & SET_IDS and not handle.by_root else None
+        keeps_them = handle.by_root if by_root is None else by_root
+        return handle.opened.node if handle.opened.node.mode & SET_IDS and not keeps_them else None
 
     def attributes_changed(self, node: Node) -> None:
         """A program of this machine changed them."""

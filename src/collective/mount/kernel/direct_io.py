@@ -9,9 +9,10 @@ kernel drops these pages when it learns the file's new modification time.
     for reading too                           through it: the kernel would refuse shared mappings
     to append, or with O_SYNC or O_DSYNC      through it: others follow such files; one sync serves a write of any size
 
-Past the cache the kernel does not sync a write that asks for it (RWF_DSYNC, an NFS server's stable writes), but says so
-in the request's flags. pyfuse3 drops them, so they are read here on the request's way to it. Kernels before 6.6 keep
-cached pages that such a write changes; there all writes go through the cache.
+Past the cache the kernel leaves two things to the mount: to sync a write that asks for it (RWF_DSYNC, an NFS server's
+stable writes), and to take set-user-id bits away when another user than root writes. pyfuse3 passes on neither the
+request's flags nor its user, so they are read here on the request's way to it. Kernels before 6.6 keep cached pages
+that such a write changes; there all writes go through the cache.
 
 Source: fuse_direct_write_iter, fuse_direct_io and fuse_write_flags in the kernel's fs/fuse/file.c.
 """
@@ -22,6 +23,9 @@ import ctypes
 import os
 import re
 from collections.abc import Callable
+from typing import NamedTuple
+
+from collective.mount.kernel.handler_table import LIBFUSE
 
 LEAST_KERNEL = (6, 6)
 
@@ -29,6 +33,13 @@ LEAST_KERNEL = (6, 6)
 WriteBuffer = ctypes.PYFUNCTYPE(
     None, ctypes.c_void_p, ctypes.c_uint64, ctypes.c_void_p, ctypes.c_int64, ctypes.POINTER(ctypes.c_int)
 )
+# of a request: `fuse_ctx`, which begins with the user id
+_context = ctypes.PYFUNCTYPE(ctypes.POINTER(ctypes.c_uint32), ctypes.c_void_p)(("fuse_req_ctx", LIBFUSE))
+
+
+class DirectWrite(NamedTuple):
+    must_sync: bool
+    by_root: bool
 
 
 def kernel_version(release: str) -> tuple[int, ...]:
@@ -44,9 +55,9 @@ class DirectIo:
     def __init__(self) -> None:
         self.handles: set[int] = set()
         """Those that write past the cache."""
-        self._flags = 0
+        self._request = self._flags = 0  # of the last write
         self._pyfuse3: Callable[..., None] | None = None
-        self._asked = WriteBuffer(self._note_flags)  # libfuse keeps its address
+        self._asked = WriteBuffer(self._note_request)  # libfuse keeps its address
 
     def install(self, entry: ctypes.c_void_p) -> None:
         if entry.value and kernel_version(os.uname().release) >= LEAST_KERNEL:
@@ -57,13 +68,15 @@ class DirectIo:
         """Whether a file that is created or emptied with these flags of open(2) is written past the cache."""
         return self._pyfuse3 is not None and flags & (os.O_ACCMODE | os.O_APPEND | os.O_DSYNC) == os.O_WRONLY
 
-    def must_sync(self, handle: int) -> bool:
-        """Whether the write that just arrived has to be synced by the mount. Ask before the handler's first `await`."""
-        return bool(self._flags & os.O_DSYNC) and handle in self.handles
+    def arrived(self, handle: int) -> DirectWrite | None:
+        """The write that just arrived, if it goes past the cache. Ask before the handler's first `await`."""
+        if handle not in self.handles:
+            return None
+        return DirectWrite(bool(self._flags & os.O_DSYNC), not _context(self._request)[0])
 
-    def _note_flags(
+    def _note_request(
         self, request: int, inode: int, data: int, offset: int, file: ctypes._Pointer[ctypes.c_int]
     ) -> None:
         assert self._pyfuse3 is not None
-        self._flags = file[0]
+        self._request, self._flags = request, file[0]
         self._pyfuse3(request, inode, data, offset, file)

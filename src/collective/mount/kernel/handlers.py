@@ -343,9 +343,9 @@ class Operations(pyfuse3.Operations):
 
     @_answering
     async def write(self, fh: int, off: int, buf: bytes) -> int:
-        must_sync = self.direct_io.must_sync(fh)
-        await self._files.write(fh, off, buf)
-        if must_sync:
+        direct = self.direct_io.arrived(fh)
+        await self._files.write(fh, off, buf, by_root=None if direct is None else direct.by_root)
+        if direct is not None and direct.must_sync:
             await self._files.fsync(fh)
         return len(buf)
 
