@@ -231,7 +231,7 @@ async def test_bytes_that_never_come_are_eio_after_the_deadline(
 ) -> None:
     names.make_file(b"film", pattern_bytes(1, MIB))
     sources.gate.clear()
-    async with mounted(deadline_seconds=0.3) as directory:
+    async with mounted(deadline_seconds=0.3, away_seconds=0.3) as directory:
         assert await errno_of((directory / "film").read_bytes) == errno.EIO
         assert await away(os.listdir, directory) == ["film"]
 

@@ -399,15 +399,27 @@ async def test_idle_contents_are_forgotten_and_their_sources_closed(
 async def test_the_deadline_ends_a_read_that_nobody_answers(
     film: VersionReference, sources: MemorySources, observer: object, tmp_path: object
 ) -> None:
-    settings = MountSettings(tmp_path, cache_size_bytes=16 * MIB, deadline_seconds=0.05)  # type: ignore[arg-type]
+    settings = MountSettings(tmp_path, cache_size_bytes=16 * MIB, deadline_seconds=0.05, away_seconds=0.1)
     sources.gate.clear()
     async with ContentReader(Sources(sources.open), settings, observer) as reader:  # type: ignore[arg-type]
         content = reader.open(film)
-        with pytest.raises((TimeoutError, Unreachable)):
+        with pytest.raises(Unreachable):
             await reader.read(content, 0, 4096)
         await until(lambda: not content.busy)
         sources.gate.set()
         assert len(await reader.read(content, 0, 4096)) == 4096
+
+
+async def test_a_home_that_hangs_is_waited_for_beyond_the_deadline(
+    film: VersionReference, sources: MemorySources, observer: object, tmp_path: object
+) -> None:
+    settings = MountSettings(tmp_path, cache_size_bytes=16 * MIB, deadline_seconds=0.05)
+    sources.gate.clear()
+    async with ContentReader(Sources(sources.open), settings, observer) as reader:
+        reading = asyncio.create_task(reader.read(reader.open(film), 0, 4096))
+        await until(lambda: len(sources.fills) >= 3 or reading.done())
+        sources.gate.set()
+        assert len(await reading) == 4096
 
 
 async def test_leaving_breaks_off_what_is_under_way(

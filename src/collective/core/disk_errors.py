@@ -29,6 +29,11 @@ _KINDS: dict[int, tuple[type[CollectiveError], str, str]] = {
     errno.EACCES: (Misconfigured, "this user may not use it", _OTHER_OWNER),
     errno.EPERM: (Misconfigured, "this user may not use it", _OTHER_OWNER),
     errno.EMFILE: (Misconfigured, "too many files are open", "raise the limit: `ulimit -n`, LimitNOFILE= in a unit"),
+    errno.EFBIG: (
+        Misconfigured,
+        "a file may not be so large",
+        "raise the limit: `ulimit -f`, LimitFSIZE= in a unit; or use another file system than FAT",
+    ),
     errno.ENFILE: (Misconfigured, "too many files are open on this machine", "raise it: `sysctl fs.file-max`"),
 }
 

@@ -2,26 +2,32 @@
 
 from __future__ import annotations
 
+from collections.abc import Container
+
 from collective.core.clock import Clock
 from collective.core.observe import Field, Observer
 
 EVERY_SECONDS = 60.0
 KINDS_REMEMBERED = 256
-DISTINCT = ("reason", "error", "peer")  # fields that make another kind of an event
+DISTINCT = ("reason", "error", "peer", "holder")  # fields that make another kind of an event
 
 
 class RareEvents:
     """An observer that passes on the first event of a kind, and within a minute no other.
 
-    The next one says in `times` for how many it stands.
+    The next one says in `times` for how many it stands. `only`: events with other names all pass.
     """
 
-    def __init__(self, observer: Observer, clock: Clock) -> None:
+    def __init__(self, observer: Observer, clock: Clock, only: Container[str] | None = None) -> None:
+        self._only = only
         self._observer = observer
         self._clock = clock
         self._told: dict[tuple[Field, ...], tuple[float, int]] = {}  # -> when, how many since
 
     def event(self, name: str, **fields: Field) -> None:
+        if self._only is not None and name not in self._only:
+            self._observer.event(name, **fields)
+            return
         now, kind = self._clock.monotonic(), (name, *map(fields.get, DISTINCT))
         at, since = self._told.get(kind, (-EVERY_SECONDS, 0))
         if now - at < EVERY_SECONDS:

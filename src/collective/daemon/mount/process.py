@@ -24,6 +24,7 @@ from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.full_seconds import Pauses
 from collective.core.observe import Observer
 from collective.core.process_start import process_start
+from collective.core.rare_events import RareEvents
 from collective.core.whole_files import replace_file
 from collective.daemon.certificates import stay_renewed
 from collective.daemon.disk_cache import open_disk_cache
@@ -57,6 +58,7 @@ EVENT_TIMEOUT_SECONDS = 30.0
 AGAIN_SECONDS = 1.0
 MOST_TOLD = 1024  # versions that were read, 18 bytes each in the head of a call
 
+WITH_EACH_RETRY = frozenset({"fetch.holder_left", "mount.fetch_failed"})  # events, while a read waits for a home
 Work = Callable[[], Coroutine[object, object, None]]
 
 
@@ -81,7 +83,7 @@ async def run_mounter(home: Home, options: MountOptions, clock: Clock, ready_des
 
     `ready_descriptor`: a pipe that gets one line when the mount is there, or the reason why not.
     """
-    observer = LogObserver(sys.stderr, kept=home.path / "mount.log")
+    observer = RareEvents(LogObserver(sys.stderr, kept=home.path / "mount.log"), clock, only=WITH_EACH_RETRY)
     is_awaited = ready_descriptor >= 0  # by a user at a terminal
 
     def notify_parent(line: str) -> None:

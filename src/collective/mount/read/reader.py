@@ -189,8 +189,7 @@ class ContentReader:
     async def read(self, content: Content, offset: int, length: int) -> bytes | memoryview:
         """The bytes `offset` … of the content, fewer than `length` only at its end.
 
-        The view is good until the caller's next `await`. Raises: CollectiveError; TimeoutError when homes that answer
-        do not send the bytes before the deadline.
+        The view is good until the caller's next `await`. Raises: CollectiveError.
         """
         length = min(length, content.size_bytes - offset)
         if length <= 0:
@@ -243,8 +242,13 @@ class ContentReader:
         return self._touch(content, size, slot, index, start - index * size, end - index * size)
 
     async def _assemble(self, content: Content, stream: Stream, start: int, end: int) -> bytes | memoryview:
-        async with asyncio.timeout(self._settings.deadline_seconds):
-            return await self._assembled(content, stream, start, end)
+        """One attempt. A home that hangs may take all of it, one way after the other, and is waited for like one that
+        is off."""
+        try:
+            async with asyncio.timeout(self._settings.deadline_seconds):
+                return await self._assembled(content, stream, start, end)
+        except TimeoutError:
+            raise Unreachable("no home sent the bytes in time", "`collective status` says which are away") from None
 
     async def _assembled(self, content: Content, stream: Stream, start: int, end: int) -> bytes | memoryview:
         is_first = content.source is None

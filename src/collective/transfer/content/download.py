@@ -257,7 +257,10 @@ class VersionSource:
                 return
         self._check_right()
         if not await self._take_cached(index, take, is_last=True):
-            raise Unreachable(f"the list of chunks cannot be had: {'; '.join(reasons) or 'no holder'}")
+            raise Unreachable(
+                f"no home that has the file answers: {'; '.join(reasons) or 'none reports a copy'}",
+                "try again when one of them is back; `collective status` says which are away",
+            )
 
     async def _take_cached(self, index: int, take: Callable[[bytes, bytes], None], *, is_last: bool = False) -> bool:
         """Whether the disk cache had the page. `is_last`: no holder gave it, so a disk that sleeps is waited for."""

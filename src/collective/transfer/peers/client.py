@@ -153,7 +153,9 @@ class PeerCalls:
         if connection is None and self.paths.is_current(domain):
             connection = await self._opened_within(domain, turn, timeout_seconds - soon_seconds)
             if connection is None:
-                raise no_answer(FederatedAddress("coord", domain), self._grpc_places(domain))
+                helped = {end.grpc for end in self.book.endpoints(domain) if is_indirect(end)}
+                direct = [place for place in self._grpc_places(domain) if place not in helped]
+                raise no_answer(FederatedAddress("coord", domain), direct)
         return connection
 
     async def _opened_within(self, domain: str, turn: int, seconds: float) -> DataConnection | None:

@@ -178,7 +178,11 @@ class ConnectionPool:
         def let_go(pooled: _Pooled) -> None:
             pooled.connection.abort(Unreachable(f"{address} answered elsewhere sooner"))
 
-        return await first_to_succeed([partial(self._dial_noting, address, place) for place in due], let_go)
+        try:
+            return await first_to_succeed([partial(self._dial_noting, address, place) for place in due], let_go)
+        except Unreachable as error:  # of a local proxy it says only that this closed the connection
+            noted = (self._failed.get((node.address, place)) for place in due if not ways.is_local_proxy(place))
+            raise next((reason for _, reason in filter(None, noted)), error).bare() from None
 
     async def _beside(self, key: Key, node: control_pb2.NodeLocation, pooled: _Pooled) -> DataConnection:
         """Another data connection while `pooled` is silent; that one when it speaks first, or no other opens."""
