@@ -116,19 +116,15 @@ def _in(seconds: float) -> str:
     return f"after {days:.0f} more days of running" if days > 1 else f"after {hours} more hours of running"
 
 
-def _entries(count: int) -> str:
-    return "1 entry" if count == 1 else f"{count} entries"
-
-
 def describe_peer(peer: dict[str, Any]) -> str:
     """A member as the running coordinator sees it: state, how far behind, when it was last heard."""
     if peer["state"] == "invited":
         return "invited, has not joined yet"
     parts = [peer["state"]]
     if peer["entries_behind"]:
-        parts.append(f"{_entries(peer['entries_behind'])} behind")
+        parts.append(f"{format_count(peer['entries_behind'], 'entry', 'entries')} behind")
     if peer["entries_ahead"]:
-        parts.append(f"{_entries(peer['entries_ahead'])} ahead of this home")
+        parts.append(f"{format_count(peer['entries_ahead'], 'entry', 'entries')} ahead of this home")
     if peer["heard_seconds_ago"] is not None:
         parts.append(f"heard {peer['heard_seconds_ago']:.0f} s ago")
     if peer.get("often_away"):
