@@ -37,7 +37,8 @@ MOST_SORTED = 4000  # entries: 10 ms
 MOST_SKIPPED = 7  # files between two that are opened in an order
 MOST_SUFFIXES = 12  # a program that opened so many wants all files: the parts of an archive each have their own
 
-DOUBLED_TO, MOST_IN_ORDER = 24, 48  # between them one more for each hit; a third of the latter is one call
+DOUBLED_TO = 24  # files in a plan; beyond, it has as many as it had hits …
+MOST_IN_ORDER = 48  # … up to so many. It grows by a third at a time: 16 files, which one call carries
 DISTANT_IN_ORDER = 8
 
 MISSES_WITHOUT_ORDER = 4  # in a row; such a plan also grows only with every fourth file …

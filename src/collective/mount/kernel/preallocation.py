@@ -19,7 +19,7 @@ Fallocate = ctypes.CFUNCTYPE(
 
 class Preallocation:
     """`handler(inode, mode, offset, length)` raises FUSEError alone. One for each session; an `OwnHandler`. Until it
-    `works` the kernel hears that there is no such handler."""
+    `works` libfuse answers such requests with ENOSYS."""
 
     place = 40  # fallocate
 

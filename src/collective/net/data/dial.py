@@ -17,8 +17,8 @@ from collective.net.endpoints import parse_host_port
 from collective.net.paths.connector import indirect_kind
 from collective.net.paths.table import Paths
 
-# Where other homes help, one may have to dial its reverse connection anew first. And the last resort has to work on a
-# line so full that a round trip takes two seconds.
+# For indirect paths, where a home may have to dial its reverse connection anew first; and for dials after which nothing
+# else is tried, which have to work on a line so full that a round trip takes two seconds.
 PATIENT_SECONDS = 9.0
 THIS_MACHINE = frozenset({"127.0.0.1", "::1"})  # no line there that could be cut
 
