@@ -61,7 +61,9 @@ def test_a_burnt_home_comes_back(federation: Federation, tmp_path: Path) -> None
         )
         assert "stop this one" in found[0]["mend"]
         assert "federation remove" not in str(alice.status()["findings"])
-        assert "stop this one" in alice.ok("put", tmp_path / "film", "/media/late").err
+        late = alice.run("put", "--move", tmp_path / "film", "/media/late")
+        assert (late.code, (tmp_path / "film").exists()) == (1, True), "no backup script takes it for done"
+        assert "stop this one" in late.err
         wait_for(lambda: "home.access_lost" in (alice.path / "coordinator.log").read_text(), "its log to say so")
     finally:
         again.stop()

@@ -135,7 +135,12 @@ def _check_names(sources: tuple[Path, ...]) -> None:
 
 
 def _check_level(result: PutResult, address: str, level: str | None) -> None:
-    """Raises: Refused when fewer homes have it than `--level` asked for."""
+    """Raises: Refused when fewer homes have it than `--level` asked for, or no other will ever have it."""
+    if result.refused_by_members:
+        raise Refused(
+            f"{address} is stored on this machine alone, which the other homes refuse",
+            "store it at the machine that has taken this one's place",
+        )
     if result.asked == "two" and result.level != "two":
         then = "it is copied when the DataStore's owner has taken it" if result.staged else "it goes on being copied"
         if level is None:

@@ -1978,6 +1978,7 @@ class CommitReply(_message.Message):
     STAGED_FIELD_NUMBER: _builtins.int
     NOTES_FIELD_NUMBER: _builtins.int
     CHANGES_FIELD_NUMBER: _builtins.int
+    REFUSED_BY_MEMBERS_FIELD_NUMBER: _builtins.int
     store_id: _builtins.bytes
     version_id: _builtins.bytes
     level: _builtins.str
@@ -1986,6 +1987,8 @@ class CommitReply(_message.Message):
     """the owner is away: durable here, sent when it is back"""
     changes: _builtins.int
     """that it came down to"""
+    refused_by_members: _builtins.bool
+    """no other home will take it; a note says why"""
     @_builtins.property
     def position(self) -> _feed_pb2.Position: ...
     @_builtins.property
@@ -2002,10 +2005,11 @@ class CommitReply(_message.Message):
         staged: _builtins.bool = ...,
         notes: _abc.Iterable[_builtins.str] | None = ...,
         changes: _builtins.int = ...,
+        refused_by_members: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["position", b"position"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "level", b"level", "notes", b"notes", "position", b"position", "staged", b"staged", "store_id", b"store_id", "version_id", b"version_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["changes", b"changes", "level", b"level", "notes", b"notes", "position", b"position", "refused_by_members", b"refused_by_members", "staged", b"staged", "store_id", b"store_id", "version_id", b"version_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -45,7 +45,7 @@ class PutResult:
     `asked` is the level waited for: the one given, else the DataStore's own. `staged` counts files that wait here,
     `removed` the files and links that a move took away, `kept` those that it had to leave, `notes`
     say why and what was kept under another name.
-    `failures` are files that could not be stored.
+    `failures` are files that could not be stored. `refused_by_members`: no other home will take any of it.
     """
 
     files: int = 0
@@ -60,6 +60,7 @@ class PutResult:
     holders: list[str] = field(default_factory=list)
     reason: str = ""
     staged: int = 0
+    refused_by_members: bool = False
     removed: int = 0
     kept: int = 0
     notes: list[str] = field(default_factory=list)
@@ -142,8 +143,8 @@ async def put_path(
         if not files[0].is_folder and result.failures.errors:
             raise result.failures.errors[0][1]
         result.seconds = clock.monotonic() - began
-        if result.staged and level is None:
-            level_timeout_seconds = 0.0  # in no entry yet, it cannot be held twice; and no user asked to wait
+        if result.refused_by_members or (result.staged and level is None):
+            level_timeout_seconds = 0.0  # no second home can take it now
         if result.kept:
             level_timeout_seconds = min(level_timeout_seconds, LATER_PATIENCE_SECONDS)  # it was waited for
         await _await_level(control, stored, level_timeout_seconds, result)
@@ -346,6 +347,7 @@ class _Put:
         self._result.bytes += sum(one.put.content.size_bytes for one in files)
         self._result.sent_bytes += sum(one.sent_bytes for one in files)
         self._result.notes += reply.notes
+        self._result.refused_by_members |= reply.refused_by_members
         if self._removal is not None:
             await self._remove_sources(self._removal, [one.file for one in ready], reply)
 
@@ -353,6 +355,9 @@ class _Put:
         self, removal: SourceRemoval, files: list[LocalFile], reply: control_pb2.CommitReply
     ) -> None:
         """Remove the sources of what was just committed, as soon as it has reached the level that was asked for."""
+        if reply.refused_by_members:
+            removal.keep(files, "other homes refuse this machine")
+            return
         if reply.staged:
             removal.keep(files, "its new owner has not taken it yet")
             return

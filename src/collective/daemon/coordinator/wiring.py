@@ -98,7 +98,7 @@ class CoordinatorServices:
         catalog, address, own = context.catalog, context.own.address, context.own.member_domain
         federation = self._federation()
         paths = PathChangeService(
-            catalog, writing.submit, writing.numbers, writing.uploads, address, warnings=self.refusals
+            catalog, writing.submit, writing.numbers, writing.uploads, address, refusals=self.refusals
         )
         commands = self.adoption.control
         grants = GrantService(catalog, commands, context.coordinators, address)

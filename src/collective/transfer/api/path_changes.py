@@ -14,7 +14,7 @@ import contextlib
 import errno
 import stat
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from shlex import quote
 
@@ -55,8 +55,8 @@ class PathChangeService:
     gates: dict[bytes, asyncio.Lock] = field(
         default_factory=dict
     )  # by store: held while a change is planned and queued
-    warnings: Callable[[], Iterable[str]] = tuple
-    """What whoever stores something here has to know."""
+    refusals: Callable[[], Sequence[str]] = tuple
+    """Why no other home will take what is stored here."""
 
     # ------------------------------------------------------------ contents
 
@@ -83,9 +83,10 @@ class PathChangeService:
     # ------------------------------------------------------------ changes
 
     async def commit(self, caller: Caller, request: control_pb2.CommitRequest) -> control_pb2.CommitReply:
-        """As `_commit`, with warnings."""
+        """As `_commit`, with the `refusals`."""
         reply = await self._commit(caller, request)
-        reply.notes.extend(self.warnings())
+        reply.notes.extend(refusals := self.refusals())
+        reply.refused_by_members = bool(refusals)
         return reply
 
     async def _commit(self, caller: Caller, request: control_pb2.CommitRequest) -> control_pb2.CommitReply:
