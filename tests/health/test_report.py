@@ -121,6 +121,7 @@ def test_availability_counts_what_was_looked_at_and_survives_a_restart() -> None
     again.note(today + 60 * DAY_SECONDS, 300, {"films": True}, {BOB: False})
     row = {"availability_30_days": again.availability("films"), "watched_seconds": again.watched_seconds("films")}
     assert list(safety_lines(row)) == ["readable 100.000 % of the 5 minutes measured"]
+    assert list(safety_lines({**row, "unreadable_now": 1})) == ["readable 99.999 % of the 5 minutes measured"]
 
 
 def test_silence_is_counted_in_running_time() -> None:
