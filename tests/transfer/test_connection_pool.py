@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from typing import Any
+from typing import Any, cast
 
+import pytest
 from support.clocks import ManualClock
 
 from collective.core.address import FederatedAddress
@@ -178,3 +179,19 @@ async def test_a_path_put_out_of_use_is_left_at_once() -> None:
     assert (await world.connection()).place == VPN
     assert first.is_closed
     await world.pool.close()
+
+
+async def test_a_home_that_is_off_is_reported_by_its_own_address() -> None:
+    """Also while that address rests, and only other homes are asked for help."""
+    clock = ManualClock()
+
+    async def dial(address: FederatedAddress, place: str) -> Any:
+        clock.advance(2.0 if place == LAN else 0.0)
+        raise Unreachable(f"{place} does not answer")
+
+    pool = ConnectionPool(cast(Any, dial), clock)
+    for _ in range(2):
+        with pytest.raises(Unreachable, match=LAN):
+            await pool.get(control_pb2.NodeLocation(address=NODE.address, lane_addresses=[LAN, "both-dial/node"]), 0)
+        assert pool.rests(NODE.address, LAN) is not None
+    await pool.close()

@@ -44,5 +44,5 @@ def path_lines(paths: Paths) -> Iterator[str]:
     for path in paths:
         latency = path["latency_seconds"]
         state = path["reason"] or ("not tried" if latency is None else f"{latency * 1000:.1f} ms")
-        mark, used = ("*", "  in use") if path["in_use"] else (" ", "")
+        mark, used = ("*", "  in use") if path["in_use"] and not path["reason"] else (" ", "")
         yield f"{mark} {path['type']:<9} {path['endpoint']:<{width}}  {state}{used}"

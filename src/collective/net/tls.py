@@ -29,6 +29,7 @@ PROBE_SECONDS = 5
 PROBES = 3
 OP_PRIORITIZE_CHACHA = 1 << 21  # of OpenSSL, without a name in Python: a client that has ChaCha20 first gets it
 NOT_YET_VALID, HAS_EXPIRED = 9, 10  # X509_V_ERR_CERT_… of OpenSSL
+SILENT_HINT = "check that its machine is on and online, and that its coordinator runs"
 
 
 def server_context(credentials: Credentials) -> ssl.SSLContext:
@@ -158,7 +159,7 @@ def handshake_error(error: Exception, who: str) -> CollectiveError:
     if isinstance(error, ssl.SSLError) and error.reason and ("ALERT" in error.reason or "CERT" in error.reason):
         return Refused(f"{who} refused the connection: {error.reason.lower().replace('_', ' ')}")
     if isinstance(error, TimeoutError):
-        return Unreachable(f"{who} did not answer in time")
+        return Unreachable(f"{who} did not answer in time", SILENT_HINT)
     if isinstance(error, ConnectionRefusedError):
         return Unreachable(f"nothing listens for {who}", "its coordinator has to run there, at that port")
     if isinstance(error, socket.gaierror):

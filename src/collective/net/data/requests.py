@@ -302,7 +302,7 @@ class AskingHalf:
             self.knows_ping.set_result(False)
 
     def _late(self, timeout_seconds: float) -> Unreachable:
-        return Unreachable(f"{self._who()} did not answer within {timeout_seconds:g} s")
+        return Unreachable(f"{self._who()} did not answer within {round(timeout_seconds, 2):g} s")
 
 
 def remote_error(head: bytes) -> CollectiveError:

@@ -25,6 +25,7 @@ from collective.net.racing import first_to_succeed
 from collective.net.rpc.calls import OPTIONS, ConnectionFailed, NoAnswer, call_stream, call_unary, settled
 from collective.net.rpc.late_grpc import grpc
 from collective.net.rpc.quiet_threads import quiet_threads
+from collective.net.tls import SILENT_HINT
 
 Reply = TypeVar("Reply", bound=Message)
 IDLE_SECONDS = 60.0  # gRPC keeps threads that wake up several times a second while there is a channel
@@ -54,7 +55,7 @@ class _Link:
 def no_answer(peer: FederatedAddress, places: Sequence[str]) -> Unreachable:
     """The error when none of these places was connected in time."""
     dialled = " or ".join(place for place in places if not indirect_kind(place))
-    return Unreachable(f"{peer} does not answer {f'at {dialled}' if dialled else 'through other homes'}")
+    return Unreachable(f"{peer} does not answer {f'at {dialled}' if dialled else 'through other homes'}", SILENT_HINT)
 
 
 class Channels:

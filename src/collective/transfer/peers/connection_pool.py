@@ -169,20 +169,23 @@ class ConnectionPool:
             hosts = [host_of(place) for place in (silent, *places)]
             tried = {place: host_of(place) in hosts[:number] for number, place in enumerate(places, 1)}
             places.sort(key=lambda place: (True, False) if ways.is_indirect(place) else (False, tried[place]))
-        reasons = {place: self.rests(node.address, place) for place in places}
-        due = [place for place in places if reasons[place] is None]
+        due = [place for place in places if self.rests(node.address, place) is None]
         if not due:
             nowhere = Unreachable(f"{address} reported no address for data connections")
-            raise next(filter(None, reasons.values()), nowhere)
+            raise self._why_not(node.address, places) or nowhere
 
         def let_go(pooled: _Pooled) -> None:
             pooled.connection.abort(Unreachable(f"{address} answered elsewhere sooner"))
 
         try:
             return await first_to_succeed([partial(self._dial_noting, address, place) for place in due], let_go)
-        except Unreachable as error:  # of a local proxy it says only that this closed the connection
-            noted = (self._failed.get((node.address, place)) for place in due if not ways.is_local_proxy(place))
-            raise next((reason for _, reason in filter(None, noted)), error).bare() from None
+        except Unreachable as error:
+            raise self._why_not(node.address, places) or error from None
+
+    def _why_not(self, address: str, places: Sequence[str]) -> CollectiveError | None:
+        """Why the first of these places failed last, direct ones first: that no other home could help says little."""
+        noted = (self._failed.get((address, place)) for place in sorted(places, key=self._ways(address).is_indirect))
+        return next((reason.bare() for _, reason in filter(None, noted)), None)
 
     async def _beside(self, key: Key, node: control_pb2.NodeLocation, pooled: _Pooled) -> DataConnection:
         """Another data connection while `pooled` is silent; that one when it speaks first, or no other opens."""
