@@ -25,8 +25,11 @@ from collective.identity import (
     generate_leaf_key,
 )
 from collective.mount.coordinator_interface import PlainContent
+from collective.net.data.connection import DataConnection
+from collective.net.data.dial import Dialer
 from collective.net.data.responses import DataCaller
-from collective.net.data.server import DataConnection, DataServer, open_data_connection
+from collective.net.data.server import DataServer
+from collective.net.paths.table import Paths
 from collective.transfer.nodes.free_space import StorageSpace
 from collective.transfer.writes import lease_service as serve_leases
 from collective.transfer.writes import lease_table as leases
@@ -90,15 +93,8 @@ class Coordinator:
         self.port = await self.server.start("127.0.0.1", self.port)
 
     async def dial(self, side: Any, handlers: Any) -> DataConnection:
-        return await open_data_connection(
-            "127.0.0.1",
-            self.port,
-            credentials=self.credentials("client", ComponentKind.CLIENT),
-            trust=self.trust,
-            clock=CLOCK,
-            expected=FederatedAddress("coord", DOMAIN),
-            handlers=handlers,
-        )
+        dial = Dialer(self.credentials("client", ComponentKind.CLIENT), self.trust, Paths(CLOCK), CLOCK)
+        return await dial(FederatedAddress("coord", DOMAIN), f"127.0.0.1:{self.port}", handlers)
 
     async def mount(
         self, journal: int = 0, unsent: Sequence[int] = ()

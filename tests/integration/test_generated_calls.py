@@ -29,7 +29,9 @@ from collective.core.errors import CollectiveError
 from collective.core.layout import decode_page
 from collective.daemon.runtime import SystemClock
 from collective.identity import Credentials, TrustStore
-from collective.net.data.server import DataConnection, open_data_connection
+from collective.net.data.connection import DataConnection
+from collective.net.data.dial import Dialer
+from collective.net.paths.table import Paths
 from collective.net.rpc.client import Channels
 from collective.net.rpc.server import contract_methods
 from collective.wire import control_pb2, lane_pb2, submit_pb2
@@ -103,14 +105,8 @@ class Member:
 
     async def _connect(self, part: str) -> DataConnection:
         port = self._alice.ports[1 if part == "coord" else 2]
-        return await open_data_connection(
-            "127.0.0.1",
-            port,
-            credentials=self._keys,
-            trust=self._trust,
-            clock=SystemClock(),
-            expected=FederatedAddress(part, ALICE),
-        )
+        dial = Dialer(self._keys, self._trust, Paths(SystemClock()), SystemClock())
+        return await dial(FederatedAddress(part, ALICE), f"127.0.0.1:{port}")
 
     async def close(self) -> None:
         for connection in self._connections.values():

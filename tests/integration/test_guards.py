@@ -15,7 +15,9 @@ from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError
 from collective.daemon.runtime import SystemClock
 from collective.identity import Credentials, TrustStore
-from collective.net.data.server import DataConnection, open_data_connection
+from collective.net.data.connection import DataConnection
+from collective.net.data.dial import Dialer
+from collective.net.paths.table import Paths
 
 pytestmark = [pytest.mark.timeout(120), pytest.mark.long]
 
@@ -27,14 +29,10 @@ FILMS = 5
 async def connect(caller: Home, component: str, called: Home, part: str) -> DataConnection:
     """A data connection as a program of the caller's own would open it, to `coord` or `node-01`."""
     credentials = Credentials.load(caller.path / "identity", component)
-    return await open_data_connection(
-        "127.0.0.1",
-        called.ports[1 if part == "coord" else 2],
-        credentials=credentials,
-        trust=TrustStore(credentials.root, credentials.identity.member_domain),
-        clock=SystemClock(),
-        expected=FederatedAddress(part, f"{called.name}.media.collective"),
-    )
+    trust = TrustStore(credentials.root, credentials.identity.member_domain)
+    dial = Dialer(credentials, trust, Paths(SystemClock()), SystemClock())
+    port = called.ports[1 if part == "coord" else 2]
+    return await dial(FederatedAddress(part, f"{called.name}.media.collective"), f"127.0.0.1:{port}")
 
 
 def test_members_that_are_not_trusted_are_left_out(federation: Federation, tmp_path: Path) -> None:

@@ -11,7 +11,9 @@ from support.homes import Federation, Home, wait_for
 from collective.core.address import FederatedAddress
 from collective.daemon.runtime import SystemClock
 from collective.identity import Credentials, TrustStore
-from collective.net.data.server import DataConnection, open_data_connection
+from collective.net.data.connection import DataConnection
+from collective.net.data.dial import Dialer
+from collective.net.paths.table import Paths
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.long]
 
@@ -21,14 +23,9 @@ SECONDS = 10.0
 async def _connected_to_node(caller: Home, called: Home) -> DataConnection:
     """An idle data connection, as a program of the caller's own would keep it."""
     credentials = Credentials.load(caller.path / "identity", "coord")
-    return await open_data_connection(
-        "127.0.0.1",
-        called.ports[2],
-        credentials=credentials,
-        trust=TrustStore(credentials.root, credentials.identity.member_domain),
-        clock=SystemClock(),
-        expected=FederatedAddress("node-01", f"{called.name}.media.collective"),
-    )
+    trust = TrustStore(credentials.root, credentials.identity.member_domain)
+    dial = Dialer(credentials, trust, Paths(SystemClock()), SystemClock())
+    return await dial(FederatedAddress("node-01", f"{called.name}.media.collective"), f"127.0.0.1:{called.ports[2]}")
 
 
 def test_a_member_is_removed(federation: Federation, tmp_path: Path) -> None:

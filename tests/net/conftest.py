@@ -21,9 +21,14 @@ from collective.identity import (
     generate_leaf_key,
 )
 from collective.identity.trust import certified_key_hash
+from collective.net.data.connection import DataConnection
+from collective.net.data.dial import Dialer
 from collective.net.data.guests import GuestService
-from collective.net.data.server import ConnectionLimits, DataConnection, DataHandler, DataServer, open_data_connection
+from collective.net.data.limits import ConnectionLimits
+from collective.net.data.responses import DataHandler
+from collective.net.data.server import DataServer
 from collective.net.event_loop import EventLoop
+from collective.net.paths.table import Paths
 
 LIMITS = ConnectionLimits()
 CLIENT = "client"
@@ -178,17 +183,9 @@ class ConnectionPark:
         limits: ConnectionLimits = LIMITS,
         timeout_seconds: float = 5.0,
     ) -> DataConnection:
-        connection = await open_data_connection(
-            "127.0.0.1",
-            port,
-            credentials=credentials or self.federation.credentials("bob", CLIENT),
-            trust=self.client_trust,
-            clock=self.clock,
-            expected=expected or self.federation.address("alice", NODE),
-            handlers=handlers,
-            limits=limits,
-            timeout_seconds=timeout_seconds,
-        )
+        credentials = credentials or self.federation.credentials("bob", CLIENT)
+        dial = Dialer(credentials, self.client_trust, Paths(self.clock), self.clock, timeout_seconds, limits)
+        connection = await dial(expected or self.federation.address("alice", NODE), f"127.0.0.1:{port}", handlers)
         self._closers.insert(0, connection.close)
         return connection
 

@@ -17,8 +17,8 @@ from typing_extensions import Buffer
 from collective.core.errors import Full, Refused, Unreachable
 from collective.core.sizes import MIB
 from collective.net.data.frames import HEADER, HEADER_BYTES, MAX_BODY_BYTES, FrameHeader, FrameKind, pack_header
+from collective.net.data.limits import ConnectionLimits
 from collective.net.data.responses import DataCaller
-from collective.net.data.server import ConnectionLimits
 from collective.net.request_memory import RequestMemory
 from collective.net.tls import client_context, server_context
 from collective.wire import lane_pb2

@@ -217,7 +217,7 @@ class Life:
         self.refresh_trust()
         self.notifier = catalog.notifier
         catalog.write, catalog.observer = self.write, home.witness
-        paths = Paths(clock)
+        paths = Paths(clock, is_current=lambda domain: True)
         self.wire: Any = Wire(street, self, paths)
         self.book = PeerDirectory(catalog.reader, home.book, self._save_book)
         address = FederatedAddress("coord", home.domain)

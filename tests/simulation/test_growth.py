@@ -26,7 +26,7 @@ from collective.catalog.state.copies import apply_statement
 from collective.chunks import CandidateNode, rank_nodes
 from collective.chunks.chunk_file import trailer_bytes
 from collective.core.layout import CHUNKS_PER_PAGE, ChunkReference, VersionLayout, encode_page, encrypted_size
-from collective.net.data.server import DataConnection
+from collective.net.data.connection import DataConnection
 from collective.transfer.content.upload import Previous, UploadPlan, upload_content
 from collective.transfer.nodes.chunk_lists import chunks_of_pages
 from collective.transfer.nodes.service import NodeService

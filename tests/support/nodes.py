@@ -23,8 +23,10 @@ from collective.identity import (
     generate_leaf_key,
     generate_signing_key,
 )
-from collective.net.data.server import DataConnection, DataServer, open_data_connection
-from collective.net.endpoints import parse_host_port
+from collective.net.data.connection import DataConnection
+from collective.net.data.dial import Dialer
+from collective.net.data.server import DataServer
+from collective.net.paths.table import Paths
 from collective.transfer.content.download import Fetcher
 from collective.transfer.content.tickets_ahead import TicketAhead
 from collective.transfer.content.upload import Uploaded, UploadPlan, upload
@@ -62,10 +64,7 @@ class Parts:
         return Credentials(certificate, leaf, authority.certificate, self.root.certificate)
 
     async def dial_as(self, credentials: Credentials, address: FederatedAddress, place: str) -> DataConnection:
-        host, port = parse_host_port(place)
-        return await open_data_connection(
-            host, port, credentials=credentials, trust=self.trust, clock=CLOCK, expected=address
-        )
+        return await Dialer(credentials, self.trust, Paths(CLOCK), CLOCK)(address, place)
 
 
 @dataclass

@@ -14,7 +14,7 @@ from collective.core.address import FederatedAddress
 from collective.core.errors import NotFound, Refused
 from collective.core.observe import SILENT
 from collective.identity import ComponentKind
-from collective.net.data.server import DataConnection
+from collective.net.data.connection import DataConnection
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.replicas.node_drain import ROUND_SECONDS, NodeDrain
 from collective.wire import control_pb2, feed_pb2

@@ -17,8 +17,8 @@ from support.clocks import ManualClock
 from collective.core.address import FederatedAddress
 from collective.core.errors import Full, Refused, Unreachable
 from collective.core.observe import SILENT
+from collective.net.data.connection import DataConnection
 from collective.net.data.requests import DataReply
-from collective.net.data.server import DataConnection
 from collective.transfer.content.node_client import NodeClient, UploadPlan
 from collective.transfer.nodes.absent_nodes import holding_lately
 from collective.transfer.nodes.directory import NodeDirectory, reachable_addresses

@@ -15,7 +15,8 @@ from collective.core.errors import CollectiveError, Corrupt, NotFound, Refused, 
 from collective.core.layout import SEGMENT_BYTES, decode_page
 from collective.core.observe import SILENT
 from collective.identity import ComponentKind
-from collective.net.data.server import DataConnection, DataServer
+from collective.net.data.connection import DataConnection
+from collective.net.data.server import DataServer
 from collective.net.methods import Caller
 from collective.transfer.content.holder import ConnectionPool
 from collective.transfer.nodes.directory import NodeDirectory

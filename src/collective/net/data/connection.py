@@ -7,6 +7,7 @@ straight into the caller's memory (`into`). A call that is given up (timeout, ca
 arrives for it is discarded, and its slot in the window is free again when the answer has arrived. Before the peer's
 HELLO only a HELLO or an ERROR is accepted.
 
+Both ends judge the other's certificate again whenever the trust store changes, and periodically because it expires.
 Frames are not interleaved: a small call waits behind a large body, 67 ms for 8 MiB at 1 Gbit/s.
 """
 
@@ -21,11 +22,13 @@ from cryptography import x509
 from google.protobuf.message import DecodeError
 from typing_extensions import Buffer
 
+from collective.core.address import FederatedAddress
 from collective.core.buffers import BufferPool
+from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, Refused, Unreachable
 from collective.core.observe import Observer
 from collective.core.sizes import KIB
-from collective.identity import PeerIdentity
+from collective.identity import PeerIdentity, TrustStore
 from collective.net.calls import PING_CONNECTION
 from collective.net.data.frames import (
     MAX_BODY_BYTES,
@@ -50,37 +53,37 @@ from collective.wire import lane_pb2
 WRITE_BUFFER_BYTES = 512 * KIB  # encrypted and not yet taken by the kernel
 GOODBYE_SECONDS = 1.0  # for a peer to take in why it is cut
 
-Judge = Callable[[x509.Certificate, Sequence[x509.Certificate]], PeerIdentity]
-
 
 class DataConnection(asyncio.BufferedProtocol):
-    """One open data connection, made by `open_data_connection` or by a `DataServer`. `closed` is set when it has
-    ended."""
+    """One open data connection, made by a `Dialer` or a `DataServer`. `closed` is set when it has ended."""
 
     def __init__(
         self,
-        judge: Judge,
+        trust: TrustStore,
+        clock: Clock,
         handlers: Mapping[int, DataHandler],
         limits: ConnectionLimits,
         observer: Observer,
         on_closed: Callable[[DataConnection], None],
         *,
         memory: BufferPool,
-        closes_when_idle: bool,
+        expected: FederatedAddress | None = None,
         others: Callable[[ssl.SSLObject], Callable[[asyncio.Transport], None] | None] = lambda tls: None,
         notices_silence: bool = False,
         admit: Callable[[DataConnection, PeerIdentity], ConnectionShare | None] = lambda connection, peer: None,
     ) -> None:
-        """`others`: who takes over a connection with another protocol. `notices_silence`: see `silence`. `admit` lets a
-        trusted peer in, and says what its requests may take (None: all that the window allows), or raises."""
-        self._judge = judge
+        """`expected`: the component that was dialled; None where the connection was accepted. `others`: who takes over
+        a connection with another protocol. `notices_silence`: see `silence`. `admit` lets a trusted peer in, and says
+        what its requests may take (None: all that the window allows), or raises."""
+        self._trust = trust
+        self._clock = clock
+        self._expected = expected
         self._admit = admit
         self._share: ConnectionShare | None = None
         self._granted = False  # memory for the body that waits
         self._limits = limits
         self._observer = observer
         self._on_closed = on_closed
-        self._closes_when_idle = closes_when_idle
         self._others = others
         self._loop = asyncio.get_running_loop()
         self._reader = FrameReader(self)
@@ -237,16 +240,6 @@ class DataConnection(asyncio.BufferedProtocol):
         """Whether the other side knows this method; it may refuse it to this caller all the same."""
         return method in self._methods
 
-    def rejudge(self) -> None:
-        """Close the connection when the peer is no longer trusted."""
-        if self._chain is None or self._reason is not None:
-            return
-        try:
-            self._judge(*self._chain)
-        except CollectiveError as error:
-            self._observer.event("lane.cut", peer=self._who(), reason=error.message)
-            self.refuse(error)
-
     def limit_rate(self, bytes_per_second: int) -> None:
         """Send no faster than this from now on."""
         if self._watch.connection is not None:
@@ -271,7 +264,10 @@ class DataConnection(asyncio.BufferedProtocol):
             self._chain = peer_chain(tls)
             if self._chain is None:
                 raise Refused("no certificate was shown")
-            peer = self._judge(*self._chain)
+            self._trust.subscribe(self._trust_changed)
+            peer = self._trust.verify(*self._chain, now=self._clock.wall())
+            if self._expected is not None and peer.address != self._expected:
+                raise Refused(f"{peer_place(transport)} is {peer.address}, not {self._expected}")
             self._share = self._answering.share = self._admit(self, peer)
             self._caller = DataCaller(peer, self, self._answering.memory, peer_place(transport))
         except CollectiveError as error:
@@ -325,6 +321,7 @@ class DataConnection(asyncio.BufferedProtocol):
         if self._timer is not None:
             self._timer.cancel()
         self._watch.stop()
+        self._trust.unsubscribe(self._trust_changed)
         self._closed.set()
         self._on_closed(self)
 
@@ -340,7 +337,22 @@ class DataConnection(asyncio.BufferedProtocol):
     def _failure(self) -> CollectiveError | None:
         return None if self._reason is None else self._reason.bare()
 
-    # ------------------------------------------------------------ time
+    # ------------------------------------------------------------ trust and time
+
+    def _trust_changed(self) -> None:
+        """Called in any thread."""
+        if not self._loop.is_closed():
+            self._loop.call_soon_threadsafe(self._rejudge)
+
+    def _rejudge(self) -> None:
+        """Close the connection when the peer is no longer trusted."""
+        if self._chain is None or self._reason is not None:
+            return
+        try:
+            self._trust.verify(*self._chain, now=self._clock.wall())
+        except CollectiveError as error:
+            self._observer.event("lane.cut", peer=self._who(), reason=error.message)
+            self.refuse(error)
 
     def _restart_timer(self, seconds: float, action: Callable[[], None]) -> None:
         if self._timer is not None:
@@ -352,7 +364,7 @@ class DataConnection(asyncio.BufferedProtocol):
 
     def _check(self) -> None:
         """Periodically: is the peer still trusted (certificates expire), does it still receive and send?"""
-        self.rejudge()
+        self._rejudge()
         if self._reason is not None:
             return
         now = self._loop.time()
@@ -368,7 +380,7 @@ class DataConnection(asyncio.BufferedProtocol):
         idle = self._asking.is_idle and self._answering.is_idle
         if idle:
             self._memory.rest()
-        if self._closes_when_idle and idle and silent_seconds > self._limits.idle_seconds:
+        if self._expected is None and idle and silent_seconds > self._limits.idle_seconds:
             self.refuse(Unreachable("closed after a long time without calls"))
             return
         self._restart_timer(min(self._limits.stall_seconds, self._limits.idle_seconds) / 4, self._check)

@@ -2,25 +2,32 @@
 
 from __future__ import annotations
 
+import asyncio
+import ssl
 from collections.abc import Mapping
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache
 
 from collective.core.address import FederatedAddress
+from collective.core.buffers import BufferPool
 from collective.core.clock import Clock
 from collective.core.errors import Refused, Unreachable
+from collective.core.observe import SILENT
 from collective.identity import Credentials, TrustStore
 from collective.net.data.connection import DataConnection
+from collective.net.data.limits import DEFAULT_LIMITS, SHUTDOWN_SECONDS, SPARE_BYTES, ConnectionLimits
 from collective.net.data.responses import DataHandler
-from collective.net.data.server import CONNECT_SECONDS, open_data_connection
 from collective.net.endpoints import parse_host_port
 from collective.net.paths.connector import indirect_kind
 from collective.net.paths.table import Paths
+from collective.net.tls import client_context, handshake_error
 
+CONNECT_SECONDS = 5.0
 # For indirect paths, where a home may have to dial its reverse connection anew first; and for dials after which nothing
 # else is tried, which have to work on a line so full that a round trip takes two seconds.
 PATIENT_SECONDS = 9.0
 THIS_MACHINE = frozenset({"127.0.0.1", "::1"})  # no line there that could be cut
+CONTEXTS_KEPT = 4  # a process dials as one component, and with another certificate after a renewal
 
 
 @dataclass(frozen=True)
@@ -32,39 +39,70 @@ class Dialer:
     paths: Paths
     clock: Clock
     timeout_seconds: float = CONNECT_SECONDS
+    limits: ConnectionLimits = DEFAULT_LIMITS
 
     async def __call__(
         self, address: FederatedAddress, place: str, handlers: Mapping[int, DataHandler] | None = None
     ) -> DataConnection:
-        """Connect to a component at one of its places; `handlers` answer what it asks. Raises: Unreachable, Refused."""
+        """Connect to a component at one of its places; `handlers` answer what it asks. Raises: Unreachable, Refused (it
+        is another component, or not trusted)."""
         self.trust.check_may_call(address.domain)
         ways = self.paths.to(address)
-
-        def ended(connection: DataConnection) -> None:
-            if connection.is_silent:
-                ways.failed(place)
-            elif connection.was_closed_by_peer and address.local_part == "coord":  # as when that process ends
-                self.paths.lost(address.domain)
-
         is_indirect = ways.is_indirect(place)
         is_patient = is_indirect or self.paths.is_last_resort(address)
-        host, port = (place, 0) if indirect_kind(place) else parse_host_port(place)
+        seconds = max(self.timeout_seconds, PATIENT_SECONDS) if is_patient else self.timeout_seconds
+        host = place if indirect_kind(place) else parse_host_port(place)[0]
+        connection = self._new(address, place, handlers or {}, notices_silence=is_indirect or host not in THIS_MACHINE)
         try:
-            connection = await open_data_connection(
-                host,
-                port,
-                credentials=self.credentials,
-                trust=self.trust,
-                clock=self.clock,
-                expected=address,
-                handlers=handlers,
-                timeout_seconds=max(self.timeout_seconds, PATIENT_SECONDS) if is_patient else self.timeout_seconds,
-                open_path=partial(self.paths.connector.open, address, place),
-                notices_silence=is_indirect or host not in THIS_MACHINE,
-                on_ended=ended,
-            )
-        except (Unreachable, Refused):  # no answer, or another component
-            ways.failed(place)
+            async with asyncio.timeout(seconds):
+                opened = await self.paths.connector.open(address, place)
+                await asyncio.get_running_loop().create_connection(
+                    lambda: connection,
+                    sock=opened,
+                    server_hostname=host,
+                    ssl=_context_of(self.credentials, self.credentials.chain_pem),
+                    ssl_handshake_timeout=seconds,
+                    ssl_shutdown_timeout=SHUTDOWN_SECONDS,
+                )
+                await connection.greeted()
+        except BaseException as error:
+            who = f"{address} through other homes" if is_indirect else f"{address} at {place}"
+            connection.abort(Unreachable(f"{who} was given up"))
+            if isinstance(error, OSError | Unreachable | Refused):  # no answer, or another component
+                ways.failed(place)
+            if isinstance(error, OSError):  # also errors of TLS, and timeouts
+                raise handshake_error(error, who) from error
             raise
         ways.answered(place, connection.round_trip_seconds)
         return connection
+
+    def _new(
+        self, address: FederatedAddress, place: str, handlers: Mapping[int, DataHandler], *, notices_silence: bool
+    ) -> DataConnection:
+        """A connection before its handshake."""
+        memory = BufferPool(SPARE_BYTES)
+
+        def ended(connection: DataConnection) -> None:
+            memory.clear()
+            if connection.is_silent:
+                self.paths.to(address).failed(place)
+            elif connection.was_closed_by_peer and address.local_part == "coord":  # as when that process ends
+                self.paths.lost(address.domain)
+
+        return DataConnection(
+            self.trust,
+            self.clock,
+            handlers,
+            self.limits,
+            SILENT,
+            ended,
+            memory=memory,
+            expected=address,
+            notices_silence=notices_silence,
+        )
+
+
+@lru_cache(CONTEXTS_KEPT)
+def _context_of(credentials: Credentials, chain_pem: bytes) -> ssl.SSLContext:
+    """Kept for each certificate (`chain_pem`): made anew for each dial it was most of the dial's work."""
+    return client_context(credentials)

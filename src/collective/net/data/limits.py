@@ -4,6 +4,11 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
+from collective.core.sizes import MIB
+
+SPARE_BYTES = 32 * MIB  # memory of answers, kept while it is used; by a server for all its connections together
+SHUTDOWN_SECONDS = 1.0  # for the closing words of TLS
+
 
 @dataclass(frozen=True)
 class ConnectionLimits:
@@ -22,3 +27,6 @@ class ConnectionLimits:
     greeting_seconds: float = 10.0
     stall_seconds: float = 30.0
     idle_seconds: float = 900.0
+
+
+DEFAULT_LIMITS = ConnectionLimits()
