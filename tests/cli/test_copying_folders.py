@@ -289,6 +289,29 @@ def test_nothing_goes_for_good_without_a_yes(library: Library, source: Path, mon
     assert any(emptied)
 
 
+def test_what_is_meant_for_another_members_datastore_leaves_the_own_one_alone(
+    library: Library, source: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Both have /media, and `ls /` shows the other one as `/media@bob.media.collective`."""
+    library.run("federation", "bundle", "--member", "bob", "--out", source / "bundle")
+    (source / "film").write_text("content")
+    library.run("put", source / "film", "/media/")
+    emptied = []
+
+    def call(home: object, request: EmptyTrashRequest, *more: object, need_running: bool) -> EmptyTrashReply:
+        emptied.append(request.path)
+        return EmptyTrashReply()
+
+    monkeypatch.setattr(trash, "call", call)
+    for words in (["datastore", "delete", "-r"], ["datastore", "delete", "--undo"], ["trash", "empty", "--yes"]):
+        refused = library.run(*words, "/media@bob.media.collective", fails=True)
+        assert "bob@media.collective, who alone can" in str(refused.exception)
+    assert (library.run("ls", "/media").stdout, emptied) == ("film\n", [])
+    library.run("trash", "empty", "--yes", "/media@alice.media.collective")
+    assert emptied == [b"/media"]
+    library.run("datastore", "delete", "-r", "/media@alice.media.collective")
+
+
 def test_a_move_waits_in_vain_for_a_second_home_once(
     library: Library, source: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -8,7 +8,10 @@ from typing import Any
 
 from google.protobuf.message import Message
 
+from collective.cli.arguments import place_of
 from collective.cli.printing import note
+from collective.core.address import member_identity
+from collective.core.errors import Refused
 from collective.daemon.commands.control import LARGE_CHANGE_SECONDS, call_home, new_commit
 from collective.daemon.coordinator_calls import CALL_TIMEOUT_SECONDS, Reply
 from collective.daemon.home_folder import HomeFolder
@@ -55,6 +58,22 @@ def read_status(home: HomeFolder, *, need_running: bool = False) -> dict[str, An
     reply = call(home, control_pb2.StatusRequest(), control_pb2.StatusReply, need_running=need_running)
     document: dict[str, Any] = json.loads(reply.json)
     return document
+
+
+def own_domain(home: HomeFolder) -> str:
+    """The domain of the member whose home this is."""
+    return str(read_status(home)["address"]).rpartition("@")[2]
+
+
+def own_path(home: HomeFolder, address: str, action: str) -> bytes:
+    """The path of an address, for a request that names no owner and so means this member's DataStores.
+
+    Raises: Refused when the address names another member; `action` is what that one alone can do.
+    """
+    path, owner = place_of(home, address)
+    if owner and owner != own_domain(home):
+        raise Refused(f"{address} belongs to {member_identity(owner)}, who alone can {action}")
+    return path
 
 
 def revoke_machine(home: HomeFolder, request: control_pb2.RevokeMachineRequest) -> control_pb2.RevokeMachineReply:

@@ -10,7 +10,7 @@ import click
 
 from collective.catalog.retention.overflow import OVERFLOW
 from collective.cli.arguments import current_folder, current_home, place_of, plain_path, shown_name
-from collective.cli.calls import call, commit, list_datastores, read_status
+from collective.cli.calls import call, commit, list_datastores, own_domain, own_path
 from collective.cli.datastore_limits import limit_lines, limit_options, limits_as_dict, limits_typed
 from collective.cli.datastore_rights import access_lines, grant, grant_dict, revoke, why
 from collective.cli.legacy_addresses import full_address
@@ -234,7 +234,7 @@ def delete(path: str, recursive: bool, dry_run: bool, undo: bool) -> None:
     DataStore back, and then `collective trash restore PATH` its files.
     """
     home = current_folder()
-    plain = place_of(home, path)[0]
+    plain = own_path(home, path, "delete it or bring it back")
     if undo:
         call(home, control_pb2.DeleteDataStoreRequest(path=plain, undo=True), control_pb2.DataStoreReply)
         say(f"{path} is there again. Its files: collective trash restore {quote(path)}")
@@ -319,7 +319,7 @@ async def _files_in(home: HomeFolder, path: bytes, owner: str, store_id: bytes) 
 
 def _own_datastore(home: HomeFolder, path: bytes) -> tuple[control_pb2.DataStoreInfo, str]:
     """This member's DataStore at a path, and its domain. Raises: NotFound, Refused (another member's)."""
-    domain = str(read_status(home)["address"]).rpartition("@")[2]
+    domain = own_domain(home)
     request = control_pb2.ShowDataStoreRequest(path=path, owner=domain)
     try:
         return call(home, request, control_pb2.DataStoreReply).datastore, domain

@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from collective.cli.arguments import current_folder, place_of, shown_name
-from collective.cli.calls import call, commit, print_commit_notes
+from collective.cli.calls import call, commit, own_path, print_commit_notes
 from collective.cli.printing import confirmed, json_option, note, print_json, say, wants_json
 from collective.cli.times import shown_moment
 from collective.core.errors import Refused
@@ -90,7 +90,7 @@ def empty(address: str, versions: bool, dry_run: bool, yes: bool) -> None:
     It cannot be brought back afterwards.
     """
     home = current_folder()
-    path = place_of(home, address)[0]
+    path = own_path(home, address, "empty its trash")
     request = control_pb2.EmptyTrashRequest(path=path, with_versions=versions, dry_run=True)
     if not (dry_run or yes):
         emptied = call(home, request, control_pb2.EmptyTrashReply, LARGE_CHANGE_SECONDS, need_running=True)
