@@ -23,6 +23,7 @@ from support.catalogs import FEDERATION, TestFederation, a_layout, operation_id,
 from support.forgers import Forger
 from support.laws import law
 from support.odd_messages import BYTES, OddMessages
+from support.reports import status_service
 
 from collective.catalog import Catalog, datastores
 from collective.catalog.entries.entry import key_name_of
@@ -34,14 +35,12 @@ from collective.cli.datastore import _as_dict, _one_line
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError
 from collective.core.observe import SILENT
-from collective.health.history import HealthHistory
-from collective.health.report import StatusService
 from collective.mount.kernel.handlers import Operations
 from collective.mount.settings import MountSettings
 from collective.transfer.api.control import ControlService
 from collective.transfer.api.listing import file_info
 from collective.transfer.replicas.placement import MemberChooser
-from collective.wire import control_pb2, feed_pb2, lane_pb2
+from collective.wire import control_pb2, feed_pb2
 
 pytestmark = pytest.mark.xdist_group("hostile entries")  # one home for all
 
@@ -103,36 +102,7 @@ def service_of(catalog: Catalog) -> ControlService:
 
 def told(catalog: Catalog) -> dict[str, object]:
     """What the commands `datastore list` and `status` print."""
-    own = SimpleNamespace(
-        address=f"coord@{catalog.own_domain}",
-        member_domain=catalog.own_domain,
-        federation_domain=FEDERATION,
-        not_after=catalog.writer.clock.wall() + 1e9,
-    )
-    nothing = cast(
-        Any, SimpleNamespace(reasons={}, draining={}, unchecked=dict, starting_log="", start_error=lambda: ("", ""))
-    )
-    status = StatusService(
-        catalog=catalog,
-        nodes=nothing,
-        peers=dict,
-        copies=nothing,
-        chunk_repair=nothing,
-        own=cast(Any, own),
-        relayed_bytes=lambda: 0,
-        pledge=lambda: 0,
-        returning=cast(Any, SimpleNamespace(document=dict, findings=tuple)),
-        loop=lane_pb2.LoopHolds,
-        journals=tuple,
-        http_address=str,
-        history=HealthHistory(),
-        sleepers=frozenset(),
-        process_findings=tuple,
-        answer_times=dict,
-        outdated=dict,
-        words_checked=lambda: None,
-        credentials=cast(Any, SimpleNamespace(ends=lambda: {"coordinator": catalog.writer.clock.wall() + 1e9})),
-    ).document([], {}, connections=True)
+    status = status_service(catalog).document([], {}, connections=True)
     json.dumps(status)
     service = service_of(catalog)
     listed = {}

@@ -9,6 +9,7 @@ from typing import Any, cast
 
 import pytest
 from support.catalogs import TestFederation, put_versions
+from support.reports import status_service
 
 from collective.catalog import Catalog, DataStore, datastores, holdings
 from collective.cli.status import _describe_copies
@@ -103,3 +104,21 @@ def test_with_too_few_homes_the_remedy_is_another_one_or_fewer_copies(alice: Cat
     assert "collective datastore set /media --replicas 1 " in finding.mend
     (finding,) = copy_findings(store_of(alice), StoreCopies(12, 12, 0), {}, 2)
     assert "copies are being made" in finding.mend
+
+
+def test_files_that_cannot_be_read_are_an_error_where_another_member_has_the_same_path(tmp_path: Path) -> None:
+    """Who is away is a matter of one DataStore, not of its path."""
+    federation = TestFederation(tmp_path)
+    alice, bob, carol = (federation.add(name) for name in ("alice", "bob", "carol"))
+    store_id = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 1, {}).feed_id
+    versions = put_versions(alice, store_id, 2, [CAROL])
+    federation.clock.advance(60)
+    datastores.create_datastore(bob.writer, b"/media", feed_pb2.MEDIA, 1, {})
+    federation.sync()
+    holdings.hold(carol.writer, store_id, versions)
+    federation.sync()
+    report: Any = status_service(alice).document([], peers(bob=State.ALIVE, carol=State.DEAD), connections=False)
+    assert [store["path"] for store in report["datastores"]] == ["/media", "/media"]
+    assert "unreadable" in [finding["kind"] for finding in report["findings"]]
+    assert report["health"] == "HEALTH_ERR"
+    federation.close()

@@ -133,7 +133,8 @@ class StatusService:
             *changes.findings(self.catalog.clock.wall()),
             *self._own_findings(),
         ]
-        away = {one.store.path.decode(errors="replace"): one.copies.away for one in stores}
+        own_stores = [one for one in stores if one.store.owner == reader.own_domain]  # others may have the same paths
+        away = {one.store.path.decode(errors="replace"): one.copies.away for one in own_stores}
         problems = [one for one in told if one.severity != "note"]
         findings, expected = without_expected(problems, self._asleep(nodes), away)
         notes = [*expected, *(one for one in told if one.severity == "note")]
