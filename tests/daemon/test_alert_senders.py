@@ -178,6 +178,22 @@ def test_a_mail_server_that_nobody_vouches_for_gets_nothing(
     assert receiver.got == []
 
 
+def test_a_web_server_that_nobody_vouches_for_is_named_as_such(
+    trusted: ssl.SSLContext, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Not in OpenSSL's words: a server at home often has a certificate of its own making."""
+    monkeypatch.delenv("SSL_CERT_FILE")
+    with Receiver(("127.0.0.1", 0), Hook) as server:
+        server.socket = trusted.wrap_socket(server.socket, server_side=True)
+        answering = threading.Thread(target=server.handle_request)
+        answering.start()
+        hook = {"type": "json", "url": f"https://127.0.0.1:{server.server_address[1]}/"}
+        (sender,) = alert_senders(AlertsSection.model_validate({"webhooks": [hook]}))
+        with pytest.raises(Unreachable, match="its certificate is not trusted"):
+            sender.send(ALERT)
+        answering.join()
+
+
 @pytest.mark.parametrize("receiver", [Hook], indirect=True)
 async def test_a_webhook_is_asked_until_it_accepts(receiver: Receiver, tmp_path: Path) -> None:
     """A redirect is no acceptance, and does not carry the token elsewhere; status names the way that is closed."""

@@ -74,9 +74,9 @@ def read_secret(path: str) -> str:
 
 def unreachable(where: str, error: OSError) -> CollectiveError:
     """What a connection that failed means for the owner."""
-    reason = getattr(error, "reason", None) or error
-    reason = getattr(reason, "strerror", None) or reason
-    cause = reason if isinstance(reason, ssl.SSLCertVerificationError) else error
+    cause = error.reason if isinstance(error, urllib.error.URLError) else error
     if isinstance(cause, ssl.SSLCertVerificationError):
         reason = f"its certificate is not trusted ({cause.verify_message})"
+    else:
+        reason = getattr(cause, "strerror", None) or str(cause)
     return Unreachable(f"{where} cannot be reached: {reason}")
