@@ -100,7 +100,7 @@ def _certificates(home: Home, now: float) -> Iterator[Check]:
             certificate = load_certificate(path)
         except CollectiveError as error:
             yield Check("certificates", "error", error.message, error.hint)
-            continue
+            return
         if now < certificate.not_valid_before_utc.timestamp():
             message = f"{path.name} counts from {certificate.not_valid_before_utc.date()} on: a clock is wrong, or was"
             yield Check("clock", "error", message, "sudo timedatectl set-ntp true, then start the coordinator")

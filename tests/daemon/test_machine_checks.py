@@ -1,0 +1,23 @@
+"""What `doctor` says of this machine."""
+
+from __future__ import annotations
+
+import time
+from pathlib import Path
+
+from collective.daemon.founding import found_home
+from collective.daemon.home import Home
+from collective.daemon.machine_checks import check_machine
+from collective.daemon.runtime import SystemClock
+
+
+def test_certificates_are_not_all_valid_when_one_is_broken(tmp_path: Path) -> None:
+    home = Home(tmp_path / "home")
+    found_home(home, SystemClock(), "media.collective", "alice.media.collective", datastores=())
+
+    def states() -> list[str]:
+        return [check.state for check in check_machine(home, [], time.time()) if check.subject == "certificates"]
+
+    assert states() == ["ok"]
+    (home.identity / "client.crt").write_text("cut off")
+    assert states() == ["error"]
