@@ -57,12 +57,14 @@ def test_the_home_itself_is_not_moved(tmp_path: Path) -> None:
             check_may_move(source, home)
 
 
-def test_mounts_of_the_library_are_known_by_their_device() -> None:
-    lines = (
-        "22 1 0:46 / /home/alice/library rw - fuse.collective collective rw\n"
-        "23 1 8:1 / / rw shared:1 - ext4 /dev/collective rw\n"
+def test_mounts_of_the_library_are_known_by_their_device(tmp_path: Path) -> None:
+    """Also beside a disk whose name is not UTF-8."""
+    (tmp_path / "mountinfo").write_bytes(
+        b"22 1 0:46 / /home/alice/library rw - fuse.collective collective rw\n"
+        b"23 1 8:1 / / rw shared:1 - ext4 /dev/collective rw\n"
+        b"24 1 8:17 / /media/B\xfccher rw - vfat /dev/sdb1 rw\n"
     )
-    assert library_devices(lambda: lines) == {os.makedev(0, 46)}
+    assert library_devices(tmp_path / "mountinfo") == {os.makedev(0, 46)}
 
 
 def test_a_folder_is_stored_without_the_home_in_it(tmp_path: Path) -> None:

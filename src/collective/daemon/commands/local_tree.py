@@ -156,10 +156,10 @@ def read_small(file: Path) -> bytes:
     return content
 
 
-def library_devices(read: Callable[[], str] = MOUNTS.read_text) -> set[int]:
+def library_devices(table: Path = MOUNTS) -> set[int]:
     """The device numbers of mounts of the library on this machine."""
     found = set()
-    for line in read().splitlines():
+    for line in table.read_text(errors="surrogateescape").splitlines():
         fields, _, rest = line.partition(" - ")
         if rest.split(" ")[1:2] == [LIBRARY]:
             major, _, minor = fields.split(" ")[2].partition(":")
