@@ -22,12 +22,14 @@ from collective.transfer.feeds.gossip_view import PeerState
 from collective.transfer.nodes.directory import NodeRecord
 from collective.transfer.peers.answer_times import PathTimes
 from collective.transfer.replicas.placement import members_without_room
+from collective.wire import lane_pb2
 
 CERTIFICATE_WARNING_SECONDS = 14 * 86400.0  # it should have been renewed when 30 days were left
 SLOW_SECONDS = 1.0  # a film starts with several questions
 SLOW_ANSWERS = 20  # over a minute and a half
 FULL_SHARE = 20  # one part in so many is left
 NAMED_AT_MOST = 3
+REPLACED_MEND = "use the other, and stop this one; before that, `collective get` fetches what was stored here alone"
 
 
 def node_findings(
@@ -45,61 +47,68 @@ def node_findings(
         )
     for node in nodes:
         name = str(node.address)
-        if node.status is None and node.trouble[0]:
-            yield Finding("error", f"{name} cannot use its disk: {node.trouble[0]}", node.trouble[1], "node-down", name)
-            continue
         if node.status is None:
-            own = bool(starting_log) and name.startswith("node-01@")
-            mend = "look at its machine and start it there: collective node"
-            if own:
-                mend = hint or "it is started again by itself; collective logs --process node says why it ended"
-            why = f": {reason}" if own and reason else ""
-            yield Finding("error", f"{name} does not answer{why}", mend, "node-down", name)
+            is_own = bool(starting_log) and name.startswith("node-01@")
+            yield _node_down(node, start_error if is_own else None)
             continue
         yield from hold_findings(name, node.status.loop)
-        in_bucket = node.status.storage_path.startswith("s3://")
-        if node.status.disk_errors:
-            mend = "look at dmesg and smartctl -a on its machine; after a repair, start the node again"
-            yield Finding(
-                "warning",
-                f"the {'object store' if in_bucket else 'disk'} of {name} failed {node.status.disk_errors} times since"
-                f" the node started, last: {node.status.last_disk_error}",
-                "look at the object store's servers and logs, and at the key in AWS_ACCESS_KEY_ID"
-                if in_bucket
-                else mend,
-                "disk-errors",
-                name,
-            )
-        if node.status.quarantined_count:
-            yield Finding(
-                "warning",
-                f"{name} set {format_count(node.status.quarantined_count, 'broken chunk')} aside",
-                "look at the disks of the object store; this ends when other homes have sent the chunks again"
-                if in_bucket
-                else "look at the disk's health (smartctl -a); when all copies are there again, empty"
-                f" {node.status.storage_path}/quarantine",
-                "chunks-broken",
-                name,
-            )
-        if name in draining:
-            if reason := draining[name]:
-                mend = f"add room, or use it again: collective node drain {node.address.local_part} --undo"
-                yield Finding("warning", f"{name} cannot be emptied: {reason}", mend, "node-stays-full", name)
-            continue
-        if node.status.lacks_inodes:
-            message = f"{name} takes no new files: no inodes are left on its disk, whatever space is free"
-            yield Finding("warning", message, INODES_HINT, "disk-full", name)
-        elif in_bucket and node.status.disk_errors and not node.status.free_bytes:
-            continue  # it takes nothing while the object store fails, whatever room there is
-        elif node.status.free_bytes <= node.status.capacity_bytes // FULL_SHARE:
-            mend = "give up what was removed (`collective trash empty`), remove files, or add storage"
-            if node.capacity_bytes > node.status.capacity_bytes:
-                reserve = format_size(node.status.reserve_bytes)
-                mend += f"; its disk is smaller than --storage says, and the last {reserve} of it stay free"
-            yield Finding("warning", f"{name} is nearly full", mend, "disk-full", name)
+        yield from _disk_findings(name, node.status)
+        if name not in draining:
+            yield from _room_findings(name, node.status, node.capacity_bytes)
+        elif obstacle := draining[name]:
+            mend = f"add room, or use it again: collective node drain {node.address.local_part} --undo"
+            yield Finding("warning", f"{name} cannot be emptied: {obstacle}", mend, "node-stays-full", name)
 
 
-REPLACED_MEND = "use the other, and stop this one; before that, `collective get` fetches what was stored here alone"
+def _node_down(node: NodeRecord, start_error: tuple[str, str] | None) -> Finding:
+    """`start_error`: None for a node that the coordinator does not start itself."""
+    name = str(node.address)
+    if node.trouble[0]:
+        what, mend = f"cannot use its disk: {node.trouble[0]}", node.trouble[1]
+    elif start_error is None:
+        what, mend = "does not answer", "look at its machine and start it there: collective node"
+    else:
+        reason, hint = start_error
+        what = f"does not answer: {reason}" if reason else "does not answer"
+        mend = hint or "it is started again by itself; collective logs --process node says why it ended"
+    return Finding("error", f"{name} {what}", mend, "node-down", name)
+
+
+def _is_bucket(status: lane_pb2.NodeStatusReply) -> bool:
+    return status.storage_path.startswith("s3://")
+
+
+def _disk_findings(name: str, status: lane_pb2.NodeStatusReply) -> Iterable[Finding]:
+    """Errors of a node's disk or object store, and broken chunks on it."""
+    if _is_bucket(status):
+        storage = "object store"
+        errors_mend = "look at the object store's servers and logs, and at the key in AWS_ACCESS_KEY_ID"
+        broken_mend = "look at the disks of the object store; this ends when other homes have sent the chunks again"
+    else:
+        storage, quarantine = "disk", f"{status.storage_path}/quarantine"
+        errors_mend = "look at dmesg and smartctl -a on its machine; after a repair, start the node again"
+        broken_mend = f"look at the disk's health (smartctl -a); when all copies are there again, empty {quarantine}"
+    if status.disk_errors:
+        failed = f"failed {status.disk_errors} times since the node started, last: {status.last_disk_error}"
+        yield Finding("warning", f"the {storage} of {name} {failed}", errors_mend, "disk-errors", name)
+    if status.quarantined_count:
+        broken = format_count(status.quarantined_count, "broken chunk")
+        yield Finding("warning", f"{name} set {broken} aside", broken_mend, "chunks-broken", name)
+
+
+def _room_findings(name: str, status: lane_pb2.NodeStatusReply, offered_bytes: int) -> Iterable[Finding]:
+    """A node that takes nothing more, or soon will not."""
+    # it reports no room while the object store fails, whatever there is
+    is_failing = _is_bucket(status) and status.disk_errors and not status.free_bytes
+    if status.lacks_inodes:
+        message = f"{name} takes no new files: no inodes are left on its disk, whatever space is free"
+        yield Finding("warning", message, INODES_HINT, "disk-full", name)
+    elif status.free_bytes <= status.capacity_bytes // FULL_SHARE and not is_failing:
+        mend = "give up what was removed (`collective trash empty`), remove files, or add storage"
+        if offered_bytes > status.capacity_bytes:
+            reserve = format_size(status.reserve_bytes)
+            mend += f"; its disk is smaller than --storage says, and the last {reserve} of it stay free"
+        yield Finding("warning", f"{name} is nearly full", mend, "disk-full", name)
 
 
 def drain_notes(nodes: Sequence[NodeRecord], draining: Container[str]) -> Iterable[Finding]:
