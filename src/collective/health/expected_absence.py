@@ -29,14 +29,17 @@ def parse_machine_names(labels: Iterable[str], own: FederatedAddress, federation
 def without_expected(
     findings: Sequence[Finding], sleepers: Collection[str], away: Mapping[str, Collection[str]]
 ) -> tuple[list[Finding], list[Finding]]:
-    """(problems, errors first; notes). `away`: by path of a DataStore, the homes that hold copies and do not answer."""
-    problems, notes = [], []
+    """(problems, errors first; notes, expected absences first). `away`: by path of an own DataStore, the homes that
+    hold copies and do not answer."""
+    problems, expected, notes = [], [], []
     for finding in findings:
-        expected = (finding.kind in AWAY and finding.subject in sleepers) or (
+        is_expected = (finding.kind in AWAY and finding.subject in sleepers) or (
             finding.kind in COPIES_AWAY and set(away.get(finding.subject, ["?"])) <= set(sleepers)
         )
-        if expected:
-            notes.append(replace(finding, severity="note"))
+        if finding.severity == "note":
+            notes.append(finding)
+        elif is_expected:
+            expected.append(replace(finding, severity="note"))
         else:
             problems.append(finding)
-    return sorted(problems, key=lambda finding: finding.severity != "error"), notes
+    return sorted(problems, key=lambda finding: finding.severity != "error"), expected + notes

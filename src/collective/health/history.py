@@ -99,16 +99,7 @@ class HealthHistory:
     def to_document(self) -> dict[str, Any]:
         """As JSON takes it."""
         alerts = {name: book.to_document() for name, book in self.alerts.items()}
-        return {
-            "format": FORMAT,
-            "seen": self.seen,
-            "silent_seconds": self.silent_seconds,
-            "missed_seconds": self.missed_seconds,
-            "missed_by_day": self.missed_by_day,
-            "alerts": alerts,
-            "key_backups": self.key_backups,
-            "attendance": self.attendance,
-        }
+        return {"format": FORMAT, **vars(self), "alerts": alerts}
 
     @classmethod
     def read(cls, document: Mapping[str, Any]) -> Self:

@@ -67,6 +67,12 @@ class _Counted:
     safety: StoreSafety
     files: int
     size_bytes: int
+    being_checked: int  # copies of this home that were not compared with its disks since the start
+    moved: Elsewhere  # to other homes
+
+    @property
+    def path(self) -> str:
+        return self.store.path.decode(errors="replace")
 
     @property
     def available(self) -> bool | None:
@@ -117,61 +123,51 @@ class StatusService:
         self, nodes: Sequence[NodeRecord], peers: Mapping[str, PeerState], *, connections: bool
     ) -> dict[str, object]:
         """The report as plain values; sizes in bytes, times in seconds."""
+        reader, writer, now = self.catalog.reader, self.catalog.writer, self.catalog.clock.wall()
+        self.history.key_backups = homes_with_backup(writer, self.history.key_backups)
         changes = ChangesReport(self.catalog, self.journals())
-        self.history.key_backups = homes_with_backup(self.catalog.writer, self.history.key_backups)
-        stores = self._count(reach_of(self.own.member_domain, nodes, peers))
-        reader = self.catalog.reader
         invited = {member.domain for member in reader.members() if member.card is None}
-        unchecked, left = self.chunk_repair.unchecked(), elsewhere(self.catalog.writer)
-        told = [  # the gravest first
-            *unverified_findings(self.catalog.writer),
-            *returned_rights_findings(reader, self.catalog.clock.wall()),
+        unchecked = self.chunk_repair.unchecked()
+        stores = self._count(reach_of(reader.own_domain, nodes, peers), unchecked)
+        own_stores = [counted for counted in stores if counted.store.owner == reader.own_domain]
+        found = [  # the gravest first
+            *unverified_findings(writer),
+            *returned_rights_findings(reader, now),
             *self._node_findings(nodes),
-            *self._store_findings(stores, peers),
+            *self._store_findings(own_stores, peers),
             *checking_findings(sum(unchecked.values())),
             *self._member_findings(peers, invited),
-            *changes.findings(self.catalog.clock.wall()),
+            *changes.findings(now),
             *self._own_findings(),
         ]
-        own_stores = [one for one in stores if one.store.owner == reader.own_domain]  # others may have the same paths
-        away = {one.store.path.decode(errors="replace"): one.copies.away for one in own_stores}
-        problems = [one for one in told if one.severity != "note"]
-        findings, expected = without_expected(problems, self._asleep(nodes), away)
-        notes = [*expected, *(one for one in told if one.severity == "note")]
+        findings, notes = without_expected(
+            found, self._asleep(nodes), {one.path: one.copies.away for one in own_stores}
+        )
         ends = self.credentials.ends()
         document: dict[str, object] = {
             "health": verdict(findings),
             "available": _all(counted.available for counted in stores),
             "healthy": not unchecked and all(not counted.copies.below_target for counted in stores),
             "copies_being_checked": sum(unchecked.values()),
-            "findings": [finding.__dict__ for finding in findings],
-            "notes": [note.__dict__ for note in notes],
+            "findings": [vars(finding) for finding in findings],
+            "notes": [vars(note) for note in notes],
             "address": str(self.own.address),
             "federation": self.own.federation_domain,
-            "doubt": unverified_document(self.catalog.writer),
+            "doubt": unverified_document(writer),
             "nodes": [self._node(node) for node in nodes],
             "relayed_bytes": self.relayed_bytes(),
             "loop": holds_document(self.loop()),
             "http": self.http_address(),
             "peers": [self._peer(domain, state, invited) for domain, state in peers.items()],
-            "datastores": [self._store(counted, unchecked, left) for counted in stores],
-            "pledges": pledges_document(self.catalog.writer, self.pledge()),
+            "datastores": [self._store(counted) for counted in stores],
+            "pledges": pledges_document(writer, self.pledge()),
             "returning_space": self.returning.document(),
-            "transfers": [
-                {
-                    "member": domain,
-                    "files": copies.missing,
-                    "left_bytes": copies.missing_bytes,
-                    "reason": self.copies.reasons.get(domain, ""),
-                }
-                for domain, copies in copy_totals(reader, "domain", owner=reader.own_domain).items()
-                if copies.missing and domain != reader.own_domain
-            ],
+            "transfers": self._transfers(),
             "certificate_ends": ends["coordinator"],
             "certificates": ends,
             "admits_members": reader.root_state().signer,
             "deputies": sorted(reader.root_state().deputies),
-            "recovery": keys_document(self.catalog.writer, self.history.key_backups, self.words_checked()),
+            "recovery": keys_document(writer, self.history.key_backups, self.words_checked()),
             "pending": changes.pending(),
             "conflicts": changes.conflicts(),
         }
@@ -182,9 +178,9 @@ class StatusService:
             ]
         return document
 
-    def _count(self, reach: Reach | None) -> list[_Counted]:
-        """Every DataStore."""
-        stores = self.catalog.reader.datastores()
+    def _count(self, reach: Reach | None, unchecked: Mapping[bytes, int]) -> list[_Counted]:
+        """Every DataStore that is not deleted."""
+        stores, left = self.catalog.reader.datastores(), elsewhere(self.catalog.writer)
         self.catalog.file_counts.forget(store.feed_id for store in stores)
         found = []
         for store in stores:
@@ -193,7 +189,8 @@ class StatusService:
             counts = self.catalog.file_counts.of(store.feed_id, with_times=holds_backups(store))
             copies = count_copies(self.catalog.writer, store, counts, reach)
             safety = assess(self.catalog.writer, store, counts, self.history)
-            found.append(_Counted(store, copies, safety, counts.files, counts.size_bytes))
+            being_checked, moved = unchecked.get(store.feed_id, 0), left.get(store.feed_id, Elsewhere(0, 0))
+            found.append(_Counted(store, copies, safety, counts.files, counts.size_bytes, being_checked, moved))
         return found
 
     def _asleep(self, nodes: Sequence[NodeRecord]) -> frozenset[str]:
@@ -251,17 +248,25 @@ class StatusService:
             ],
         }
 
-    def _store(
-        self, counted: _Counted, unchecked: Mapping[bytes, int], left: Mapping[bytes, Elsewhere]
-    ) -> dict[str, object]:
-        """By DataStore `unchecked`: copies of this home that were not compared with its disks since the start; `left`:
-        what moved to other homes."""
+    def _transfers(self) -> list[dict[str, object]]:
+        """The copies of this home's files that other members still have to get."""
+        reader = self.catalog.reader
+        return [
+            {
+                "member": domain,
+                "files": copies.missing,
+                "left_bytes": copies.missing_bytes,
+                "reason": self.copies.reasons.get(domain, ""),
+            }
+            for domain, copies in copy_totals(reader, "domain", owner=reader.own_domain).items()
+            if copies.missing and domain != reader.own_domain
+        ]
+
+    def _store(self, counted: _Counted) -> dict[str, object]:
         store, copies, safety = counted.store, counted.copies, counted.safety
-        moved = left.get(store.feed_id, Elsewhere(0, 0))
-        being_checked = unchecked.get(store.feed_id, 0)
         return {
             "id": store.feed_id.hex(),
-            "path": store.path.decode(errors="replace"),
+            "path": counted.path,
             "owner": store.owner,
             "strategy": feed_pb2.Strategy.Name(feed_pb2.Strategy.ValueType(store.strategy)).lower(),
             "replicas": store.replicas,
@@ -269,8 +274,8 @@ class StatusService:
             "files": counted.files,
             "size_bytes": counted.size_bytes,
             "below_target": copies.below_target,
-            "healthy": copies.below_target == 0 and not being_checked,
-            "being_checked": being_checked,
+            "healthy": copies.below_target == 0 and not counted.being_checked,
+            "being_checked": counted.being_checked,
             "below_target_now": copies.below_target_now,
             "unreadable_now": copies.unreadable_now,
             "available": counted.available,
@@ -279,8 +284,8 @@ class StatusService:
             "survives": safety.survives,
             "files_by_copies": {str(copies): files for copies, files in sorted(safety.files_by_copies.items())},
             "copies_by_member": safety.copies_by_member,
-            "moved_files": moved.files,
-            "moved_bytes": moved.size_bytes,
+            "moved_files": counted.moved.files,
+            "moved_bytes": counted.moved.size_bytes,
             "opened_by_member": self.access.by_member(store.feed_id),
             "backup_at": safety.backup_at,
             "backup_within_seconds": safety.backup_within_seconds,
@@ -288,14 +293,13 @@ class StatusService:
 
     # ------------------------------------------------------------ findings
 
-    def _store_findings(self, stores: Iterable[_Counted], peers: Mapping[str, PeerState]) -> Iterable[Finding]:
+    def _store_findings(self, own_stores: Iterable[_Counted], peers: Mapping[str, PeerState]) -> Iterable[Finding]:
         is_refused = bool(who_replaced(self.own.member_domain, peers))  # then it is not the others who are away
         silent = set() if is_refused else {domain for domain, state in peers.items() if not state.connected}
         homes = sum(not member.removed for member in self.catalog.reader.members())
-        for counted in stores:
-            if counted.store.owner == self.own.member_domain:
-                yield from copy_findings(counted.store, counted.copies, dict(self.copies.reasons), homes, silent)
-                yield from safety_findings(counted.store, counted.safety, self.catalog.clock.wall())
+        for counted in own_stores:
+            yield from copy_findings(counted.store, counted.copies, dict(self.copies.reasons), homes, silent)
+            yield from safety_findings(counted.store, counted.safety, self.catalog.clock.wall())
         yield from lost_file_findings(self.catalog.writer, self.chunk_repair.reasons)
 
     def _node_findings(self, nodes: Sequence[NodeRecord]) -> Iterable[Finding]:
