@@ -11,11 +11,10 @@ from pathlib import Path
 from typing import Any
 
 import pytest
-from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import generate_latest
 
 from collective.transfer.peers.answer_times import AnswerTimes
-from collective.web.metrics import _Collected, families, word_for
+from collective.web.metrics import _Scrape, families, word_for
 
 TOP = Path(__file__).resolve().parents[2]
 RULES = TOP / "deploy" / "prometheus" / "collective-alerts.yml"
@@ -78,12 +77,11 @@ def test_promtool_takes_rules_configuration_and_metrics(tmp_path: Path, hide_wit
     (tmp_path / "alerts_test.yml").write_text(story)
     times = AnswerTimes()
     times.note("bob", "lan", 0.003)
-    registry = CollectorRegistry(auto_describe=False)
-    registry.register(_Collected(REPORT, times.all(), [], {("Gossip", "ok"): 3}, hide_with))
+    scrape = _Scrape(families(REPORT, times.all(), [], {("Gossip", "ok"): 3}), hide_with)
     for arguments, text in (
         (["check", "config", "prometheus.yml"], b""),
         (["test", "rules", "alerts_test.yml"], b""),
-        (["check", "metrics"], generate_latest(registry)),
+        (["check", "metrics"], generate_latest(scrape)),
     ):
         done = subprocess.run([PROMTOOL, *arguments], cwd=tmp_path, input=text, capture_output=True, check=False)
         assert done.returncode == 0, f"{arguments}: {done.stdout.decode()}{done.stderr.decode()}"

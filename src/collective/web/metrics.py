@@ -11,13 +11,14 @@ import asyncio
 import hmac
 import secrets
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
 from itertools import accumulate
 from typing import TypeVar
 
 from aiohttp import web
-from prometheus_client import CollectorRegistry
 from prometheus_client.exposition import choose_encoder
 from prometheus_client.metrics_core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily, Metric
+from prometheus_client.registry import Collector
 
 from collective.net.paths.choice import PathView
 from collective.net.paths.connector import indirect_kind
@@ -44,23 +45,16 @@ WORD_DIGITS = 10  # in place of a name: two of a thousand are the same in one of
 HEALTH_STATES = ("HEALTH_OK", "HEALTH_WARN", "HEALTH_ERR")
 
 
-class _Collected:
-    """What one scrape gives; a registry asks for it once."""
+@dataclass(frozen=True)
+class _Scrape(Collector):
+    """The metrics of one answer, without those that other parts of the process register. `hide_with`: the key of the
+    words that stand for names; b"" shows the names."""
 
-    def __init__(
-        self,
-        report: Report,
-        times: AnswerTimes,
-        paths: Paths,
-        calls: Mapping[tuple[str, str], int],
-        hide_with: bytes = b"",
-    ) -> None:
-        self._inputs = report, times, paths, calls
-        self._hide_with = hide_with
+    metrics: Iterable[Metric]
+    hide_with: bytes
 
     def collect(self) -> Iterable[Metric]:
-        found = families(*self._inputs)
-        return (_without_names(family, self._hide_with) for family in found) if self._hide_with else found
+        return (_without_names(family, self.hide_with) for family in self.metrics) if self.hide_with else self.metrics
 
 
 def _without_names(family: Metric, key: bytes) -> Metric:
@@ -82,17 +76,15 @@ def word_for(name: str, key: bytes) -> str:
 
 
 def add_metrics(application: web.Application, sources: Sources) -> None:
-    """A registry of its own for each answer: what other parts of the process might register is not shown."""
+    """`/metrics`, in the format that the visitor asks for."""
     key_without_token = secrets.token_bytes()
 
     async def metrics(request: web.Request) -> web.Response:
         token = sources.token()
         hide_with = b"" if brings_token(request, token) else token.encode() or key_without_token
-        figures = await sources.report(), sources.answer_times(), list(sources.paths()), sources.calls()
-        registry = CollectorRegistry(auto_describe=False)
-        registry.register(_Collected(*figures, hide_with))
+        found = families(await sources.report(), sources.answer_times(), list(sources.paths()), sources.calls())
         encode, content_type = choose_encoder(request.headers.get("Accept", ""))
-        body = await asyncio.to_thread(encode, registry)
+        body = await asyncio.to_thread(encode, _Scrape(found, hide_with))
         return web.Response(body=body, headers={"Content-Type": content_type})
 
     application.router.add_get("/metrics", metrics)
