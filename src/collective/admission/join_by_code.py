@@ -23,7 +23,7 @@ from google.protobuf.message import DecodeError
 from collective.admission.offline_join import FORMAT
 from collective.core.address import named_member
 from collective.core.errors import CollectiveError, Corrupt, Misconfigured, NotFound, Refused, error_named
-from collective.core.moments import format_period
+from collective.core.sizes import format_span
 from collective.identity import (
     ComponentKind,
     MemberAuthority,
@@ -98,7 +98,7 @@ def judge_offer(keys: InviteKeys, raw: bytes, chain: Chain, now: float) -> Offer
     ahead = now - reply.wall_milliseconds / 1000
     if abs(ahead) > MAX_CLOCK_DIFFERENCE_SECONDS:
         raise Misconfigured(
-            f"this machine's clock is {format_period(abs(ahead))} {'ahead of' if ahead > 0 else 'behind'} the"
+            f"this machine's clock is {format_span(abs(ahead))} {'ahead of' if ahead > 0 else 'behind'} the"
             " answering home's",
             "set the wrong one: sudo timedatectl set-ntp true",
         )

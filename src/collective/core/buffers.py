@@ -23,13 +23,8 @@ class BufferPool:
     def __init__(self, keep_bytes: int) -> None:
         self._keep_bytes = keep_bytes
         self._spare: list[mmap.mmap] = []
-        self._spare_bytes = 0
+        self.spare_bytes = 0
         self._taken = False  # since the last `rest`
-
-    @property
-    def spare_bytes(self) -> int:
-        """Bytes that wait."""
-        return self._spare_bytes
 
     def take(self, size_bytes: int) -> mmap.mmap:
         """At least so many bytes; they hold what they last held."""
@@ -37,17 +32,17 @@ class BufferPool:
         for index in range(len(self._spare) - 1, -1, -1):  # the last one given back is the warmest
             if len(self._spare[index]) >= size_bytes:
                 buffer = self._spare.pop(index)
-                self._spare_bytes -= len(buffer)
+                self.spare_bytes -= len(buffer)
                 return buffer
         if self._spare:  # all too small for what is asked today
-            self._spare_bytes -= len(self._spare.pop(0))
+            self.spare_bytes -= len(self._spare.pop(0))
         return fresh_buffer(size_bytes)
 
     def give_back(self, buffer: mmap.mmap) -> None:
         """The user who took it will not touch it again."""
-        if self._spare_bytes + len(buffer) <= self._keep_bytes:
+        if self.spare_bytes + len(buffer) <= self._keep_bytes:
             self._spare.append(buffer)
-            self._spare_bytes += len(buffer)
+            self.spare_bytes += len(buffer)
 
     def rest(self) -> None:
         """Called now and then, when there is little to do: what was not used since then goes back to the
@@ -59,4 +54,4 @@ class BufferPool:
     def clear(self) -> None:
         """What waits goes back to the system."""
         self._spare.clear()
-        self._spare_bytes = 0
+        self.spare_bytes = 0

@@ -34,14 +34,6 @@ def parse_past_moment(text: str, now: float) -> float:
     return moment
 
 
-def format_period(seconds: float) -> str:
-    """A length of time in the largest unit that it has twice: `80 days`, `3 hours`, `7 minutes`."""
-    for unit, length in (("days", 86400), ("hours", 3600)):
-        if seconds >= 2 * length:
-            return f"{seconds / length:.0f} {unit}"
-    return f"{seconds / 60:.0f} minutes"
-
-
 def _since(words: str, now: float) -> float | None:
     try:
         return now - parse_duration(words)

@@ -11,7 +11,7 @@ from cryptography.hazmat.primitives.serialization import Encoding
 
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Misconfigured
-from collective.core.moments import format_period
+from collective.core.sizes import format_span
 from collective.identity import Credentials, save_certificate
 from collective.identity.renewal import sign_renewal, take_authorities
 from collective.net.data.guests import ask_first_as_guest
@@ -46,7 +46,7 @@ async def renew_if_ended(credentials: Credentials, directory: Path, places: Sequ
     if not credentials.count(clock.wall()) and abs(ahead) > CLOCK_SECONDS:
         how = "ahead of" if ahead > 0 else "behind"
         raise Misconfigured(
-            f"this machine's clock is {format_period(abs(ahead))} {how} its coordinator's",
+            f"this machine's clock is {format_span(abs(ahead))} {how} its coordinator's",
             "set the wrong one: sudo timedatectl set-ntp true",
         )
     return True

@@ -90,7 +90,7 @@ def _closed_to_writers(file: LocalFile) -> Iterator[bool]:
     descriptor = os.open(file.source, os.O_RDONLY | os.O_NOFOLLOW | os.O_NONBLOCK | os.O_CLOEXEC)
     try:
         try:
-            fcntl.fcntl(descriptor, F_SETSIG, signal.SIGURG)
+            fcntl.fcntl(descriptor, fcntl.F_SETSIG, signal.SIGURG)
             fcntl.fcntl(descriptor, fcntl.F_SETLEASE, fcntl.F_RDLCK)
         except OSError as error:  # others: no leases here, or another user's file
             if error.errno in (errno.EAGAIN, errno.EBUSY):
@@ -99,9 +99,6 @@ def _closed_to_writers(file: LocalFile) -> Iterator[bool]:
         yield True
     finally:
         os.close(descriptor)
-
-
-F_SETSIG = 10  # <fcntl.h>; Python has no name for it
 
 
 def check_may_move(source: Path, home: Path) -> None:

@@ -22,8 +22,8 @@ from collective.catalog import Catalog
 from collective.catalog.queries.root_feed import RootFeed
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Unreachable
-from collective.core.moments import format_period
 from collective.core.observe import Observer
+from collective.core.sizes import format_span
 from collective.daemon.certificates import LOOK_SECONDS, until_next_look
 from collective.daemon.coordinator.background import guarded
 from collective.daemon.runtime import Writer
@@ -100,14 +100,14 @@ class Certificates:
         if signs and left_seconds < KEY_SECONDS and not self.catalog.writer.writes("root", ""):
             yield Finding(
                 "warning",
-                f"the federation's root certificate ends in {format_period(left_seconds)}, and its key is not here",
+                f"the federation's root certificate ends in {format_span(left_seconds)}, and its key is not here",
                 "put identity/root-ca.key back and start the coordinator: that renews it for five years",
                 "root-key-away",
             )
         for ahead in (True, False):
             found = {one: abs(by) for one, by in self.ahead_seconds.items() if (by > 0) is ahead}
             if found:
-                how = f"{format_period(max(found.values()))} {'ahead of' if ahead else 'behind'}"
+                how = f"{format_span(max(found.values()))} {'ahead of' if ahead else 'behind'}"
                 yield Finding(
                     "warning",
                     f"this machine's clock is {how} that of {' and '.join(sorted(found))}; they cannot be connected",
