@@ -169,80 +169,68 @@ def audited(
 
     `own` is this member's domain; `path_of` tells what (store, version) is called.
     """
-    found = dict(handlers)
-    for name in ADMINISTRATIVE & handlers.keys():
-        found[name] = _noting_change(handlers[name], log, name, own)
-    for name, noting in (("OpenVersion", _noting_access), ("OpenVersions", _noting_tickets)):
-        if name in handlers:
-            found[name] = noting(handlers[name], log, own, path_of)
+    auditor, found = _Auditor(log, own, path_of), dict(handlers)
+    for name, handler in handlers.items():
+        if name in ADMINISTRATIVE:
+            found[name] = partial(auditor.change, name, handler)
+        elif name == "OpenVersion":
+            found[name] = partial(auditor.open_version, handler)
+        elif name == "OpenVersions":
+            found[name] = partial(auditor.open_versions, handler)
     return found
 
 
-def _noting_change(handler: Handler, log: AuditLog, name: str, own: str) -> Callable[..., Any]:
-    async def noted(caller: Caller, request: Message) -> Any:
+@dataclass(frozen=True)
+class _Auditor:
+    """Answers calls with their handlers, and notes them."""
+
+    log: AuditLog
+    own: str
+    path_of: Callable[[bytes, bytes], str]
+
+    async def change(self, name: str, handler: Handler, caller: Caller, request: Message) -> Any:
         fields = [*request.ListFields(), *(request.limits.ListFields() if hasattr(request, "limits") else ())]
         about = {field.name: _plain(value) for field, value in fields if field.name in SHOWN_FIELDS}
-        by = str(caller.identity.address) if caller.identity is not None else f"coord@{own}"
+        by = str(caller.identity.address) if caller.identity is not None else f"coord@{self.own}"
         try:
             reply = await handler(caller, request)
         except CollectiveError as error:
-            log.note(name, by=by, **about, outcome=f"refused: {error.message}")
+            self.log.note(name, by=by, **about, outcome=f"refused: {error.message}")
             raise
-        log.note(name, by=by, **about, outcome="only asked what it means" if _only_asks(request) else "done")
+        self.log.note(name, by=by, **about, outcome="only asked what it means" if _only_asks(request) else "done")
         return reply
 
-    return noted
+    async def open_version(self, handler: Handler, caller: Caller, request: control_pb2.OpenVersionRequest) -> Any:
+        """The reader's first byte does not wait for the line about it."""
+        if caller.identity is None or caller.identity.member_domain == self.own:
+            return await handler(caller, request)
+        who, loop = str(caller.identity.address), asyncio.get_running_loop()
+        try:
+            reply = await handler(caller, request)
+        except CollectiveError as error:  # what is merely not here was not refused
+            if isinstance(error, Refused) or getattr(error, "was_refused", False):
+                loop.call_soon(self._note_refused, who, request.store_id, request.version_id)
+            raise
+        loop.call_soon(self.log.note_opened, who, [request.version_id], partial(self.path_of, request.store_id))
+        return reply
+
+    async def open_versions(self, handler: Handler, caller: Caller, request: control_pb2.OpenVersionsRequest) -> Any:
+        reply = await handler(caller, request)
+        if caller.identity is not None and caller.identity.member_domain != self.own:
+            who, describe = str(caller.identity.address), partial(self.path_of, request.store_id)
+            self.log.note_opened(who, request.opened, describe)
+            if request.version_ids:
+                self.log.note("files.prepared", by=who, path=describe(b""), files=len(request.version_ids))
+        return reply
+
+    def _note_refused(self, who: str, store_id: bytes, version_id: bytes) -> None:
+        if self.log.note_refused(who, store_id, partial(self.path_of, store_id, version_id)):
+            asyncio.get_running_loop().call_later(REPEATED_SECONDS + 1, self.log.sum_up)
 
 
 def _only_asks(request: Message) -> bool:
     """Whether it changes nothing: removals first list what they would do."""
     return getattr(request, "dry_run", False) or not getattr(request, "really", True)
-
-
-def _noting_access(
-    handler: Handler, log: AuditLog, own: str, path_of: Callable[[bytes, bytes], str]
-) -> Callable[..., Any]:
-    loop = asyncio.get_running_loop
-
-    def opened(who: str, request: control_pb2.OpenVersionRequest) -> None:
-        log.note_opened(who, [request.version_id], partial(path_of, request.store_id))
-
-    def refused(who: str, request: control_pb2.OpenVersionRequest) -> None:
-        if log.note_refused(who, request.store_id, partial(path_of, request.store_id, request.version_id)):
-            loop().call_later(REPEATED_SECONDS + 1, log.sum_up)
-
-    async def noted(caller: Caller, request: control_pb2.OpenVersionRequest) -> Any:
-        """The reader's first byte does not wait for the line about it."""
-        if caller.identity is None or caller.identity.member_domain == own:
-            return await handler(caller, request)
-        who = str(caller.identity.address)
-        try:
-            reply = await handler(caller, request)
-        except CollectiveError as error:  # what is merely not here was not refused
-            if isinstance(error, Refused) or getattr(error, "was_refused", False):
-                loop().call_soon(refused, who, request)
-            raise
-        loop().call_soon(opened, who, request)
-        return reply
-
-    return noted
-
-
-def _noting_tickets(
-    handler: Handler, log: AuditLog, own: str, path_of: Callable[[bytes, bytes], str]
-) -> Callable[..., Any]:
-    def note(who: str, request: control_pb2.OpenVersionsRequest) -> None:
-        log.note_opened(who, request.opened, partial(path_of, request.store_id))
-        if request.version_ids:
-            log.note("files.prepared", by=who, path=path_of(request.store_id, b""), files=len(request.version_ids))
-
-    async def noted(caller: Caller, request: control_pb2.OpenVersionsRequest) -> Any:
-        reply = await handler(caller, request)
-        if caller.identity is not None and caller.identity.member_domain != own:
-            note(str(caller.identity.address), request)
-        return reply
-
-    return noted
 
 
 def _plain(value: object) -> object:
