@@ -1,9 +1,17 @@
-"""Files that are replaced whole: whatever fails, a reader finds the content of before or the new one."""
+"""Files that are read and replaced whole: whatever fails, a reader finds the content of before or the new one."""
 
 from __future__ import annotations
 
 import os
 from pathlib import Path
+
+
+def text_or_empty(path: Path) -> str:
+    """What a small file says; "" when it is missing, cannot be read, or is no text."""
+    try:
+        return path.read_text()
+    except (OSError, ValueError):
+        return ""
 
 
 def replace_file(path: Path, content: bytes) -> None:

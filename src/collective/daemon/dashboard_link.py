@@ -8,6 +8,7 @@ import secrets
 from pathlib import Path
 
 from collective.core.errors import Misconfigured
+from collective.core.whole_files import text_or_empty
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.own_addresses import own_addresses
 from collective.net.endpoints import EVERYWHERE, join_host_port, parse_host_port
@@ -21,10 +22,7 @@ def _path(home: HomeFolder) -> Path:
 
 def dashboard_token(home: HomeFolder) -> str:
     """The present one; "" while no command has asked for the link, and where the file cannot be read."""
-    try:
-        return _path(home).read_text(encoding="ascii").strip()
-    except (OSError, ValueError):
-        return ""
+    return text_or_empty(_path(home)).strip()
 
 
 def make_dashboard_token(home: HomeFolder) -> str:

@@ -17,7 +17,7 @@ from collective.catalog import Catalog, FolderHeadKeeper, upgrade_database
 from collective.core.clock import Clock
 from collective.core.errors import Misconfigured
 from collective.core.observe import SILENT, Observer
-from collective.core.whole_files import replace_file, sync_folder
+from collective.core.whole_files import replace_file, sync_folder, text_or_empty
 from collective.daemon.home_folder import LAST_FILE, HomeFolder, is_folder, storage_place
 from collective.health.history import HealthHistory
 from collective.identity import ensure_private_directory
@@ -200,9 +200,7 @@ class Home(HomeFolder):
         (self.path / "draining").write_text("".join(f"{node}\n" for node in nodes))
 
     def draining(self) -> list[str]:
-        with contextlib.suppress(OSError):
-            return (self.path / "draining").read_text().split()
-        return []
+        return text_or_empty(self.path / "draining").split()
 
     # ------------------------------------------------------------ listening.json
 

@@ -18,6 +18,7 @@ from pathlib import Path
 from collective.core.errors import Conflict, Misconfigured
 from collective.core.process_start import process_start
 from collective.core.suspension import continue_line, is_suspended
+from collective.core.whole_files import text_or_empty
 
 LAST_FILE = "coord.crt"  # a folder is a home when its identity has this
 SERVICE_COMMANDS = ("sudo systemctl ", "systemctl ")
@@ -121,10 +122,7 @@ class HomeFolder:
                 (self.path / "start-line").write_text(f"{line}\n")
 
     def _kept_start_line(self) -> str:
-        try:
-            return (self.path / "start-line").read_text().strip()
-        except (OSError, ValueError):
-            return ""
+        return text_or_empty(self.path / "start-line").strip()
 
     @property
     def snapshots(self) -> Path:
@@ -250,7 +248,6 @@ class HomeFolder:
 
 
 def _is_mounted(directory: str) -> bool:
-    """Source: proc(5), /proc/pid/mountinfo: the fifth field, with blanks and backslashes as octal numbers."""
-    shown = "".join(f"\\{ord(letter):03o}" if letter in " \t\n\\" else letter for letter in directory)
-    with open("/proc/self/mountinfo", errors="surrogateescape") as table:
-        return any(line.split(" ", 5)[4] == shown for line in table)
+    from collective.mount import find_mount  # loaded only where a mount has ended or is suspended
+
+    return find_mount(Path(directory)) is not None

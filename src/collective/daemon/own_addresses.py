@@ -11,6 +11,7 @@ from pathlib import Path
 import ifaddr
 
 from collective.core.full_seconds import sleep_about
+from collective.core.whole_files import text_or_empty
 
 LOOK_SECONDS = 10.0
 MAX_ADDRESSES = 8  # each costs a peer the time of a dial while none answers
@@ -60,7 +61,7 @@ async def watch_addresses(changed: Callable[[], None]) -> None:
 
 
 def _type_of(address: Address, adapter: str) -> str:
-    is_tunnel = _adapter_property(adapter, "type") == TUNNEL
+    is_tunnel = text_or_empty(INTERFACES / adapter / "type").strip() == TUNNEL  # "": it went away this moment
     if is_tunnel or (address.version == 4 and address in SHARED_ADDRESSES):
         return "vpn"
     return "lan" if address.is_private else "direct"
@@ -71,13 +72,6 @@ def _is_inner_bridge(adapter: str) -> bool:
         return False
     routes = (line.split() for line in Path("/proc/self/net/route").read_text().splitlines())
     return not any(route[0] == adapter and route[1] == "0" * 8 for route in routes)
-
-
-def _adapter_property(adapter: str, what: str) -> str:
-    try:
-        return (INTERFACES / adapter / what).read_text().strip()
-    except OSError:  # it went away this moment
-        return ""
 
 
 class NetworkNews:

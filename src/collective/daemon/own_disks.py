@@ -9,6 +9,7 @@ from pathlib import Path
 from collective.chunks import DiskReader
 from collective.chunks.disk import MARKER
 from collective.core.errors import Misconfigured
+from collective.core.whole_files import text_or_empty
 from collective.daemon.home_folder import HomeFolder
 
 SUFFIX = ".folder"
@@ -35,18 +36,14 @@ def refuse_other_owner(folder: Path, ca_key_hash: bytes) -> None:
 
 def note_disk(home: HomeFolder, node: str, folder: Path) -> None:
     """Note the folder of a node's chunks. The node works also where the note cannot be written, as on a full disk."""
-    note, text = home.path / f"{node}{SUFFIX}", f"{folder.absolute()}\n"
-    with contextlib.suppress(OSError):
-        if not note.exists() or note.read_text() != text:
-            note.write_text(text)
+    if noted_disk(home, node) != str(folder.absolute()):
+        with contextlib.suppress(OSError):
+            (home.path / f"{node}{SUFFIX}").write_text(f"{folder.absolute()}\n")
 
 
 def noted_disk(home: HomeFolder, node: str) -> str:
     """The folder noted last for this node, "" for none."""
-    try:
-        return (home.path / f"{node}{SUFFIX}").read_text().removesuffix("\n")
-    except OSError:
-        return ""
+    return text_or_empty(home.path / f"{node}{SUFFIX}").removesuffix("\n")
 
 
 def is_mounted(home: HomeFolder, node: str, folder: Path) -> bool:
@@ -59,11 +56,8 @@ def is_mounted(home: HomeFolder, node: str, folder: Path) -> bool:
 
 def own_disks(home: HomeFolder) -> list[Path]:
     """The folders noted last."""
-    folders = []
-    for note in home.path.glob(f"*{SUFFIX}"):
-        with contextlib.suppress(OSError):
-            folders.append(Path(note.read_text().removesuffix("\n")))
-    return folders
+    noted = (noted_disk(home, note.stem) for note in home.path.glob(f"*{SUFFIX}"))
+    return [Path(folder) for folder in noted if folder]
 
 
 def disk_reader(home: HomeFolder) -> DiskReader:

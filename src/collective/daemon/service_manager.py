@@ -15,6 +15,8 @@ from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
+from collective.core.whole_files import text_or_empty
+
 OWN_CGROUP = Path("/proc/self/cgroup")
 
 SEND_SECONDS = 1.0  # a manager that does not listen holds up nothing
@@ -38,11 +40,7 @@ def unit_start_line(cgroup: Path = OWN_CGROUP) -> str:
     """What a person types to start the unit that this process belongs to; "" when no service manager started it."""
     if not _address():
         return ""
-    try:
-        places = cgroup.read_text().split()
-    except OSError:
-        return ""
-    for place in places:
+    for place in text_or_empty(cgroup).split():
         unit = place.rpartition("/")[2]
         if unit.endswith(".service"):
             manager = "systemctl --user" if "/user@" in place else "sudo systemctl"
