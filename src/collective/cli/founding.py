@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
 from pathlib import Path
 from shlex import quote
-from typing import Self
+from typing import IO
 
 import click
 
@@ -23,6 +24,8 @@ from collective.daemon.runtime import SystemClock, run
 from collective.identity import ensure_private_directory
 from collective.net.endpoints import DEFAULT_PORT, parse_host_port
 from collective.wire import control_pb2, feed_pb2
+
+ROOM_BYTES = 4 << 20  # reserved for a bundle or a request
 
 
 @click.command()
@@ -92,7 +95,7 @@ def bundle(member: str, request_file: Path | None, out: Path) -> None:
     if not member and request_file is None:
         raise click.UsageError("name the new member with --member, or give the request it made with --request")
     request = control_pb2.BundleRequest(member=member, join_request=_read(request_file) if request_file else b"")
-    with NewFile(out) as file:
+    with _new_file(out) as file:
         reply = call(current_home(), request, control_pb2.BundleReply)
         file.write(reply.bundle)
     note(*reply.notes)
@@ -152,7 +155,7 @@ def join(
     if request_file is not None:
         if not member:
             raise click.UsageError("--request needs --member, this home's name or domain")
-        with NewFile(request_file) as file:
+        with _new_file(request_file) as file:
             home.check_unused()
             ensure_private_directory(home.path)
             file.write(make_join_request(home.identity, member, reachable or []).SerializeToString())
@@ -195,45 +198,32 @@ def _read(path: Path) -> bytes:
         raise Misconfigured(f"cannot read {path}: {error.strerror}") from error
 
 
-class NewFile:
-    """A private file for a reply that is given only once. It is created, with room, before the request is sent.
+@contextmanager
+def _new_file(path: Path) -> Iterator[IO[bytes]]:
+    """A private file for a reply that is given only once: it is created, with room, before the request is sent. It is
+    synced when the block ends, and removed when that fails.
 
-    As a context manager it removes the file when the block fails.
+    Raises: Conflict (there already), Misconfigured (no such folder, no right, no room).
     """
-
-    ROOM_BYTES = 4 << 20
-
-    def __init__(self, path: Path) -> None:
-        """Raises: Conflict (there already), Misconfigured (no such folder, no right, no room)."""
-        self._path = path
-        try:
-            self._descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-        except FileExistsError:
-            raise Conflict(f"{path} is there already", "name another file") from None
-        except OSError as error:
-            raise Misconfigured(f"{path} cannot be written: {error.strerror}") from error
-        try:
-            os.posix_fallocate(self._descriptor, 0, self.ROOM_BYTES)
-        except OSError as error:
-            if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                self.__exit__(type(error), error, None)
-                raise Misconfigured(f"{path} cannot be written: {error.strerror}", "make room") from error
-
-    def write(self, content: bytes) -> None:
-        """The whole content, synced."""
-        view = memoryview(content)
-        while view:
-            view = view[os.write(self._descriptor, view) :]
-        os.ftruncate(self._descriptor, len(content))
-        os.fsync(self._descriptor)
-
-    def __enter__(self) -> Self:
-        return self
-
-    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, trace: object) -> None:
-        os.close(self._descriptor)
-        if kind is not None:
-            self._path.unlink(missing_ok=True)
+    try:
+        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+    except FileExistsError:
+        raise Conflict(f"{path} is there already", "name another file") from None
+    except OSError as error:
+        raise Misconfigured(f"{path} cannot be written: {error.strerror}") from error
+    try:
+        with open(descriptor, "wb") as file:
+            try:
+                os.posix_fallocate(descriptor, 0, ROOM_BYTES)
+            except OSError as error:
+                if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                    raise Misconfigured(f"{path} cannot be written: {error.strerror}", "make room") from error
+            yield file
+            file.truncate()
+            os.fsync(descriptor)
+    except BaseException:
+        path.unlink(missing_ok=True)
+        raise
 
 
 def _print_next_steps(home: Home, endpoints: Sequence[feed_pb2.Endpoint] | None, *, open_ports: bool) -> None:

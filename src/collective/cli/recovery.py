@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import secrets
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import closing
 from functools import partial
 
@@ -72,8 +72,7 @@ def setup() -> None:
     say("To be sure, from your list:")
     for number in sorted(secrets.SystemRandom().sample(range(len(words)), WORDS_ASKED)):
         _ask_back(number, words[number])
-    public = recovery_key(words).public_key().public_bytes_raw()
-    call(home, admission_pb2.SetRecoveryKeyRequest(words_key=public), admission_pb2.SetRecoveryKeyReply)
+    call(home, admission_pb2.SetRecoveryKeyRequest(words_key=_public_key(words)), admission_pb2.SetRecoveryKeyReply)
     home.note_words_checked(SystemClock().wall())
     say("Done. After a loss a friend types `collective recovery allow NAME`, and you `collective recover`.")
     with closing(_reader(home)) as reader:
@@ -96,11 +95,7 @@ def check() -> None:
         backup = key_backup(reader, reader.own_domain)
         if backup is None:
             raise NotFound("this home has no recovery words yet", "make them: collective recovery setup")
-
-        def is_right(words: tuple[str, ...]) -> bool:
-            return recovery_key(words).public_key().public_bytes_raw() == backup.words_key
-
-        words_key = recovery_key(_ask_words(is_right))
+        words_key = recovery_key(_ask_words(backup.words_key))
         try:
             open_backup(words_key, backup.encrypted, reader.own_domain)
         except Corrupt as error:
@@ -196,22 +191,26 @@ async def _recover(
     home.check_unused()
     found = [*places, *listed] or await search(asks=sys.stdin.isatty())
 
-    def ask_owner(offer: Offer, is_right: Callable[[tuple[str, ...]], bool]) -> tuple[str, ...]:
+    def ask_owner(offer: Offer) -> tuple[str, ...]:
         lost, friend = member_identity(offer.terms.recovery.member_domain), member_identity(offer.terms.inviter)
         say(f"{friend} helps to bring the home of {lost} back.", err=True)
-        return _ask_words(is_right)
+        return _ask_words(offer.terms.recovery.words_key)
 
     return await recover_home(home, keys, found, ask_owner, endpoints, SystemClock(), open_ports=open_ports)
 
 
-def _ask_words(is_right: Callable[[tuple[str, ...]], bool]) -> tuple[str, ...]:
-    """The recovery words; a person is asked until they are right. Raises: Refused."""
+def _public_key(words: tuple[str, ...]) -> bytes:
+    return recovery_key(words).public_key().public_bytes_raw()
+
+
+def _ask_words(public_key: bytes) -> tuple[str, ...]:
+    """The recovery words; a person is asked until they are those of this key. Raises: Refused."""
     if not sys.stdin.isatty():
         return parse_recovery_words(sys.stdin.read())
     while True:
         try:
             words = parse_recovery_words(str(ask("The twelve recovery words")))
-            if is_right(words):
+            if _public_key(words) == public_key:
                 return words
             note("these are words of another list; only the last one that was made counts")
         except Refused as error:

@@ -6,14 +6,13 @@ from collections.abc import Sequence
 
 import click
 
-from collective.cli.arguments import current_home, path_and_owner, unsent_lines
+from collective.cli.arguments import current_folder, place_of, unsent_lines
 from collective.cli.calls import call, commit
 from collective.cli.printing import json_option, print_json, say, say_lines, wants_json
 from collective.cli.times import shown_moment
 from collective.core.errors import NotFound
 from collective.core.sizes import format_count, format_size
-from collective.daemon.home import Home
-from collective.daemon.library_client import known_domains
+from collective.daemon.home_folder import HomeFolder
 from collective.daemon.unsent_changes import UnsentJournal, read_unsent
 from collective.mount.writeback.described import Described
 from collective.wire import control_pb2
@@ -25,10 +24,10 @@ from collective.wire import control_pb2
 @click.option("-r", "recursive", is_flag=True, help="Copy folders with everything in them.")
 def cp(source: str, destination: str, recursive: bool) -> None:
     """Copy SOURCE to DESTINATION within one DataStore. Both share the stored data: it takes no time and no space."""
-    home = current_home()
-    known = known_domains(home)
-    source_path, owner = path_and_owner(source, known)
-    destination_path, _ = path_and_owner(destination, known)
+    home = current_folder()
+    home.check()
+    source_path, owner = place_of(home, source)
+    destination_path, _ = place_of(home, destination)
     change = control_pb2.CopyPath(source=source_path, destination=destination_path, owner=owner, recursive=recursive)
     commit(home, is_large=recursive, copy_path=change)
 
@@ -38,8 +37,9 @@ def cp(source: str, destination: str, recursive: bool) -> None:
 @json_option
 def versions(address: str) -> None:
     """List the versions of the file at ADDRESS, newest first. `restore --version` takes the number in front."""
-    home = current_home()
-    path, owner = path_and_owner(address, known_domains(home))
+    home = current_folder()
+    home.check()
+    path, owner = place_of(home, address)
     found = _versions_of(home, path, owner)
     if wants_json():
         print_json({"address": address, "versions": [_version_dict(version) for version in found]})
@@ -66,10 +66,10 @@ def versions(address: str) -> None:
 @click.option("--as", "destination", default="", metavar="ADDRESS", help="Restore to this name instead.")
 def restore(address: str, seq: int, destination: str) -> None:
     """Restore an earlier version of the file at ADDRESS, or a removed file. The present version is kept too."""
-    home = current_home()
-    known = known_domains(home)
-    path, owner = path_and_owner(address, known)
-    target = path_and_owner(destination, known)[0] if destination else b""
+    home = current_folder()
+    home.check()
+    path, owner = place_of(home, address)
+    target = place_of(home, destination)[0] if destination else b""
     commit(home, restore_version=control_pb2.RestoreVersion(path=path, owner=owner, seq=seq, destination=target))
     now = _versions_of(home, target or path, owner)[0]
     size, moment = format_size(now.size_bytes), shown_moment(now.mtime_nanoseconds)
@@ -98,7 +98,7 @@ def pending(discarded: tuple[str, ...], every: bool, more: tuple[str, ...], dry_
     numbers = _numbers([*discarded, *more])
     if bool(discarded) != bool(numbers or every) or (numbers and every):
         raise click.UsageError("write --discard with the numbers that `collective pending` lists, or --discard --all")
-    home = current_home()
+    home = current_folder()
     if numbers and not dry_run:
         count = _discard(home, numbers)
         _check_discarded(count, numbers, "were")
@@ -136,17 +136,17 @@ def pending(discarded: tuple[str, ...], every: bool, more: tuple[str, ...], dry_
         )
 
 
-def _versions_of(home: Home, path: bytes, owner: str) -> list[control_pb2.FileVersion]:
+def _versions_of(home: HomeFolder, path: bytes, owner: str) -> list[control_pb2.FileVersion]:
     """The versions of a file, newest first."""
     request = control_pb2.ListVersionsRequest(path=path, owner=owner)
     return list(call(home, request, control_pb2.ListVersionsReply).versions)
 
 
-def _pending_changes(home: Home) -> list[control_pb2.PendingChange]:
+def _pending_changes(home: HomeFolder) -> list[control_pb2.PendingChange]:
     return list(call(home, control_pb2.ListPendingRequest(), control_pb2.ListPendingReply).changes)
 
 
-def _discard(home: Home, numbers: list[int]) -> int:
+def _discard(home: HomeFolder, numbers: list[int]) -> int:
     """Forget refused changes; how many there were."""
     request = control_pb2.DiscardPendingRequest(numbers=numbers)
     return call(home, request, control_pb2.DiscardPendingReply).discarded

@@ -28,13 +28,13 @@ async def recover_home(
     home: Home,
     keys: InviteKeys,
     places: Sequence[str],
-    ask_words: Callable[[Offer, Callable[[tuple[str, ...]], bool]], tuple[str, ...]],
+    ask_words: Callable[[Offer], tuple[str, ...]],
     endpoints: Sequence[feed_pb2.Endpoint] | None,
     clock: Clock,
     *,
     open_ports: bool,
 ) -> str:
-    """Make the home, and return its member's domain. `ask_words` is given a check whether words are the right ones.
+    """Make the home, and return its member's domain. `ask_words` gives the recovery words.
 
     Raises: Misconfigured (a home already), Refused, Unreachable, Corrupt.
     """
@@ -43,11 +43,7 @@ async def recover_home(
     terms = offer.terms.recovery
     if not offer.terms.HasField("recovery"):
         raise Refused("this code brings no lost home back", "a friend makes one: collective recovery allow NAME")
-
-    def is_right(words: tuple[str, ...]) -> bool:
-        return recovery_key(words).public_key().public_bytes_raw() == terms.words_key
-
-    words_key = recovery_key(ask_words(offer, is_right))
+    words_key = recovery_key(ask_words(offer))
     if words_key.public_key().public_bytes_raw() != terms.words_key:
         raise Refused(
             "these are not the recovery words of this home", "look for a newer list: only the last one counts"
