@@ -68,42 +68,34 @@ class NodeChild:
         self._observer.event("node.ended", exit_code=code, **why)
 
 
-class JournalRecoveries:
-    """Looks at the journals of this home's mounts, and starts a recovery process while one has no process, until
-    cancelled."""
+async def keep_recovering_journals(home: Path, leases: LeaseService, clock: Clock, observer: Observer) -> None:
+    """Look at the journals of this home's mounts, and start a recovery process while one has no process. Ends only by
+    cancellation."""
+    not_before = 0.0
+    async with asyncio.TaskGroup() as group:
+        while True:
+            leases.look()
+            if not leases.orphaned_journals.orphaned:
+                not_before = 0.0
+            elif (now := clock.monotonic()) >= not_before:
+                not_before = now + RECOVERY_SECONDS
+                group.create_task(_run_recovery(home, observer))
+            if leases.orphaned_journals.open:
+                await asyncio.sleep(OPEN_LOOK_SECONDS)
+            else:
+                await leases.until_journal_open(up_to(LOOK_SECONDS))
 
-    def __init__(self, home: Path, leases: LeaseService, clock: Clock, observer: Observer) -> None:
-        self._arguments = ("--home", str(home), "heir", "--parent", str(os.getpid()))
-        self._log_path = home / "mount.log"
-        self._leases = leases
-        self._clock = clock
-        self._observer = observer
 
-    async def run(self) -> None:
-        """Ends only by cancellation."""
-        not_before = 0.0
-        async with asyncio.TaskGroup() as group:
-            while True:
-                self._leases.look()
-                if not self._leases.orphaned_journals.orphaned:
-                    not_before = 0.0
-                elif (now := self._clock.monotonic()) >= not_before:
-                    not_before = now + RECOVERY_SECONDS
-                    group.create_task(self._run_one())
-                if self._leases.orphaned_journals.open:
-                    await asyncio.sleep(OPEN_LOOK_SECONDS)
-                else:
-                    await self._leases.until_journal_open(up_to(LOOK_SECONDS))
-
-    async def _run_one(self) -> None:
-        try:
-            process = await start_process(self._arguments, self._log_path)
-        except OSError as error:  # no memory, no descriptors: tried again
-            self._observer.event("heir.not_started", reason=str(error))
-            return
-        self._observer.event("heir.started", pid=process.pid)
-        code = await _exit_code(process)
-        self._observer.event("heir.ended", exit_code=code, log=str(self._log_path))
+async def _run_recovery(home: Path, observer: Observer) -> None:
+    log_path = home / "mount.log"
+    try:
+        process = await start_process(("--home", str(home), "heir", "--parent", str(os.getpid())), log_path)
+    except OSError as error:  # no memory, no descriptors: tried again
+        observer.event("heir.not_started", reason=str(error))
+        return
+    observer.event("heir.started", pid=process.pid)
+    code = await _exit_code(process)
+    observer.event("heir.ended", exit_code=code, log=str(log_path))
 
 
 async def _exit_code(process: asyncio.subprocess.Process) -> int:

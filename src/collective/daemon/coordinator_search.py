@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import json
-import sys
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
 
@@ -16,6 +14,7 @@ from collective.daemon.coordinator_calls import CoordinatorCalls, over_network
 from collective.daemon.home import Home
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.late_renewal import renew_if_ended
+from collective.daemon.runtime import output_of
 from collective.identity import Credentials, TrustStore, load_certificate
 from collective.identity.keys import FIRST_ROOT
 from collective.net.dns import ServiceRecords
@@ -43,20 +42,8 @@ class CoordinatorSearch:
 
     async def _announced(self) -> list[str]:
         """Asked in a process without a key: any device on the network may answer (daemon/mdns)."""
-        process = await asyncio.create_subprocess_exec(
-            sys.executable,
-            "-m",
-            "collective.cli.main",
-            "mdns",
-            "--search",
-            stdin=asyncio.subprocess.DEVNULL,
-            stdout=asyncio.subprocess.PIPE,
-            stderr=asyncio.subprocess.DEVNULL,
-        )
         try:
-            async with asyncio.timeout(SEARCH_SECONDS):
-                said, _ = await process.communicate()
-            homes = json.loads(said)
+            homes = json.loads(await output_of("collective.cli.main", ["mdns", "--search"], b"", SEARCH_SECONDS))
             root = load_certificate(self.home.identity / FIRST_ROOT).fingerprint(SHA256()).hex()
             return [
                 str(place)
@@ -66,10 +53,6 @@ class CoordinatorSearch:
             ]
         except (TimeoutError, ValueError, LookupError, TypeError):
             return []
-        finally:
-            if process.returncode is None:
-                process.kill()
-                await process.wait()
 
 
 @contextlib.asynccontextmanager

@@ -30,6 +30,7 @@ from collective.core.backoff import Backoff
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, Misconfigured, NotFound, Unreachable
 from collective.core.observe import SILENT
+from collective.core.tasks import end_all
 from collective.daemon.config import NodeConfig, NodeSection, save_config
 from collective.daemon.coordinator.context import open_context
 from collective.daemon.coordinator.wiring import CoordinatorServices
@@ -156,9 +157,7 @@ async def _introduce(home: Home, domain: str, places: Sequence[str]) -> None:
         await _ask_first(places, admission_pb2.GuestRequest(first_entries=first).SerializeToString())
 
 
-async def meet_the_others(
-    home: Home, clock: Clock, seconds: float = MEETING_SECONDS, wanted: Set[bytes] = frozenset()
-) -> dict[bytes, str]:
+async def meet_the_others(home: Home, clock: Clock, wanted: Set[bytes] = frozenset()) -> dict[bytes, str]:
     """Take in what the others share with this home; id and path of the DataStores that can be read then.
 
     Ends when one can be read, or all that are `wanted`; or when the time is over: a member that was away is met when
@@ -175,15 +174,13 @@ async def meet_the_others(
         tasks = [asyncio.create_task(work) for work in (parts.gossip.run(), parts.handshakes.run())]
         try:
             with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(seconds):
+                async with asyncio.timeout(MEETING_SECONDS):
                     while not (found := readable()) or not wanted <= found.keys():
                         await context.writer(lambda: maintenance.maintain(context.catalog.writer, clock.wall()))
                         await asyncio.sleep(LOOK_SECONDS)
             return readable()
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await end_all(tasks)
             await parts.close()
 
 

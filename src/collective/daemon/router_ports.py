@@ -13,14 +13,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import sys
-from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from collective.core.errors import CollectiveError, Corrupt, Refused, Unreachable
 from collective.core.observe import Observer
 from collective.daemon.home import Home
+from collective.daemon.runtime import output_of
 from collective.net.endpoints import join_host_port
 from collective.net.port_mapping.ask import open_port
 from collective.net.port_mapping.gateways import Gateway, default_gateways
@@ -188,20 +187,13 @@ async def _ask_by_upnp(gateway: Gateway, wanted: Mapping[int, int], lifetime_sec
         "ports": list(wanted.items()),
     }
     try:
-        process = await asyncio.create_subprocess_exec(
-            sys.executable, "-m", "collective.net.port_mapping.upnp", stdin=PIPE, stdout=PIPE, stderr=DEVNULL
+        out = await output_of(
+            "collective.net.port_mapping.upnp", [], json.dumps(request).encode() + b"\n", UPNP_SECONDS
         )
-    except OSError as error:
-        raise Unreachable(f"cannot start a process: {error}") from error
-    try:
-        async with asyncio.timeout(UPNP_SECONDS):
-            out, _ = await process.communicate(json.dumps(request).encode() + b"\n")
     except TimeoutError:
         raise Unreachable("the router does not answer to UPnP in time") from None
-    finally:
-        if process.returncode is None:
-            process.kill()
-            await process.wait()
+    except OSError as error:
+        raise Unreachable(f"cannot start a process: {error}") from error
     return _told_by_upnp(out)
 
 

@@ -12,7 +12,8 @@ import resource
 import signal
 import sys
 import time
-from collections.abc import Callable, Coroutine, Iterator
+from asyncio.subprocess import DEVNULL, PIPE
+from collections.abc import Callable, Coroutine, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import IO, TypeVar
@@ -116,6 +117,21 @@ def run(main: Coroutine[object, object, Result]) -> Result:
             return runner.run(main)
     except BaseExceptionGroup as group:
         raise first_error(group) from group
+
+
+async def output_of(module: str, arguments: Sequence[str], given: bytes, timeout_seconds: float) -> bytes:
+    """What a module prints when it runs in a process of its own, `given` on its stdin. The process does not outlive
+    the call. Raises: TimeoutError, OSError (it cannot be started)."""
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", module, *arguments, stdin=PIPE, stdout=PIPE, stderr=DEVNULL
+    )
+    try:
+        async with asyncio.timeout(timeout_seconds):
+            return (await process.communicate(given))[0]
+    finally:
+        if process.returncode is None:
+            process.kill()
+            await process.wait()
 
 
 def first_error(error: BaseException) -> BaseException:

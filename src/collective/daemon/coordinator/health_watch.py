@@ -98,24 +98,16 @@ class AlertService:
                 )
 
 
+@dataclass(frozen=True)
 class HealthWatch:
-    """`look` gives a report without asking other homes."""
+    """`report` gives one without asking other homes."""
 
-    def __init__(
-        self,
-        look: Callable[[], Awaitable[Mapping[str, Any]]],
-        history: HealthHistory,
-        save: Callable[[HealthHistory], None],
-        alerts: AlertService,
-        clock: Clock,
-        observer: Observer,
-    ) -> None:
-        self._look = look
-        self._history = history
-        self._save = save
-        self._alerts = alerts
-        self._clock = clock
-        self._observer = observer
+    report: Callable[[], Awaitable[Mapping[str, Any]]]
+    history: HealthHistory
+    save: Callable[[HealthHistory], None]
+    alerts: AlertService
+    clock: Clock
+    observer: Observer
 
     async def run(self) -> None:
         """Look until cancelled, then store what was seen. A look that fails, or a full disk, does not end it."""
@@ -123,37 +115,33 @@ class HealthWatch:
             await self._watch()
         finally:
             with contextlib.suppress(OSError):
-                self._save(self._history)
+                self.save(self.history)
 
     async def _watch(self) -> None:
-        least = min(LOOK_SECONDS, max(1.0, self._alerts.after_seconds / 10))
-
-        async def count() -> None:
-            await self._look()  # counts all files, so that the first `status` does not wait for that
-
-        await guarded(self._observer, "health", count)
-        await asyncio.sleep(min(FIRST_SECONDS, 2 * self._alerts.after_seconds))
-        looked = saved = self._clock.monotonic()
+        least = min(LOOK_SECONDS, max(1.0, self.alerts.after_seconds / 10))
+        await guarded(self.observer, "health", self.report)  # counts all files: the first `status` need not wait
+        await asyncio.sleep(min(FIRST_SECONDS, 2 * self.alerts.after_seconds))
+        looked = saved = self.clock.monotonic()
         rest = least
 
         async def look() -> None:
             nonlocal looked, saved, rest
-            began = self._clock.monotonic()
-            report = await self._look()
-            now = self._clock.monotonic()
+            began = self.clock.monotonic()
+            report = await self.report()
+            now = self.clock.monotonic()
             elapsed, looked = min(began - looked, 2 * rest), began  # after a pause of the process it is not known
             rest = min(MOST_SECONDS, max(least, REST_FACTOR * (now - began)))
             if await self.note(report, elapsed) or now - saved >= SAVE_SECONDS:
                 saved = now
-                self._save(self._history)
+                self.save(self.history)
 
         while True:
             await asyncio.sleep(rest)
-            await guarded(self._observer, "health", look)
+            await guarded(self.observer, "health", look)
 
     async def note(self, report: Mapping[str, Any], elapsed_seconds: float) -> bool:
         """Record one look, so long after the last one; whether an alert was sent."""
         stores = {store["id"]: store["available"] for store in report["datastores"] if store["readable"]}
         members = {peer["member"]: peer["connected"] for peer in report["peers"] if peer["state"] != "invited"}
-        self._history.note(self._clock.wall(), elapsed_seconds, stores, members)
-        return await self._alerts.look([Finding.read(row) for row in report["findings"]], elapsed_seconds)
+        self.history.note(self.clock.wall(), elapsed_seconds, stores, members)
+        return await self.alerts.look([Finding.read(row) for row in report["findings"]], elapsed_seconds)

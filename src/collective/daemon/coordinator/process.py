@@ -13,7 +13,7 @@ from collective.core.clock import Clock
 from collective.core.errors import Misconfigured
 from collective.core.full_seconds import IDLE_SECONDS, sleep_about
 from collective.core.observe import Observer
-from collective.daemon.child_processes import JournalRecoveries, NodeChild
+from collective.daemon.child_processes import NodeChild, keep_recovering_journals
 from collective.daemon.coordinator.background import at_changes, periodically
 from collective.daemon.coordinator.config_changes import start_warnings
 from collective.daemon.coordinator.context import CARRIED_NODE, CoordinatorSettings, open_context
@@ -104,20 +104,19 @@ async def _serve(
     stop: asyncio.Event,
 ) -> None:
     """`here`: the ports that are listened on, as this machine reaches them."""
-    context = parts.context
+    context, leases = parts.context, parts.writing.leases
     async with asyncio.TaskGroup() as group:
         tasks: list[asyncio.Task[None]] = []
 
         def begin(jobs: Jobs) -> None:
             tasks.extend(group.create_task(work(), name=name) for name, work in jobs.items())
 
-        recoveries = JournalRecoveries(context.home.path, parts.writing.leases, context.clock, context.observer)
         begin(
             {
                 "certificates": partial(context.certificates.run, context.writer, parts.gossip.states, context.book),
                 "http": partial(parts.http.run, settings.http, context.config.coordinator.http_names, sources),
                 "home": partial(_watch_home, context.home, context.catalog),
-                "heirs": recoveries.run,
+                "heirs": partial(keep_recovering_journals, context.home.path, leases, context.clock, context.observer),
             }
         )
         if settings.storage_bytes:
@@ -135,7 +134,7 @@ async def _serve(
             context.home.note_start(unit_start_line() or settings.start_line)
         ready(f"ready: {context.own.address} on {_listening(settings, here).address}")
         await stop.wait()
-        await parts.writing.leases.close()  # mounts hand in what they have while the node still runs
+        await leases.close()  # mounts hand in what they have while the node still runs
         for task in tasks:
             task.cancel()
 
