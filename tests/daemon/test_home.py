@@ -14,7 +14,7 @@ from google.protobuf.json_format import MessageToDict
 
 from collective.chunks.disk import MARKER
 from collective.core.errors import Conflict, Misconfigured
-from collective.core.process_start import process_start
+from collective.core.processes import process_start
 from collective.daemon import service_manager
 from collective.daemon.founding import found_by_environment
 from collective.daemon.home import Home

@@ -12,8 +12,8 @@ from pathlib import Path
 import pytest
 from support.homes import Federation, Home, wait_for
 
+from collective.core.processes import is_suspended
 from collective.core.sizes import MIB
-from collective.core.suspension import is_suspended
 
 DAY_SECONDS = 86_400
 UPLOAD_THAT_STOPS = f"""

@@ -14,7 +14,7 @@ from collective.core.backoff import Backoff
 from collective.core.clock import Clock
 from collective.core.full_seconds import up_to
 from collective.core.observe import Observer
-from collective.core.suspension import continue_line, is_suspended
+from collective.core.processes import continue_line, is_suspended
 from collective.daemon.log_files import cut_log, last_error
 from collective.transfer.writes.lease_service import LeaseService
 

@@ -16,8 +16,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from collective.core.errors import Conflict, Misconfigured
-from collective.core.process_start import process_start
-from collective.core.suspension import continue_line, is_suspended
+from collective.core.processes import continue_line, is_suspended, process_start
 from collective.core.whole_files import text_or_empty
 
 LAST_FILE = "coord.crt"  # a folder is a home when its identity has this

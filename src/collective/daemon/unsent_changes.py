@@ -13,7 +13,7 @@ from contextlib import suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
-from collective.core.process_start import process_start
+from collective.core.processes import process_start
 from collective.core.whole_files import replace_file
 from collective.mount.journal.directory import journal_path, newest_record, unfinished_journals
 from collective.mount.writeback.described import Described

@@ -13,8 +13,8 @@ from collective.core.address import member_identity
 from collective.core.disk_errors import INODES_HINT
 from collective.core.errors import CollectiveError
 from collective.core.layout import CHACHA20_POLY1305
+from collective.core.processes import continue_line
 from collective.core.sizes import format_count, format_size
-from collective.core.suspension import continue_line
 from collective.gossip import State
 from collective.health.event_loop_lag import hold_findings
 from collective.health.finding import CHECKING, Finding

@@ -14,7 +14,7 @@ from google.protobuf.message import Message
 
 from collective.core.clock import Clock
 from collective.core.errors import Conflict, Unreachable
-from collective.core.suspension import continue_line, is_suspended
+from collective.core.processes import continue_line, is_suspended
 from collective.daemon.coordinator_calls import CALL_TIMEOUT_SECONDS, CoordinatorCalls, Reply, over_socket
 from collective.daemon.home_folder import HomeFolder
 from collective.wire import control_pb2, feed_pb2

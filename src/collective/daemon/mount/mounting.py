@@ -16,8 +16,7 @@ from pathlib import Path
 from shlex import quote
 
 from collective.core.errors import Misconfigured, NotFound, Unreachable
-from collective.core.process_start import process_start
-from collective.core.suspension import continue_line, is_suspended
+from collective.core.processes import continue_line, is_suspended, process_start
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.unsent_changes import UnsentJournal, read_unsent
 from collective.mount import MountSettings, clean_stale, find_mount, real_directory

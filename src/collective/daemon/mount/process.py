@@ -23,7 +23,7 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.full_seconds import Pauses
 from collective.core.observe import Observer
-from collective.core.process_start import process_start
+from collective.core.processes import process_start
 from collective.core.rare_events import RareEvents
 from collective.core.whole_files import replace_file
 from collective.daemon.certificates import stay_renewed

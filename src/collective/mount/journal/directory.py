@@ -22,7 +22,7 @@ from pathlib import Path
 
 from collective.core.errors import Conflict
 from collective.core.observe import Observer
-from collective.core.process_start import process_start
+from collective.core.processes import process_start
 from collective.mount.journal.journal import Journal
 from collective.mount.journal.records import (
     BaseRecord,

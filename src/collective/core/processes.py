@@ -1,0 +1,36 @@
+"""What the kernel says of a process: when it began, and whether it is suspended.
+
+Source: proc(5), /proc/pid/stat, fields 3 and 22.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+
+def process_start(pid: int) -> int:
+    """When a process began, in clock ticks since boot; -1 when there is none, or it has ended and was not waited for.
+
+    With its number that identifies it: numbers are used again.
+    """
+    fields = _stat_fields(pid)
+    return int(fields[19]) if fields and fields[0] not in "ZX" else -1
+
+
+def is_suspended(pid: int) -> bool:
+    """Whether a signal or a debugger has stopped it. That its whole container is paused does not show here."""
+    fields = _stat_fields(pid)
+    return bool(fields) and fields[0] in "Tt"
+
+
+def continue_line(pid: int) -> str:
+    """What a person types to continue it."""
+    return f"kill -CONT {pid}"
+
+
+def _stat_fields(pid: int) -> list[str]:
+    """From the third on, which follows its name; none when there is no such process."""
+    try:
+        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+    except (FileNotFoundError, ProcessLookupError):
+        return []
