@@ -11,13 +11,13 @@ from support.nodes import CLOCK, Parts, RunningNode
 
 from collective.chunks import derive_chunk_key, encrypt_chunk
 from collective.core.address import FederatedAddress
-from collective.core.errors import NotFound, Refused
+from collective.core.errors import NotFound, Refused, Unreachable
 from collective.core.observe import SILENT
 from collective.identity import ComponentKind
 from collective.net.data.connection import DataConnection
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.replicas.node_drain import ROUND_SECONDS, NodeDrain
-from collective.wire import control_pb2, feed_pb2
+from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 OWN = "alice.media.collective"
 
@@ -128,3 +128,19 @@ async def test_a_chunk_that_was_deleted_meanwhile_holds_up_no_other(home: Home) 
     first, second = home.nodes.all()
     await home.drain.move(first, [(bytes(32), 1016), (chunk.id, len(chunk.encrypted))], [second], second)
     assert home.second.store.has(chunk.id)
+
+
+async def test_a_node_that_cannot_reach_another_keeps_its_connection(home: Home) -> None:
+    """Copies are tried again for as long as the other one is away: each try would leave a connection open."""
+
+    async def away(address: FederatedAddress, place: str) -> DataConnection:
+        raise Unreachable(f"{address} does not answer")
+
+    home.first.service.dial = away
+    await home.nodes.refresh()
+    first, second = home.nodes.all()
+    connection = first.connection
+    request = lane_pb2.PushRequest(node_address=str(second.address), lane_addresses=second.data_addresses)
+    with pytest.raises(Unreachable, match="node-02"):
+        await home.nodes.push(first, request)
+    assert first.connection is connection

@@ -340,8 +340,8 @@ class NodeDirectory:
             missing.extend(reply.missing_chunks)
 
     async def push(self, node: NodeRecord, request: lane_pb2.PushRequest) -> lane_pb2.PushReply:
-        """Have a node send chunks to another member's node."""
-        return await self.call(node, PUSH, request, PUSH_TIMEOUT_SECONDS)
+        """Have a node send chunks to another node. Its connection stays: `Unreachable` is mostly about the other."""
+        return await PUSH.ask(await self._connection(node), request, PUSH_TIMEOUT_SECONDS)
 
     async def chunks_after(self, node: NodeRecord, after: bytes) -> list[tuple[bytes, int]]:
         """The next chunks on a node past an id: (id, encrypted size), in order; [] at the end.
