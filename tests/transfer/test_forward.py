@@ -170,6 +170,20 @@ async def test_an_exact_change_goes_behind_what_waits(members: World, media: Dat
     assert members.members["alice"].names(b"/media/new") == [b"film"]
 
 
+async def test_the_queue_goes_on_after_an_exact_change_could_not_read_it(
+    members: World, media: DataStore, bob: WritingMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    def fail(*asked: object) -> None:
+        raise Unreachable("the database is locked")
+
+    first, second = [await bob.make(media.feed_id, name, b"x") for name in (b"first", b"second")]
+    with monkeypatch.context() as patch:
+        patch.setattr(outbox, "queued_batch", fail)
+        with pytest.raises(Unreachable, match="locked"):
+            await bob.submit.submit(media.feed_id, [first], compare_and_set=True)
+    assert words(await bob.submit.submit(media.feed_id, [second], compare_and_set=False)) == ["APPLIED"]
+
+
 async def test_an_exact_change_shows_here_before_its_entry_comes(
     members: World, media: DataStore, bob: WritingMember
 ) -> None:

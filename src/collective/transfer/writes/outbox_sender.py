@@ -17,7 +17,8 @@ While its own DataStore is unverified, this home treats itself as such an owner 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -156,17 +157,9 @@ class OutboxSender:
         """Send operations to the owner directly, after the queued ones. With `shown` the caller shows those without
         chunks itself, and this returns before the database does. Raises: Unreachable (away), and what the owner
         raises."""
-        queue = self._queue(store.feed_id)
-        try:
-            async with asyncio.timeout(COMPARE_AND_SET_SECONDS):
-                await self._behind_the_queue(store, queue)
-        except TimeoutError:
-            raise self._away(store) from None
-        try:
+        async with self._behind_the_queue(store):
             await self._keep_pages(operations)
             reply = await self._send(store, operations, compare_and_set=True)
-        finally:
-            queue.gate.release()
         done = [
             (staged, outcome)
             for staged, outcome in zip(operations, reply.outcomes, strict=True)
@@ -193,16 +186,20 @@ class OutboxSender:
         except CollectiveError as error:
             self.catalog.observer.event("forward.not_noted", reason=error.message)
 
-    async def _behind_the_queue(self, store: DataStore, queue: _Queue) -> None:
-        """Return holding the gate, when nothing is queued before us. Raises: Unreachable."""
-        while True:
-            if not queue.answered and not self.life(store):
-                raise self._away(store)
-            await queue.gate.acquire()
-            if not outbox.queued_batch(self.catalog.writer, store.feed_id, 1):
-                return
-            queue.gate.release()
-            await self.catalog.notifier.wait_past(self.catalog.reader.change_counter(), LOOK_SECONDS)
+    @asynccontextmanager
+    async def _behind_the_queue(self, store: DataStore) -> AsyncIterator[None]:
+        """Hold the gate, as soon as nothing is queued before us. Raises: Unreachable."""
+        queue = self._queue(store.feed_id)
+        with suppress(TimeoutError):
+            async with asyncio.timeout(COMPARE_AND_SET_SECONDS) as waiting:
+                while queue.answered or self.life(store):
+                    async with queue.gate:
+                        if not outbox.queued_batch(self.catalog.writer, store.feed_id, 1):
+                            waiting.reschedule(None)  # the call has a timeout of its own
+                            yield
+                            return
+                    await self.catalog.notifier.wait_past(self.catalog.reader.change_counter(), LOOK_SECONDS)
+        raise self._away(store)
 
     async def _keep_pages(self, operations: Sequence[Staged]) -> None:
         """Store the pages: the entry will state that the writer holds the version, with its pages."""
