@@ -91,6 +91,17 @@ def test_a_miss_counts_when_it_is_repeated_and_silence_never() -> None:
     assert (silent.is_over, silent.has_failed) == (True, False)
 
 
+@pytest.mark.parametrize("others", [0, 1])
+def test_a_copy_stated_anew_while_it_is_asked_for_again_takes_no_other_question_along(others: int) -> None:
+    film, photos = Question((b"store", b"film"), 0.5), [Question((b"store", b"photo"), 0.5)] * others
+    examination = Examination(deque([film, *photos]))
+    examination.note(film, Answer.MISSING, 0.0)
+    assert examination.next(1200.0) == film
+    examination.admit([film.version])
+    assert not examination.note(film, Answer.SHOWN, 1200.0)
+    assert (examination.asked, [*examination.waiting], examination.missing) == (1, photos, {film.version: 0.5})
+
+
 @pytest.mark.parametrize("seed", range(5))
 def test_half_of_the_questions_go_by_bytes(seed: int) -> None:
     """One film among a thousand photos is asked for as often as all of them."""

@@ -113,6 +113,8 @@ class Examination:
             if answer is Answer.MISSING:
                 self.missing[question.version] = question.place
             return answer is Answer.MISSING
+        if not self.waiting or self.waiting[0] != question:
+            return False  # a second question, which `admit` settled while it was being asked
         self.waiting.popleft()
         self.asked += 1
         self.borrowed += answer is Answer.BORROWED
