@@ -16,6 +16,7 @@ from collective.core.address import FederatedAddress
 from collective.core.errors import Conflict
 from collective.net.methods import Caller
 from collective.transfer.api.control import ControlService
+from collective.transfer.api.grants import GrantService
 from collective.transfer.writes.folder_to_datastore import FolderToDataStore
 from collective.wire import control_pb2, feed_pb2
 
@@ -46,6 +47,26 @@ async def test_who_gives_read_is_told_of_the_history(members: World) -> None:
     await create(members, "alice", b"/media")
     assert "files since removed" in await grant(members, b"/media", feed_pb2.READ)
     assert "files since removed" not in await grant(members, b"/media", feed_pb2.WRITE)
+
+
+@pytest.mark.parametrize(
+    ("subject", "allowed"),
+    [
+        ("bob@media.collective", True),
+        ("coord@bob.media.collective", True),
+        ("laptop@bob.media.collective", True),
+        ("laptop@alice.media.collective", True),
+        ("laptop@carol.media.collective", False),
+        ("dave@media.collective", False),
+    ],
+)
+async def test_a_machine_is_said_to_have_the_rights_of_its_member(members: World, subject: str, allowed: bool) -> None:
+    await create(members, "alice", b"/media")
+    await grant(members, b"/media", feed_pb2.READ)
+    commands = service(members, "alice")
+    grants = GrantService(commands.catalog, commands, cast(Any, None), commands.own_address)
+    request = control_pb2.ExplainRightRequest(path=b"/media", right=feed_pb2.READ, subject=subject)
+    assert (await grants.explain(HERE, request)).allowed == allowed
 
 
 async def test_a_datastore_made_in_a_granted_one_names_who_may_read_it_at_once(members: World) -> None:

@@ -8,6 +8,7 @@ from shlex import quote
 
 from collective.catalog import Catalog, maintenance
 from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.queries.reader import Reader
 from collective.catalog.rights import check_may_share, revoke
 from collective.core.address import FederatedAddress, member_domain, member_identity, parse_address
 from collective.core.errors import NotFound, Refused
@@ -48,7 +49,7 @@ class GrantService:
     async def explain(self, caller: Caller, request: control_pb2.ExplainRightRequest) -> control_pb2.ExplainRightReply:
         """Which grant gives a right, or who could give it."""
         store, inside = self.catalog.reader.tree.datastore_at(request.path)
-        subject = _component(request.subject)
+        subject = _component(self.catalog.reader, request.subject)
         may, now = self.catalog.reader.may, self.catalog.clock.wall()
         verdict = await asyncio.to_thread(may, subject, request.right, store.feed_id, inside, now=now)
         remedy = ""
@@ -98,9 +99,11 @@ class GrantService:
             return self.own_address.domain
 
 
-def _component(subject: str) -> FederatedAddress:
+def _component(reader: Reader, subject: str) -> FederatedAddress:
     """The coordinator of an identity (bob@media.collective); a component's own address stays."""
     address = parse_address(subject)
     if address.resource:
         raise Refused(f"{subject} is a path, not a member")
-    return FederatedAddress("coord", member_domain(subject)) if address.local_part != "coord" else address
+    if address.local_part == "coord" or any(member.domain == address.domain for member in reader.members()):
+        return address
+    return FederatedAddress("coord", member_domain(subject))
