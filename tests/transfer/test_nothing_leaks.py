@@ -29,9 +29,8 @@ from collective.catalog.rights import revoke
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError
 from collective.identity import ComponentKind, PeerIdentity, generate_signing_key
-from collective.net.methods import Caller
-from collective.transfer.api.federation import FederationService
-from collective.transfer.feeds.sync import EntryServer
+from collective.net.methods import Caller, Handler
+from collective.transfer.api.federation import FederationService, for_member
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.replicas.receiver import ReplicaReceiver
 from collective.transfer.writes.reservation_service import ReservationService
@@ -80,20 +79,14 @@ class Home:
         credentials: Any = SimpleNamespace(
             identity=SimpleNamespace(address=FederatedAddress("coord", self.alice.domain))
         )
-        self.service = FederationService(
-            catalog,
-            EntryServer(catalog, SYSTEM),
-            unused,
-            copies,
-            unused,
-            nodes,
-            tickets,
-            unused,
-            unused,
-            credentials,
-            [],
-            self._read_chunks,
-        )
+        service = FederationService(catalog, unused, nodes, tickets, unused, unused, credentials, [], self._read_chunks)
+        self.handlers: dict[str, Handler] = {
+            "open_version": service.open_version,
+            "open_versions": service.open_versions,
+            "fetch_pages": service.fetch_pages,
+            "offer_copy": for_member(copies.offer),
+            "complete_copy": for_member(copies.complete),
+        }
         self.reservations = ReservationService(self.alice.submit, SYSTEM)
 
     async def _read_chunks(self, member: str, chunks: object) -> list[tuple[bytes, bytes]]:
@@ -116,7 +109,7 @@ class Home:
                 case "ReserveName":
                     return (self.reservations.reserve(domain, cast(submit_pb2.ReserveNameRequest, request)),)
                 case _:
-                    answer = await getattr(self.service, method)(caller, request)
+                    answer = await self.handlers[method](caller, request)
                     return (type(answer).__name__, len(answer.ListFields()))
         except CollectiveError as error:
             return type(error), error.message, error.hint

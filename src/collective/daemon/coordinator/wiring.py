@@ -41,7 +41,7 @@ from collective.net.processor import lacks_aes
 from collective.transfer.api.adoption import AdoptionService
 from collective.transfer.api.control import ControlService
 from collective.transfer.api.data_calls import data_calls
-from collective.transfer.api.federation import FederationService, change_handlers
+from collective.transfer.api.federation import FederationService, for_member
 from collective.transfer.api.grants import GrantService
 from collective.transfer.api.path_changes import PathChangeService
 from collective.transfer.feeds.rollback_recovery import HandBackService, RollbackRecovery, SupersededSender
@@ -97,6 +97,7 @@ class CoordinatorServices:
         context, writing = self.context, self.writing
         catalog, address, own = context.catalog, context.own.address, context.own.member_domain
         federation = self._federation()
+        copies = ReplicaReceiver(catalog, context.nodes, context.tickets, context.pledge, context.guard)
         paths = PathChangeService(
             catalog, writing.submit, writing.numbers, writing.uploads, address, refusals=self.refusals
         )
@@ -106,18 +107,19 @@ class CoordinatorServices:
         path_report = PathReportService(context.coordinators, context.dial, lambda: context.book.domains(own))
         handlers: dict[str, Handler] = {
             "PeerConnect": federation.peer_connect,
-            "Gossip": federation.gossiped,
-            "Follow": federation.follow,
+            "Gossip": for_member(self.gossip.handle),
+            "Follow": for_member(EntryServer(catalog, context.clock).follow),
             "OpenVersion": federation.open_version,
             "OpenVersions": federation.open_versions,
             "FetchPages": federation.fetch_pages,
-            "OfferCopy": federation.offer_copy,
-            "CompleteCopy": federation.complete_copy,
+            "OfferCopy": for_member(copies.offer),
+            "CompleteCopy": for_member(copies.complete),
             "Ping": federation.ping,
             "Reach": reach.reach,
             "ShareRights": grants.share,
             "UnshareRights": grants.unshare,
-            **change_handlers(writing.submit, writing.numbers),
+            "Submit": for_member(writing.submit.receive),
+            "LeaseNumbers": for_member(writing.numbers.lease),
             "HandBack": HandBackService(catalog).hand_back,
             "RegisterNode": federation.register_node,
             "CreateDataStore": commands.create_datastore,
@@ -188,9 +190,6 @@ class CoordinatorServices:
         context = self.context
         return FederationService(
             catalog=context.catalog,
-            entries=EntryServer(context.catalog, context.clock),
-            gossip=self.gossip.handle,
-            copies=ReplicaReceiver(context.catalog, context.nodes, context.tickets, context.pledge, context.guard),
             handshakes=self.handshakes,
             nodes=context.nodes,
             tickets=context.tickets,

@@ -1,15 +1,16 @@
 """Answers the calls of other members, and of this home's own nodes.
 
-Names and entries leave only by `follow`, bytes only by the tickets of `open_version`, and both ask the catalogue
-first whether the caller may. Absent and forbidden are answered alike.
+Names and entries leave only by `transfer/feeds/sync`, bytes only by the tickets of `open_version`, and both ask the
+catalogue first whether the caller may. Absent and forbidden are answered alike.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass
+from typing import Any
 
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
@@ -21,16 +22,11 @@ from collective.core.layout import PAGE_OF_ONE_BYTES, SEGMENT_BYTES, ChunkRefere
 from collective.core.sizes import KIB, MIB
 from collective.identity import ComponentKind, Credentials, PeerIdentity, fingerprint
 from collective.net.methods import Caller, Handler
-from collective.transfer.feeds.sync import EntryServer
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.peers.directory import ordered
 from collective.transfer.peers.handshake import Handshakes
-from collective.transfer.replicas.receiver import ReplicaReceiver
-from collective.transfer.writes.commit_service import CommitService
-from collective.transfer.writes.number_stock import NumberStock
-from collective.wire import control_pb2, feed_pb2, submit_pb2
-from collective.wire.gossip_pb2 import SignedGossip
+from collective.wire import control_pb2, feed_pb2
 
 INLINE_PAGES = 8
 PAGES_PER_CALL = 32
@@ -54,14 +50,16 @@ def caller_identity(caller: Caller) -> PeerIdentity:
     return caller.identity
 
 
+def for_member(answer: Callable[[str, Any], object]) -> Handler:
+    """The handler of a service that needs to know only the member that calls, by its certificate."""
+    return lambda caller, request: answer(caller_identity(caller).member_domain, request)
+
+
 @dataclass(frozen=True)
 class FederationService:
-    """Answers peers."""
+    """Answers introductions, readers of versions, pings, and own nodes that register."""
 
     catalog: Catalog
-    entries: EntryServer
-    gossip: Callable[[str, SignedGossip], Awaitable[control_pb2.GossipReply]]
-    copies: ReplicaReceiver
     handshakes: Handshakes
     nodes: NodeDirectory
     tickets: TicketIssuer
@@ -80,15 +78,6 @@ class FederationService:
         self, caller: Caller, request: control_pb2.PeerConnectRequest
     ) -> control_pb2.PeerConnectReply:
         return self.handshakes.answer(caller_identity(caller), request)
-
-    async def gossiped(self, caller: Caller, message: SignedGossip) -> control_pb2.GossipReply:
-        """A signed message; the connection says who hands it over."""
-        return await self.gossip(caller_identity(caller).member_domain, message)
-
-    def follow(
-        self, caller: Caller, request: control_pb2.FollowRequest
-    ) -> AsyncGenerator[control_pb2.FollowReply, None]:
-        return self.entries.follow(caller_identity(caller).member_domain, request)
 
     async def open_version(
         self, caller: Caller, request: control_pb2.OpenVersionRequest
@@ -202,14 +191,6 @@ class FederationService:
             raise NotFound("no such page in this version")
         return control_pb2.FetchPagesReply(pages=[self._page(name) for name in request.names])
 
-    async def offer_copy(self, caller: Caller, request: control_pb2.OfferCopyRequest) -> control_pb2.OfferCopyReply:
-        return await self.copies.offer(caller_identity(caller).member_domain, request)
-
-    async def complete_copy(
-        self, caller: Caller, request: control_pb2.CompleteCopyRequest
-    ) -> control_pb2.CompleteCopyReply:
-        return await self.copies.complete(caller_identity(caller).member_domain, request)
-
     async def ping(self, caller: Caller, request: control_pb2.PingRequest) -> control_pb2.PingReply:
         if request.reached_at:
             self.reached_at(caller_identity(caller).member_domain, request.reached_at)
@@ -288,15 +269,3 @@ class FederationService:
 
 def _is_small(layout: feed_pb2.Layout) -> bool:
     return layout.size_bytes <= INLINE_CONTENT_BYTES
-
-
-def change_handlers(service: CommitService, numbers: NumberStock) -> dict[str, Handler]:
-    """What takes changes in. The caller's member is the writer of all it hands in."""
-
-    async def submit(caller: Caller, request: submit_pb2.SubmitRequest) -> submit_pb2.SubmitReply:
-        return await service.receive(caller_identity(caller).member_domain, request)
-
-    async def lease_numbers(caller: Caller, request: submit_pb2.LeaseNumbersRequest) -> submit_pb2.LeaseNumbersReply:
-        return await numbers.lease(caller_identity(caller).member_domain, request)
-
-    return {"Submit": submit, "LeaseNumbers": lease_numbers}
