@@ -10,13 +10,16 @@ import pytest
 from support.catalogs import FILM_KEY, commit_path, operation_id, put, put_film, tree_of
 from support.writing import FOLDER, SYSTEM, World
 
-from collective.catalog import VersionReference
+from collective.catalog import Catalog, VersionReference
 from collective.chunks import decrypt_key_page
 from collective.core.address import FederatedAddress
-from collective.core.errors import Conflict
+from collective.core.errors import Conflict, Refused
 from collective.net.methods import Caller
 from collective.transfer.api.control import ControlService
 from collective.transfer.api.grants import GrantService
+from collective.transfer.api.trash import TrashService
+from collective.transfer.deletion.rounds import Deletion
+from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.writes.folder_to_datastore import FolderToDataStore
 from collective.wire import control_pb2, feed_pb2
 
@@ -187,3 +190,24 @@ async def test_what_mounts_hand_in_for_it_comes_along(members: World) -> None:
     assert new in asked
     assert len(asked) == len(set(asked)) == 5, "/media, kids and one; then new and two"
     assert alice.catalog.reader.tree.find(b"/media/kids/new/two")
+
+
+@pytest.mark.parametrize(("path", "contents"), [(b"/media", 2), (b"/media/one", 1)])
+async def test_the_trash_is_emptied_by_its_owner_alone(members: World, path: bytes, contents: int) -> None:
+    """A dry run counts the same, and leaves it."""
+    await create(members, "alice", b"/media")
+    await grant(members, b"/media", feed_pb2.READ)
+    alice, bob = members.members["alice"].catalog, members.members["bob"].catalog
+    for name in (b"/media/one", b"/media/two"):
+        put(alice, name, name)
+        remove = control_pb2.RemovePath(path=name)
+        commit_path(alice, operation_id(alice.own_domain), remove, "")
+    members.flow()
+
+    async def empty(catalog: Catalog, *, dry_run: bool = False) -> int:
+        trash = TrashService(catalog, Deletion(catalog, cast(Any, None), ChunkGuard(), frozenset))
+        return (await trash.empty(HERE, control_pb2.EmptyTrashRequest(path=path, dry_run=dry_run))).contents
+
+    with pytest.raises(Refused, match="owns this DataStore"):
+        await empty(bob)
+    assert [await empty(alice, dry_run=True), await empty(alice), await empty(alice)] == [contents, contents, 0]

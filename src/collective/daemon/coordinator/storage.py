@@ -16,7 +16,6 @@ from collective.transfer.api.pins import PinService
 from collective.transfer.api.trash import TrashService
 from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.deletion.rounds import Deletion
-from collective.transfer.deletion.space_service import SpaceService
 from collective.transfer.feeds.gossip_driver import GossipDriver
 from collective.transfer.feeds.page_recovery import PageRecovery
 from collective.transfer.nodes.absent_nodes import nodes_on_record
@@ -72,7 +71,6 @@ class Storage:
             context.config.coordinator.rereplicate_after,
         )
         self.deletion = Deletion(catalog, nodes, context.guard, bases, tickets.long_uploads, gossip.in_step)
-        self.space = SpaceService(catalog, self.deletion)
         self.overflow = Overflow(
             catalog,
             nodes,
@@ -88,7 +86,7 @@ class Storage:
     def handlers(self) -> Mapping[str, Handler]:
         """By method."""
         context = self._context
-        trash = TrashService(context.catalog, self.space)
+        trash = TrashService(context.catalog, self.deletion)
         return {
             "ShowChunks": ChunkPlaces(context.catalog, context.nodes, self._fetch_pages, context.book.present).show,
             "ReadSegments": self.relay.read_segments,

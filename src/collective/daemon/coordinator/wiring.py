@@ -44,6 +44,7 @@ from collective.transfer.api.data_calls import data_calls
 from collective.transfer.api.federation import FederationService, for_member
 from collective.transfer.api.grants import GrantService
 from collective.transfer.api.path_changes import PathChangeService
+from collective.transfer.deletion.outlook import outlook
 from collective.transfer.feeds.rollback_recovery import HandBackService, RollbackRecovery, SupersededSender
 from collective.transfer.feeds.sync import EntryServer, EntryTaker
 from collective.transfer.nodes.relay import relay_handlers
@@ -227,7 +228,7 @@ class CoordinatorServices:
             own=own,
             relayed_bytes=lambda: self.storage.relay.relayed_bytes,
             pledge=context.pledge,
-            returning=ReturningSpace(context.catalog, self.storage.space.look, context.clock),
+            returning=ReturningSpace(context.catalog, lambda: outlook(self.storage.deletion), context.clock),
             loop=self.watch.report,
             journals=lambda: read_unsent(context.home.mounts),
             http_address=lambda: self.http.address,

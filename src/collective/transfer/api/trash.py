@@ -10,11 +10,13 @@ from collective.catalog import Catalog, DataStore
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.past_tree import PastTree
 from collective.catalog.requests.removed import list_removed
-from collective.core.errors import NotFound
+from collective.catalog.retention import release
+from collective.core.errors import NotFound, Refused
 from collective.net.methods import Caller
 from collective.transfer.api.control import owner_named
 from collective.transfer.api.listing import list_tree
-from collective.transfer.deletion.space_service import SpaceService
+from collective.transfer.deletion.rounds import Deletion
+from collective.transfer.time_slices import by_count
 from collective.wire import control_pb2
 
 
@@ -23,7 +25,7 @@ class TrashService:
     """Answers ListRemoved, ListFilesAt and EmptyTrash."""
 
     catalog: Catalog
-    space: SpaceService
+    deletion: Deletion
 
     async def list_removed(
         self, caller: Caller, request: control_pb2.ListRemovedRequest
@@ -42,16 +44,47 @@ class TrashService:
             yield reply
 
     async def empty(self, caller: Caller, request: control_pb2.EmptyTrashRequest) -> control_pb2.EmptyTrashReply:
-        """Append-only DataStores keep what they have. Raises: NotFound, Refused (named itself, or another member's)."""
+        """Give up earlier contents whatever their age, for good; may be repeated. Append-only DataStores keep what they
+        have. Where `waits_for` says why it cannot be done now, and with `dry_run`, the figures say what there is.
+
+        Raises: NotFound, Refused (an append-only DataStore named itself, or another member's).
+        """
         reply = control_pb2.EmptyTrashReply()
-        for store, folder in self._named(request.path):
-            released = await self.space.release_now(
-                store.feed_id, folder, removed_only=not request.with_versions, dry_run=request.dry_run
+        for named, folder in self._named(request.path):
+            store = self.catalog.reader.store(named.feed_id)  # as it is after those before it were emptied
+            if store.owner != self.catalog.own_domain:
+                hint = "its owner decides how long earlier versions are kept"
+                raise Refused(f"{store.owner} owns this DataStore", hint)
+            if store.limits.append_only:
+                raise Refused("nothing of an append-only DataStore ends before its time")
+            waits_for = release.waits_for(self.catalog.writer, store.feed_id)
+            given_up = await self._release(
+                store, folder, removed_only=not request.with_versions, dry_run=request.dry_run or bool(waits_for)
             )
-            reply.contents += released.contents
-            reply.size_bytes += released.size_bytes
-            reply.waits_for.extend(why for why in released.waits_for if why not in reply.waits_for)
+            reply.contents += given_up.contents
+            reply.size_bytes += given_up.size_bytes
+            reply.waits_for.extend(why for why in waits_for if why not in reply.waits_for)
         return reply
+
+    async def _release(self, store: DataStore, folder: bytes, *, removed_only: bool, dry_run: bool) -> release.GivenUp:
+        """`folder`: a file or folder in the DataStore, also one that is gone; b"": all of it. `removed_only`: not the
+        earlier contents of files that still stand."""
+        writer, store_id, inodes = self.catalog.writer, store.feed_id, None
+        if folder:
+            below = release.inodes_below(writer, store, folder)
+            inodes = await asyncio.to_thread(lambda: [inode for part in below for inode in part])
+        if dry_run:
+            return await asyncio.to_thread(release.would_end, writer, store, inodes, removed_only=removed_only)
+        if inodes is None:
+            rule = release.Rule(release.ALL_OF_THEM)
+            given_up = await self.deletion.release_portions(store_id, rule, removed_only=removed_only)
+        else:
+            given_up = release.GivenUp()
+            for part in by_count(inodes, release.AT_ONCE):
+                given_up += await self.catalog.change(release.release_inodes, store_id, part, removed_only=removed_only)
+        if given_up.size_bytes:
+            self.deletion.soon()
+        return given_up
 
     def _named(self, path: bytes) -> list[tuple[DataStore, bytes]]:
         """Own DataStores at and below a path, deleted ones too; or the one that it lies in, with the rest of the path.
