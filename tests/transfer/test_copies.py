@@ -21,6 +21,7 @@ from collective.core.layout import ChunkReference, encrypted_size
 from collective.net.paths.table import Paths
 from collective.transfer.nodes.chunk_lists import chunks_of_pages
 from collective.transfer.replicas import sender
+from collective.transfer.replicas.forwarding import Elsewhere
 from collective.transfer.replicas.placement import PlacementRetry
 from collective.transfer.replicas.receiver import ReplicaReceiver
 from collective.transfer.replicas.sender import ReplicaSender
@@ -88,7 +89,8 @@ class World:
         catalog = self.federation.catalogs["alice"]
         nodes: Any = self.nodes[ALICE]
         here: Any = self
-        return ReplicaSender(catalog, nodes, calls_by_grpc(here, here, Paths(self.federation.clock)))
+        calls = calls_by_grpc(here, here, Paths(self.federation.clock))
+        return ReplicaSender(catalog, nodes, calls, Elsewhere(catalog, here, here, here))
 
     def endpoints(self, domain: str) -> list[feed_pb2.Endpoint]:
         return [feed_pb2.Endpoint(grpc=f"{domain}:8001")]

@@ -23,7 +23,7 @@ from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.replicas import placement
 from collective.transfer.replicas.chunk_repair import ChunkRepair
-from collective.transfer.replicas.forwarding import Elsewhere, Forwarding
+from collective.transfer.replicas.forwarding import Elsewhere
 from collective.transfer.replicas.overflow import Overflow
 from collective.transfer.replicas.placement import PlacementRetry
 from collective.wire import feed_pb2
@@ -399,7 +399,7 @@ async def test_a_file_that_left_stays_away_when_another_home_loses_its_copy(worl
     assert world.alice.reader.placed_members(world.store, gone) == [BOB, CAROL]
     assert copies_to_send(world.alice) == [(world.store, gone, BOB)]
     nothing: Any = None
-    forwarding = Forwarding(Elsewhere(world.alice, nothing, nothing, nothing), nothing)
+    forwarding = Elsewhere(world.alice, nothing, nothing, nothing)
     assert forwarding.may_send((world.store, gone), BOB)
     assert not forwarding.may_send((world.store, world.versions[1]), BOB), "it is sent from here"
 

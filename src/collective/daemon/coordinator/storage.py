@@ -24,7 +24,7 @@ from collective.transfer.nodes.ticket_sessions import NodePolicy
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.replicas.chunk_repair import ChunkRepair
 from collective.transfer.replicas.examiner import Examiner
-from collective.transfer.replicas.forwarding import Elsewhere, Forwarding
+from collective.transfer.replicas.forwarding import Elsewhere
 from collective.transfer.replicas.kept_copies import KeptCopies
 from collective.transfer.replicas.node_drain import NodeDrain
 from collective.transfer.replicas.node_tiers import NodeTiers
@@ -52,10 +52,9 @@ class Storage:
         self.tiers = NodeTiers(catalog, nodes, self.drain)
         provider = RpcTicketProvider(coordinators)
         holder_connections = ConnectionPool(context.dial, clock, context.paths)  # closed by `chunk_repair`
-        elsewhere = Elsewhere(catalog, provider, holder_connections, clock)
-        forwarding = Forwarding(elsewhere, context.dial)
+        elsewhere = Elsewhere(catalog, provider, holder_connections, context.dial)
         self.copies = ReplicaSender(
-            catalog, nodes, coordinators, forwarding, lambda: context.copy_rate.now(clock.wall())
+            catalog, nodes, coordinators, elsewhere, lambda: context.copy_rate.now(clock.wall())
         )
         self.chunk_repair = ChunkRepair(catalog, nodes, tickets, elsewhere, context.guard)
         self.kept_copies = KeptCopies(catalog, self.chunk_repair, pages.fetch)

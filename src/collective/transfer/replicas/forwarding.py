@@ -1,7 +1,7 @@
 """Encrypted chunks that none of this home's nodes has: read from the homes that hold them, one at a time in memory.
 
-`ChunkRepair` puts them on an own node. `Forwarding` sends them on to a home that is to hold them too, where this home
-gave its own copy up (`--overflow`) and may have no room for it.
+`ChunkRepair` puts them on an own node. `ReplicaSender` has them sent on to a home that is to hold them too, where this
+home gave its own copy up (`--overflow`) and may have no room for it.
 """
 
 from __future__ import annotations
@@ -12,7 +12,6 @@ from dataclasses import dataclass
 from collective.catalog import Catalog
 from collective.catalog.retention.surplus_copies import Version
 from collective.core.address import FederatedAddress
-from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, Full, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, MAX_ENCRYPTED_CHUNK_BYTES, ids_in_page
 from collective.net.data.connection import DataConnection
@@ -31,7 +30,7 @@ class Elsewhere:
     catalog: Catalog
     provider: TicketProvider
     connections: ConnectionPool
-    clock: Clock
+    dial: Dial
 
     def holders(self, version: Version, *, partial_too: bool = False) -> list[str]:
         """Other members that hold a version; `partial_too`: and those that may have some of it."""
@@ -47,10 +46,9 @@ class Elsewhere:
         store: Callable[[bytes, memoryview], Awaitable[object]],
     ) -> AsyncIterator[int]:
         """Hand (id, encrypted bytes) of each of these chunks to `store`, by the version's public pages; yields each
-        size.
-        Raises: Unreachable with each holder's reason, Full (from `store`)."""
+        size. Raises: Unreachable with each holder's reason, Full (from `store`)."""
         holders = [
-            Holder(domain, *version, self.provider, self.connections, self.clock)
+            Holder(domain, *version, self.provider, self.connections, self.catalog.clock)
             for domain in self.holders(version, partial_too=True)
         ]
         page_of = {id_: index for index, page in enumerate(pages) for id_ in ids_in_page(page)}
@@ -73,18 +71,10 @@ class Elsewhere:
                 raise Unreachable(f"a lost chunk is nowhere to be had: {'; '.join(reasons) or 'no other copy'}")
             yield size
 
-
-@dataclass
-class Forwarding:
-    """Sends on what lies elsewhere."""
-
-    elsewhere: Elsewhere
-    dial: Dial
-
     def may_send(self, version: Version, member: str) -> bool:
         """Whether a version that is not to be here can be had for a member from another home."""
-        placed = self.elsewhere.catalog.reader.placed_members(*version)
-        return self.elsewhere.catalog.own_domain not in placed and bool({*self.elsewhere.holders(version)} - {member})
+        placed = self.catalog.reader.placed_members(*version)
+        return self.catalog.own_domain not in placed and bool({*self.holders(version)} - {member})
 
     async def send(
         self,
@@ -111,7 +101,7 @@ class Forwarding:
         try:
             there = await client.present([id_ for id_, _ in chunks], [size for _, size in chunks])
             missing = [chunk for chunk, is_there in zip(chunks, there, strict=True) if not is_there]
-            async for size_bytes in self.elsewhere.bring(version, pages, missing, client.send):
+            async for size_bytes in self.bring(version, pages, missing, client.send):
                 yield size_bytes
         finally:
             await client.aclose()

@@ -28,7 +28,7 @@ from collective.net.calls import COMPLETE_COPY, OFFER_COPY
 from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages, distinct
 from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
 from collective.transfer.peers.client import PeerCalls
-from collective.transfer.replicas.forwarding import Forwarding
+from collective.transfer.replicas.forwarding import Elsewhere
 from collective.transfer.replicas.receiver import COPIES_PER_CALL
 from collective.transfer.time_slices import by_size
 from collective.wire import control_pb2, feed_pb2, lane_pb2
@@ -97,7 +97,7 @@ class ReplicaSender:
     catalog: Catalog
     nodes: NodeDirectory
     coordinators: PeerCalls
-    forwarding: Forwarding | None = None  # of what is not here any more
+    elsewhere: Elsewhere  # sends on what is not here any more
     rate: Callable[[], int] = lambda: 0  # bytes per second that all copies together may take; 0: no limit
     reasons: dict[str, str] = field(default_factory=dict)  # member domain -> why its last copy failed
     sent: defaultdict[str, SentBytes] = field(default_factory=lambda: defaultdict(SentBytes))  # by member domain
@@ -249,7 +249,7 @@ class ReplicaSender:
             copy.missing.version_id: "chunks of it are on none of our nodes: start the node that has them"
             for copy in copies
             if any(id_ not in holding for id_, _ in copy.chunks)
-            and not (self.forwarding and self.forwarding.may_send((store_id, copy.missing.version_id), member))
+            and not self.elsewhere.may_send((store_id, copy.missing.version_id), member)
         }
         offered = [copy for copy in copies if copy.missing.version_id not in refused]
         if not offered:
@@ -329,10 +329,9 @@ class ReplicaSender:
                 fitting = int(len(sending) * PUSH_SECONDS / max(self.catalog.clock.monotonic() - began, 0.01))
                 together = min(MOST_CHUNKS, max(FEWEST_CHUNKS, fitting))
         for copy in copies:
-            others = [chunk for chunk in copy.chunks if chunk[0] not in holding]
-            if others and self.forwarding is not None:
+            if others := [chunk for chunk in copy.chunks if chunk[0] not in holding]:
                 version = copy.missing.store_id, copy.missing.version_id
-                async for size_bytes in self.forwarding.send(version, copy.pages, others, offer, self.rate()):
+                async for size_bytes in self.elsewhere.send(version, copy.pages, others, offer, self.rate()):
                     yield size_bytes
 
 
