@@ -31,7 +31,7 @@ class AdoptionService:
 
     async def tick(self) -> None:
         """Adopt what those members left whom this one succeeds, once they are removed."""
-        removed = {member.domain for member in self.catalog.reader.members() if member.removed}
+        removed = self.catalog.reader.removed_members()
         for owner in predecessors(self.catalog.reader):
             for old in adoptable_from(self.catalog.writer, owner) if owner in removed else ():
                 try:

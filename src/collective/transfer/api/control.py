@@ -205,7 +205,7 @@ class ControlService:
         """In a thread: files and copies are counted."""
         counts = self.catalog.file_counts.of(store.feed_id)
         used = self.catalog.writer.files_by_member.of(self.catalog.reader, store) if store.readable else {}
-        members = [member.domain for member in self.catalog.reader.members() if not member.removed]
+        members = list(self.catalog.reader.active_members())
         return control_pb2.DataStoreInfo(
             path=store.path,
             owner=member_identity(store.owner),

@@ -26,6 +26,7 @@ from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.peers.directory import ordered
 from collective.transfer.peers.handshake import Handshakes
+from collective.transfer.time_slices import by_count
 from collective.wire import control_pb2, feed_pb2
 
 INLINE_PAGES = 8
@@ -109,8 +110,7 @@ class FederationService:
         reply = control_pb2.OpenVersionsReply(nodes=self._locations())
         layouts = self.catalog.reader.held_layouts(request.store_id, request.version_ids)
         reads_many, size_bytes = self.nodes.all_read_many_layouts(), 0
-        for at in range(0, len(request.version_ids), VERSIONS_AT_ONCE):
-            part = request.version_ids[at : at + VERSIONS_AT_ONCE]
+        for part in by_count(request.version_ids, VERSIONS_AT_ONCE):
             held = [layouts[id_] for id_ in part if id_ in layouts] if size_bytes < AHEAD_BYTES else []
             pages = self._first_pages(held)
             names = [layout.layout_hash for layout in held]
@@ -253,12 +253,10 @@ class FederationService:
         return known and not self.catalog.writer.own_feed_is_unverified()
 
     def _layout_held(self, store_id: bytes, version_id: bytes) -> feed_pb2.Layout:
-        own, version = self.own_address.domain, (store_id, version_id)
-        if own not in self.catalog.reader.holders(*version) and own not in self.catalog.reader.partial_holders(
-            *version
-        ):
+        reader, own = self.catalog.reader, self.own_address.domain
+        if own not in reader.holders(store_id, version_id) and own not in reader.partial_holders(store_id, version_id):
             raise NotFound("no such version here for you")
-        return self.catalog.reader.layout(store_id, version_id)
+        return reader.layout(store_id, version_id)
 
     def _page(self, name: bytes) -> bytes:
         page = self.catalog.reader.page(name)

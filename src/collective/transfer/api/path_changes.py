@@ -29,7 +29,7 @@ from collective.core.address import FederatedAddress, member_identity
 from collective.core.errors import CollectiveError, Conflict, Full, Refused, Unreachable
 from collective.net.methods import Caller
 from collective.transfer.api.control import actor_of, owner_named
-from collective.transfer.time_slices import by_count
+from collective.transfer.time_slices import by_count, in_slices
 from collective.transfer.writes.commit_service import CommitService
 from collective.transfer.writes.number_stock import NumberStock
 from collective.transfer.writes.upload_service import LEVEL_LOCAL, UploadService
@@ -141,9 +141,7 @@ class PathChangeService:
             else:
                 plans.append(self._drop_in(request, store, rest, actor))
 
-        steps = plan()
-        while not plans:  # each step is a turn of its own: what others change goes in between
-            await self.catalog.write(lambda: next(steps, None))
+        await in_slices(self.catalog.write, plan())
         return plans[0]
 
     def _drop_in(self, request: control_pb2.CommitRequest, store: DataStore, name: bytes, actor: str) -> Plan:

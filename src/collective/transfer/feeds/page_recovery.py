@@ -59,8 +59,8 @@ class PageRecovery:
         """Get pages of a version from the first member that has them all. False: no member has them; None: one that may
         have them was not reached."""
         reached = True
-        removed = {member.domain for member in self.catalog.reader.members() if member.removed}
         reader, version = self.catalog.reader, (store_id, version_id)
+        removed = reader.removed_members()
         stated = [*reader.holders(*version), *reader.partial_holders(*version)]
         for other in dict.fromkeys([*stated, reader.store(store_id).owner, *reader.placed_members(*version)]):
             if other == self.catalog.own_domain or other in removed:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
 
+from collective.catalog.queries.reader import Reader
 from collective.chunks.index import ChunkIndex
 from collective.core.layout import decode_page, encrypted_size
 from collective.transfer.nodes.directory import NodeRecord
@@ -18,6 +19,11 @@ def chunks_of_pages(pages: Iterable[bytes]) -> Chunks:
     """Every chunk that has bytes, each once."""
     chunks = (chunk for page in pages for chunk in decode_page(page))
     return distinct((chunk.id, encrypted_size(chunk.size_bytes)) for chunk in chunks if chunk.id is not None)
+
+
+def known_chunks(reader: Reader, version: tuple[bytes, bytes]) -> Chunks:
+    """Of a version, by those of its pages that are here; others are had again by themselves (feeds/page_recovery)."""
+    return chunks_of_pages(reader.pages_of(reader.layout(*version)))
 
 
 def distinct(chunks: Iterable[tuple[bytes, int]]) -> Chunks:

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import os
-from collections import OrderedDict
 from dataclasses import dataclass, field
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
+from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
 from collective.identity import mint_read_ticket, mint_upload_ticket
 
@@ -27,7 +27,8 @@ class TicketIssuer:
     policy_epoch: int = 1
     long_uploads: list[int] = field(default_factory=list)
     """When uploads end that last for days, in milliseconds since 1970: what they bring is not abandoned."""
-    _readers: OrderedDict[tuple[bytes, str], int] = field(default_factory=OrderedDict)  # layout, member -> end
+    _readers: BoundedMap[tuple[bytes, str], int] = field(default_factory=lambda: BoundedMap(READERS_KEPT))
+    """(layout, member) -> when its ticket ends."""
 
     def read(self, bearer: str, *layouts: bytes) -> tuple[bytes, int]:
         """A ticket for the chunks of layouts, by their hashes, and when it ends (milliseconds since 1970)."""
@@ -42,10 +43,7 @@ class TicketIssuer:
         )
         for layout in layouts:
             self._readers[layout, bearer] = expires
-            self._readers.move_to_end((layout, bearer))
-        while self._readers and (
-            len(self._readers) > READERS_KEPT or self._is_over(next(iter(self._readers.values())))
-        ):
+        while self._readers and self._is_over(next(iter(self._readers.values()))):
             self._readers.popitem(last=False)
         return signed, expires
 

@@ -28,7 +28,7 @@ from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Corrupt, Refused
 from collective.transfer.nodes.absent_nodes import absent_nodes
 from collective.transfer.nodes.chunk_guard import ChunkGuard
-from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages, list_chunks
+from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages, known_chunks, list_chunks
 from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.replicas.forwarding import Elsewhere
@@ -202,15 +202,10 @@ class ChunkRepair:
         """(version -> its chunks, where one is not in the listing; versions whose chunks are not known here)."""
         absent = {}
         for version in versions:
-            listed = chunks_of_pages(self.known_pages(version))
+            listed = known_chunks(self.catalog.reader, version)
             if any(listing.size_of(id_) != size for id_, size in listed):
                 absent[version] = listed
         return absent, set(filter(self._has_no_list, versions))
-
-    def known_pages(self, version: Version) -> list[bytes]:
-        """Those pages of a version that are here; others are had again by themselves (feeds/page_recovery)."""
-        pages = [self.catalog.reader.page(name) for name in self.catalog.reader.layout(*version).pages]
-        return [page for page in pages if page is not None]
 
     def _has_no_list(self, version: Version) -> bool:
         return any(self.catalog.reader.page(name) is None for name in self.catalog.reader.layout(*version).pages[:1])

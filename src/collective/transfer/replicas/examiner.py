@@ -149,10 +149,10 @@ class Examiner:
     async def _begin_examining(self) -> None:
         """From now on what other members state counts once it was shown."""
         known = proofs.examined_members(self.catalog.writer)
-        for member in self.catalog.reader.members():
-            if not member.removed and member.domain not in known and member.domain != self.catalog.own_domain:
+        for domain in self.catalog.reader.active_members():
+            if domain not in known and domain != self.catalog.own_domain:
                 first = proofs.Examined(self.catalog.clock.wall() - self.random.random() * DAY_SECONDS, failed=False)
-                await self.catalog.change(proofs.note_examined, member.domain, first)
+                await self.catalog.change(proofs.note_examined, domain, first)
 
     # ------------------------------------------------------------ new copies
 

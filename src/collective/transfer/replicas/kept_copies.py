@@ -7,6 +7,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 from collective.catalog import Catalog
+from collective.catalog.recovery.missing_pages import missing_pages
 from collective.catalog.retention.pins import missing_versions, pinned
 from collective.core.errors import CollectiveError, Unreachable
 from collective.transfer.replicas.chunk_repair import ChunkRepair
@@ -58,9 +59,7 @@ class KeptCopies:
             self.reasons.pop(version_id, None)
 
     async def _fetch(self, store_id: bytes, version_id: bytes) -> None:
-        layout = self.catalog.reader.layout(store_id, version_id)
-        names = [name for name in (*layout.pages, *layout.key_pages) if self.catalog.reader.page(name) is None]
-        for name in names:
+        for name in missing_pages(self.catalog.reader, store_id, version_id):
             if not await self.fetch_pages(store_id, version_id, [name]):
                 raise Unreachable("no home that has the file sent the list of its chunks")
         await self.repair.make_whole((store_id, version_id))

@@ -14,9 +14,10 @@ from collective.catalog import Catalog
 from collective.catalog.retention.overflow import longest_unopened
 from collective.chunks import is_fast
 from collective.chunks.index import ChunkIndex
-from collective.transfer.nodes.chunk_lists import chunks_of_pages, list_chunks
+from collective.transfer.nodes.chunk_lists import known_chunks, list_chunks
 from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
 from collective.transfer.replicas.node_drain import CHUNKS_AT_ONCE, NodeDrain
+from collective.transfer.time_slices import by_count
 
 FREE_PART, WANTED_PART = 10, 5  # with less than one part in ten of a fast node free, a fifth is made free
 REST_ROUNDS = 60  # after a search that found too little: each reads all lists of chunks
@@ -53,9 +54,8 @@ class NodeTiers:
 
     async def _move(self, node: NodeRecord, slow: Sequence[NodeRecord], leaving: dict[bytes, int]) -> None:
         target = max(slow, key=lambda one: one.status.free_bytes if one.status else 0)
-        chunks = list(leaving.items())
-        for start in range(0, len(chunks), CHUNKS_AT_ONCE):
-            for id_ in await self.drain.move(node, chunks[start : start + CHUNKS_AT_ONCE], slow, target):
+        for chunks in by_count(list(leaving.items()), CHUNKS_AT_ONCE):
+            for id_ in await self.drain.move(node, chunks, slow, target):
                 del leaving[id_]
 
     def _longest_unopened(self, there: ChunkIndex, wanted_bytes: int) -> dict[bytes, int]:
@@ -69,8 +69,7 @@ class NodeTiers:
         for _, version_id, store_id in versions:
             if wanted_bytes <= 0:
                 break
-            names = self.catalog.reader.layout(store_id, version_id).pages
-            for id_, size_bytes in chunks_of_pages(self.catalog.reader.pages(names).values()):
+            for id_, size_bytes in known_chunks(self.catalog.reader, (store_id, version_id)):
                 if id_ not in found and there.size_of(id_) is not None:
                     found[id_] = size_bytes
                     wanted_bytes -= size_bytes

@@ -11,7 +11,7 @@ from collective.catalog.holdings import versions_stated_here
 from collective.chunks.index import ChunkIndex
 from collective.core.errors import CollectiveError, Unreachable
 from collective.transfer.nodes.absent_nodes import absent_nodes, nodes_on_record
-from collective.transfer.nodes.chunk_lists import chunks_of_pages, list_chunks
+from collective.transfer.nodes.chunk_lists import known_chunks, list_chunks
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.replicas.chunk_repair import ChunkRepair
 from collective.wire import control_pb2
@@ -74,5 +74,4 @@ class NodeWithdrawal:
             yield [version for version in versions if not self._is_whole(version, there)]
 
     def _is_whole(self, version: tuple[bytes, bytes], there: ChunkIndex) -> bool:
-        chunks = chunks_of_pages(self.repair.known_pages(version))
-        return all(there.size_of(id_) is not None for id_, _ in chunks)
+        return all(there.size_of(id_) is not None for id_, _ in known_chunks(self.catalog.reader, version))

@@ -89,7 +89,7 @@ class MemberChooser:
     def _refresh(self) -> None:
         reader = self.catalog.reader
         if (counter := reader.change_counter()) != self._known_at:
-            members, away = {one.domain: one for one in reader.members() if not one.removed}, self.often_away()
+            members, away = reader.active_members(), self.often_away()
             self._known = {name: _candidate(reader, one, self.nodes, name in away) for name, one in members.items()}
             self._offered = {name: offered_by(reader, one) for name, one in members.items()}
             self._known_at = counter

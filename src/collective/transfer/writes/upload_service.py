@@ -103,9 +103,7 @@ class UploadService:
         if not placed:
             store = self.catalog.reader.store(request.store_id)
             placed = [store.owner, *store.hosts]
-        return {member.domain for member in self.catalog.reader.members() if not member.removed}.intersection(
-            placed
-        ) - {self.catalog.own_domain}
+        return (self.catalog.reader.active_members().keys() & placed) - {self.catalog.own_domain}
 
     def _last_entry(self, store_id: bytes) -> feed_pb2.Position:
         """The entry that carries the last change made here; an empty one while changes wait for their owner."""
