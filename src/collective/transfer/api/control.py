@@ -51,8 +51,6 @@ class ControlService:
         if standing is not None:
             _check_may_loosen(caller, standing, limits)
             notes.append("it was there already; the settings given were applied")
-        if request.from_folder and standing is None:
-            return await self._make_of_folder(request, limits)
 
         def create(writer: FeedWriter) -> DataStore:
             if standing is None:
@@ -67,20 +65,14 @@ class ControlService:
                 may_move=request.may_move_others,
             )
 
-        info = await asyncio.to_thread(self.info, await self.catalog.change(create))
+        if request.from_folder and standing is None:
+            made = await self.folders.make(request, limits, self.catalog.clock.wall())
+        else:
+            made = await self.catalog.change(create)
+        info = await asyncio.to_thread(self.info, made)
         if standing is None:
             notes += self._rights_at_once(info)
         return control_pb2.DataStoreReply(datastore=info, created=standing is None, notes=notes)
-
-    async def _make_of_folder(
-        self, request: control_pb2.CreateDataStoreRequest, limits: control_pb2.DataStoreLimits
-    ) -> control_pb2.DataStoreReply:
-        try:
-            made = await self.folders.make(request, limits, self.catalog.clock.wall())
-        finally:
-            self.catalog.notifier.notify()
-        info = await asyncio.to_thread(self.info, made)
-        return control_pb2.DataStoreReply(datastore=info, created=True, notes=self._rights_at_once(info))
 
     async def list_datastores(
         self, caller: Caller, request: control_pb2.ListDataStoresRequest

@@ -15,19 +15,21 @@ import asyncio
 import os
 from collections.abc import Iterator
 from contextlib import AsyncExitStack, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from collective.catalog import Catalog, DataStore, Node, VersionReference, maintenance
 from collective.catalog.datastores import create_datastore, grant
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import put_pages
 from collective.catalog.permissions import path_covers
+from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.requests.path_changes import copy_node
 from collective.catalog.requests.planner import Planner
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.chunks import decrypt_key_page, encrypt_key_page, page_name
 from collective.core.errors import Conflict, Misconfigured, NotFound, Refused
 from collective.core.sizes import format_count
+from collective.transfer.time_slices import by_count
 from collective.transfer.writes.lease_service import LeaseService
 from collective.transfer.writes.validation import pieces
 from collective.wire import control_pb2, feed_pb2, submit_pb2
@@ -51,12 +53,13 @@ class FolderToDataStore:
     ) -> DataStore:
         """Raises: NotFound, Refused, Conflict (files are not whole at this home), Unreachable."""
         store, folder = _folder_at(self.catalog.writer, request.path)
-        place = self.catalog.reader.tree.place_of(folder.ino)
+        tree = self.catalog.reader.tree
+        place = tree.place_of(folder.ino)
         quiet: set[int] = set()  # what no mount changes from memory
-        found = {folder.number, *((self.catalog.reader.tree.get(place[0]).number,) if place is not None else ())}
+        found = {folder.number, *((tree.get(place[0]).number,) if place is not None else ())}
         async with AsyncExitStack() as changing:
             for _ in range(MOST_LOOKS):
-                found |= await asyncio.to_thread(lambda: {child.number for _, _, child in _below(self.catalog, folder)})
+                found |= await asyncio.to_thread(lambda: {child.number for _, _, child in _below(tree, folder)})
                 if found <= quiet:
                     break
                 directories = {(store.feed_id, number) for number in found - quiet}
@@ -64,7 +67,7 @@ class FolderToDataStore:
                 quiet |= found  # but for what mounts made there, and have handed in for this
             else:
                 raise Conflict("files are being written in this folder", "try again when that is done")
-            return await self.catalog.write(_Splitting(self.catalog, request, limits, self.actor, now).run)
+            return await self.catalog.change(lambda writer: _Splitting(writer, request, limits, self.actor, now).run())
 
 
 def _folder_at(writer: FeedWriter, path: bytes) -> tuple[DataStore, Node]:
@@ -83,13 +86,13 @@ def _folder_at(writer: FeedWriter, path: bytes) -> tuple[DataStore, Node]:
     return store, folder
 
 
-def _below(catalog: Catalog, top: Node) -> Iterator[tuple[Node, bytes, Node]]:
+def _below(tree: JoinedTree, top: Node) -> Iterator[tuple[Node, bytes, Node]]:
     """(folder, name, node) of everything in a folder, what stands in it before what lies deeper; DataStores inside stay
     where they are. Raises: Refused (too many)."""
     folders, count = [top], 0
     while folders:
         folder, after = folders.pop(), b""
-        while page := catalog.reader.tree.list(folder.ino, after, LIST_NAMES):
+        while page := tree.list(folder.ino, after, LIST_NAMES):
             after = page[-1][0]
             count += len(page)
             if count > MAX_NAMES:
@@ -101,27 +104,22 @@ def _below(catalog: Catalog, top: Node) -> Iterator[tuple[Node, bytes, Node]]:
                         folders.append(node)
 
 
+@dataclass
 class _Splitting:
     """The transaction."""
 
-    def __init__(
-        self,
-        catalog: Catalog,
-        request: control_pb2.CreateDataStoreRequest,
-        limits: control_pb2.DataStoreLimits,
-        actor: str,
-        now: float,
-    ) -> None:
-        self._catalog, self._writer = catalog, catalog.writer
-        self._request, self._limits = request, limits
-        self._actor, self._now = actor, now
-        self._layouts: dict[bytes, feed_pb2.Layout] = {}  # by the old version's id
-        self._key_pages: dict[bytes, bytes] = {}
+    _writer: FeedWriter
+    _request: control_pb2.CreateDataStoreRequest
+    _limits: control_pb2.DataStoreLimits
+    _actor: str
+    _now: float
+    _layouts: dict[bytes, feed_pb2.Layout] = field(default_factory=dict)  # by the old version's id
+    _key_pages: dict[bytes, bytes] = field(default_factory=dict)
 
     def run(self) -> DataStore:
         with self._writer.database.change():
             old, folder = _folder_at(self._writer, self._request.path)
-            found = list(_below(self._catalog, folder))
+            found = list(_below(self._writer.reader.tree, folder))
             grants = [
                 one for one in self._writer.reader.grants(old.feed_id) if path_covers(self._request.path, one.path)
             ]
@@ -146,7 +144,7 @@ class _Splitting:
                         valid_until=one.valid_until_milliseconds,
                         granted_by=one.granted_by,
                     )
-            maintenance.maintain(self._catalog.writer, self._now)  # readers get the key with it
+            maintenance.maintain(self._writer, self._now)  # readers get the key with it
             return self._writer.reader.store(new.feed_id)
 
     def _plan(self, store: DataStore) -> Planner:
@@ -198,12 +196,11 @@ class _Splitting:
 
     def _find_layouts(self, old: DataStore, wanted: set[bytes]) -> None:
         """Raises: Conflict (not all of these versions are whole here)."""
-        ids = sorted(wanted)
-        for start in range(0, len(ids), LIST_NAMES):
-            self._layouts |= self._writer.reader.held_layouts(old.feed_id, ids[start : start + LIST_NAMES])
-        if len(self._layouts) < len(ids):
+        for ids in by_count(sorted(wanted), LIST_NAMES):
+            self._layouts |= self._writer.reader.held_layouts(old.feed_id, ids)
+        if lacking := len(wanted) - len(self._layouts):
             raise Conflict(
-                f"{format_count(len(ids) - len(self._layouts), 'file')} in it are not whole at this home",
+                f"{format_count(lacking, 'file')} in it are not whole at this home",
                 "collective status says what they wait for; try again then",
             )
 
