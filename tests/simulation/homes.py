@@ -227,7 +227,7 @@ class Life:
         self.recall = RollbackRecovery(catalog, taker, coordinators)
         self.hand_over = SupersededSender(catalog, coordinators)
         self.hand_back = HandBackService(catalog)
-        self.entries = EntryServer(catalog, clock)
+        self.entries = EntryServer(catalog)
         self.guard = ChunkGuard()
         self.writing = self._join_writing(address)
 
@@ -237,11 +237,8 @@ class Life:
         judge = MemberKeys if street.real_signatures else CheapKeys
         parts = GossipParts(
             catalog=self.catalog,
-            notifier=self.notifier,
             coordinators=self.coordinators,
             finder=Discovery([("direct", self._by_domain)], self.clock),
-            clock=self.clock,
-            observer=home.witness,
             own=Self(
                 address,
                 certificates=(
@@ -258,7 +255,6 @@ class Life:
             load=lambda: home.gossip_state,
             save=self._save_gossip,
             taker=taker,
-            read=self.write,
         )
         return GossipDriver(parts, Random(street.random.getrandbits(64)))
 

@@ -34,14 +34,12 @@ def driver(federation: TestFederation, monkeypatch: pytest.MonkeyPatch) -> Any:
     alice = federation.catalogs["alice"]
     parts: Any = SimpleNamespace(
         catalog=alice,
-        clock=federation.clock,
         own=Self(FederatedAddress("coord", alice.own_domain)),
         settings=LAN,
         sign=None,
         keys=SimpleNamespace(verify=None),
         coordinators=None,
         finder=None,
-        observer=SimpleNamespace(event=lambda *what, **more: None),
     )
     made: Any = GossipDriver(parts, Random(0))
     made._running = asyncio.current_task()

@@ -110,7 +110,7 @@ class Owner:
     def __init__(self, members: World, media: DataStore) -> None:
         self.alice = members.members["alice"]
         self.media = media
-        self.service = ReservationService(self.alice.submit, SYSTEM)
+        self.service = ReservationService(self.alice.submit)
 
     def reserve(self, member: WritingMember, staged: Staged, *, given_up: bool = False) -> bool:
         request = submit_pb2.ReserveNameRequest(

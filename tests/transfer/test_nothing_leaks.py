@@ -87,7 +87,7 @@ class Home:
             "offer_copy": for_member(copies.offer),
             "complete_copy": for_member(copies.complete),
         }
-        self.reservations = ReservationService(self.alice.submit, SYSTEM)
+        self.reservations = ReservationService(self.alice.submit)
 
     async def _read_chunks(self, member: str, chunks: object) -> list[tuple[bytes, bytes]]:
         return []

@@ -86,7 +86,7 @@ def test_what_a_lost_epoch_left_does_not_end_a_pull(tmp_path: Path, count: int) 
     maintenance.maintain(lost.alice.writer, lost.clock.wall())
     put(lost.alice, b"/media/last")
     federation.pull(lost.alice, carol)
-    taker = taker_from(EntryServer(carol, lost.clock), bob)
+    taker = taker_from(EntryServer(carol), bob)
     for _ in range(4):
         asyncio.run(taker.pull(f"carol.{FEDERATION}", [lost.store]))
     assert bob.reader.heads()[lost.store] == carol.reader.heads()[lost.store] == lost.alice.reader.heads()[lost.store]
@@ -104,7 +104,7 @@ def test_who_lacks_an_own_feed_is_not_told_that_nothing_is_kept_of_it(tmp_path: 
     federation.sync()
     (store,) = [store.feed_id for store in bob.reader.datastores()]
     heads = [feed_pb2.FeedHead(feed_id=feed, head=head) for feed, head in alice.reader.heads().items() if feed != store]
-    taker = taker_from(EntryServer(bob, federation.clock), alice)
+    taker = taker_from(EntryServer(bob), alice)
     request = control_pb2.FollowRequest(all_feeds=True, heads=heads)
 
     async def answers() -> list[control_pb2.FollowReply]:

@@ -124,7 +124,7 @@ def test_a_stream_follows_its_servers_chain(federation: TestFederation) -> None:
     put(federation.catalogs["alice"], b"/media/lost")
     federation.pull(federation.catalogs["alice"], bob)
     heads = [feed_pb2.FeedHead(feed_id=feed, head=head) for feed, head in bob.reader.heads().items()]
-    server = EntryServer(bob, federation.clock)
+    server = EntryServer(bob)
 
     async def follow() -> list[bytes]:
         stream = server.follow(f"alice.{FEDERATION}", control_pb2.FollowRequest(heads=heads))

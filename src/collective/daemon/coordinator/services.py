@@ -57,11 +57,8 @@ def build_gossip(context: HomeContext, taker: EntryTaker, local_discovery: Local
     profile = WAN if any(endpoint.type != "lan" for endpoint in context.endpoints) else LAN
     parts = GossipParts(
         catalog=context.catalog,
-        notifier=context.catalog.notifier,
         coordinators=context.coordinators,
         finder=Discovery([("lan", local_discovery.places), ("direct", ServiceRecords().places)], context.clock),
-        clock=context.clock,
-        observer=context.observer,
         own=Self(
             address=context.own.address,
             certificates=(
@@ -78,7 +75,6 @@ def build_gossip(context: HomeContext, taker: EntryTaker, local_discovery: Local
         load=context.home.saved_gossip,
         save=context.home.save_gossip,
         taker=taker,
-        read=context.writer,
     )
     return GossipDriver(parts, Random())
 
@@ -133,7 +129,7 @@ class Writing:
             uploads=self.uploads,
             note_read=note_read,
         )
-        reservations = reservation_handlers(ReservationService(self.submit, self.submit.catalog.clock))
+        reservations = reservation_handlers(ReservationService(self.submit))
         return {**mounts, **lease_handlers(self.leases), **reservations}
 
     async def run(self) -> None:

@@ -109,7 +109,7 @@ class CoordinatorServices:
         handlers: dict[str, Handler] = {
             "PeerConnect": federation.peer_connect,
             "Gossip": for_member(self.gossip.handle),
-            "Follow": for_member(EntryServer(catalog, context.clock).follow),
+            "Follow": for_member(EntryServer(catalog).follow),
             "OpenVersion": federation.open_version,
             "OpenVersions": federation.open_versions,
             "FetchPages": federation.fetch_pages,

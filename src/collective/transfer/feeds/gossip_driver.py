@@ -14,18 +14,15 @@ import asyncio
 import contextlib
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from dataclasses import dataclass
 from functools import partial
 from random import Random
 
 from collective.catalog import Catalog
-from collective.catalog.change_notifier import ChangeNotifier
 from collective.catalog.feeds import contacts
-from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Misconfigured, Unreachable
 from collective.core.full_seconds import up_to
-from collective.core.observe import Observer
 from collective.gossip import (
     REACHABLE,
     Deliver,
@@ -70,11 +67,8 @@ class GossipParts:
     """What the driver needs. `only`: the members it talks to (None: all). `load`, `save`: for the engine's state."""
 
     catalog: Catalog
-    notifier: ChangeNotifier
     coordinators: PeerCalls
     finder: Discovery
-    clock: Clock
-    observer: Observer
     own: Self
     sign: Callable[[bytes], bytes]
     keys: MemberKeys
@@ -84,7 +78,6 @@ class GossipParts:
     load: Callable[[], bytes]
     save: Callable[[bytes], None]
     taker: EntryTaker
-    read: Callable[[Callable[[], tuple[View | None, list[Moved]]]], Awaitable[tuple[View | None, list[Moved]]]]
 
 
 class GossipDriver:
@@ -92,6 +85,7 @@ class GossipDriver:
 
     def __init__(self, parts: GossipParts, random: Random) -> None:
         self._parts = parts
+        self._catalog, self._clock, self._observer = parts.catalog, parts.catalog.clock, parts.catalog.observer
         self._view = View()
         self._engine = Engine(
             parts.own,
@@ -100,7 +94,7 @@ class GossipDriver:
             sign=parts.sign,
             verify=parts.keys.verify,
             may_follow=lambda member, feed: self._view.may_follow(member, feed),
-            wall=parts.clock.wall,
+            wall=self._clock.wall,
         )
         self._running: asyncio.TaskGroup | None = None
         self._alarm = asyncio.Event()
@@ -110,14 +104,14 @@ class GossipDriver:
         self._queues: dict[str, deque[bytes]] = {}  # by peer, while a task sends to it
         self._deliveries: asyncio.Queue[Deliver] = asyncio.Queue(DELIVERIES_WAITING)
         self._pulls = asyncio.Semaphore(PULLS_AT_ONCE)
-        self._dial = GossipDial(parts.coordinators, parts.finder, parts.observer, parts.clock)
+        self._dial = GossipDial(parts.coordinators, parts.finder, self._observer, self._clock)
         self.answer_times = self._dial.answer_times
         self._reasons: dict[str, str] = {}
         self._left, self._drained = False, asyncio.Event()
 
     def states(self) -> dict[str, PeerState]:
         """The state of every other member as this one sees it."""
-        now = self._parts.clock.monotonic()
+        now = self._clock.monotonic()
         return {
             view.domain: PeerState(
                 state=view.state,
@@ -154,14 +148,14 @@ class GossipDriver:
         peers = list(self._engine.membership.peers)
         live = self._engine.membership.live()
         self._left = True
-        self._carry_out(self._engine.leave(self._parts.clock.monotonic()))
+        self._carry_out(self._engine.leave(self._clock.monotonic()))
         try:
             async with asyncio.timeout(LEAVE_SECONDS):
                 while self._queues:
                     self._drained.clear()
                     await self._drained.wait()
         except TimeoutError:
-            self._parts.observer.event("gossip.leave_unfinished", waiting=", ".join(self._queues))
+            self._observer.event("gossip.leave_unfinished", waiting=", ".join(self._queues))
         reached = [peer for peer in live if peer not in self._reasons and peer not in self._queues]
         return reached, sorted(set(peers) - set(reached))
 
@@ -169,13 +163,12 @@ class GossipDriver:
 
     async def run(self) -> None:
         """Gossip until cancelled."""
-        parts = self._parts
         async with asyncio.TaskGroup() as group:
             self._running = group
-            parts.coordinators.paths.on_lost.append(self._lost)
+            self._parts.coordinators.paths.on_lost.append(self._lost)
             try:
-                self._seen = read_heads(parts.catalog.reader)
-                self._take_view(read_view(parts.catalog.reader, parts.clock.wall()))
+                self._seen = read_heads(self._catalog.reader)
+                self._take_view(read_view(self._catalog.reader, self._clock.wall()))
                 self._start()
                 group.create_task(self._deliver_for_ever(), name="gossip deliveries")
                 group.create_task(self._keep_time(), name="gossip time")
@@ -185,30 +178,29 @@ class GossipDriver:
 
     def _start(self) -> None:
         parts, engine = self._parts, self._engine
-        now = parts.clock.monotonic()
-        heads = read_heads(parts.catalog.reader)
+        now = self._clock.monotonic()
+        heads = read_heads(self._catalog.reader)
         try:
             effects = engine.start(parts.load(), self._member_list(), heads, now)
         except Misconfigured as error:
             # nothing is lost with it but a round of questions: others know this member's incarnation
-            parts.observer.event("gossip.state_broken", reason=error.message)
+            self._observer.event("gossip.state_broken", reason=error.message)
             effects = engine.start(b"", self._member_list(), heads, now)
         self._carry_out(effects)
         self._carry_out(engine.describe(engine.statements.own.endpoints, self._view.datastores, now))
 
     async def _watch(self) -> None:
         """Report every change of the catalogue to the engine."""
-        parts = self._parts
         counter = -1
         while True:
-            before, counter = counter, await parts.notifier.wait_past(counter, up_to(RIGHTS_SECONDS))
+            before, counter = counter, await self._catalog.notifier.wait_past(counter, up_to(RIGHTS_SECONDS))
             if counter == before:
                 self._view_due = -math.inf  # only time passed: a grant may have ended
             try:
                 await self._report()
             except CollectiveError as error:
-                parts.observer.event("gossip.unreadable", reason=error.message)
-                await asyncio.sleep(parts.settings.first_backoff_seconds)
+                self._observer.event("gossip.unreadable", reason=error.message)
+                await asyncio.sleep(self._parts.settings.first_backoff_seconds)
             if counter != before:
                 await asyncio.sleep(REST_SECONDS)
 
@@ -216,14 +208,13 @@ class GossipDriver:
         """Read what changed in the catalogue once, and report it to the engine."""
         if self._left:
             return  # a word more, and this member would count as here again
-        parts = self._parts
         async with self._looking:
-            view, moved = await parts.read(self._look)
-            now = parts.clock.monotonic()
+            view, moved = await self._catalog.write(self._look)
+            now = self._clock.monotonic()
             if view is not None:
                 self._take_view(view)
                 self._carry_out(self._engine.set_member_list(self._member_list(), now))
-                self._carry_out(self._engine.describe(parts.own.endpoints, view.datastores, now))
+                self._carry_out(self._engine.describe(self._parts.own.endpoints, view.datastores, now))
             for news in moved:
                 self._seen[news.feed] = news.head
                 self._carry_out(self._engine.advanced(news.feed, news.head, news.entries, now))
@@ -232,21 +223,20 @@ class GossipDriver:
 
     def _look(self) -> tuple[View | None, list[Moved]]:
         """What changed, read on the writer's thread; also rights and keys when they may have changed."""
-        catalog, clock = self._parts.catalog, self._parts.clock
-        moved = read_moved(catalog.writer, self._seen)
-        stores = {store.feed_id for store in catalog.reader.datastores()} if moved else set()
+        moved = read_moved(self._catalog.writer, self._seen)
+        stores = {store.feed_id for store in self._catalog.reader.datastores()} if moved else set()
         view = None
-        if clock.monotonic() >= self._view_due or any(news.feed not in stores for news in moved):
-            view = read_view(catalog.reader, clock.wall())
+        if self._clock.monotonic() >= self._view_due or any(news.feed not in stores for news in moved):
+            view = read_view(self._catalog.reader, self._clock.wall())
         return view, moved
 
     def _take_view(self, view: View) -> None:
         for domain, places in self._engine.known().items():
             heads = [FeedHead(feed_id=feed, head=Position(seq=seq)) for feed, (_, seq) in places.items()]
             # entries are dropped when all members are past them
-            self._parts.catalog.writer.member_responses.note_heads(domain, heads)
+            self._catalog.writer.member_responses.note_heads(domain, heads)
         self._view = self._parts.keys.view = view
-        self._view_due = self._parts.clock.monotonic() + RIGHTS_SECONDS
+        self._view_due = self._clock.monotonic() + RIGHTS_SECONDS
 
     def _member_list(self) -> set[str]:
         """The members, and homes known from earlier: a home that lost its database knows no others."""
@@ -256,16 +246,15 @@ class GossipDriver:
         return known if parts.only is None else known & (parts.only | self._engine.membership.peers.keys())
 
     async def _keep_time(self) -> None:
-        clock = self._parts.clock
         while not self._left:
             self._alarm.clear()
-            wait = self._engine.due() - clock.monotonic()
+            wait = self._engine.due() - self._clock.monotonic()
             if wait > 0:
                 with contextlib.suppress(TimeoutError):  # that is what is waited for
                     async with asyncio.timeout(wait):
                         await self._alarm.wait()
                 continue
-            self._carry_out(self._engine.tick(clock.monotonic()))
+            self._carry_out(self._engine.tick(self._clock.monotonic()))
             await asyncio.sleep(0)
 
     # ------------------------------------------------------------ messages
@@ -274,27 +263,26 @@ class GossipDriver:
         """Handle a message that came over `sender`'s connection. Raises: Refused, Corrupt, Unreachable (starting)."""
         if self._running is None or self._left:
             raise Unreachable("this coordinator is starting or stopping", "try again in a moment")
-        contacts.note_contact(self._parts.catalog.writer, sender)  # the answer may carry entries
+        contacts.note_contact(self._catalog.writer, sender)  # the answer may carry entries
         raw = message.SerializeToString()
         replies: list[bytes] = []
         try:
-            effects = self._engine.receive(sender, raw, self._parts.clock.monotonic())
+            effects = self._engine.receive(sender, raw, self._clock.monotonic())
         except CollectiveError as error:
-            self._parts.observer.event("gossip.refused", peer=sender, reason=error.message)
+            self._observer.event("gossip.refused", peer=sender, reason=error.message)
             raise
-        log_message(self._parts.observer, "debug.gossip.received", sender, raw)
+        log_message(self._observer, "debug.gossip.received", sender, raw)
         self._carry_out(effects, replies, sender)
         return control_pb2.GossipReply(messages=[SignedGossip.FromString(reply) for reply in replies])
 
     def _carry_out(self, effects: Iterable[Effect], replies: list[bytes] | None = None, caller: str = "") -> None:
         """Carry out the engine's effects. With `replies`, messages to the caller are collected there."""
-        parts = self._parts
         for effect in effects:
             match effect:
                 case Persist(state):
-                    parts.save(state)
+                    self._parts.save(state)
                 case Send(peer, raw) if replies is not None and peer == caller:
-                    log_message(self._parts.observer, "debug.gossip.sent", peer, raw)
+                    log_message(self._observer, "debug.gossip.sent", peer, raw)
                     replies.append(raw)
                 case Send(peer, raw):
                     self._queue(peer, raw)
@@ -302,14 +290,14 @@ class GossipDriver:
                     try:
                         self._deliveries.put_nowait(effect)
                     except asyncio.QueueFull:
-                        self._carry_out(self._engine.refused(peer, feed, parts.clock.monotonic()))
+                        self._carry_out(self._engine.refused(peer, feed, self._clock.monotonic()))
                 case Pull(peer, feeds):
                     self._spawn(partial(self._pull, peer, feeds), f"pull from {peer}")
                 case Learned(domain, endpoints):
-                    parts.coordinators.book.learn(domain, endpoints)
+                    self._parts.coordinators.book.learn(domain, endpoints)
                 case StateChanged(domain, old, new):
                     self._dial.heard(domain, answers=new in REACHABLE)
-                    parts.observer.event("gossip.member", member=domain, was=str(old), now=str(new))
+                    self._observer.event("gossip.member", member=domain, was=str(old), now=str(new))
         self._alarm.set()
 
     def _spawn(self, work: Callable[[], Coroutine[object, object, None]], name: str) -> None:
@@ -318,7 +306,7 @@ class GossipDriver:
                 await work()
             except Exception as error:
                 # what one peer sends must never end the coordinator; it is reported loudly
-                self._parts.observer.event("gossip.unexpected", what=name, error=f"{type(error).__name__}: {error}")
+                self._observer.event("gossip.unexpected", what=name, error=f"{type(error).__name__}: {error}")
 
         if self._running is not None:  # else stopping
             self._running.create_task(guarded(), name=name)
@@ -339,33 +327,32 @@ class GossipDriver:
             self._drained.set()
 
     async def _send(self, peer: str, raw: bytes) -> None:
-        clock = self._parts.clock
-        log_message(self._parts.observer, "debug.gossip.sent", peer, raw)
+        log_message(self._observer, "debug.gossip.sent", peer, raw)
         try:
             if self.life(peer):  # others get no entries
-                contacts.note_contact(self._parts.catalog.writer, peer)
+                contacts.note_contact(self._catalog.writer, peer)
             reply = await self._dial.call(peer, raw)
         except CollectiveError as error:
             self._reasons[peer] = error.message
             waiting = self._queues[peer]
             while isinstance(error, Unreachable) and len(waiting) > 1:
                 waiting.popleft()  # old by now, suspicions long answered among it: the newest alone is tried again
-            self._carry_out(self._engine.unreachable(peer, clock.monotonic()))
+            self._carry_out(self._engine.unreachable(peer, self._clock.monotonic()))
             return
         self._reasons.pop(peer, None)
         for message in () if self._left else reply.messages:
             answer = message.SerializeToString()
             try:
-                effects = self._engine.receive(peer, answer, clock.monotonic())
-                log_message(self._parts.observer, "debug.gossip.received", peer, answer)
+                effects = self._engine.receive(peer, answer, self._clock.monotonic())
+                log_message(self._observer, "debug.gossip.received", peer, answer)
                 self._carry_out(effects)
             except CollectiveError as error:
-                self._parts.observer.event("gossip.refused", peer=peer, reason=error.message)
+                self._observer.event("gossip.refused", peer=peer, reason=error.message)
 
     def _lost(self, peer: str) -> None:
         """A connection to a member broke, or a call failed: it is probed at once."""
         if self._running is not None and not self._left:
-            self._carry_out(self._engine.unreachable(peer, self._parts.clock.monotonic()))
+            self._carry_out(self._engine.unreachable(peer, self._clock.monotonic()))
 
     # ------------------------------------------------------------ entries
 
@@ -376,13 +363,13 @@ class GossipDriver:
             try:
                 await self._parts.taker.take(batch.peer, batch.feed, batch.entries)
                 epoch_number, seq = batch.place
-                if self._parts.catalog.reader.has_reached(batch.feed, Position(epoch_number=epoch_number, seq=seq)):
+                if self._catalog.reader.has_reached(batch.feed, Position(epoch_number=epoch_number, seq=seq)):
                     continue  # else they were known before, and said to be new
             except Exception as error:
                 if not isinstance(error, CollectiveError):
                     reason = f"{type(error).__name__}: {error}"
-                    self._parts.observer.event("gossip.unexpected", what="deliver", error=reason)
-            self._carry_out(self._engine.refused(batch.peer, batch.feed, self._parts.clock.monotonic()))
+                    self._observer.event("gossip.unexpected", what="deliver", error=reason)
+            self._carry_out(self._engine.refused(batch.peer, batch.feed, self._clock.monotonic()))
 
     async def _pull(self, peer: str, feeds: Sequence[bytes]) -> None:
         pulled = Pulled(progress=False, complete=False)
@@ -391,7 +378,7 @@ class GossipDriver:
                 pulled = await self._parts.taker.pull(peer, feeds)
                 await self._report()  # the next comparison must see what came
         except CollectiveError as error:
-            self._parts.observer.event("sync.broken", peer=peer, reason=error.message)
+            self._observer.event("sync.broken", peer=peer, reason=error.message)
         finally:
-            now = self._parts.clock.monotonic()
+            now = self._clock.monotonic()
             self._carry_out(self._engine.pulled(peer, pulled.complete, pulled.progress, now))

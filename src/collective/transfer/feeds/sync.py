@@ -18,7 +18,6 @@ from collective.catalog import Catalog, Gap, GoesBack, position_in
 from collective.catalog.feeds import contacts
 from collective.catalog.recovery.late_answers import keeps_nothing_of
 from collective.catalog.snapshots import offers
-from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Conflict, Unreachable
 from collective.net.calls import FOLLOW
 from collective.transfer.peers.client import PeerCalls
@@ -36,9 +35,8 @@ LEAST_BYTES_PER_SECOND = 16 * 1024  # of a pull; an eighth of what a line of 1 M
 class EntryServer:
     """The answering side of `Follow`."""
 
-    def __init__(self, catalog: Catalog, clock: Clock) -> None:
+    def __init__(self, catalog: Catalog) -> None:
         self._catalog = catalog
-        self._clock = clock
 
     async def follow(
         self, member_domain: str, request: control_pb2.FollowRequest
@@ -81,7 +79,7 @@ class EntryServer:
         )
 
     def _may_follow(self, member_domain: str) -> set[bytes]:
-        return self._catalog.reader.feeds_for(member_domain, self._clock.wall())
+        return self._catalog.reader.feeds_for(member_domain, self._catalog.clock.wall())
 
 
 @dataclass(frozen=True)

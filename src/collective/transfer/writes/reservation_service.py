@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import Mapping, Sequence
 
 from collective.catalog.commit.preconditions import Violation, find_present_obstacle
-from collective.core.clock import Clock
 from collective.core.errors import Refused
 from collective.core.sizes import KIB
 from collective.net.calls import RESERVE_NAME
@@ -25,10 +24,10 @@ REQUEST_BYTES = 16 * KIB  # names and link targets are shorter; contents do not 
 class ReservationService:
     """Reserves names in the DataStores of this home."""
 
-    def __init__(self, submit: CommitService, clock: Clock) -> None:
+    def __init__(self, submit: CommitService) -> None:
         self._submit = submit
         self._catalog = submit.catalog
-        self._clock = clock
+        self._clock = submit.catalog.clock
         self._timer: asyncio.TimerHandle | None = None
 
     def reserve(self, member: str, request: submit_pb2.ReserveNameRequest) -> submit_pb2.ReserveNameReply:
