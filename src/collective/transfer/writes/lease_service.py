@@ -111,7 +111,7 @@ class LeaseService:
                 await self._wait_moved(min(answer.retry_seconds, deadline - now))
         return lane_pb2.LeaseDirectoryReply(retry_milliseconds=RETRY_MILLISECONDS)
 
-    def claim(self, caller: DataCaller, request: lane_pb2.ClaimRequest) -> None:
+    async def claim(self, caller: DataCaller, request: lane_pb2.ClaimRequest) -> lane_pb2.ClaimReply:
         """The caller's mount takes responsibility for a journal; directories in which it has unsent names are leased to
         it first."""
         session, now = self.session_of(caller), self._clock.monotonic()
@@ -122,6 +122,7 @@ class LeaseService:
         if request.journal:
             self.orphaned_journals.claim(session, request.journal)
             self.look()
+        return lane_pb2.ClaimReply()
 
     def look(self) -> None:
         """Check which journals belong to a process. To be repeated, since a process may end at any time."""
@@ -357,16 +358,12 @@ def _lapsed() -> Unreachable:
 def lease_handlers(service: LeaseService) -> Mapping[int, DataHandler]:
     """What this home's mounts ask about leases."""
 
-    async def claim(caller: DataCaller, request: lane_pb2.ClaimRequest) -> lane_pb2.ClaimReply:
-        service.claim(caller, request)
-        return lane_pb2.ClaimReply()
-
     async def lease(caller: DataCaller, request: lane_pb2.LeaseDirectoryRequest) -> lane_pb2.LeaseDirectoryReply:
         with service.table.wanting((request.store_id, request.inode)):
             return await service.lease_directory(caller, request)
 
     return {
-        CLAIM.number: CLAIM.answered_by(claim),
+        CLAIM.number: CLAIM.answered_by(service.claim),
         LEASE_DIRECTORY.number: LEASE_DIRECTORY.answered_by(lease),
         RENEW.number: RENEW.answered_by(service.renew),
     }
