@@ -227,7 +227,7 @@ def test_a_statement_of_a_later_version_is_passed_on_verbatim() -> None:
     kept = bob.statements.get(ALICE)
     assert kept is not None
     assert kept.raw == raw
-    assert verify_statement(kept.raw, stand_in_verify, VERSIONS).version == 1, "what both speak"
+    assert verify_statement(kept.raw, stand_in_verify, VERSIONS).domain == ALICE
 
 
 @given(st.lists(st.integers(1, 3 * WINDOW), max_size=4 * WINDOW))

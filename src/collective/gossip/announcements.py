@@ -87,7 +87,7 @@ class Statements:
         self.incarnation, self.lamport = state.incarnation, state.lamport
         for signed in state.statements:
             try:
-                self._keep(verify_statement(signed.SerializeToString(), self.verify, self.versions))
+                self.keep(verify_statement(signed.SerializeToString(), self.verify, self.versions))
             except CollectiveError:
                 continue  # of a member that is none any more, or of a version no longer spoken: it comes again
         return True
@@ -119,7 +119,7 @@ class Statements:
             message.datastores.extend(_fitting(self.own.datastores))
         if kind == JOIN:
             message.certificates.extend(self.own.certificates)
-        verified = Verified(message, sign_message(message, self.sign), self.own.domain, self.versions.newest)
+        verified = Verified(message, sign_message(message, self.sign), self.own.domain)
         self.keep(verified)
         return verified
 
@@ -151,7 +151,10 @@ class Statements:
 
     def keep(self, verified: Verified) -> None:
         """Remember a member's newest statement."""
-        self._keep(verified)
+        if (earlier := self._latest.get(verified.domain)) is not None:
+            self._sum ^= _number(earlier)
+        self._latest[verified.domain] = verified
+        self._sum ^= _number(verified)
         self.dirty = True
 
     def get(self, domain: str) -> Verified | None:
@@ -187,13 +190,6 @@ class Statements:
             if domain not in self._latest or stamp > self._latest[domain].stamp
         ]
         return newer, older
-
-    def _keep(self, verified: Verified) -> None:
-        earlier = self._latest.get(verified.domain)
-        if earlier is not None:
-            self._sum ^= _number(earlier)
-        self._latest[verified.domain] = verified
-        self._sum ^= _number(verified)
 
 
 def _fitting(paths: Sequence[bytes]) -> Sequence[bytes]:

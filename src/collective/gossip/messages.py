@@ -11,7 +11,7 @@ Versions: a message names the newest and oldest its source speaks; the newest th
 
 from __future__ import annotations
 
-from collections import deque
+from collections import OrderedDict
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
@@ -56,12 +56,11 @@ class Versions:
 
 @dataclass(frozen=True)
 class Verified:
-    """A message that verified: its fields, its bytes as they came, its source's member domain, the agreed version."""
+    """A message that verified: its fields, its bytes as they came, its source's member domain."""
 
     message: GossipMessage
     raw: bytes
     domain: str
-    version: int
 
     @property
     def stamp(self) -> tuple[int, int]:
@@ -122,29 +121,25 @@ def _verify(raw: bytes, limit: int, verify: Verify, versions: Versions) -> Verif
         domain = parse_address(message.source).domain
     except CollectiveError as error:
         raise Refused(f"a gossip message without a sender: {error.message}") from error
-    version = versions.agreed(message.version, message.oldest_version)
+    versions.agreed(message.version, message.oldest_version)
     verify(domain, TAG + signed.message, signed.signature, list(message.certificates))
     if len(message.endpoints) > MAX_ENDPOINTS or len(message.datastores) > MAX_DATASTORES:
         raise Refused(f"the statement of {domain} names too many endpoints or DataStores")
-    return Verified(message, raw, domain, version)
+    return Verified(message, raw, domain)
 
 
 class ReplayWindow:
     """Which stamps of one source were seen: the last ones by number, all older ones by rule."""
 
     def __init__(self) -> None:
-        self._order: deque[int] = deque()
-        self._seen: set[int] = set()
+        self._seen: OrderedDict[int, None] = OrderedDict()  # the oldest first
         self._floor = 0
 
     def take(self, stamp: int) -> bool:
         """True the first time; False for a stamp seen before, or too old to know."""
         if stamp <= self._floor or stamp in self._seen:
             return False
-        self._seen.add(stamp)
-        self._order.append(stamp)
-        while len(self._order) > WINDOW:
-            dropped = self._order.popleft()
-            self._seen.discard(dropped)
-            self._floor = max(self._floor, dropped)
+        self._seen[stamp] = None
+        if len(self._seen) > WINDOW:
+            self._floor = max(self._floor, self._seen.popitem(last=False)[0])
         return True
