@@ -6,6 +6,7 @@ import pytest
 from support.catalogs import TestFederation, put, state_of, tree_of
 
 from collective.catalog import Catalog, GoesBack, datastores, maintenance
+from collective.catalog.retention.pins import pin, pinned
 from collective.catalog.snapshots import load, truncate
 from collective.catalog.snapshots.create import fold
 from collective.catalog.state import shadow_tree
@@ -181,3 +182,27 @@ def test_a_host_goes_back_without_a_tree(federation: TestFederation) -> None:
     assert bob.reader.heads()[store] == alice.reader.heads()[store]
     assert b"/media/lost-and-found" in tree_of(alice)
     assert state_of(bob)["epochs"] == state_of(alice)["epochs"]
+
+
+def test_pins_outlive_a_start_from_a_snapshot(two: tuple[TestFederation, bytes]) -> None:
+    federation, store = two
+    alice, carol = federation.catalogs["alice"], federation.catalogs["carol"]
+    for path in (b"/media/folder", b"/own"):
+        pin(carol.writer, carol.reader.tree.resolve(path))
+    put(alice, b"/media/later")
+    base = kept_blocks(federation, "carol", store)
+    list(load.start_from(carol.writer, store, alice.own_domain, base, with_encrypted=True))
+    assert {one.path for one in pinned(carol.writer)} == {b"/media/folder", b"/own"}
+
+
+def test_pins_outlive_a_rollback_of_the_owners_feed(two: tuple[TestFederation, bytes]) -> None:
+    federation, _ = two
+    bob = federation.catalogs["bob"]
+    pin(bob.writer, bob.reader.tree.resolve(b"/media/folder"))
+    old = federation.saved_database("alice")
+    put(federation.catalogs["alice"], b"/media/lost-and-found")
+    federation.exchange("alice", "bob")
+    alice = federation.restart("alice", old, "bob", "carol")
+    maintenance.maintain(alice.writer, federation.clock.wall())
+    federation.exchange("alice", "bob")
+    assert [one.path for one in pinned(bob.writer)] == [b"/media/folder"]

@@ -103,6 +103,10 @@ def show(database: Database, connection: sqlite3.Connection, feed: int, tree: in
     connection.execute("DELETE FROM loose_trees WHERE number = ?", (tree,))
     if earlier != tree:
         connection.execute("INSERT INTO loose_trees VALUES (?)", (earlier,))
+        # pins and times of reading (catalog/retention) are kept in `meta` under "KIND TREE INODE"
+        connection.execute(
+            "UPDATE OR REPLACE meta SET key = replace(key, ?1, ?2) WHERE instr(key, ?1)", (f" {earlier} ", f" {tree} ")
+        )
     database.unfinished_trees.discard(tree)
     applying.note_joined(connection)
 
