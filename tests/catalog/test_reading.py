@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -58,3 +59,13 @@ def test_chunks_have_a_format_that_every_member_reads(tmp_path: Path) -> None:
     assert alice.reader.chunk_format_of_all() == AES_GCM
     assert update(carol) == CHACHA20_POLY1305
     federation.close()
+
+
+@pytest.mark.parametrize("folder", ["disk #2", "what?", "my%20home"])
+def test_a_home_is_read_whatever_its_folder_is_called(tmp_path: Path, folder: str) -> None:
+    (tmp_path / folder).mkdir()
+    with closing(TestFederation(tmp_path / folder)) as federation:
+        alice = federation.add("alice")
+        with closing(Reader.open(alice.database.path, alice.own_domain)) as reader:
+            assert list(reader.active_members()) == [alice.own_domain]
+    assert [path.name for path in tmp_path.iterdir()] == [folder]

@@ -249,7 +249,8 @@ def open_for_reading(path: Path) -> sqlite3.Connection:
     """A connection that cannot write. Raises: Misconfigured, Corrupt."""
     try:
         # not mode=ro: a reader of a WAL file whose writer died must be able to make the shared memory file
-        connection = sqlite3.connect(f"file:{path}?mode=rw", uri=True, isolation_level=None, check_same_thread=False)
+        uri = f"{path.absolute().as_uri()}?mode=rw"
+        connection = sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False)
         connection.execute(f"PRAGMA busy_timeout = {BUSY_MILLISECONDS}")
         connection.execute("PRAGMA query_only = ON")
         (version,) = connection.execute("PRAGMA user_version").fetchone()
