@@ -312,3 +312,13 @@ def test_a_members_quota_is_his_alone(federation: TestFederation) -> None:
     refused = create(b"22", 20)
     assert (refused.outcome, refused.errno) == (submit_pb2.REFUSED, errno.EDQUOT)
     assert create(b"333", 10).outcome == submit_pb2.APPLIED
+
+
+def test_a_refused_change_counts_for_no_quota(federation: TestFederation) -> None:
+    """Neither as space that is taken, nor as space that was freed."""
+    bob = Bob(federation, limited(federation.catalogs["alice"], quota_bytes=1000))
+    assert bob.make(b"x" * 256, 600) == errno.EINVAL
+    assert bob.make(b"one", 600) == 0
+    malformed = feed_pb2.Content(size_bytes=0, inline=b"more than it says")
+    assert bob.hand_in(set_content=feed_pb2.SetContent(inode=bob.number(b"/safe/one"), content=malformed))
+    assert bob.make(b"two", 600) == errno.EDQUOT

@@ -268,11 +268,8 @@ class Batch:
         layout = self.layout_for(staged, operation)
         if isinstance(layout, str):
             return _refused(layout, errno.EINVAL)
-        if (unwanted := self._rules.refuse(operation)) is not None:
+        if (unwanted := self._rules.apply(len(self._here), operation, int(self._now * 1e9))) is not None:
             return _refused(*unwanted)
-        reason = self._view.overlay.apply(len(self._here), self._store, operation, int(self._now * 1e9))
-        if reason:
-            return _refused(reason, errno.EINVAL)
         self._here.add(operation.id.random)
         if (change := operation.WhichOneof("change")) in ("create", "set_content"):
             self._rights.wrote.add(getattr(operation, change).inode)

@@ -40,8 +40,8 @@ class StoreRules:
         self._is_exact = True  # whether `_used` still says whose bytes they are: not once another's file was changed
         self._overwritten: dict[int, int] = {}  # files that their creators had written last -> bytes
 
-    def refuse(self, operation: feed_pb2.TreeOperation) -> Refusal | None:
-        """Why a change that fits the tree may not be made; None: it may, and is counted."""
+    def apply(self, seq: int, operation: feed_pb2.TreeOperation, time_ns: int) -> Refusal | None:
+        """Make a change in the view (`Overlay.apply`) and count it; or why it may not, or cannot, be made."""
         if self._append_only is not None and not self._append_only.allows(operation):
             return refusal(self._view.store), errno.EPERM
         if self._used is not None:
@@ -51,9 +51,12 @@ class StoreRules:
                 left = writer.earlier_by_member.quota_left(writer.reader, self._view.store, self._used, member, more)
                 if left is not None and left.refuses(max(0, more)):
                     return left.message, errno.EDQUOT
-            self._used[member] = self._used.get(member, 0) + more
             if operation.HasField("set_content"):
                 self._note_overwritten(operation.set_content.inode)
+        if reason := self._view.overlay.apply(seq, self._view.store, operation, time_ns):
+            return reason, errno.EINVAL
+        if self._used is not None:
+            self._used[member] = self._used.get(member, 0) + more
         if self._append_only is not None:
             self._append_only.note(operation)
         return None
