@@ -311,3 +311,23 @@ async def test_the_bucket_of_another_member_is_left_alone(world: World) -> None:
     with pytest.raises(Misconfigured, match="has the data of node-02@alice"):
         world.open("node-03", "bob")
     assert world.objects.list("owner").collect() == before
+
+
+async def test_a_chunk_with_two_objects_is_one_chunk(world: World, make_chunk: MakeChunk) -> None:
+    """As after a write whose answer was lost, for a node that begins with a listing of the bucket."""
+    chunk = make_chunk(1, 1000)
+    first = world.open()
+    await first.put(chunk.id, chunk.encrypted)
+    await first.close()
+    (name,) = world.names()
+    world.objects.copy(name, str(ObjectName(chunk.id, len(chunk.encrypted), b"more")))
+    store = world.open("node-03")
+    assert store.chunks_after(chunk.id, 10) == b"", "a listing ends"
+    assert store.status().chunk_count == 1
+    for left in (1, 0):
+        assert store.delete([chunk.id]) == len(chunk.encrypted)
+        assert not store.has(chunk.id)
+        assert len(world.names()) == left
+        world.clock.advance(ROUND_SECONDS)
+        store.look()
+    await store.close()

@@ -15,7 +15,7 @@ import contextlib
 import re
 import secrets
 import threading
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from functools import partial
 from pathlib import Path
@@ -160,8 +160,8 @@ class Bucket:
         self._write_marker()
         if self._index.is_new:
             with ThreadPoolExecutor(LISTINGS_AT_ONCE) as pool:
-                found = [name for names in pool.map(self._list, range(FOLDERS)) for name in names]
-            self._index.begin(self.marker, found)
+                found = {name.id: name for names in pool.map(self._list, range(FOLDERS)) for name in names}
+            self._index.begin(self.marker, found.values())  # one object of a chunk, as in `_compare`
             self._next_folder = FOLDERS
 
     def _refuse_another_members(self, marker: str, node: str) -> None:
@@ -240,10 +240,8 @@ class Bucket:
 
     # ------------------------------------------------------------ chunks
 
-    def load(self, folder: int) -> Iterator[tuple[bytes, int]]:
-        for name, reason in self._index.objects(folder).items():
-            if not reason:
-                yield name.id, name.size_bytes
+    def load(self, folder: int) -> Iterable[tuple[bytes, int]]:
+        return {name.id: name.size_bytes for name, reason in self._index.objects(folder).items() if not reason}.items()
 
     def write(self, id_: bytes, encrypted: memoryview, hashes: bytes, settle: Settle) -> None:
         """In one request: a repeated one writes the same object again."""
