@@ -333,3 +333,10 @@ def test_a_name_of_a_file_that_has_another_comes_back(federation: TestFederation
         assert alice.reader.tree.resolve(destination or b"/photos/films/new/film").number == file.number
     with pytest.raises(NotFound):
         bring_back(alice, b"/photos/films/new/never")
+
+
+def test_a_datastore_that_is_only_named_like_deleted_ones_is_not_deleted(federation: TestFederation) -> None:
+    alice = federation.catalogs["alice"]
+    store = datastores.create_datastore(alice.writer, b"/.deleted/films", 0, 0, {})
+    assert list_removed(alice.writer, b"/", "") == []
+    assert alice.reader.tree.resolve(store.path).store_id == store.feed_id

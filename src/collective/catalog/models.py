@@ -83,12 +83,13 @@ class DataStore:
     @property
     def is_deleted(self) -> bool:
         """Whether it was deleted, or hidden: it is not shown, and known until its contents are released everywhere."""
-        return self.is_hidden or self.path.startswith(DELETED + b"/")
+        return self.is_hidden or self.path_before != self.path
 
     @property
     def path_before(self) -> bytes:
         """Its path; of a deleted DataStore the last one."""
-        return b"/" + self.path.split(b"/", 3)[3] if self.path.startswith(DELETED + b"/") else self.path
+        is_moved = self.path.startswith(DELETED + b"/") and self.path.count(b"/") > 2  # /.deleted/ID/media
+        return b"/" + self.path.split(b"/", 3)[3] if is_moved else self.path
 
     @property
     def chunk_size_bytes(self) -> int:
