@@ -137,23 +137,6 @@ class TestTrustStore:
         store.add_member(presented[0])
         assert store.verify(leaf, now=federation.now)
 
-    def test_rotation(self, federation: Any) -> None:
-        """Beside the old CA the new one counts; with the old one gone, only what the new one issued does."""
-        store, before, old = federation.trust(), federation.leaf("bob"), federation.members["bob"].certificate
-        new = federation.admit("bob").certificate
-        after = federation.leaf("bob")
-        store.add_member(new)
-        assert store.members().count("bob.collective.local") == 1
-        for leaf in (before, after):
-            assert store.verify(leaf, now=federation.now)
-        store.remove_authority(old)
-        assert store.verify(after, now=federation.now)
-        for presented in ([], [old], [old, new]):
-            with pytest.raises(Refused, match="not trusted"):
-                store.verify(before, presented, now=federation.now)
-        store.add_member(old)
-        assert store.verify(before, now=federation.now)
-
     def test_a_roster_ends_a_rotation(self, federation: Any) -> None:
         """The CA in the member list takes the old one's place at once; a restarted store does not take the old one
         back."""
@@ -359,7 +342,7 @@ class TestTrustStoreCache:
             lambda: store.remove_member("bob.collective.local"),
             lambda: store.limit_to(["carol.collective.local"]),
             lambda: store.set_revoked_keys([("carol.collective.local", bytes(32))]),
-            lambda: store.remove_authority(federation.members["carol"].certificate),
+            lambda: store.add_member(federation.admit("carol").certificate),
         ]
         for count, change in enumerate(changes, start=1):
             store.verify(leaf, now=federation.now)

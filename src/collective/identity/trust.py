@@ -21,7 +21,6 @@ from OpenSSL import crypto
 from collective.core.errors import Corrupt, Refused
 from collective.identity.certificates import (
     OID_FEDERATION_DOMAIN,
-    OID_MEMBER_DOMAIN,
     ComponentKind,
     PeerIdentity,
     fingerprint,
@@ -31,25 +30,24 @@ from collective.identity.certificates import (
 )
 
 SPEAKING_KINDS = frozenset({ComponentKind.COORDINATOR, ComponentKind.NODE, ComponentKind.CLIENT})
-MAX_INTERMEDIATES = 8  # one is needed, two during a rotation; a chain search over more is an attack
+MAX_INTERMEDIATES = 8  # one is needed; a chain search over many is an attack
 CACHE_ENTRIES = 4096  # ten members' components many times over; bounded against a flood of fresh leaves
 
 
 class TrustStore:
     """The root, the members' CAs and the verdicts. Every change drops the cache and tells the subscribers.
 
-    A member may have several CAs at once while it rotates. Safe to use from several threads.
+    A member has one CA. Safe to use from several threads.
     """
 
     def __init__(self, root: x509.Certificate, own_domain: str) -> None:
         self.root = root
         self.own_domain = own_domain
         self.federation_domain = read_text_extension(root, OID_FEDERATION_DOMAIN)
-        self._authorities: dict[str, dict[bytes, x509.Certificate]] = {}
+        self._authorities: dict[str, x509.Certificate] = {}
         self._removed: set[str] = set()
         self._untrusted: frozenset[str] = frozenset()
         self._limited_to: frozenset[str] = frozenset()  # none: no limit
-        self._revoked: set[bytes] = set()
         self._revoked_keys: frozenset[tuple[str, bytes]] = frozenset()
         self._verdicts: dict[bytes, tuple[PeerIdentity, float, float]] = {}
         self._changes = 0  # a verdict reached across a change is not cached
@@ -67,53 +65,33 @@ class TrustStore:
         self._changed()
 
     def add_member(self, authority: x509.Certificate) -> None:
-        """Take in a member's CA, beside those it has (rotation); a member or CA removed before is believed again.
+        """Take in a member's CA, in place of the one it had; a member removed before is believed again.
 
         Doing so twice changes nothing. Raises: Refused when the root did not sign it, or its constraints are wrong.
         """
         domain = read_authority(authority, self.federation_domain)
-        name = fingerprint(authority)
         with self._lock:
-            if name in self._authorities.get(domain, {}) and domain not in self._removed:
+            if self._authorities.get(domain) == authority:
                 return
             try:
                 authority.verify_directly_issued_by(self.root)
             except (InvalidSignature, TypeError, ValueError) as error:
                 raise Refused(f"the CA of {domain} is not signed by the root of {self.federation_domain}") from error
-            self._authorities.setdefault(domain, {})[name] = authority
+            self._authorities[domain] = authority
             self._removed.discard(domain)
-            self._revoked.discard(name)
         self._changed()
 
     def set_member_list(self, member_list: Iterable[tuple[str, x509.Certificate, bool]]) -> None:
-        """Take over the member list as it stands now: (member domain, its one CA, whether it was removed) of each
-        member.
+        """Take over the member list as it stands now: (member domain, its CA, whether it was removed) of each member.
 
-        The CA takes the place of every one the member had before: a rotation ends here. Members that are not named
-        keep what they have (the own one, before its admission has arrived). Raises: Refused, as `add_member`.
+        Members that are not named keep what they have (the own one, before its admission has arrived).
+        Raises: Refused, as `add_member`.
         """
         for domain, authority, removed in member_list:
             if removed:
                 self.remove_member(domain)
-                continue
-            with self._lock:
-                if domain not in self._removed and [*self._authorities.get(domain, {}).values()] == [authority]:
-                    continue  # as after nearly every entry: reading a certificate takes half a millisecond
-            self.add_member(authority)
-            with self._lock:
-                over = [known for known in self._authorities[domain].values() if known != authority]
-            for old in over:
-                self.remove_authority(old)
-
-    def remove_authority(self, authority: x509.Certificate) -> None:
-        """Forget one CA of a member that has another now (the end of a rotation)."""
-        domain = read_text_extension(authority, OID_MEMBER_DOMAIN)
-        with self._lock:
-            known = self._authorities.get(domain, {})
-            known.pop(fingerprint(authority), None)
-            if all(other.public_key() != authority.public_key() for other in known.values()):
-                self._revoked.add(fingerprint(authority))
-        self._changed()
+            elif self._authorities.get(domain) != authority:  # this runs after nearly every entry; reading takes 0.5 ms
+                self.add_member(authority)
 
     def remove_member(self, domain: str) -> None:
         """The member is out: nothing of it is believed at any level."""
@@ -184,7 +162,7 @@ class TrustStore:
     def members(self) -> list[str]:
         """Domains whose CA is known."""
         with self._lock:
-            return sorted(domain for domain, known in self._authorities.items() if known)
+            return sorted(self._authorities)
 
     def _changed(self) -> None:
         with self._lock:
@@ -239,13 +217,9 @@ class TrustStore:
         except Corrupt as error:
             raise Refused(f"the certificate cannot be read: {error.message}") from error
         with self._lock:
-            known = list(self._authorities.get(identity.member_domain, {}).values())
+            known = self._authorities.get(identity.member_domain)
             removed = identity.member_domain in self._removed
             revoked_keys = self._revoked_keys
-            presented = [ca for ca in intermediates if fingerprint(ca) not in self._revoked]
-            if known:
-                keys = [ca.public_key() for ca in known]
-                presented = [ca for ca in presented if ca.public_key() in keys]
             left_out = self._leaves_out(identity.member_domain)
         if removed:
             raise Refused(f"{identity.member_domain} was removed from the federation")
@@ -260,7 +234,9 @@ class TrustStore:
                 f"{identity.address} belongs to the federation {identity.federation_domain},"
                 f" not {self.federation_domain}"
             )
-        chain = self._verify_chain(leaf, [*known, *presented], identity, now)
+        if known is not None:
+            intermediates = [known, *(ca for ca in intermediates if ca.public_key() == known.public_key())]
+        chain = self._verify_chain(leaf, intermediates, identity, now)
         begins = max(certificate.not_valid_before_utc.timestamp() for certificate in chain)
         ends = min(certificate.not_valid_after_utc.timestamp() for certificate in chain)
         return identity, begins, ends
