@@ -9,13 +9,7 @@ import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from collective.core.errors import Refused
-from collective.identity import (
-    check_ticket,
-    generate_signing_key,
-    mint_read_ticket,
-    mint_upload_ticket,
-    open_ticket,
-)
+from collective.identity import check_ticket, generate_signing_key, open_ticket, sign_ticket
 from collective.wire import ticket_pb2
 
 KEY = Ed25519PrivateKey.from_private_bytes(bytes(range(32)))
@@ -38,15 +32,13 @@ GOLDEN_UPLOAD = (
 )
 
 
-def mint_read(**changes: Any) -> bytes:
-    fields = {
-        "issuer": ALICE,
-        "bearer": CAROL,
-        "layouts": [b"L" * 32],
-        "expires_milliseconds": ENDS,
-        "policy_epoch": 7,
-    }
-    return mint_read_ticket(changes.pop("key", KEY), **(fields | changes))
+def mint(**scope: Any) -> bytes:
+    ticket = ticket_pb2.Ticket(issuer=ALICE, bearer=CAROL, expires_milliseconds=ENDS, policy_epoch=7, **scope)
+    return sign_ticket(KEY, ticket)
+
+
+def mint_read() -> bytes:
+    return mint(read=ticket_pb2.ReadScope(layout_hash=b"L" * 32))
 
 
 def verify(signed: bytes, **changes: Any) -> ticket_pb2.Ticket:
@@ -80,16 +72,7 @@ class TestTicket:
         """The bytes of docs/protocol/tickets.md; nonce and keys fixed, Ed25519 needs no randomness."""
         monkeypatch.setattr(os, "urandom", lambda count: b"N" * count)
         assert mint_read().hex() == GOLDEN_READ
-        upload = mint_upload_ticket(
-            KEY,
-            issuer=ALICE,
-            bearer=CAROL,
-            store_id=b"S" * 32,
-            upload_id=b"U" * 16,
-            byte_limit=8_390_656,
-            expires_milliseconds=ENDS,
-            policy_epoch=7,
-        )
+        upload = mint(upload=ticket_pb2.UploadScope(store_id=b"S" * 32, upload_id=b"U" * 16, byte_limit=8_390_656))
         assert upload.hex() == GOLDEN_UPLOAD
 
     def test_what_it_opens(self) -> None:

@@ -32,7 +32,7 @@ from collective.identity.keys import (
     write_private,
 )
 from collective.identity.renewal import can_renew, is_due, renew_all
-from collective.identity.tickets import check_ticket, mint_read_ticket, mint_upload_ticket, open_ticket
+from collective.identity.tickets import check_ticket, open_ticket, sign_ticket
 from collective.identity.trust import TrustStore
 
 __all__ = [
@@ -55,8 +55,6 @@ __all__ = [
     "load_certificate",
     "load_private_key",
     "load_trust_anchor",
-    "mint_read_ticket",
-    "mint_upload_ticket",
     "open_ticket",
     "read_authority",
     "read_identity",
@@ -66,6 +64,7 @@ __all__ = [
     "save_certificate",
     "save_private_key",
     "shown_fingerprint",
+    "sign_ticket",
     "unwrap_key",
     "wrap_key",
     "write_private",

@@ -6,7 +6,6 @@ A node needs no policy: it checks the signature, who bears it (by TLS), until wh
 from __future__ import annotations
 
 import os
-from collections.abc import Sequence
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
@@ -20,53 +19,8 @@ FORMAT = 1
 NONCE_BYTES = 16
 
 
-def mint_read_ticket(
-    signing_key: Ed25519PrivateKey,
-    *,
-    issuer: str,
-    bearer: str,
-    layouts: Sequence[bytes],
-    expires_milliseconds: int,
-    policy_epoch: int,
-) -> bytes:
-    """A SignedTicket to read the chunks of some layouts, by their hashes. Domains name members; time since 1970."""
-    ticket = ticket_pb2.Ticket(
-        issuer=issuer,
-        bearer=bearer,
-        read=ticket_pb2.ReadScope(layout_hash=layouts[0], more_layouts=layouts[1:]),
-        expires_milliseconds=expires_milliseconds,
-        policy_epoch=policy_epoch,
-    )
-    return _sign(signing_key, ticket)
-
-
-def mint_upload_ticket(
-    signing_key: Ed25519PrivateKey,
-    *,
-    issuer: str,
-    bearer: str,
-    store_id: bytes,
-    upload_id: bytes,
-    byte_limit: int,
-    expires_milliseconds: int,
-    policy_epoch: int,
-    everything: bool = False,
-) -> bytes:
-    """A SignedTicket to write up to `byte_limit` encrypted bytes for one DataStore; `everything`: also what is there
-    and was not sent by the bearer."""
-    ticket = ticket_pb2.Ticket(
-        issuer=issuer,
-        bearer=bearer,
-        upload=ticket_pb2.UploadScope(
-            store_id=store_id, upload_id=upload_id, byte_limit=byte_limit, everything=everything
-        ),
-        expires_milliseconds=expires_milliseconds,
-        policy_epoch=policy_epoch,
-    )
-    return _sign(signing_key, ticket)
-
-
-def _sign(signing_key: Ed25519PrivateKey, ticket: ticket_pb2.Ticket) -> bytes:
+def sign_ticket(signing_key: Ed25519PrivateKey, ticket: ticket_pb2.Ticket) -> bytes:
+    """The SignedTicket; `ticket` gets its format and a nonce here."""
     ticket.format, ticket.nonce = FORMAT, os.urandom(NONCE_BYTES)
     raw = ticket.SerializeToString()
     return ticket_pb2.SignedTicket(ticket=raw, signature=signing_key.sign(_TAG + raw)).SerializeToString()

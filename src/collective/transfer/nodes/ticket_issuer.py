@@ -9,7 +9,8 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
-from collective.identity import mint_read_ticket, mint_upload_ticket
+from collective.identity import sign_ticket
+from collective.wire import ticket_pb2
 
 TICKET_SECONDS = 600.0  # long enough for a chunk on a thin line, short enough to forget
 UPLOAD_BYTES_PER_SECOND = 256 * 1024  # an upload's ticket holds longer by the time it takes at 2 Mbit/s
@@ -33,14 +34,8 @@ class TicketIssuer:
     def read(self, bearer: str, *layouts: bytes) -> tuple[bytes, int]:
         """A ticket for the chunks of layouts, by their hashes, and when it ends (milliseconds since 1970)."""
         expires = self._expires()
-        signed = mint_read_ticket(
-            self.signing_key,
-            issuer=self.member_domain,
-            bearer=bearer,
-            layouts=layouts,
-            expires_milliseconds=expires,
-            policy_epoch=self.policy_epoch,
-        )
+        scope = ticket_pb2.ReadScope(layout_hash=layouts[0], more_layouts=layouts[1:])
+        signed = self._sign(ticket_pb2.Ticket(bearer=bearer, read=scope, expires_milliseconds=expires))
         for layout in layouts:
             self._readers[layout, bearer] = expires
         while self._readers and self._is_over(next(iter(self._readers.values()))):
@@ -61,18 +56,14 @@ class TicketIssuer:
         expires = self._expires(byte_limit / UPLOAD_BYTES_PER_SECOND)
         if byte_limit / UPLOAD_BYTES_PER_SECOND > LONG_UPLOAD_SECONDS:
             self.long_uploads.append(expires)
-        signed = mint_upload_ticket(
-            self.signing_key,
-            issuer=self.member_domain,
-            bearer=bearer,
-            store_id=store_id,
-            upload_id=upload_id,
-            byte_limit=byte_limit,
-            expires_milliseconds=expires,
-            policy_epoch=self.policy_epoch,
-            everything=everything,
+        scope = ticket_pb2.UploadScope(
+            store_id=store_id, upload_id=upload_id, byte_limit=byte_limit, everything=everything
         )
-        return signed, upload_id
+        return self._sign(ticket_pb2.Ticket(bearer=bearer, upload=scope, expires_milliseconds=expires)), upload_id
+
+    def _sign(self, ticket: ticket_pb2.Ticket) -> bytes:
+        ticket.issuer, ticket.policy_epoch = self.member_domain, self.policy_epoch
+        return sign_ticket(self.signing_key, ticket)
 
     def _expires(self, more_seconds: float = 0.0) -> int:
         return int((self.clock.wall() + TICKET_SECONDS + more_seconds) * 1000)
