@@ -11,7 +11,6 @@ import pytest
 from support.catalogs import FEDERATION, TestFederation
 
 from collective.admission import AdmittingHome, RecoveryService, open_home_keys
-from collective.admission.bootstrap import operation_id
 from collective.admission.join_by_code import Offer, request_to_recover
 from collective.admission.key_backup import backed_up_keys, furnish_again, is_of, make_backup, open_backup
 from collective.admission.member_keys import furnish
@@ -59,7 +58,7 @@ class World:
     def back_up(self) -> None:
         public = self.words.public_key().public_bytes_raw()
         backup = make_backup(backed_up_keys(self.identity), public, ALICE)
-        self.alice.writer.append_member([feed_pb2.MemberOperation(id=operation_id(ALICE), key_backup=backup)])
+        self.alice.writer.publish(backup)
         self.federation.sync()
 
     @property

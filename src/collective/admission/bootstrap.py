@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable, Iterable
 from contextlib import closing
 from pathlib import Path
@@ -26,11 +25,6 @@ from collective.wire import feed_pb2
 OpenCatalog = Callable[[HomeKeys, x509.Certificate], Catalog]
 
 
-def operation_id(writer: str) -> feed_pb2.OperationId:
-    """A fresh id; nothing with it applies twice."""
-    return feed_pb2.OperationId(writer=writer, random=os.urandom(16))
-
-
 def name_is_taken(member: Member) -> Conflict:
     """The error for joining by the name of a member, with the remedy for a home that was lost."""
     if member.removed:
@@ -41,17 +35,11 @@ def name_is_taken(member: Member) -> Conflict:
     )
 
 
-def admit(writer: str, member_domain: str, ca: x509.Certificate) -> feed_pb2.RootOperation:
-    """The root-feed operation that makes a member."""
+def admit(member_domain: str, ca: x509.Certificate) -> feed_pb2.AdmitMember:
+    """The change of the root feed that makes a member."""
     ca_der = ca.public_bytes(Encoding.DER)
-    return feed_pb2.RootOperation(
-        id=operation_id(writer),
-        admit_member=feed_pb2.AdmitMember(
-            member_domain=member_domain,
-            ca_certificate=ca_der,
-            generation=1,
-            member_feed_id=member_feed_id(ca_der),
-        ),
+    return feed_pb2.AdmitMember(
+        member_domain=member_domain, ca_certificate=ca_der, generation=1, member_feed_id=member_feed_id(ca_der)
     )
 
 
@@ -92,7 +80,7 @@ def found_federation(
     save_private_key(directory / "member-ca.key", ca_key)
     home_keys = open_home_keys(directory)
     with closing(open_catalog(home_keys, root.certificate)) as catalog:
-        catalog.writer.append_root([admit(member_domain, member_domain, ca)])
+        catalog.writer.publish_root(admit(member_domain, ca))
         begin_member_feed(catalog, endpoints)
         for path, strategy, replicas in datastores:
             create_datastore(catalog.writer, path, strategy, replicas, {})

@@ -6,7 +6,6 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
 from collective.admission.admitting_home import AdmittingHome
-from collective.admission.bootstrap import operation_id
 from collective.admission.offline_join import OfflineJoinService
 from collective.catalog import Catalog
 from collective.catalog.recovery.root_signing import deputy_for, root_key_of, take_over
@@ -14,7 +13,7 @@ from collective.core.address import member_identity
 from collective.core.errors import Refused
 from collective.identity import save_private_key
 from collective.net.methods import Caller
-from collective.wire import control_pb2, feed_pb2
+from collective.wire import control_pb2
 
 
 @dataclass(frozen=True)
@@ -35,15 +34,8 @@ class DeputyService:
         domain = self.home.domain_of(request.member)
         if domain == self.catalog.own_domain:
             raise Refused("this home has the root key itself", "name another member")
-
-        def append() -> None:
-            operation = feed_pb2.RootOperation(
-                id=operation_id(self.catalog.own_domain), deputy=deputy_for(self.catalog.writer, domain)
-            )
-            self.catalog.writer.append_root([operation])
-
         if domain not in self.catalog.reader.root_state().deputies:
-            await self.catalog.write(append)
+            await self.catalog.change(lambda writer: writer.publish_root(deputy_for(writer, domain)))
             self.home.after_change()
             self.home.observer.event("deputy.added", member=domain)
         return control_pb2.AddDeputyReply(member=domain)

@@ -17,7 +17,6 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from google.protobuf.message import DecodeError
 
 from collective.admission.admitting_home import AdmittingHome
-from collective.admission.bootstrap import operation_id
 from collective.admission.enrolment import EnrolmentService
 from collective.admission.offline_join import OfflineJoinService, parse_form, read_csr
 from collective.admission.recovery import RecoveryService
@@ -134,7 +133,7 @@ class InviteService:
         domain = validate_domain(asked.member_domain)
         csr = read_csr(asked)
 
-        def judge() -> list[feed_pb2.RootOperation]:
+        def judge() -> list[feed_pb2.Redemption]:
             found = _check_signed(self.catalog, request.join)
             check_usable(self.catalog.reader, found, domain, request.arrived_milliseconds)
             redemption = feed_pb2.Redemption(
@@ -143,7 +142,7 @@ class InviteService:
                 member_domain=domain,
                 csr_hash=sha256(asked.csr).digest(),
             )
-            return [feed_pb2.RootOperation(id=operation_id(self.catalog.own_domain), redemption=redemption)]
+            return [redemption]
 
         ca = await self.admission.admit_member(domain, csr, judge)
         self.home.observer.event("member.admitted", member=domain, inviter=asked.invite.inviter)

@@ -131,7 +131,7 @@ class OfflineJoinService:
         )
 
     async def admit_member(
-        self, domain: str, csr: x509.CertificateSigningRequest, judge: Callable[[], list[feed_pb2.RootOperation]] = list
+        self, domain: str, csr: x509.CertificateSigningRequest, judge: Callable[[], list[feed_pb2.Redemption]] = list
     ) -> x509.Certificate:
         """The CA of a member, admitted now or before with the same key.
 
@@ -146,10 +146,10 @@ class OfflineJoinService:
                     if member.removed or member.ca_certificate.public_key() != csr.public_key():
                         raise name_is_taken(member)
                     return member.ca_certificate
-                operations = judge()
+                redemptions = judge()
                 check_member_domain(domain, self.home.federation_domain, members)
                 ca = self._root().sign_member(domain, csr, self.catalog.clock.wall())
-                self.catalog.writer.append_root([*operations, admit(self.catalog.own_domain, domain, ca)])
+                self.catalog.writer.publish_root(*redemptions, admit(domain, ca))
                 return ca
 
         admitted = await self.catalog.write(admit_or_find)

@@ -14,7 +14,6 @@ from typing import Protocol
 from google.protobuf.message import Message
 
 from collective.admission.admitting_home import AdmittingHome
-from collective.admission.bootstrap import operation_id
 from collective.admission.offline_join import OfflineJoinService
 from collective.catalog import Catalog
 from collective.catalog.enrolments import enrolled_key, forget_enrolment
@@ -120,9 +119,7 @@ class RemovalService:
                 member_domain=domain,
                 last_valid_heads=[feed_pb2.FeedHead(feed_id=feed, head=heads[feed]) for feed in feeds if feed in heads],
             )
-            self.catalog.writer.append_root(
-                [feed_pb2.RootOperation(id=operation_id(self.catalog.own_domain), remove_member=removal)]
-            )
+            self.catalog.writer.publish_root(removal)
 
     def _key_hash(self, name: str) -> bytes:
         """Of a machine that was enrolled, or whose certificate lies in this home. Raises: NotFound, Refused."""

@@ -10,6 +10,7 @@ import os
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from typing import TypeVar
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
@@ -34,8 +35,12 @@ from collective.core.observe import Observer
 from collective.wire import feed_pb2
 
 ChooseHosts = Callable[[bytes, int, Sequence[str]], Sequence[str]]
-# each kind of message has one field in a member operation
-_MEMBER_FIELDS: dict[object, str] = {one.message_type: one.name for one in feed_pb2.MemberOperation.DESCRIPTOR.fields}
+_Operation = TypeVar("_Operation", feed_pb2.RootOperation, feed_pb2.MemberOperation)
+# each kind of change has one field, in a root operation or in a member operation
+_FIELDS: dict[object, str] = {
+    one.message_type: one.name
+    for one in (*feed_pb2.RootOperation.DESCRIPTOR.fields, *feed_pb2.MemberOperation.DESCRIPTOR.fields)
+}
 
 
 @dataclass(frozen=True)
@@ -261,11 +266,15 @@ class FeedWriter:
 
         Raises: Misconfigured in recovery mode.
         """
-        self.append_member([self._member_operation(change) for change in changes])
+        self.append_member([self._operation(feed_pb2.MemberOperation, change) for change in changes])
 
-    def _member_operation(self, change: Message) -> feed_pb2.MemberOperation:
-        operation = feed_pb2.MemberOperation(id=feed_pb2.OperationId(writer=self.own_domain, random=os.urandom(16)))
-        getattr(operation, _MEMBER_FIELDS[change.DESCRIPTOR]).CopyFrom(change)
+    def publish_root(self, *changes: Message) -> None:
+        """As `publish`, to the root feed: admissions, removals and so on. Raises: as `append_root`."""
+        self.append_root([self._operation(feed_pb2.RootOperation, change) for change in changes])
+
+    def _operation(self, kind: type[_Operation], change: Message) -> _Operation:
+        operation = kind(id=feed_pb2.OperationId(writer=self.own_domain, random=os.urandom(16)))
+        getattr(operation, _FIELDS[change.DESCRIPTOR]).CopyFrom(change)
         return operation
 
     def append_store(
@@ -324,7 +333,8 @@ class FeedWriter:
                 body = feed_pb2.MemberBody(epoch_start=start)
                 if not previous.seq:
                     certificate = self.own.signing_certificate.public_bytes(Encoding.DER)
-                    body.operations.append(self._member_operation(feed_pb2.SigningKey(certificate=certificate)))
+                    key = feed_pb2.SigningKey(certificate=certificate)
+                    body.operations.append(self._operation(feed_pb2.MemberOperation, key))
             else:
                 body = feed_pb2.StorePublic(epoch_start=start)
                 if not previous.seq:

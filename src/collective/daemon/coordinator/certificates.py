@@ -17,7 +17,6 @@ from pathlib import Path
 from cryptography.hazmat.primitives.serialization import Encoding
 from google.protobuf.message import DecodeError
 
-from collective.admission.bootstrap import operation_id
 from collective.catalog import Catalog
 from collective.catalog.queries.root_feed import RootFeed
 from collective.core.clock import Clock
@@ -128,11 +127,10 @@ class Certificates:
 
     def _publish(self, root: RootAuthority, now: float) -> None:
         """Say in the root feed what the root signed again."""
-        own_domain, operations = self.catalog.own_domain, list[feed_pb2.RootOperation]()
+        own_domain, operations = self.catalog.own_domain, list[feed_pb2.SuccessorRoot | feed_pb2.AdmitMember]()
         der = root.certificate.public_bytes(Encoding.DER)
         if der != (self.catalog.reader.root_state().certificate or self._first_root()):
-            successor = feed_pb2.SuccessorRoot(certificate=der)
-            operations.append(feed_pb2.RootOperation(id=operation_id(own_domain), successor_root=successor))
+            operations.append(feed_pb2.SuccessorRoot(certificate=der))
         for member in self.catalog.reader.members():
             known = member.ca_certificate
             if member.domain == own_domain:
@@ -145,9 +143,9 @@ class Certificates:
                     generation=member.generation,
                     member_feed_id=member.feed_id,
                 )
-                operations.append(feed_pb2.RootOperation(id=operation_id(own_domain), admit_member=admission))
+                operations.append(admission)
         if operations:
-            self.catalog.writer.append_root(operations)
+            self.catalog.writer.publish_root(*operations)
 
     def _first_root(self) -> bytes:
         return self.catalog.writer.applier.root_certificate.public_bytes(Encoding.DER)
