@@ -238,31 +238,26 @@ class CommittedTree:
         )
         return (prefix << NUMBER_BITS | row[0], row[1]) if row else None
 
+    def own_path(self, store: DataStore, number: int) -> bytes | None:
+        """A path of an inode, beginning with its DataStore's own; None when it is gone."""
+        names: list[bytes] = []
+        query = "SELECT parent, name FROM links WHERE store = ? AND inode = ? LIMIT 1"
+        while number != ROOT_NUMBER:
+            if (place := self._database.row(query, store.store_number, number)) is None:
+                return None
+            number, name = place
+            names.append(name)
+        return b"/".join([store.path, *reversed(names)])
+
     def path_of_version(self, store_id: bytes, version_id: bytes) -> bytes:
         """A path of the file whose content is that version; the DataStore's where its names cannot be read, or when the
         file has another content now."""
         store = next((store for store in self._stores if store.feed_id == store_id), None)
         if store is None:
             raise NotFound("there is no such DataStore here")
-        place = (
-            self._database.row(
-                "SELECT l.parent, l.name FROM inodes i CROSS JOIN links l ON l.store = i.store AND l.inode = i.number"
-                " WHERE i.version_id = ? AND i.store = ? LIMIT 1",
-                version_id,
-                store.store_number,
-            )
-            if store.readable
-            else None
-        )
-        names: list[bytes] = []
-        while place is not None:
-            names.insert(0, place[1])
-            if place[0] == ROOT_NUMBER:
-                break
-            place = self._database.row(
-                "SELECT parent, name FROM links WHERE store = ? AND inode = ? LIMIT 1", store.store_number, place[0]
-            )
-        return b"/".join([store.path, *names])
+        query = "SELECT number FROM inodes WHERE version_id = ? AND store = ? LIMIT 1"
+        number = self._database.value(query, version_id, store.store_number) if store.readable else None
+        return self.own_path(store, number or ROOT_NUMBER) or store.path
 
 
 class UnchangingTree:

@@ -11,7 +11,6 @@ from typing import NamedTuple
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore, Node
 from collective.catalog.retention.popular import POPULAR
-from collective.catalog.tree.operations import ROOT_NUMBER
 
 _KEY = "pin "  # then the store's number and the inode's, in `meta`
 _CONTENTS_BELOW = (
@@ -50,25 +49,12 @@ def pinned(writer: FeedWriter) -> list[Pinned]:
     stores = {
         store.store_number: store for store in writer.reader.datastores() if store.is_hidden or not store.is_deleted
     }
-    found = []
+    tree, found = writer.reader.tree.committed(), []
     for (key,) in writer.database.rows("SELECT key FROM meta WHERE key LIKE ? ORDER BY key", f"{_KEY}%"):
         store_number, number = map(int, key.removeprefix(_KEY).split())
-        if store_number in stores and (path := _path(writer, stores[store_number], number)) is not None:
+        if store_number in stores and (path := tree.own_path(stores[store_number], number)) is not None:
             found.append(Pinned(stores[store_number], number, path))
     return found
-
-
-def _path(writer: FeedWriter, store: DataStore, number: int) -> bytes | None:
-    names: list[bytes] = []
-    while number != ROOT_NUMBER:
-        row = writer.database.row(
-            "SELECT parent, name FROM links WHERE store = ? AND inode = ? LIMIT 1", store.store_number, number
-        )
-        if row is None:
-            return None
-        number = row[0]
-        names.insert(0, row[1])
-    return b"/".join([store.path, *names])
 
 
 def pinned_versions(writer: FeedWriter, one: Pinned) -> list[tuple[bytes, int]]:
