@@ -172,18 +172,6 @@ class VersionReference:
     key_name: bytes
     hole_bytes: int = 0
 
-    @classmethod
-    def of(cls, store_id: bytes, content: feed_pb2.Content) -> VersionReference:
-        """The version that a content names."""
-        return cls(
-            store_id,
-            content.version_id,
-            content.size_bytes,
-            tuple(content.key_pages),
-            content.key_name,
-            content.hole_bytes,
-        )
-
     def to_content(self) -> feed_pb2.Content:
         """As feeds carry it."""
         return feed_pb2.Content(
@@ -193,6 +181,17 @@ class VersionReference:
             key_name=self.key_name,
             hole_bytes=self.hole_bytes,
         )
+
+
+def content_in(store_id: bytes, content: feed_pb2.Content | None) -> Inline | VersionReference:
+    """Where a content of a DataStore is; None: an empty file."""
+    if content is None:
+        return Inline(b"")
+    if not content.version_id:
+        return Inline(content.inline)
+    return VersionReference(
+        store_id, content.version_id, content.size_bytes, tuple(content.key_pages), content.key_name, content.hole_bytes
+    )
 
 
 @dataclass(frozen=True)

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from shlex import quote
 from typing import TYPE_CHECKING, Any
 
-from collective.catalog.models import DataStore, Inline, Node, VersionReference, leading_folder
+from collective.catalog.models import DataStore, Inline, Node, VersionReference, content_in, leading_folder
 from collective.catalog.permissions import path_covers
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, ROOT_INO, join, located
 from collective.catalog.tree.operations import ROOT_NUMBER
@@ -207,13 +207,7 @@ class CommittedTree:
         )
         if row is None:
             raise NotFound("there is no such file any more")
-        if row[0] is None:
-            return Inline(b"")
-        content = feed_pb2.Content.FromString(row[0])
-        if not content.version_id:
-            return Inline(content.inline)
-        assert node.store_id is not None
-        return VersionReference.of(node.store_id, content)
+        return content_in(node.store_id or b"", feed_pb2.Content.FromString(row[0]) if row[0] is not None else None)
 
     def xattrs(self, ino: int) -> dict[bytes, bytes]:
         """The extended attributes of an inode. Raises: NotFound."""

@@ -14,7 +14,7 @@ import stat
 from bisect import bisect_right
 from collections.abc import Iterable
 
-from collective.catalog.models import DataStore, Inline, Node, VersionReference
+from collective.catalog.models import DataStore, Inline, Node, VersionReference, content_in
 from collective.catalog.queries.reader import Reader
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, located
@@ -69,8 +69,7 @@ class PastTree:
         then = self._row_then(store, node.number, self._last_change(store)) if store is not None else None
         if then is None:
             return self._reader.tree.content(node)
-        content = then[0]
-        return VersionReference.of(node.store_id or b"", content) if content.version_id else Inline(content.inline)
+        return content_in(node.store_id or b"", then[0])
 
     def xattrs(self, ino: int) -> dict[bytes, bytes]:
         """As they are now; none of what is gone."""

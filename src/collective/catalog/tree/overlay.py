@@ -16,7 +16,7 @@ import builtins
 import stat
 from collections.abc import Iterable, Mapping, Sequence
 
-from collective.catalog.models import DataStore, Inline, Node, VersionReference
+from collective.catalog.models import DataStore, Node, content_in
 from collective.catalog.tree.namespace import NUMBER_BITS
 from collective.catalog.tree.operations import MAX_NUMBER, Attributes, Inode, StoredContent, apply_operation
 from collective.catalog.tree.overrides import (
@@ -361,7 +361,7 @@ class StoreState:
         if override is None:
             override = self._overlay.nodes[ino] = NodeOverride(ino=ino)
         self._touch(override)
-        override.content = self._contents(attributes.content)
+        override.content = content_in(self._store.feed_id, attributes.content.content)
         override.node = Node(
             ino=ino,
             mode=attributes.mode,
@@ -384,12 +384,6 @@ class StoreState:
         fresh = self._overlay.fresh.setdefault(ino, FreshOverride(ino=ino))
         self._touch(fresh)
 
-    def _contents(self, stored: StoredContent) -> Contents:
-        content = stored.content
-        if content is None or not content.version_id:
-            return Inline(content.inline if content is not None else b"")
-        return VersionReference.of(self._store.feed_id, content)
-
     def update(self, number: int, changes: dict[str, int]) -> None:
         override = self._override(number)
         if override.node is not None:
@@ -397,7 +391,7 @@ class StoreState:
 
     def replace_content(self, number: int, content: StoredContent, mtime_ns: int, ctime_ns: int) -> None:
         override = self._override(number)
-        override.content = self._contents(content)
+        override.content = content_in(self._store.feed_id, content.content)
         assert override.node is not None
         override.node = override.node._replace(
             size_bytes=content.size_bytes,

@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from collective.catalog import Inline, VersionReference
+from collective.catalog.models import content_in
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.layout import MAX_CHUNK_SIZE_BYTES
 from collective.mount.journal.records import BaseRecord, TruncateRecord, WriteRecord
@@ -48,7 +49,7 @@ def content_of(base: Base) -> feed_pb2.Content:
 
 def base_of(store_id: bytes, content: feed_pb2.Content) -> Base:
     """In the form of the catalogue's nodes."""
-    return VersionReference.of(store_id, content) if content.version_id else Inline(content.inline)
+    return content_in(store_id, content)
 
 
 class Frozen(NamedTuple):
