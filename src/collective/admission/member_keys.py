@@ -43,10 +43,6 @@ class HomeKeys:
     keys: OwnKeys
     chunk_secret: bytes
 
-    @property
-    def member_domain(self) -> str:
-        return self.keys.member_domain
-
 
 @dataclass(frozen=True)
 class MemberSecrets:

@@ -253,7 +253,7 @@ def members_lacking_copies(writer: FeedWriter) -> list[str]:
 
 
 _TO_SEND = (
-    "SELECT m.number, v.feed_id, v.version_id, v.size_bytes FROM missing_copies m"
+    "SELECT m.number, v.feed_id, v.version_id FROM missing_copies m"
     " CROSS JOIN versions v USING (feed_id, version_id) CROSS JOIN datastores d USING (feed_id)"
     f" CROSS JOIN feeds f USING (feed_id) WHERE m.domain = ?2 AND ({STATED_HERE} OR d.owner = ?1 AND NOT {PLACED_HERE}"
     " AND EXISTS (SELECT 1 FROM copies c WHERE c.feed_id = v.feed_id AND c.version_id = v.version_id"

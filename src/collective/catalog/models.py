@@ -64,7 +64,6 @@ class DataStore:
     metadata: Mapping[str, str]
     readable: bool
     store_number: int  # of its tree here; 0 until that is there
-    since: int  # the lower was first here
     limits: StoreLimits
     adopts: bytes = b""  # the id of a removed member's DataStore whose files are in this one …
     adopted_whole: bool = False  # … all of them
@@ -213,4 +212,3 @@ class MissingCopy:
     number: int
     store_id: bytes
     version_id: bytes
-    size_bytes: int

@@ -13,7 +13,6 @@ Source: a model of the protocol; with any weaker rule acknowledged writes were l
 
 from __future__ import annotations
 
-import sqlite3
 import threading
 from collections import Counter
 from collections.abc import Iterable
@@ -21,7 +20,7 @@ from contextlib import closing
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from collective.catalog.database.connection import database_error, open_for_reading
+from collective.catalog.database.connection import Database
 from collective.catalog.feeds.contacts import known_contacts, never_connected
 from collective.catalog.state.stores import note_change
 from collective.core.address import member_identity
@@ -106,11 +105,8 @@ def record_unverified(writer: FeedWriter, feed_id: bytes, reason: str) -> None:
 def is_returning(database: Path) -> bool:
     """Whether a home's database was lost, and the other members have not sent everything yet: until then the library
     looks as if most of it had been deleted. Raises as `open_for_reading`."""
-    with closing(open_for_reading(database)) as connection:
-        try:
-            return connection.execute("SELECT 1 FROM doubts WHERE reason = ?", (LOST,)).fetchone() is not None
-        except sqlite3.Error as error:
-            raise database_error(error, database) from error
+    with closing(Database(database)) as reading:
+        return reading.has("SELECT 1 FROM doubts WHERE reason = ?", LOST)
 
 
 def note_answer(writer: FeedWriter, domain: str) -> bool:

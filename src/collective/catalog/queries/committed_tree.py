@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 
 from collective.catalog.models import DataStore, Inline, Node, VersionReference, content_in, leading_folder
 from collective.catalog.permissions import path_covers
-from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, ROOT_INO, join, located
+from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, join, located
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import member_identity
 from collective.core.errors import NotFound, Refused
@@ -96,10 +96,6 @@ class CommittedTree:
                 break
             number, depth = row[0], depth + 1
         return depth, located(store, number)
-
-    def root(self) -> Node:
-        """The top of the joined tree."""
-        return leading_folder(ROOT_INO)
 
     def get(self, ino: int) -> Node:
         """Raises: NotFound; Refused inside a DataStore that is not readable here."""

@@ -13,9 +13,9 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from collective.catalog.models import DataStore, Inline, Node, VersionReference
+from collective.catalog.models import DataStore, Inline, Node, VersionReference, leading_folder
 from collective.catalog.queries.committed_tree import CommittedTree, check_readable
-from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, conflict_name, located
+from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, ROOT_INO, conflict_name, located
 from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER
 from collective.catalog.tree.overlay import Overlay
 from collective.core.errors import NotFound, Refused
@@ -177,7 +177,7 @@ class JoinedTree:
 
     def root(self) -> Node:
         """The top of the joined tree."""
-        return self.committed().root()
+        return leading_folder(ROOT_INO)
 
     def find(self, path: bytes, owner: str | None = None) -> Node | None:
         """The node at a path, None when nothing is there. Raises: Refused."""

@@ -158,14 +158,14 @@ class Reader:
 
     def _read_stores(self) -> list[DataStore]:
         rows = self.database.rows(
-            "SELECT d.feed_id, d.owner, c.since, d.definition,"
+            "SELECT d.feed_id, d.owner, d.definition,"
             " (SELECT i.store FROM inodes i WHERE i.store = f.tree AND i.number = 1 AND f.opened_seq >= f.dropped_seq)"
             " FROM datastores d JOIN datastore_claims c ON c.feed_id = d.feed_id"
             " LEFT JOIN feeds f ON f.feed_id = d.feed_id ORDER BY c.since, d.feed_id"
         )
         stores: list[DataStore] = []
         prefixes: set[int] = set()
-        for feed_id, owner, since, definition_bytes, number in rows:
+        for feed_id, owner, definition_bytes, number in rows:
             definition = feed_pb2.DataStoreDefinition.FromString(definition_bytes)
             stores.append(
                 DataStore(
@@ -180,7 +180,6 @@ class Reader:
                     metadata=dict(definition.metadata),
                     readable=number is not None and self.store_key(definition.key_name) is not None,
                     store_number=number or 0,
-                    since=since,
                     limits=limits_of(definition),
                     adopts=definition.adopts,
                     adopted_whole=definition.adopted_whole,

@@ -111,9 +111,9 @@ def meeting_seq(reader: Reader, feed_id: bytes, theirs: feed_pb2.Position | None
     return epochs[-1].last_seq if epochs else 0
 
 
-def keep_abandoned(connection: sqlite3.Connection, entry: ParsedEntry) -> bool:
-    """Keep an entry that is not on the chain; whether it is new here. Later ones are looked at again after it: the
-    removal of a file may have been returned before the file."""
+def keep_abandoned(connection: sqlite3.Connection, entry: ParsedEntry) -> None:
+    """Keep an entry that is not on the chain. Later ones are looked at again after a new one: the removal of a file may
+    have been returned before the file."""
     header = entry.header
     cursor = connection.execute(
         "INSERT OR IGNORE INTO abandoned VALUES (?, ?, ?, ?, ?, ?, 0, 0)",
@@ -124,4 +124,3 @@ def keep_abandoned(connection: sqlite3.Connection, entry: ParsedEntry) -> bool:
             "UPDATE abandoned SET replayed = 0 WHERE feed_id = ? AND (epoch_number, seq) > (?, ?) AND replayed",
             (header.feed_id, header.epoch_number, header.seq),
         )
-    return cursor.rowcount == 1

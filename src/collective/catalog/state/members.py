@@ -34,13 +34,10 @@ def apply_root_operation(
     federation_domain: str,
     root: x509.Certificate,
 ) -> str:
-    """Apply one operation of the root feed; "" or the reason why it was skipped."""
+    """Apply one operation of the root feed; answers as `attempt` wants it. Raises: Refused, Conflict, Corrupt."""
     match operation.WhichOneof("change"):
         case "admit_member":
-            try:
-                _admit(connection, operation.admit_member, seq, federation_domain, root)
-            except CollectiveError as error:
-                return error.message
+            _admit(connection, operation.admit_member, seq, federation_domain, root)
         case "remove_member":
             connection.execute(
                 "UPDATE members SET removed = 1 WHERE domain = ?", (operation.remove_member.member_domain,)

@@ -20,6 +20,7 @@ from blake3 import blake3
 
 from collective.catalog.models import DataStore
 from collective.catalog.permissions import path_covers
+from collective.catalog.tree.operations import ROOT_NUMBER
 
 NUMBER_BITS = 40
 PREFIX_COUNT = 1 << 24
@@ -40,11 +41,6 @@ class Joined:
     roots: dict[int, DataStore] = field(default_factory=dict)
     synthetic: set[int] = field(default_factory=set)
     shown: dict[bytes, bytes] = field(default_factory=dict)  # store feed id -> path as shown
-
-
-def root_ino(store: DataStore) -> int:
-    """The number of a DataStore's root directory."""
-    return store.inode_prefix << NUMBER_BITS | 1
 
 
 def located(store: DataStore, number: int) -> int:
@@ -137,7 +133,7 @@ def _attach(
         if other.feed_id != store.feed_id
         and joined.shown[other.feed_id] != shown
         and path_covers(joined.shown[other.feed_id], shown)
-        and root_ino(other) in joined.roots
+        and located(other, ROOT_NUMBER) in joined.roots
     ]
     if outer:
         nearest = max(outer, key=lambda other: len(joined.shown[other.feed_id]))
@@ -152,8 +148,8 @@ def _attach(
         parent = joined.children.setdefault(parent, {}).setdefault(names[index], ino)
         if parent == ino:
             joined.synthetic.add(ino)
-    joined.children.setdefault(parent, {})[names[-1]] = root_ino(store)
-    joined.roots[root_ino(store)] = store
+    root = joined.children.setdefault(parent, {})[names[-1]] = located(store, ROOT_NUMBER)
+    joined.roots[root] = store
 
 
 MAX_NAME_BYTES = 255
