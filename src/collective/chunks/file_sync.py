@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import ctypes
 import os
-from collections.abc import Iterable, Sequence
-from concurrent.futures import ThreadPoolExecutor
+from collections.abc import Sequence
+from concurrent.futures import ThreadPoolExecutor, wait
 
 SYNCS_AT_ONCE = 16  # they share commits of the journal below
 
@@ -70,19 +70,7 @@ def sync_each_file(descriptors: Sequence[int], pool: ThreadPoolExecutor | None =
         for descriptor in descriptors:
             os.fsync(descriptor)
         return
-    _first_failure(pool.map(_failure_of_sync, descriptors))
-
-
-def _failure_of_sync(descriptor: int) -> OSError | None:
-    try:
-        os.fsync(descriptor)
-    except OSError as error:
-        return error
-    return None
-
-
-def _first_failure(outcomes: Iterable[OSError | None]) -> None:
-    """Wait for every outcome: no thread may close a file that is being synced."""
-    failures = [error for error in outcomes if error is not None]
-    if failures:
-        raise failures[0]
+    syncs = [pool.submit(os.fsync, descriptor) for descriptor in descriptors]
+    wait(syncs)  # for all, also after a failure: no thread may close a file that is being synced
+    for sync in syncs:
+        sync.result()

@@ -56,21 +56,8 @@ class ChunkIndex:
 
     def after(self, id_: bytes) -> tuple[bytes, int] | None:
         """The chunk that follows an id (b"" for the first), in id order; for walks that go on where they stopped."""
-        folder = id_[0] if id_ else 0
-        rows = self._folders[folder]
-        if id_:
-            _, at = self._find(id_)
-            if rows[at : at + _ID_BYTES] == id_:
-                at += _RECORD_BYTES
-        else:
-            at = 0
-        while at >= len(rows):
-            folder += 1
-            if folder == 256:
-                return None
-            rows, at = self._folders[folder], 0
-        row = bytes(rows[at : at + _RECORD_BYTES])
-        return row[:_ID_BYTES], int.from_bytes(row[_ID_BYTES:], "big")
+        row = self.rows_after(id_, 1)
+        return (row[:_ID_BYTES], int.from_bytes(row[_ID_BYTES:], "big")) if row else None
 
     def rows_after(self, id_: bytes, limit: int) -> bytes:
         """The records past an id, b"" for the first, as they are kept: at most so many, and none at the end alone."""

@@ -9,7 +9,7 @@ import sqlite3
 import threading
 from collections.abc import Iterable
 from pathlib import Path
-from typing import NamedTuple, Self
+from typing import Any, NamedTuple, Self
 
 from collective.core.errors import Full, Misconfigured
 from collective.core.layout import CHUNK_ID_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
@@ -79,7 +79,7 @@ class ObjectIndex:
             self._database.close()
             raise
 
-    def _run(self, statement: str, values: Iterable[object] = ()) -> list[tuple[bytes, bytes, int, str]]:
+    def _run(self, statement: str, values: Iterable[object] = ()) -> list[tuple[Any, ...]]:
         try:
             with self._lock:
                 return self._database.execute(statement, tuple(values)).fetchall()
@@ -111,8 +111,7 @@ class ObjectIndex:
         self.is_new = False
 
     def owner(self) -> str:
-        with self._lock:
-            return str(self._database.execute("SELECT owner FROM bucket").fetchone()[0])
+        return str(self._run("SELECT owner FROM bucket")[0][0])
 
     def add(self, name: ObjectName) -> None:
         """An object holds a whole chunk. May be repeated."""
@@ -120,9 +119,8 @@ class ObjectIndex:
 
     def find(self, id_: bytes) -> ObjectName | None:
         """The object of a chunk that is here."""
-        for row in self._run("SELECT id, suffix, size, reason FROM objects WHERE id = ? AND reason = ''", (id_,)):
-            return ObjectName(row[0], row[2], row[1])
-        return None
+        rows = self._run("SELECT id, size, suffix FROM objects WHERE id = ? AND reason = ''", (id_,))
+        return ObjectName(*rows[0]) if rows else None
 
     def objects(self, folder: int) -> dict[ObjectName, str]:
         """All whose chunk's id begins with this byte, and why they were set aside ("" for those that are here)."""
@@ -141,5 +139,4 @@ class ObjectIndex:
 
     def all_set_aside(self) -> list[tuple[bytes, str]]:
         """(chunk, reason) of each."""
-        rows = self._run("SELECT id, suffix, size, reason FROM objects WHERE reason <> ''")
-        return [(id_, reason) for id_, _, _, reason in rows]
+        return self._run("SELECT id, reason FROM objects WHERE reason <> ''")
