@@ -16,6 +16,7 @@ from collective.catalog.commit.batch import commit_operations, list_conflicts
 from collective.catalog.commit.inode_numbers import BLOCK_COUNT
 from collective.catalog.commit.preconditions import NUMBER_FIELDS, token_of
 from collective.catalog.tree.namespace import conflict_name
+from collective.catalog.tree.operations import MAX_NUMBER
 from collective.chunks import page_name
 from collective.core.errors import Full, Refused
 from collective.core.layout import ChunkReference, encode_page, encrypted_size
@@ -548,3 +549,14 @@ def test_a_version_id_that_is_known_is_no_new_content(bench: Bench) -> None:
     assert commit(BOB, with_version(BOB, 1, b"copy", film)) == ["APPLIED"], "the same content, of who may read it"
     assert commit(carol, with_version(carol, folder.create.inode, b"new", a_layout())) == ["APPLIED"]
     assert bench.alice.reader.placed_members(bench.store.feed_id, film.version_id) == before
+
+
+def test_a_conflict_does_not_excuse_a_number_that_was_not_leased(bench: Bench) -> None:
+    """It may be another member's; the highest would leave the DataStore without numbers for good."""
+    bench.commit(bench.make(b"taken"))
+    for number in (MAX_NUMBER - 1, bench.number(ALICE)):
+        create = feed_pb2.Create(parent=1, name=b"taken", inode=number, mode=FILE)
+        outcomes = bench.commit(bench.change(create=create))
+        assert inode_numbers.lease_numbers(bench.alice.writer, bench.store.feed_id, ALICE, 1)
+        assert words(outcomes) == ["REFUSED"]
+    assert list(bench.tree()) == [b"taken"]

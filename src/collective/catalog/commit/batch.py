@@ -261,7 +261,8 @@ class Batch:
     def _accept(
         self, staged: submit_pb2.StagedOperation, operation: feed_pb2.TreeOperation, kept: Kept | None
     ) -> Outcome:
-        if refusal := self.not_allowed(operation) or (self.not_numbered(operation) if kept is None else ""):
+        # the number as its writer sent it: a content that became a file beside another has one of the owner's
+        if refusal := self.not_allowed(operation) or self.not_numbered(staged.operation):
             return _refused(refusal, errno.EACCES)
         if self.names_released(operation):
             return _refused("that version was deleted for good", errno.ESTALE)
