@@ -6,6 +6,7 @@ import asyncio
 import errno
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 
@@ -13,6 +14,14 @@ from collective.chunks import ChunkStore, EncryptedChunk, Scrubber
 from collective.chunks.disk import Disk
 
 MakeChunk = Callable[[int, int], EncryptedChunk]
+
+
+@pytest.fixture
+def check(store: ChunkStore, monkeypatch: pytest.MonkeyPatch) -> Mock:
+    """Counts the chunks that the store is asked to check."""
+    counting = Mock(wraps=store.check)
+    monkeypatch.setattr(store, "check", counting)
+    return counting
 
 
 async def filled(store: ChunkStore, make_chunk: MakeChunk, count: int) -> list[EncryptedChunk]:
@@ -27,39 +36,43 @@ def path_of(store: ChunkStore, chunk: EncryptedChunk) -> Path:
 
 
 async def test_a_walk_reads_every_chunk_once_at_the_rate_and_begins_again(
-    store: ChunkStore, make_chunk: MakeChunk
+    store: ChunkStore, check: Mock, make_chunk: MakeChunk
 ) -> None:
-    await filled(store, make_chunk, 10)  # of 1,000 encrypted bytes
+    chunks = await filled(store, make_chunk, 10)  # of 1,000 encrypted bytes
     scrubber = Scrubber(store, bytes_per_second=2000)
     checked = []
     for second in range(8):
         assert scrubber.tick(float(second)) == []
-        checked.append(scrubber.checked)
+        checked.append(check.call_count)
     assert checked == [0, 2, 4, 6, 8, 10, 10, 14]  # the tick that met the end saved its allowance
-    assert scrubber.rounds == 1
+    assert [call.args[0] for call in check.call_args_list] == [chunk.id for chunk in chunks + chunks[:4]]
 
 
 async def test_a_long_pause_is_not_caught_up_with_and_a_tick_is_bounded(
-    store: ChunkStore, make_chunk: MakeChunk
+    store: ChunkStore, check: Mock, make_chunk: MakeChunk
 ) -> None:
     await filled(store, make_chunk, 30)
     scrubber = Scrubber(store, bytes_per_second=1500)
     scrubber.tick(0.0)
     scrubber.tick(86400.0, limit=4)
-    assert scrubber.checked == 4
+    assert check.call_count == 4
     scrubber.tick(86400.0)
-    assert scrubber.checked == 15
+    assert check.call_count == 15
 
 
-async def test_the_walk_goes_on_where_it_stood_before_a_restart(store: ChunkStore, make_chunk: MakeChunk) -> None:
+async def test_the_walk_goes_on_where_it_stood_before_a_restart(
+    store: ChunkStore, check: Mock, make_chunk: MakeChunk
+) -> None:
     chunks = await filled(store, make_chunk, 10)
     scrubber = Scrubber(store, bytes_per_second=1000, position=chunks[6].id)
     for second in range(4):
         scrubber.tick(float(second))
-    assert (scrubber.checked, scrubber.position) == (3, chunks[9].id)
+    assert (check.call_count, scrubber.position) == (3, chunks[9].id)
 
 
-async def test_broken_short_and_missing_chunks_are_told_and_set_aside(store: ChunkStore, make_chunk: MakeChunk) -> None:
+async def test_broken_short_and_missing_chunks_are_told_and_set_aside(
+    store: ChunkStore, check: Mock, make_chunk: MakeChunk
+) -> None:
     chunks = await filled(store, make_chunk, 10)
     flipped, short, missing = chunks[1], chunks[4], chunks[9]
     content = bytearray(path_of(store, flipped).read_bytes())
@@ -71,8 +84,8 @@ async def test_broken_short_and_missing_chunks_are_told_and_set_aside(store: Chu
     scrubber.tick(0.0)
     findings = scrubber.tick(1.0)
     assert [finding.chunk_id for finding in findings] == [flipped.id, short.id, missing.id]
-    assert all(finding.set_aside for finding in findings)
-    assert (scrubber.checked, scrubber.broken) == (10, 3)
+    assert not any(store.has(finding.chunk_id) for finding in findings)
+    assert check.call_count == 10
     assert store.status().chunk_count == 7
     for chunk in (flipped, short, missing):
         assert await store.put(chunk.id, chunk.encrypted) is False
@@ -80,7 +93,7 @@ async def test_broken_short_and_missing_chunks_are_told_and_set_aside(store: Chu
 
 
 async def test_a_broken_chunk_that_the_disk_does_not_let_go_is_a_finding_and_the_walk_goes_on(
-    store: ChunkStore, make_chunk: MakeChunk, monkeypatch: pytest.MonkeyPatch
+    store: ChunkStore, check: Mock, make_chunk: MakeChunk, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     chunks = await filled(store, make_chunk, 3)
     path_of(store, chunks[0]).write_bytes(b"short")
@@ -92,6 +105,6 @@ async def test_a_broken_chunk_that_the_disk_does_not_let_go_is_a_finding_and_the
     scrubber = Scrubber(store, bytes_per_second=1e9)
     scrubber.tick(0.0)
     findings = scrubber.tick(1.0)
-    assert [(finding.chunk_id, finding.set_aside) for finding in findings] == [(chunks[0].id, False)]
-    assert scrubber.checked == 3
+    assert [finding.chunk_id for finding in findings] == [chunks[0].id]
+    assert check.call_count == 3
     assert store.has(chunks[0].id)

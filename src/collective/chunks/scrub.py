@@ -5,34 +5,29 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from collective.chunks.store import ChunkStore
-from collective.core.errors import CollectiveError, Corrupt, NotFound
+from collective.core.errors import CollectiveError, NotFound
 
 SAVED_SECONDS = 10.0  # after a pause, at most so much reading is caught up with
 
 
 @dataclass(frozen=True)
 class Finding:
-    """A chunk that did not pass. `set_aside`: it is no longer in the store, and wanted from another copy."""
+    """A chunk that did not pass. It is set aside, where the disk allows that, and wanted from another copy."""
 
     chunk_id: bytes
     reason: str
-    set_aside: bool
 
 
 @dataclass
 class Scrubber:
     """Walks a store in id order. `tick` does as much as the rate allows since the one before.
 
-    `bytes_per_second` bounds the reading. `position` is the id checked last (b"" at the start of a round): kept over
-    a restart, the walk goes on there. `checked` and `broken` count chunks, `rounds` whole walks, since the start.
+    `bytes_per_second` bounds the reading. `position` is the id checked last (b"" at the start of a round).
     """
 
     store: ChunkStore
     bytes_per_second: float
     position: bytes = b""
-    checked: int = 0
-    broken: int = 0
-    rounds: int = 0
     _last: float | None = None
     _allowance: float = 0.0
 
@@ -51,23 +46,14 @@ class Scrubber:
                 break
             following = self.store.chunk_after(self.position)
             if following is None:
-                self.rounds += self.position != b""
                 self.position = b""
                 break
             self.position, size = following
             self._allowance -= size
-            if (finding := self._check(self.position)) is not None:
-                findings.append(finding)
+            try:
+                self.store.check(self.position)
+            except NotFound:
+                continue  # set aside by a reader meanwhile
+            except CollectiveError as error:
+                findings.append(Finding(self.position, error.message))
         return findings
-
-    def _check(self, id_: bytes) -> Finding | None:
-        try:
-            self.store.check(id_)
-        except NotFound:
-            return None  # set aside by a reader meanwhile
-        except CollectiveError as error:
-            self.checked += 1
-            self.broken += 1
-            return Finding(id_, error.message, isinstance(error, Corrupt))
-        self.checked += 1
-        return None
