@@ -7,7 +7,7 @@ import stat
 import pytest
 from support.catalogs import TestFederation, commit_path, operation_id, plan_path, put, tree_of
 
-from collective.catalog import Catalog, datastores
+from collective.catalog import Catalog, datastores, rights
 from collective.catalog.commit import outbox
 from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
 from collective.catalog.models import Inline
@@ -340,3 +340,17 @@ def test_a_datastore_that_is_only_named_like_deleted_ones_is_not_deleted(federat
     store = datastores.create_datastore(alice.writer, b"/.deleted/films", 0, 0, {})
     assert list_removed(alice.writer, b"/", "") == []
     assert alice.reader.tree.resolve(store.path).store_id == store.feed_id
+
+
+@pytest.mark.parametrize("granted", [b"/shared", b"/shared/a"])
+def test_a_right_that_was_revoked_does_not_come_back_with_a_deleted_datastore(
+    federation: TestFederation, granted: bytes
+) -> None:
+    alice, bob, now = federation.catalogs["alice"], federation.add("bob"), federation.clock.wall()
+    store = datastores.create_datastore(alice.writer, b"/shared/a", 0, 0, {})
+    datastores.grant(alice.writer, granted, [feed_pb2.READ], "bob@media.collective")
+    assert alice.reader.may_read(bob.own_domain, store.feed_id, now)
+    delete_datastore(alice.writer, b"/shared/a")
+    rights.revoke(alice.writer, granted, [], "bob@media.collective", now=now)
+    bring_datastore_back(alice.writer, b"/shared/a")
+    assert not alice.reader.may_read(bob.own_domain, store.feed_id, now)
