@@ -138,7 +138,7 @@ async def test_a_guest_gets_what_was_promised(world: World) -> None:
     keys = await world.invite(grants=grants)
     offer = await world.offer(keys)
     assert (offer.server, offer.terms.inviter, offer.terms.federation_domain) == (ALICE, ALICE, FEDERATION)
-    assert list(offer.terms.grants) == grants
+    assert [(one.path, one.rights) for one in offer.terms.grants] == [(one.path, one.rights) for one in grants]
     reply = await world.join(keys, "bob")
     assert admission_pb2.Bundle.FromString(reply.bundle).member_domain == f"bob.{FEDERATION}"
     maintenance.maintain(world.alice.writer, world.federation.clock.wall())
@@ -156,6 +156,16 @@ async def test_a_guest_gets_what_was_promised(world: World) -> None:
     world.alice.writer.append_member([feed_pb2.MemberOperation(id=operation_id(), grant_withdrawal=withdrawal)])
     maintenance.maintain(world.alice.writer, world.federation.clock.wall())
     assert world.alice.reader.grants(stores[b"/media"]) == []
+
+
+async def test_what_was_promised_is_the_datastore_and_not_its_path(world: World) -> None:
+    keys = await world.invite(grants=[admission_pb2.InviteGrant(path=b"/media", rights=[feed_pb2.READ])])
+    promised = datastores.rename_datastore(world.alice.writer, b"/media", b"/films")
+    private = datastores.create_datastore(world.alice.writer, b"/media", 0, 0, {})
+    await world.join(keys, "bob")
+    maintenance.maintain(world.alice.writer, world.federation.clock.wall())
+    assert [one.subject for one in world.alice.reader.grants(promised.feed_id)] == [f"bob@{FEDERATION}"]
+    assert not world.alice.reader.grants(private.feed_id)
 
 
 async def test_access_can_wait_until_the_inviter_confirms_who_joined(world: World) -> None:

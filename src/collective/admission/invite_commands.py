@@ -89,7 +89,7 @@ class InviteCommands:
             raise Refused("there are no rights to confirm later", "name them: --datastores /media:read")
         if for_domain and uses > 1:
             raise Refused("an invite for one name is good for one home")
-        own = {store.path for store in self.catalog.reader.own_datastores()}
+        own = {store.path: store.feed_id for store in self.catalog.reader.own_datastores() if not store.is_deleted}
         for grant in request.grants:
             if grant.path not in own:
                 paths = ", ".join(sorted(path.decode(errors="replace") for path in own))
@@ -98,7 +98,8 @@ class InviteCommands:
                     f"yours are {paths}" if own else "make one: collective datastore create /media",
                 )
         terms = self.home.new_terms(self.catalog, lifetime, uses)
-        terms.grants.extend(request.grants)
+        for grant in request.grants:
+            terms.grants.add(path=grant.path, rights=grant.rights, feed_id=own[grant.path])
         terms.for_domain, terms.confirm = for_domain, request.confirm
         return terms
 

@@ -156,9 +156,10 @@ def _give(writer: FeedWriter, due: Iterable[tuple[Invitation, str]]) -> list[fee
 
 def _promised(writer: FeedWriter, found: Invitation, domain: str) -> Iterable[feed_pb2.Grant]:
     """The same ids each time, so that a home that comes back with an old database repeats nothing."""
-    own = {store.path: store for store in writer.reader.own_datastores()}
+    own = [store for store in writer.reader.own_datastores() if not store.is_deleted]
+    by_id, by_path = {store.feed_id: store for store in own}, {store.path: store for store in own}
     for index, promised in enumerate(found.terms.grants):
-        store = own.get(promised.path)
+        store = by_id.get(promised.feed_id) if promised.feed_id else by_path.get(promised.path)
         if store is None:
             continue  # deleted since
         seed = found.invite.id + domain.encode() + index.to_bytes(4, "big")

@@ -241,8 +241,11 @@ class InviteGrant(_message.Message):
 
     PATH_FIELD_NUMBER: _builtins.int
     RIGHTS_FIELD_NUMBER: _builtins.int
+    FEED_ID_FIELD_NUMBER: _builtins.int
     path: _builtins.bytes
     """of a DataStore of the inviter's"""
+    feed_id: _builtins.bytes
+    """of that DataStore, whatever its path is later; empty in invites of earlier versions"""
     @_builtins.property
     def rights(self) -> _containers.RepeatedScalarFieldContainer[_feed_pb2.Right.ValueType]: ...
     def __init__(
@@ -250,10 +253,11 @@ class InviteGrant(_message.Message):
         *,
         path: _builtins.bytes = ...,
         rights: _abc.Iterable[_feed_pb2.Right.ValueType] | None = ...,
+        feed_id: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["path", b"path", "rights", b"rights"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["feed_id", b"feed_id", "path", b"path", "rights", b"rights"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
