@@ -9,9 +9,12 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
+from support.clocks import ManualClock
 
 from collective.chunks import ChunkStore, EncryptedChunk, Scrubber
 from collective.chunks.disk import Disk
+from collective.core.observe import SILENT
+from collective.daemon import node
 
 MakeChunk = Callable[[int, int], EncryptedChunk]
 
@@ -68,6 +71,25 @@ async def test_the_walk_goes_on_where_it_stood_before_a_restart(
     for second in range(4):
         scrubber.tick(float(second))
     assert (check.call_count, scrubber.position) == (3, chunks[9].id)
+
+
+async def test_a_node_that_is_stopped_after_each_chunk_checks_all_of_them(
+    store: ChunkStore, check: Mock, make_chunk: MakeChunk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    chunks, clock = await filled(store, make_chunk, 3), ManualClock()
+
+    async def until_stopped(seconds: float) -> None:
+        clock.advance(seconds)
+        if check.call_count > started_with:
+            raise asyncio.CancelledError
+
+    monkeypatch.setattr(node, "sleep_about", until_stopped)
+    monkeypatch.setattr(node, "SCRUB_CHUNKS", 1)
+    for _ in chunks:
+        started_with = check.call_count
+        with pytest.raises(asyncio.CancelledError):
+            await node._scrub(store, tmp_path / "node-01.checked", clock, SILENT)
+    assert [call.args[0] for call in check.call_args_list] == [chunk.id for chunk in chunks]
 
 
 async def test_broken_short_and_missing_chunks_are_told_and_set_aside(

@@ -14,6 +14,7 @@ from collective.core.clock import Clock
 from collective.core.errors import Misconfigured
 from collective.core.full_seconds import sleep_about
 from collective.core.observe import Observer
+from collective.core.whole_files import replace_file, text_or_empty
 from collective.daemon.certificates import stay_renewed
 from collective.daemon.event_loop_monitor import LoopWatch
 from collective.daemon.home_folder import HomeFolder, bucket_of
@@ -34,6 +35,7 @@ from collective.wire import control_pb2
 SCRUB_SECONDS = 8.0  # between two portions …
 SCRUB_CHUNKS = 128  # … of so many chunks at most
 SCRUB_BYTES_PER_SECOND = 8e6  # 20 TB in a month
+SCRUB_NOTED_SECONDS = 3600.0  # so much is checked again after a crash
 RESERVE_FRACTION = 50  # one part in this many of the disk stays free, for the file system's own good
 RESERVE_LIMIT_BYTES = 5_000_000_000
 
@@ -105,7 +107,7 @@ async def run_node(
             ready(f"ready: {own.address} on {host}:{port}, chunks in {settings.storage_path}")
             background = [
                 registering,
-                group.create_task(_scrub(store, clock, observer)),
+                group.create_task(_scrub(store, home.path / f"{settings.name}.checked", clock, observer)),
                 group.create_task(watch.run()),
                 group.create_task(stay_renewed(credentials, trust, home.identity, clock, observer)),
             ]
@@ -117,18 +119,33 @@ async def run_node(
         await store.close()
 
 
-async def _scrub(store: ChunkStore, clock: Clock, observer: Observer) -> None:
-    """Read every stored chunk again and again, at a rate that does not disturb; broken ones are set aside.
+async def _scrub(store: ChunkStore, note: Path, clock: Clock, observer: Observer) -> None:
+    """Read every stored chunk again and again, at a rate that does not disturb; broken ones are set aside. A round
+    takes weeks: `note` keeps its position over a restart.
 
     Raises: Misconfigured when another opening is needed, as after a disk was away.
     """
-    scrubber = Scrubber(store, SCRUB_BYTES_PER_SECOND)
-    while True:
-        await asyncio.to_thread(store.look)
-        if store.is_scrubbed:
-            for finding in await asyncio.to_thread(scrubber.tick, clock.monotonic(), SCRUB_CHUNKS):
-                observer.event("node.chunk_broken", chunk=finding.chunk_id.hex(), reason=finding.reason)
-        await sleep_about(SCRUB_SECONDS)
+    scrubber, noted_at = Scrubber(store, SCRUB_BYTES_PER_SECOND), clock.monotonic()
+    with suppress(ValueError):
+        scrubber.position = bytes.fromhex(text_or_empty(note))
+
+    def keep_position() -> None:
+        with suppress(OSError):  # on a full disk it stays as it was
+            if text_or_empty(note) != scrubber.position.hex():
+                replace_file(note, scrubber.position.hex().encode())
+
+    try:
+        while True:
+            await asyncio.to_thread(store.look)
+            if store.is_scrubbed:
+                for finding in await asyncio.to_thread(scrubber.tick, clock.monotonic(), SCRUB_CHUNKS):
+                    observer.event("node.chunk_broken", chunk=finding.chunk_id.hex(), reason=finding.reason)
+            if clock.monotonic() - noted_at >= SCRUB_NOTED_SECONDS:
+                noted_at = clock.monotonic()
+                await asyncio.to_thread(keep_position)
+            await sleep_about(SCRUB_SECONDS)
+    finally:
+        keep_position()
 
 
 def _search(home: HomeFolder, credentials: Credentials) -> Places:
