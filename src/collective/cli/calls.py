@@ -12,13 +12,14 @@ from collective.cli.arguments import place_of
 from collective.cli.printing import note
 from collective.core.address import member_identity
 from collective.core.errors import Refused
-from collective.daemon.commands.control import LARGE_CHANGE_SECONDS, call_home, new_commit
+from collective.daemon.commands.control import LARGE_CHANGE_SECONDS, by_path, call_home, new_commit
 from collective.daemon.coordinator_calls import CALL_TIMEOUT_SECONDS, Reply
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock, run
 from collective.wire import control_pb2
 
 REVOKE_SECONDS = 600.0  # the lists of chunks of tens of terabytes are compared
+RESTORE_THEN_COPY = "restore it within its DataStore, then fetch it and put it there"
 
 
 def call(
@@ -74,6 +75,33 @@ def own_path(home: HomeFolder, address: str, action: str) -> bytes:
     if owner and owner != own_domain(home):
         raise Refused(f"{address} belongs to {member_identity(owner)}, who alone can {action}")
     return path
+
+
+def locate(
+    stores: Sequence[control_pb2.DataStoreInfo], path: bytes, owner: str
+) -> tuple[control_pb2.DataStoreInfo | None, bytes]:
+    """The DataStore that a path lies in, and the rest of the path with its leading slash; else (None, path)."""
+    named = by_path(stores, owner)
+    top = max((top for top in named if (path + b"/").startswith(top + b"/")), key=len, default=b"")
+    return named.get(top), path.removeprefix(top)
+
+
+def places_of(home: HomeFolder, source: str, destination: str, remedy: str) -> tuple[bytes, bytes, str]:
+    """(source's path, destination's path, owner) for a request with one owner, which is the source's.
+
+    Raises: Refused with `remedy` when the destination names an owner and is not in the source's DataStore.
+    """
+    path, owner = place_of(home, source)
+    target, target_owner = place_of(home, destination)
+    if "@" in destination:
+        stores = list_datastores(home)
+        target_store, inside = locate(stores, target, target_owner)
+        if target_owner or b"@" in target.removesuffix(inside):  # as in /media@bob.media.collective/film.mkv
+            store, rest = locate(stores, path, owner)
+            if store != target_store:
+                raise Refused("source and destination lie in different DataStores", remedy)
+            target = path.removesuffix(rest) + inside
+    return path, target, owner
 
 
 def revoke_machine(home: HomeFolder, request: control_pb2.RevokeMachineRequest) -> control_pb2.RevokeMachineReply:

@@ -9,7 +9,7 @@ import sys
 import click
 
 from collective.cli.arguments import current_folder, place_of, shown_name
-from collective.cli.calls import commit
+from collective.cli.calls import commit, places_of
 from collective.cli.printing import json_option, say, wants_json
 from collective.cli.times import at_option, note_what_is_gone, shown_minute
 from collective.core.sizes import format_size
@@ -113,8 +113,8 @@ async def _print_removal(home: HomeFolder, path: bytes, owner: str) -> None:
 def mv(source: str, destination: str) -> None:
     """Rename SOURCE to DESTINATION within one DataStore."""
     home = current_folder()
-    source_path, owner = place_of(home, source)
-    destination_path, _ = place_of(home, destination)
+    remedy = "fetch it and put it there, then remove the source"
+    source_path, destination_path, owner = places_of(home, source, destination, remedy)
     move = control_pb2.MovePath(source=source_path, destination=destination_path, owner=owner)
     commit(home, move_path=move)
 

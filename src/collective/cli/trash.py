@@ -5,7 +5,7 @@ from __future__ import annotations
 import click
 
 from collective.cli.arguments import current_folder, place_of, shown_name
-from collective.cli.calls import call, commit, own_path, print_commit_notes
+from collective.cli.calls import RESTORE_THEN_COPY, call, commit, own_path, places_of, print_commit_notes
 from collective.cli.printing import confirmed, json_option, note, print_json, say, wants_json
 from collective.cli.times import shown_moment
 from collective.core.errors import Refused
@@ -57,14 +57,13 @@ def restore(addresses: tuple[str, ...], destination: str) -> None:
     if destination and len(addresses) > 1:
         raise click.UsageError("--as takes one ADDRESS")
     home = current_folder()
-    target = place_of(home, destination)[0] if destination else b""
     for address in addresses:
-        path, owner = place_of(home, address)
-        if target:
+        if destination:
+            path, target, owner = places_of(home, address, destination, RESTORE_THEN_COPY)
             change = control_pb2.RestoreRemoved(path=path, owner=owner, destination=target)
             _print_restored(destination, commit(home, is_large=True, restore_removed=change))
         else:
-            run(_restore_in_place(home, address, path, owner))
+            run(_restore_in_place(home, address, *place_of(home, address)))
 
 
 async def _restore_in_place(home: HomeFolder, address: str, path: bytes, owner: str) -> None:

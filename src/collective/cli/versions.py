@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import click
 
 from collective.cli.arguments import current_folder, place_of, unsent_lines
-from collective.cli.calls import call, commit
+from collective.cli.calls import RESTORE_THEN_COPY, call, commit, places_of
 from collective.cli.printing import json_option, print_json, say, say_lines, wants_json
 from collective.cli.times import shown_moment
 from collective.core.errors import NotFound
@@ -26,8 +26,7 @@ def cp(source: str, destination: str, recursive: bool) -> None:
     """Copy SOURCE to DESTINATION within one DataStore. Both share the stored data: it takes no time and no space."""
     home = current_folder()
     home.check()
-    source_path, owner = place_of(home, source)
-    destination_path, _ = place_of(home, destination)
+    source_path, destination_path, owner = places_of(home, source, destination, "fetch it and put it there")
     change = control_pb2.CopyPath(source=source_path, destination=destination_path, owner=owner, recursive=recursive)
     commit(home, is_large=recursive, copy_path=change)
 
@@ -68,10 +67,9 @@ def restore(address: str, seq: int, destination: str) -> None:
     """Restore an earlier version of the file at ADDRESS, or a removed file. The present version is kept too."""
     home = current_folder()
     home.check()
-    path, owner = place_of(home, address)
-    target = place_of(home, destination)[0] if destination else b""
+    path, target, owner = places_of(home, address, destination or address, RESTORE_THEN_COPY)
     commit(home, restore_version=control_pb2.RestoreVersion(path=path, owner=owner, seq=seq, destination=target))
-    now = _versions_of(home, target or path, owner)[0]
+    now = _versions_of(home, target, owner)[0]
     size, moment = format_size(now.size_bytes), shown_moment(now.mtime_nanoseconds)
     say(f"Restored {destination or address}: {size} of {moment}")
 

@@ -1324,6 +1324,7 @@ class DataStoreInfo(_message.Message):
     LIMITS_FIELD_NUMBER: _builtins.int
     STORED_BYTES_FIELD_NUMBER: _builtins.int
     USED_BY_MEMBER_FIELD_NUMBER: _builtins.int
+    SHOWN_PATH_FIELD_NUMBER: _builtins.int
     path: _builtins.bytes
     owner: _builtins.str
     """alice@media.collective"""
@@ -1336,6 +1337,8 @@ class DataStoreInfo(_message.Message):
     readable: _builtins.bool
     stored_bytes: _builtins.int
     """with earlier contents"""
+    shown_path: _builtins.bytes
+    """at this home: /media@bob.media.collective where another DataStore has the path"""
     @_builtins.property
     def grants(self) -> _containers.RepeatedCompositeFieldContainer[_feed_pb2.Grant]: ...
     @_builtins.property
@@ -1366,10 +1369,11 @@ class DataStoreInfo(_message.Message):
         limits: Global___DataStoreLimits | None = ...,
         stored_bytes: _builtins.int = ...,
         used_by_member: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        shown_path: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["limits", b"limits"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["feed_id", b"feed_id", "file_count", b"file_count", "grants", b"grants", "hosts", b"hosts", "limits", b"limits", "metadata", b"metadata", "owner", b"owner", "path", b"path", "readable", b"readable", "replicas", b"replicas", "size_bytes", b"size_bytes", "stored_bytes", b"stored_bytes", "strategy", b"strategy", "used_by_member", b"used_by_member", "versions_below_target", b"versions_below_target"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["feed_id", b"feed_id", "file_count", b"file_count", "grants", b"grants", "hosts", b"hosts", "limits", b"limits", "metadata", b"metadata", "owner", b"owner", "path", b"path", "readable", b"readable", "replicas", b"replicas", "shown_path", b"shown_path", "size_bytes", b"size_bytes", "stored_bytes", b"stored_bytes", "strategy", b"strategy", "used_by_member", b"used_by_member", "versions_below_target", b"versions_below_target"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

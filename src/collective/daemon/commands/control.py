@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable
 
 from google.protobuf.message import Message
 
+from collective.core.address import member_domain
 from collective.core.clock import Clock
 from collective.core.errors import Conflict, Unreachable
 from collective.core.processes import continue_line, is_suspended
@@ -91,6 +92,14 @@ async def call_home(
 def new_commit(**change: Message) -> control_pb2.CommitRequest:
     """A change with a fresh id, under the name of its field: sending it twice changes nothing the second time."""
     return control_pb2.CommitRequest(id=feed_pb2.OperationId(random=os.urandom(16)), **change)  # type: ignore[arg-type]
+
+
+def by_path(stores: Iterable[control_pb2.DataStoreInfo], owner: str) -> dict[bytes, control_pb2.DataStoreInfo]:
+    """DataStores as addresses name them: one owner's at their own paths; without `owner` all, where this home shows
+    them."""
+    if owner:
+        return {store.path: store for store in stores if member_domain(store.owner) == owner}
+    return {store.shown_path or store.path: store for store in stores}  # older coordinators send no `shown_path`
 
 
 async def list_path(

@@ -200,6 +200,7 @@ class ControlService:
         members = list(self.catalog.reader.active_members())
         return control_pb2.DataStoreInfo(
             path=store.path,
+            shown_path=self.catalog.reader.tree.shown_path(store),
             owner=member_identity(store.owner),
             strategy=feed_pb2.Strategy.ValueType(store.strategy),
             replicas=store.replicas,

@@ -1,0 +1,97 @@
+"""Real homes that both have /media: each command acts on the DataStore that its address names, or on none."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+
+import pytest
+from support.homes import Federation, Home, wait_for
+
+pytestmark = pytest.mark.xdist_group("same path")  # two homes for all
+
+OWN, BOBS = "@alice.media.collective", "@bob.media.collective"
+
+
+@pytest.fixture(scope="module")
+def homes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Federation]:
+    """bob alone has /films, and alice may do everything in both of his. carol is a member who never connected."""
+    federation = Federation(tmp_path_factory.mktemp("homes"))
+    try:
+        alice, bob = federation.found("alice"), federation.join("bob")
+        alice.ok("federation", "bundle", "--member", "carol", "--out", federation.root / "carol.bundle")
+        for home in (alice, bob):
+            home.start()
+            home.ok("datastore", "create", "/media", "--yes")
+        bob.ok("datastore", "create", "/films", "--keep", "2h")
+        for path in ("/media", "/films"):
+            bob.ok("datastore", "grant", path, "read,write,delete,share", "alice@media.collective")
+        for path in (f"/media/ready{BOBS}", "/films/ready"):
+            wait_for(lambda path=path: alice.run("mkdir", "-p", path).code == 0, "bob's grants")
+        yield federation
+    finally:
+        federation.close()
+
+
+@pytest.fixture
+def alice(homes: Federation) -> Home:
+    return homes.homes["alice"]
+
+
+@pytest.fixture
+def folder(alice: Home, tmp_path: Path) -> str:
+    """A new folder in each /media, with a file `f` that holds its owner's suffix."""
+    path = f"/media/{tmp_path.name}"
+    for owner in (OWN, BOBS):
+        (tmp_path / "f").write_text(owner)
+        alice.ok("put", tmp_path / "f", f"{path}/f{owner}")
+    return path
+
+
+def names(home: Home, address: str) -> list[str]:
+    return home.ok("ls", address).out.split()
+
+
+def test_files_are_read_and_changed_at_the_owner_named(alice: Home, folder: str) -> None:
+    file = f"{folder}/f"
+    for address, owner in ((file, OWN), (file + BOBS, BOBS), (file.replace("/media", f"/media{BOBS}"), BOBS)):
+        assert alice.ok("get", address, "-").out == owner
+        assert alice.ok("versions", address, "--json").json["versions"][0]["size_bytes"] == len(owner)
+        assert alice.ok("debug", "chunks", "--file", address, "--json").json["size_bytes"] == len(owner)
+    assert [pin["owner"] for pin in alice.ok("pin", file + BOBS, "--json").json["pins"]] == [BOBS[1:]]
+    assert alice.run("unpin", file).code == 1
+    alice.ok("unpin", file + BOBS)
+    alice.ok("mkdir", f"{folder}/d{BOBS}")
+    alice.ok("rm", file + BOBS)
+    assert (names(alice, folder), names(alice, folder + BOBS)) == (["f"], ["d/"])
+    alice.ok("trash", "restore", file + BOBS)
+    assert names(alice, folder + BOBS) == ["d/", "f"]
+    assert alice.run("rm", "-r", f"/films/ready{OWN}").code == 1
+
+
+def test_a_destination_of_another_owner_is_refused(alice: Home, folder: str) -> None:
+    file, new = f"{folder}/f", f"{folder}/g"
+    for words in (
+        ("cp", file, new + BOBS),
+        ("cp", file + BOBS, new + OWN),
+        ("cp", file + BOBS, f"{new}@carol.media.collective"),
+        ("mv", file + OWN, new + BOBS),
+        ("mv", "/films/ready", f"/films/moved{OWN}"),
+        ("restore", file, "--as", new + BOBS),
+        ("trash", "restore", file, "--as", new + BOBS),
+    ):
+        refused = alice.run(*words)
+        assert (refused.code, "lie in different DataStores" in refused.err) == (1, True), words
+    assert names(alice, folder) == names(alice, folder + BOBS) == ["f"]
+
+
+def test_a_destination_in_the_sources_datastore_is_written_in_any_form(alice: Home, folder: str) -> None:
+    shown = folder.replace("/media", f"/media{BOBS}")
+    alice.ok("cp", f"{folder}/f", f"{folder}/own{OWN}")
+    alice.ok("cp", f"{folder}/f{BOBS}", f"{folder}/a")
+    alice.ok("cp", f"{shown}/f", f"{folder}/b{BOBS}")
+    alice.ok("mv", f"{folder}/f{BOBS}", f"{shown}/c")
+    alice.ok("cp", f"{folder}/c{BOBS}", f"{folder}/c@2x")
+    assert (names(alice, folder), names(alice, folder + BOBS)) == (["f", "own"], ["a", "b", "c", "c@2x"])
+    alice.ok("mkdir", "/films/a")
+    alice.ok("mv", "/films/a", f"/films/b{BOBS}")
