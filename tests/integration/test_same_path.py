@@ -95,3 +95,26 @@ def test_a_destination_in_the_sources_datastore_is_written_in_any_form(alice: Ho
     assert (names(alice, folder), names(alice, folder + BOBS)) == (["f", "own"], ["a", "b", "c", "c@2x"])
     alice.ok("mkdir", "/films/a")
     alice.ok("mv", "/films/a", f"/films/b{BOBS}")
+
+
+def test_rights_are_granted_explained_and_revoked_at_the_owner_named(alice: Home, folder: str) -> None:
+    carol = "carol@media.collective"
+
+    def may_write(address: str) -> bool:
+        return bool(alice.ok("datastore", "why", address, "write", carol, "--json").json["allowed"])
+
+    def would_revoke(address: str) -> bool:
+        return alice.run("datastore", "revoke", address, carol, "--dry-run").code == 0
+
+    alice.ok("datastore", "grant", "/media", "write", carol)
+    assert (may_write(folder + OWN), may_write(folder + BOBS)) == (True, False)
+    assert f"grant {folder} write" in alice.ok("datastore", "why", folder + BOBS, "write", carol).out
+    assert (would_revoke(f"/media{OWN}"), would_revoke(f"/media{BOBS}")) == (True, False)
+    alice.ok("datastore", "revoke", f"/media{OWN}", carol)
+    assert alice.ok("audit", "--path", "/media", "--json").json["entries"][-1]["event"] == "RevokeRights"
+    assert alice.ok("audit", "--path", f"/media{OWN}", "--json").json["entries"][-1]["event"] == "RevokeRights"
+
+    alice.ok("datastore", "grant", folder + BOBS, "write", carol)
+    wait_for(lambda: may_write(folder + BOBS), "the grant that bob recorded")
+    assert (may_write(folder), would_revoke(folder), would_revoke(folder + BOBS)) == (False, False, True)
+    alice.ok("datastore", "revoke", folder.replace("/media", f"/media{BOBS}"), carol)

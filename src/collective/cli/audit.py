@@ -9,6 +9,7 @@ from typing import Any
 import click
 
 from collective.cli.arguments import current_folder
+from collective.cli.calls import own_domain
 from collective.cli.printing import json_option, note, print_result
 from collective.core.errors import Corrupt
 from collective.core.sizes import parse_duration
@@ -34,6 +35,8 @@ def audit(member: str, path: str, since: str, verify: bool) -> None:
             raise Corrupt(f"the audit log was changed: {broken}", "compare it with a backup of the home")
         note(f"{count} lines, each as it was written")
         return
+    if "@" in path:
+        path = path.removesuffix(f"@{own_domain(home)}")  # as the log has own paths
     earliest = SystemClock().wall() - parse_duration(since) if since else 0.0
     found = []
     for line in read_audit(home.path):

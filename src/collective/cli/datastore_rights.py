@@ -8,15 +8,16 @@ from collections.abc import Iterable, Iterator
 
 import click
 
-from collective.cli.arguments import current_home, plain_path, shown_name
-from collective.cli.calls import call, list_datastores
+from collective.cli.arguments import current_home, place_of, shown_name
+from collective.cli.calls import call, list_datastores, locate, own_domain
 from collective.cli.legacy_addresses import full_address
 from collective.cli.printing import json_option, note, print_json, print_result, say, wants_json
 from collective.cli.times import shown_minute
-from collective.core.address import parse_pattern
+from collective.core.address import member_domain, parse_pattern
 from collective.core.errors import Misconfigured, NotFound, Refused
 from collective.core.pasted import as_typed
 from collective.core.sizes import parse_duration
+from collective.daemon.commands.control import by_path
 from collective.daemon.home import Home
 from collective.daemon.runtime import SystemClock
 from collective.wire import control_pb2, feed_pb2
@@ -46,7 +47,7 @@ def grant(path: str, rights: str, subject: str, until: str) -> None:
     wanted = _parse_rights(rights)
     home = current_home()
     request = control_pb2.GrantRightsRequest(
-        path=plain_path(path),
+        path=_address(home, path),
         rights=wanted,
         subject=full_address(home, subject),
         valid_until_milliseconds=_until_milliseconds(until),
@@ -68,12 +69,12 @@ def revoke(path: str, rights_and_subject: tuple[str, ...], dry_run: bool) -> Non
     *rights, subject = rights_and_subject
     home = current_home()
     request = control_pb2.RevokeRightsRequest(
-        path=plain_path(path),
+        path=_address(home, path),
         rights=_parse_rights(rights[0]) if rights else (),
         subject=full_address(home, subject),
     )
     if dry_run:
-        reply = control_pb2.RevokeRightsReply(withdrawn=_granted_like(home, request))
+        reply = control_pb2.RevokeRightsReply(withdrawn=_granted_like(home, path, request))
     else:
         reply = call(home, request, control_pb2.RevokeRightsReply)
     note(*reply.notes)
@@ -99,7 +100,7 @@ def why(path: str, right: str, subject: str) -> None:
     if len(wanted) != 1:
         raise click.UsageError("ask about one right at a time")
     request = control_pb2.ExplainRightRequest(
-        path=plain_path(path), right=wanted[0], subject=full_address(home, subject)
+        path=_address(home, path), right=wanted[0], subject=full_address(home, subject)
     )
     reply = call(home, request, control_pb2.ExplainRightReply)
     answer = f"{'yes' if reply.allowed else 'no'}: {reply.reason}"
@@ -107,13 +108,23 @@ def why(path: str, right: str, subject: str) -> None:
     print_result(document, [answer, f"  {reply.remedy}"] if reply.remedy else [answer])
 
 
-def _granted_like(home: Home, request: control_pb2.RevokeRightsRequest) -> list[feed_pb2.Grant]:
+def _address(home: Home, typed: str) -> bytes:
+    """In canonical form: requests about rights have no field for the owner."""
+    path, owner = place_of(home, typed)
+    return b"%s@%s" % (path, owner.encode()) if owner else path
+
+
+def _granted_like(home: Home, address: str, request: control_pb2.RevokeRightsRequest) -> list[feed_pb2.Grant]:
     """The grants that a revocation would withdraw. Raises: NotFound."""
+    stores = list_datastores(home)
+    path, owner = place_of(home, address)
+    store, rest = locate(stores, path, owner)
+    path, owner = (store.path + rest, member_domain(store.owner)) if store else (path, owner or own_domain(home))
     found = {
         one.id: one
-        for info in list_datastores(home)
+        for info in by_path(stores, owner).values()
         for one in info.grants
-        if (one.path, one.subject) == (request.path, str(parse_pattern(request.subject)))
+        if (one.path, one.subject) == (path, str(parse_pattern(request.subject)))
         and (not request.rights or set(request.rights) & set(one.rights))
     }
     if not found:

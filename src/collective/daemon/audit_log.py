@@ -191,6 +191,8 @@ class _Auditor:
     async def change(self, name: str, handler: Handler, caller: Caller, request: Message) -> Any:
         fields = [*request.ListFields(), *(request.limits.ListFields() if hasattr(request, "limits") else ())]
         about = {field.name: _plain(value) for field, value in fields if field.name in SHOWN_FIELDS}
+        if "path" in about:
+            about["path"] = str(about["path"]).removesuffix(f"@{self.own}")
         by = str(caller.identity.address) if caller.identity is not None else f"coord@{self.own}"
         try:
             reply = await handler(caller, request)

@@ -34,21 +34,22 @@ class GrantService:
 
     async def grant(self, caller: Caller, request: control_pb2.GrantRightsRequest) -> control_pb2.GrantRightsReply:
         """Grant in an own DataStore, or have another's owner record what is passed on."""
-        owner = self._owner_of(request.path)
+        owner, request.path = self._place(request.path)
         if owner == self.own_address.domain:
             return await self.commands.grant_rights(caller, request)
         return await self.peers.call(owner, SHARE_RIGHTS, request, FORWARD_SECONDS)
 
     async def revoke(self, caller: Caller, request: control_pb2.RevokeRightsRequest) -> control_pb2.RevokeRightsReply:
         """Take back what was granted, here or by this member elsewhere."""
-        owner = self._owner_of(request.path)
+        owner, request.path = self._place(request.path)
         if owner == self.own_address.domain:
             return await self._revoke(request, "")
         return await self.peers.call(owner, UNSHARE_RIGHTS, request, FORWARD_SECONDS)
 
     async def explain(self, caller: Caller, request: control_pb2.ExplainRightRequest) -> control_pb2.ExplainRightReply:
         """Which grant gives a right, or who could give it."""
-        store, inside = self.catalog.reader.tree.datastore_at(request.path)
+        owner, request.path = self._place(request.path)
+        store, inside = self.catalog.reader.tree.datastore_at(request.path, owner)
         subject = _component(self.catalog.reader, request.subject)
         may, now = self.catalog.reader.may, self.catalog.clock.wall()
         verdict = await asyncio.to_thread(may, subject, request.right, store.feed_id, inside, now=now)
@@ -66,7 +67,7 @@ class GrantService:
         """Record what a member with SHARE passes on. Raises: Refused."""
         assert caller.identity is not None
         giver, now = caller.identity.address, self.catalog.clock.wall()
-        if self._owner_of(request.path) != self.own_address.domain:
+        if self._place(request.path)[0] != self.own_address.domain:
             raise Refused("that is no DataStore of this member")
         rights = list(request.rights)
         await asyncio.to_thread(check_may_share, self.catalog.writer, request.path, rights, request.subject, giver, now)
@@ -91,12 +92,17 @@ class GrantService:
         notes = ["what was fetched before cannot be taken back"] if feed_pb2.READ in lost else []
         return control_pb2.RevokeRightsReply(withdrawn=withdrawn, notes=notes)
 
-    def _owner_of(self, path: bytes) -> str:
-        """Whose DataStore a path lies in; a path above several is this home's to grant."""
+    def _place(self, address: bytes) -> tuple[str, bytes]:
+        """(owner, the path at the owner's home) of a path, which `@` and its owner's domain may follow. A path above
+        several DataStores is this home's to grant."""
+        path, _, suffix = address.rpartition(b"@")
+        if path and any(member.domain.encode() == suffix for member in self.catalog.reader.members()):
+            return suffix.decode(), path
         try:
-            return self.catalog.reader.tree.datastore_at(path)[0].owner
+            store, inside = self.catalog.reader.tree.datastore_at(address)
         except NotFound:
-            return self.own_address.domain
+            return self.own_address.domain, address
+        return store.owner, b"/".join(filter(None, [store.path, inside]))
 
 
 def _component(reader: Reader, subject: str) -> FederatedAddress:
