@@ -118,3 +118,14 @@ def test_rights_are_granted_explained_and_revoked_at_the_owner_named(alice: Home
     wait_for(lambda: may_write(folder + BOBS), "the grant that bob recorded")
     assert (may_write(folder), would_revoke(folder), would_revoke(folder + BOBS)) == (False, False, True)
     alice.ok("datastore", "revoke", folder.replace("/media", f"/media{BOBS}"), carol)
+
+
+def test_settings_and_paths_of_datastores_are_changed_by_their_owner_alone(alice: Home) -> None:
+    for words in (("set", "--replicas", "5"), ("create", "--replicas", "5"), ("rename", "/moved")):
+        refused = alice.run("datastore", words[0], f"/media{BOBS}", *words[1:])
+        assert (refused.code, "bob@media.collective, who alone can" in refused.err) == (1, True), words
+    for words in (("set", "/films"), ("rename", "/films", "/moved"), ("delete", "-r", "/films")):
+        assert alice.run("datastore", *words).code == 1, words
+    assert alice.run("trash", "empty", "--yes", "/films").code == 1
+    assert alice.ok("datastore", "set", f"/media{OWN}", "--json").json["replicas"] == 2
+    assert alice.ok("datastore", "show", f"/media{BOBS}", "--json").json["owner"] == "bob@media.collective"

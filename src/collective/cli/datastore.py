@@ -81,7 +81,7 @@ def create(
     """Create a DataStore at PATH, or change the settings of the one that exists there."""
     home = current_home()
     request = control_pb2.CreateDataStoreRequest(
-        path=plain_path(path),
+        path=own_path(home, path, "create it or change its settings"),
         owner=full_address(home, owner),
         strategy=feed_pb2.Strategy.Value(strategy.upper()) if strategy else feed_pb2.STRATEGY_UNSPECIFIED,
         replicas=replicas or 0,
@@ -127,10 +127,11 @@ def show(path: str) -> None:
 @json_option
 def rename(path: str, new_path: str, yes: bool) -> None:
     """Move your DataStore from PATH to NEW_PATH, for all members. Rights stay as they are."""
+    home = current_home()
     request = control_pb2.RenameDataStoreRequest(
-        path=plain_path(path), new_path=plain_path(new_path), may_move_others=yes
+        path=own_path(home, path, "rename it"), new_path=plain_path(new_path), may_move_others=yes
     )
-    reply = _call_confirmed(current_home(), request)
+    reply = _call_confirmed(home, request)
     note(*reply.notes)
     print_result(_as_dict(reply.datastore), [f"Renamed {path}: {_one_line(reply.datastore)}"])
 
@@ -182,7 +183,7 @@ def set_(
             parse_duration(backup_within)
         notes[BACKUP_WITHIN] = "" if backup_within == "none" else backup_within
     home = current_home()
-    plain = plain_path(path)
+    plain = own_path(home, path, "change its settings")
     # fails where there is none, which the request below would create
     found = call(home, control_pb2.ShowDataStoreRequest(path=plain), control_pb2.DataStoreReply)
     request = control_pb2.CreateDataStoreRequest(
