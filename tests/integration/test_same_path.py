@@ -129,3 +129,12 @@ def test_settings_and_paths_of_datastores_are_changed_by_their_owner_alone(alice
     assert alice.run("trash", "empty", "--yes", "/films").code == 1
     assert alice.ok("datastore", "set", f"/media{OWN}", "--json").json["replicas"] == 2
     assert alice.ok("datastore", "show", f"/media{BOBS}", "--json").json["owner"] == "bob@media.collective"
+
+
+def test_restoring_the_whole_library_tells_datastores_of_one_path_apart(alice: Home, folder: str) -> None:
+    for owner in (BOBS, OWN):
+        alice.ok("rm", f"{folder}/f{owner}")
+        wait_for(lambda owner=owner: alice.ok("trash", "list", folder + owner, "--json").json["removed"], "the entry")
+        alice.ok("trash", "restore", "/")
+        assert names(alice, folder + owner) == ["f"]
+        wait_for(lambda: not alice.ok("trash", "list", "--json").json["removed"], "the entry")

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Sequence
 
-from collective.core.address import member_domain
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, NotFound
-from collective.daemon.commands.control import LARGE_CHANGE_SECONDS, call_home, new_commit
+from collective.daemon.commands.control import LARGE_CHANGE_SECONDS, by_path, call_home, new_commit
 from collective.daemon.home_folder import HomeFolder
 from collective.wire import control_pb2
 
@@ -26,7 +25,7 @@ async def restore_all(
     if inside:
         request = control_pb2.ListRemovedRequest(path=path, owner=owner)
         reply = await call_home(home, clock, request, control_pb2.ListRemovedReply, LARGE_CHANGE_SECONDS)
-        taking_part = removed_last(reply.items, [store.path for store in inside])
+        taking_part = removed_last(reply.items, list(inside))
     failed: CollectiveError | None = None
     done = False
     if not inside or b"" in taking_part or not taking_part:
@@ -35,9 +34,9 @@ async def restore_all(
             done = True
         except CollectiveError as error:
             failed = error
-    for store in inside:
-        if store.path in taking_part:
-            yield store.path, await _restore(home, store.path, store.owner, clock)
+    for place, store in inside.items():
+        if place in taking_part:
+            yield place, await _restore(home, store.path, store.owner, clock)
             done = True
     if failed is not None and not (done and isinstance(failed, NotFound)):
         raise failed
@@ -60,12 +59,11 @@ async def _restore(home: HomeFolder, path: bytes, owner: str, clock: Clock) -> c
     return await call_home(home, clock, request, control_pb2.CommitReply, LARGE_CHANGE_SECONDS)
 
 
-async def _datastores_below(home: HomeFolder, path: bytes, owner: str, clock: Clock) -> list[control_pb2.DataStoreInfo]:
+async def _datastores_below(
+    home: HomeFolder, path: bytes, owner: str, clock: Clock
+) -> dict[bytes, control_pb2.DataStoreInfo]:
     """The readable DataStores below the path, without one at the path itself."""
     reply = await call_home(home, clock, control_pb2.ListDataStoresRequest(), control_pb2.ListDataStoresReply)
     below = path.rstrip(b"/") + b"/"
-    return [
-        store
-        for store in reply.datastores
-        if store.readable and store.path.startswith(below) and owner in ("", member_domain(store.owner))
-    ]
+    named = by_path(reply.datastores, owner)
+    return {place: store for place, store in named.items() if store.readable and place.startswith(below)}
