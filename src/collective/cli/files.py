@@ -223,7 +223,7 @@ def get(address: str, destination: Path, at: float | None, quiet: bool) -> None:
         at_ns = None if at is None else int(at * 1e9)
         result = run(get_path(home, path, owner, target, advance, SystemClock(), at_ns))
     if at is not None:
-        note_what_is_gone(home, path, at)
+        note_what_is_gone(home, path, at, owner)
     if not to_stdout:
         _print_get(result, destination)
         result.failures.raise_first("could not be fetched")

@@ -37,7 +37,7 @@ def ls(address: str, long: bool, recursive: bool, at: float | None) -> None:
     path, owner = place_of(home, address)
     run(_list(home, path, owner, at, long=long, recursive=recursive))
     if at is not None:
-        note_what_is_gone(home, path, at)
+        note_what_is_gone(home, path, at, owner)
 
 
 async def _list(home: HomeFolder, path: bytes, owner: str, at: float | None, *, long: bool, recursive: bool) -> None:

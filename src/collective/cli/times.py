@@ -10,6 +10,7 @@ from collective.cli.calls import list_datastores
 from collective.cli.printing import note
 from collective.core.moments import parse_past_moment
 from collective.core.sizes import format_count
+from collective.daemon.commands.control import by_path
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock
 
@@ -26,11 +27,11 @@ at_option = click.option(
 )
 
 
-def note_what_is_gone(home: HomeFolder, path: bytes, at: float) -> None:
+def note_what_is_gone(home: HomeFolder, path: bytes, at: float, owner: str = "") -> None:
     """Warn when `at` is further back than files are kept: the answer looks complete, and is not."""
-    stores = list_datastores(home)
+    stores = by_path(list_datastores(home), owner)
     top = path.rstrip(b"/") + b"/"
-    concerned = [one for one in stores if top.startswith(one.path + b"/") or one.path.startswith(top)]
+    concerned = [one for place, one in stores.items() if top.startswith(place + b"/") or place.startswith(top)]
     kept_seconds = min((one.limits.keep_seconds for one in concerned if one.limits.keep_seconds), default=None)
     if kept_seconds is not None and at < SystemClock().wall() - kept_seconds:
         note(
