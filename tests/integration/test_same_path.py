@@ -152,3 +152,7 @@ def test_the_warning_about_old_times_is_that_of_the_datastore_named(
     for owner, is_said in (("", False), (BOBS[1:], True)):
         note_what_is_gone(HomeFolder(alice.path), b"/media", time.time() - 4 * 3600, owner)
         assert ("kept for 3 hours" in capsys.readouterr().err) == is_said
+
+
+def test_the_remedy_for_removing_a_datastore_names_its_owner(alice: Home) -> None:
+    assert f"collective datastore delete /media{BOBS}" in alice.run("rm", "-r", f"/media{BOBS}").err
