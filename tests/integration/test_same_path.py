@@ -156,3 +156,12 @@ def test_the_warning_about_old_times_is_that_of_the_datastore_named(
 
 def test_the_remedy_for_removing_a_datastore_names_its_owner(alice: Home) -> None:
     assert f"collective datastore delete /media{BOBS}" in alice.run("rm", "-r", f"/media{BOBS}").err
+
+
+def test_an_enrolled_client_tells_owners_from_names(alice: Home, folder: str, tmp_path: Path) -> None:
+    line = alice.ok("enroll", "token", "--as", "desk", "--admin", "--json").json["enroll"]
+    desk = Home(tmp_path / "desk", "desk")
+    desk.ok("enroll", "--token", line.split()[-1])
+    desk.ok("mv", f"{folder}/f", f"{folder}/photo@2x.png")
+    assert (names(desk, folder + OWN), names(desk, folder + BOBS)) == (["photo@2x.png"], ["f"])
+    assert "different DataStores" in desk.run("mv", folder, f"{folder}@carol.media.collective").err

@@ -65,16 +65,6 @@ def current_home(config_file: Path | None = None) -> Home:
     return Home(current_folder().path, config_file)
 
 
-def place_of(home: HomeFolder, address: str) -> tuple[bytes, str]:
-    """(path, owner's domain or "") of an address as typed; the member list is read only if it has an `@`."""
-    if "@" not in address:
-        return path_and_owner(address, set())
-    from collective.daemon.home import Home  # both load the catalogue, half a second
-    from collective.daemon.library_client import known_domains
-
-    return path_and_owner(address, known_domains(Home(home.path)))
-
-
 def plain_path(text: str) -> bytes:
     """The path as typed, where it cannot be followed by an owner."""
     return path_and_owner(text, set())[0]

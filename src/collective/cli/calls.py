@@ -8,9 +8,9 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from collective.cli.arguments import place_of
+from collective.cli.arguments import path_and_owner
 from collective.cli.printing import note
-from collective.core.address import member_identity
+from collective.core.address import member_domain, member_identity
 from collective.core.errors import Refused
 from collective.daemon.commands.control import LARGE_CHANGE_SECONDS, by_path, call_home, new_commit
 from collective.daemon.coordinator_calls import CALL_TIMEOUT_SECONDS, Reply
@@ -64,6 +64,22 @@ def read_status(home: HomeFolder, *, need_running: bool = False) -> dict[str, An
 def own_domain(home: HomeFolder) -> str:
     """The domain of the member whose home this is."""
     return str(read_status(home)["address"]).rpartition("@")[2]
+
+
+def place_of(home: HomeFolder, address: str) -> tuple[bytes, str]:
+    """(path, owner's domain or "") of an address as typed; members are looked up only if it has an `@`."""
+    return path_and_owner(address, _member_domains(home) if "@" in address else set())
+
+
+def _member_domains(home: HomeFolder) -> set[str]:
+    if home.client_name:  # it has no member list; removed members are no peers, and may still own DataStores
+        owners = {member_domain(store.owner) for store in list_datastores(home)}
+        status = read_status(home)
+        return {status["address"].rpartition("@")[2], *(peer["member"] for peer in status["peers"]), *owners}
+    from collective.daemon.home import Home  # both load the catalogue, half a second
+    from collective.daemon.library_client import known_domains
+
+    return known_domains(Home(home.path))
 
 
 def own_path(home: HomeFolder, address: str, action: str) -> bytes:

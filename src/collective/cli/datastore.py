@@ -9,8 +9,8 @@ from typing import Any
 import click
 
 from collective.catalog.retention.overflow import OVERFLOW
-from collective.cli.arguments import current_folder, current_home, place_of, plain_path, shown_name
-from collective.cli.calls import call, commit, list_datastores, own_domain, own_path
+from collective.cli.arguments import current_folder, current_home, plain_path, shown_name
+from collective.cli.calls import call, commit, list_datastores, own_domain, own_path, place_of
 from collective.cli.datastore_limits import limit_lines, limit_options, limits_as_dict, limits_typed
 from collective.cli.datastore_rights import access_lines, grant, grant_dict, revoke, why
 from collective.cli.legacy_addresses import full_address

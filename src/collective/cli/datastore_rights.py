@@ -8,8 +8,8 @@ from collections.abc import Iterable, Iterator
 
 import click
 
-from collective.cli.arguments import current_home, place_of, shown_name
-from collective.cli.calls import call, list_datastores, locate, own_domain
+from collective.cli.arguments import current_home, shown_name
+from collective.cli.calls import call, list_datastores, locate, own_domain, place_of
 from collective.cli.legacy_addresses import full_address
 from collective.cli.printing import json_option, note, print_json, print_result, say, wants_json
 from collective.cli.times import shown_minute

@@ -7,7 +7,8 @@ from collections.abc import Iterator
 
 import click
 
-from collective.cli.arguments import current_folder, place_of, shown_name
+from collective.cli.arguments import current_folder, shown_name
+from collective.cli.calls import place_of
 from collective.cli.printing import json_option, print_result
 from collective.core.sizes import format_count, format_size
 from collective.daemon.commands.control import open_control

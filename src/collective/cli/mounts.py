@@ -8,7 +8,8 @@ from shlex import quote
 
 import click
 
-from collective.cli.arguments import NamedPath, current_folder, current_home, place_of, unsent_lines
+from collective.cli.arguments import NamedPath, current_folder, current_home, unsent_lines
+from collective.cli.calls import place_of
 from collective.cli.printing import say, say_lines
 from collective.core.sizes import parse_size
 from collective.daemon.mount.mounting import MountOptions, mount_in_background, unmount

@@ -8,8 +8,8 @@ import sys
 
 import click
 
-from collective.cli.arguments import current_folder, place_of, shown_name
-from collective.cli.calls import commit, places_of
+from collective.cli.arguments import current_folder, shown_name
+from collective.cli.calls import commit, place_of, places_of
 from collective.cli.printing import json_option, say, wants_json
 from collective.cli.times import at_option, note_what_is_gone, shown_minute
 from collective.core.sizes import format_size

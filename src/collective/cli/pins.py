@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import click
 
-from collective.cli.arguments import current_folder, place_of, shown_name
-from collective.cli.calls import call
+from collective.cli.arguments import current_folder, shown_name
+from collective.cli.calls import call, place_of
 from collective.cli.printing import json_option, print_json, say, wants_json
 from collective.core.sizes import format_count, format_size
 from collective.wire import control_pb2

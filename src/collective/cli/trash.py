@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import click
 
-from collective.cli.arguments import current_folder, place_of, shown_name
-from collective.cli.calls import RESTORE_THEN_COPY, call, commit, own_path, places_of, print_commit_notes
+from collective.cli.arguments import current_folder, shown_name
+from collective.cli.calls import RESTORE_THEN_COPY, call, commit, own_path, place_of, places_of, print_commit_notes
 from collective.cli.printing import confirmed, json_option, note, print_json, say, wants_json
 from collective.cli.times import shown_moment
 from collective.core.errors import Refused

@@ -6,8 +6,8 @@ from collections.abc import Sequence
 
 import click
 
-from collective.cli.arguments import current_folder, place_of, unsent_lines
-from collective.cli.calls import RESTORE_THEN_COPY, call, commit, places_of
+from collective.cli.arguments import current_folder, unsent_lines
+from collective.cli.calls import RESTORE_THEN_COPY, call, commit, place_of, places_of
 from collective.cli.printing import json_option, print_json, say, say_lines, wants_json
 from collective.cli.times import shown_moment
 from collective.core.errors import NotFound
