@@ -34,8 +34,9 @@ COMMANDS_INTRODUCTION = """# Commands
 (`/media/movies/film.mkv`), followed by `@` and the owner's domain where two members use the same path. Sizes are
 written as `500MB`, `20TB` or `4GiB`, durations as `90s`, `12h` or `30d`.
 
-Output for people goes to stdout, notes and progress to stderr. With `--json` stdout is one JSON object. Its keys, the
-options and the exit codes are a public interface: they keep their names and meaning.
+Output for people goes to stdout, notes and progress to stderr. With `--json` stdout is one JSON object; a command
+that fails before it has a result prints none. Its keys, the options and the exit codes are a public interface: they
+keep their names and meaning.
 
 | exit code | meaning |
 |---|---|

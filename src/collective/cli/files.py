@@ -209,7 +209,8 @@ def _print_put(result: PutResult) -> None:
 @quiet_option
 @json_option
 def get(address: str, destination: Path, at: float | None, quiet: bool) -> None:
-    """Fetch the file or folder at ADDRESS into DESTINATION; `-` writes a file to stdout.
+    """Fetch the file or folder at ADDRESS into DESTINATION; `-` writes a file to stdout, and nothing else, even with
+    --json.
 
     Folders are fetched whole, with links, times and permissions; you become the owner. Run it again after an
     interruption: it continues where it stopped.

@@ -161,7 +161,10 @@ def join(
             file.write(make_join_request(home.identity, member, reachable or []).SerializeToString())
         names = f"--request {quote(request_file.name)} --out {quote(request_file.with_suffix('.bundle').name)}"
         where = "At the home that admits members"
-        say(f"Wrote {request_file}. {where}: collective federation bundle {names}")
+        print_result(
+            {"request": str(request_file), "home": str(home.path)},
+            [f"Wrote {request_file}. {where}: collective federation bundle {names}"],
+        )
         return
     readable: list[str] = []
     confirmed_by = ""

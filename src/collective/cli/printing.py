@@ -18,7 +18,7 @@ from collective.core.printable import printable
 
 
 def _remember_json(context: click.Context, parameter: click.Parameter, value: bool) -> None:
-    context.meta["json"] = value
+    context.meta["json"] = value or context.meta.get("json", False)  # its group may have the option too
 
 
 json_option = click.option(

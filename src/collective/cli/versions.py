@@ -8,7 +8,7 @@ import click
 
 from collective.cli.arguments import current_folder, unsent_lines
 from collective.cli.calls import RESTORE_THEN_COPY, call, commit, place_of, places_of
-from collective.cli.printing import json_option, print_json, say, say_lines, wants_json
+from collective.cli.printing import json_option, print_json, print_result, say, say_lines, wants_json
 from collective.cli.times import shown_moment
 from collective.core.errors import NotFound
 from collective.core.sizes import format_count, format_size
@@ -100,7 +100,7 @@ def pending(discarded: tuple[str, ...], every: bool, more: tuple[str, ...], dry_
     if numbers and not dry_run:
         count = _discard(home, numbers)
         _check_discarded(count, numbers, "were")
-        say(f"Discarded {count}.")
+        print_result({"discarded": count}, [f"Discarded {count}."])
         return
     changes = _pending_changes(home)
     if every and not dry_run:
@@ -108,7 +108,7 @@ def pending(discarded: tuple[str, ...], every: bool, more: tuple[str, ...], dry_
         while numbers := _refused(changes):  # the list is cut where it is long
             count += _discard(home, numbers)
             changes = _pending_changes(home)
-        say(f"Discarded {count}.")
+        print_result({"discarded": count}, [f"Discarded {count}."])
         return
     unsent_journals = read_unsent(home.mounts)
     journals = [journal for journal in unsent_journals if journal.reason]

@@ -1,0 +1,52 @@
+"""With `--json` stdout is one JSON object, whichever options a command has besides."""
+
+from __future__ import annotations
+
+import json
+from pathlib import Path
+from typing import Any
+
+import click
+import pytest
+from click.testing import CliRunner
+
+from collective.cli import versions
+from collective.cli.main import collective
+from collective.cli.printing import json_option, print_result
+
+
+def printed(home: Path, *words: object) -> Any:
+    result = CliRunner().invoke(collective, ["--home", str(home), *map(str, words), "--json"], catch_exceptions=False)
+    return json.loads(result.stdout)
+
+
+@pytest.fixture
+def home(tmp_path: Path) -> Path:
+    printed(tmp_path / "home", "federation", "init", "--domain", "media.collective", "--member", "alice")
+    return tmp_path / "home"
+
+
+def test_discarding_prints_how_many(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    assert printed(home, "pending", "--discard", "--all") == {"discarded": 0}
+    monkeypatch.setattr(versions, "_discard", lambda home, numbers: len(numbers))
+    assert printed(home, "pending", "--discard", "3,4") == {"discarded": 2}
+
+
+def test_a_request_to_join_prints_its_file(tmp_path: Path) -> None:
+    file, home = tmp_path / "bob.request", tmp_path / "bob"
+    document = printed(home, "federation", "join", "--request", file, "--member", "bob")
+    assert document == {"request": str(file), "home": str(home)}
+
+
+def test_verifying_the_audit_log_prints_its_lines(home: Path) -> None:
+    before = printed(home, "audit", "--verify")["verified_lines"]
+    printed(home, "datastore", "create", "/photos")
+    assert printed(home, "audit", "--verify") == {"verified_lines": before + 1}
+
+
+def test_the_option_of_a_group_counts_for_its_commands() -> None:
+    """As in `enroll --json token`."""
+    group = json_option(click.Group())
+    group.add_command(json_option(click.Command("inner", callback=lambda: print_result({}, ["text"]))))
+    assert CliRunner().invoke(group, ["--json", "inner"]).stdout == "{}\n"
+    assert CliRunner().invoke(group, ["inner"]).stdout == "text\n"
