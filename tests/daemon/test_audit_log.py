@@ -15,7 +15,7 @@ from collective.core.errors import NotFound
 from collective.daemon import audit_log
 from collective.daemon.audit_log import AuditLog, audited, read_audit, verify_audit
 from collective.identity import ComponentKind, PeerIdentity
-from collective.net.methods import Caller
+from collective.net.methods import RPC, Caller
 from collective.wire import control_pb2
 
 
@@ -142,3 +142,20 @@ def test_what_was_set_is_noted(tmp_path: Path) -> None:
     )
     (entry,) = entries(tmp_path)
     assert (entry["path"], entry["append_only"], entry["keep_seconds"]) == ("/safe", False, 1)
+
+
+def test_every_command_that_changes_something_is_noted() -> None:
+    """But for changes of files, whose authors the feeds name, and pins, which lose nothing."""
+    changing = {name.partition("/")[2] for name, one in RPC.items() if name.startswith("Control/") and one.changes}
+    assert changing - audit_log.ADMINISTRATIVE == {"Commit", "Pin"}
+
+
+@pytest.mark.parametrize(("waits_for", "outcome"), [([], "done"), (["bob is away"], "incomplete: bob is away")])
+def test_emptying_the_trash_is_noted_with_its_outcome(tmp_path: Path, waits_for: list[str], outcome: str) -> None:
+    async def answer(caller: Caller, request: Message) -> Message:
+        return control_pb2.EmptyTrashReply(waits_for=waits_for)
+
+    handlers = audited({"EmptyTrash": answer}, AuditLog(tmp_path, ManualClock()), "alice", lambda *_: "")
+    asyncio.run(handlers["EmptyTrash"](Caller(None), control_pb2.EmptyTrashRequest(path=b"/media", with_versions=True)))
+    noted = [(one["event"], one["path"], one["with_versions"], one["outcome"]) for one in entries(tmp_path)]
+    assert noted == [("EmptyTrash", "/media", True, outcome)]

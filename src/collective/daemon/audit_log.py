@@ -38,6 +38,8 @@ ADMINISTRATIVE = frozenset(
         "RenameDataStore",
         "DeleteDataStore",
         "AdoptDataStore",
+        "EmptyTrash",
+        "DiscardPending",
         "GrantRights",
         "RevokeRights",
         "Bundle",
@@ -70,6 +72,7 @@ SHOWN_FIELDS = (
     "reason",
     "really",
     "undo",
+    "with_versions",
     "replicas",
     "keep_seconds",
     "keep_versions",
@@ -199,7 +202,7 @@ class _Auditor:
         except CollectiveError as error:
             self.log.note(name, by=by, **about, outcome=f"refused: {error.message}")
             raise
-        self.log.note(name, by=by, **about, outcome="only asked what it means" if _only_asks(request) else "done")
+        self.log.note(name, by=by, **about, outcome=_outcome(request, reply))
         return reply
 
     async def open_version(self, handler: Handler, caller: Caller, request: control_pb2.OpenVersionRequest) -> Any:
@@ -230,9 +233,12 @@ class _Auditor:
             asyncio.get_running_loop().call_later(REPEATED_SECONDS + 1, self.log.sum_up)
 
 
-def _only_asks(request: Message) -> bool:
-    """Whether it changes nothing: removals first list what they would do."""
-    return getattr(request, "dry_run", False) or not getattr(request, "really", True)
+def _outcome(request: Message, reply: Message) -> str:
+    """Of a call that was not refused. Removals first list what they would do; emptying the trash may have to wait."""
+    if getattr(request, "dry_run", False) or not getattr(request, "really", True):
+        return "only asked what it means"
+    waits_for = getattr(reply, "waits_for", ())
+    return f"incomplete: {'; '.join(waits_for)}" if waits_for else "done"
 
 
 def _plain(value: object) -> object:
