@@ -67,10 +67,14 @@ def s3_settings(environment: Mapping[str, str]) -> dict[str, str]:
             raise Misconfigured(f"{file} cannot be read: {error}", "write it as `aws configure` does") from error
         for name in (profile, title):
             section |= dict(kept[name]) if kept.has_section(name) else {}
+    # a session token is valid only with the key that it was issued for
+    token = environment.get("AWS_SESSION_TOKEN")
+    if not environment.get("AWS_ACCESS_KEY_ID"):
+        token = section.get("aws_session_token") or token
     found = {
         "access_key_id": environment.get("AWS_ACCESS_KEY_ID") or section.get("aws_access_key_id"),
         "secret_access_key": environment.get("AWS_SECRET_ACCESS_KEY") or section.get("aws_secret_access_key"),
-        "session_token": environment.get("AWS_SESSION_TOKEN") or section.get("aws_session_token"),
+        "session_token": token,
         "region": environment.get("AWS_REGION") or environment.get("AWS_DEFAULT_REGION") or section.get("region"),
         "endpoint": environment.get("AWS_ENDPOINT_URL_S3")
         or environment.get("AWS_ENDPOINT_URL")

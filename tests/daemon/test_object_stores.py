@@ -1,0 +1,26 @@
+"""The settings of an object store, from variables and from the files of `aws configure`."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+
+from collective.daemon.object_stores import s3_settings
+
+KEY = {"AWS_ACCESS_KEY_ID": "variable", "AWS_SECRET_ACCESS_KEY": "variable"}
+TOKEN = {"AWS_SESSION_TOKEN": "variable"}
+
+
+@pytest.mark.parametrize(
+    ("variables", "key", "token"),
+    [({}, "file", "file"), (KEY, "variable", None), (KEY | TOKEN, "variable", "variable"), (TOKEN, "file", "file")],
+)
+def test_a_session_token_comes_from_where_its_key_does(
+    tmp_path: Path, variables: dict[str, str], key: str, token: str | None
+) -> None:
+    file = tmp_path / "credentials"
+    file.write_text("[default]\naws_access_key_id=file\naws_secret_access_key=file\naws_session_token=file\n")
+    files = {"AWS_SHARED_CREDENTIALS_FILE": str(file), "AWS_CONFIG_FILE": str(tmp_path / "config")}
+    settings = s3_settings(files | variables)
+    assert (settings["access_key_id"], settings.get("session_token")) == (key, token)
