@@ -91,3 +91,21 @@ def fill_queue(stack: contextlib.ExitStack, port: int) -> None:
             waiting.connect(("::1", port))
         except TimeoutError:
             return
+
+
+async def test_the_winner_is_let_go_when_the_caller_is_cancelled_while_the_others_end():
+    """Nobody else knows of its connection."""
+    ending, let_go = asyncio.Event(), []
+
+    async def slow_to_end() -> str:
+        try:
+            return await silent([])
+        finally:
+            ending.set()
+            await silent([])
+
+    racing = asyncio.create_task(first_to_succeed([slow_to_end, answering], let_go.append, 0.0))
+    await ending.wait()
+    racing.cancel()
+    await asyncio.wait([racing])
+    assert let_go == ["here"]

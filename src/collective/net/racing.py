@@ -9,6 +9,8 @@ from typing import Any, TypeVar
 
 from aiohappyeyeballs import start_connection
 
+from collective.core.tasks import end_all
+
 STAGGER_SECONDS = 0.25  # RFC 8305, section 8
 MAX_ADDRESSES = 16  # of one name; its name server may name thousands
 
@@ -36,22 +38,23 @@ async def first_to_succeed(
                 running, timeout=stagger_seconds if waiting else None, return_when=asyncio.FIRST_COMPLETED
             )
             for task in sorted(done, key=running.__getitem__):
-                number = running[task]
                 error = task.exception()
                 if error is None:
-                    del running[task]
+                    await end_all([other for other in running if other is not task])
+                    del running[task]  # not sooner: a caller that is cancelled meanwhile never gets it
                     return task.result()
                 if not isinstance(error, Exception):
                     raise error
-                del running[task]
-                errors[number] = error
+                errors[running.pop(task)] = error
         raise errors[min(errors)]
     finally:
-        for task in running:
-            task.cancel()
-        for late in await asyncio.gather(*running, return_exceptions=True):
-            if not isinstance(late, BaseException):
-                dispose(late)
+        try:
+            if pending := [task for task in running if not task.done()]:
+                await end_all(pending)
+        finally:
+            for task in running:
+                if task.done() and not task.cancelled() and task.exception() is None:
+                    dispose(task.result())
 
 
 async def open_socket(host: str, port: int) -> socket.socket:
