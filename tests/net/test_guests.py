@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 import ssl
 import struct
 
@@ -11,6 +12,7 @@ import pytest
 from collective.core.errors import Unreachable
 from collective.net.data import guests
 from collective.net.data.guests import MAX_QUESTION_BYTES, QUESTIONS_PER_MINUTE, GuestService, ask_as_guest
+from collective.net.tls import server_context
 
 
 @pytest.fixture
@@ -70,3 +72,16 @@ async def test_an_address_asks_so_often(park, served) -> None:
         await ask_as_guest("127.0.0.1", port, b"x")
     assert len(heard) == QUESTIONS_PER_MINUTE
     await park.connect(port)
+
+
+async def test_a_home_that_hangs_after_the_handshake_costs_no_more_than_the_timeout(federation, monkeypatch) -> None:
+    """It does not answer the closing words of TLS either, for which the event loop would wait half a minute."""
+    monkeypatch.setattr(guests, "ANSWER_SECONDS", 0.05)
+    context = server_context(federation.credentials("alice", "coord"))
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        asking = asyncio.create_task(ask_as_guest(*listener.getsockname(), b"who are you"))
+        with await asyncio.to_thread(lambda: context.wrap_socket(listener.accept()[0], server_side=True)):
+            done, _ = await asyncio.wait([asking], timeout=5)
+    with pytest.raises(Unreachable, match="did not answer in time"):
+        await asking
+    assert done

@@ -10,7 +10,6 @@ decides what may be asked. Members' connections have limits of their own.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import ssl
 import struct
 from collections import Counter
@@ -197,12 +196,10 @@ class _Line:
         except (OSError, ssl.SSLError, TimeoutError) as error:
             raise handshake_error(error, who) from error
         finally:
-            self.writer.close()
-            with contextlib.suppress(OSError, ssl.SSLError):
-                await self.writer.wait_closed()
+            self.abort()
 
     def abort(self) -> None:
-        """Close it without a question."""
+        """Close it without the closing words of TLS, which a home that hangs would not answer."""
         self.writer.transport.abort()
 
 
