@@ -17,6 +17,7 @@ from support.homes import wait_for
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Full, NotFound, Refused, Unreachable
 from collective.core.observe import SILENT
+from collective.core.tasks import end_all
 from collective.identity import ComponentKind
 from collective.net.data import arrivals as arrivals_module
 from collective.net.data.arrivals import EXPECTED_AT_ONCE, Arrivals, greeting
@@ -327,3 +328,26 @@ async def test_a_dial_that_times_out_says_so(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setattr(reverse_client, "open_socket", silent)
     with pytest.raises(Unreachable, match="8002: no answer"):
         await reverse_client._connect("alice.invalid:8002", bytes(16))
+
+
+async def test_a_home_on_a_slow_line_keeps_one_reverse_connection() -> None:
+    """Were it dialled again meanwhile, it would be called back over the second connection, and refuse that."""
+    clock, looked, dialled = ManualClock(), asyncio.Event(), []
+
+    async def dial(address: FederatedAddress, place: str, handlers: object) -> None:
+        dialled.append(place)
+        await asyncio.Event().wait()
+
+    def places() -> dict[str, list[str]]:
+        looked.set()
+        return {ALICE: ["alice.invalid:8002"]}
+
+    bob = ReverseClient(cast(Any, dial), places, {}, lambda opened, member: None, clock, SILENT)
+    running = asyncio.create_task(bob.run())
+    for _ in range(8):
+        await looked.wait()
+        looked.clear()
+        clock.advance(3)
+        bob.look()
+    await end_all([running])
+    assert len(dialled) == 1

@@ -77,6 +77,7 @@ class ReverseClient:
     clock: Clock
     observer: Observer
     _connections: dict[str, _Reverse] = field(default_factory=dict)
+    _tended: set[str] = field(default_factory=set)  # members whose connection is being dialled, or kept
     _pauses: dict[str, Backoff] = field(default_factory=lambda: defaultdict(lambda: Backoff(2.0, 120.0)))  # by member
     _opened: Counter[str] = field(default_factory=Counter)
     _tasks: Tasks = field(default_factory=Tasks)
@@ -111,13 +112,11 @@ class ReverseClient:
             while True:
                 if self._may_be_cut_off():
                     self.doubt()
-                self._connections = {
-                    member: reverse for member, reverse in self._connections.items() if not reverse.connection.is_closed
-                }
                 now = self.clock.monotonic()
                 for member, places in self.places().items():
                     is_due = now >= self._pauses[member].until
-                    if places and is_due and member not in self._connections and len(self._connections) < MOST_SERVERS:
+                    if places and is_due and member not in self._tended and len(self._connections) < MOST_SERVERS:
+                        self._tended.add(member)
                         self._pauses[member].begin(now + CALL_SECONDS)
                         self._tasks.start(self._wait_at(member, places))
                 self._look.clear()
@@ -245,6 +244,8 @@ class ReverseClient:
         except CollectiveError as error:
             self.observer.event("debug.line.none", member=member, reason=error.message)
         finally:
+            self._tended.discard(member)
+            self._connections.pop(member, None)
             if reverse is not None:
                 reverse.connection.abort(Unreachable("this home does not wait there any more"))
             now = self.clock.monotonic()
