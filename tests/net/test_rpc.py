@@ -83,6 +83,7 @@ class Wires:
     async def listen(self, server: RpcServer, credentials: Any, trust: Any) -> int:
         """The port at which that server answers."""
         data_server = DataServer(credentials, trust, {}, clock=self.clock, observer=self.observer, calls=server.take)
+        self.data_server = data_server
         self.closers.append(data_server.stop)
         await server.start()
         return await data_server.start("127.0.0.1", 0)
@@ -345,6 +346,21 @@ async def test_trust_lost_counts_at_the_next_call_and_message(wires, federation)
         await anext(stream)
     with pytest.raises(Refused):
         await wires.ask(channels, PING)
+
+
+async def test_a_caller_that_is_taken_in_meanwhile_keeps_its_connection(wires, federation):
+    """A newcomer may call before its admission has arrived here. From then on the limits of members count."""
+    wires.trust.remove_member("bob.media.collective")
+    server = await wires.serve(table())
+    channels = wires.channels()
+    with pytest.raises(Refused):
+        await wires.ask(channels, PING)
+    (connection,) = server._gate._tunnels
+    wires.trust.add_member(federation.authorities["bob"].certificate)
+    for _ in range(10):
+        await wires.ask(channels, PING)
+    assert list(server._gate._tunnels) == [connection]
+    assert wires.data_server._acceptor.greeting_count == 0, "a greeting is cut after some seconds"
 
 
 async def test_a_removed_member_is_not_called_and_its_streams_end(wires, federation):

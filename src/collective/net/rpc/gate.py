@@ -137,8 +137,7 @@ class Gate:
             inside.close()
             raise
         tunnel.begin()
-        if not tunnel.member:
-            await tunnel.ended.wait()  # it stays among the greetings
+        await tunnel.greeted.wait()  # who is not trusted stays among the greetings
 
     def _judge(self, tunnel: _Tunnel) -> None:
         """Give the connection what its member may take, or only some seconds. Raises: Full."""
@@ -146,13 +145,14 @@ class Gate:
         if not member:
             tunnel.restrict()
             asyncio.get_running_loop().call_later(REFUSED_SECONDS, self._cut_stranger, tunnel)
-        if not member or tunnel.member:
             return
-        if self._of_member[member] >= CONNECTIONS_OF_MEMBER or self._of_member.total() >= CONNECTIONS:
-            raise Full(f"{member} has too many connections here")
-        tunnel.member = member
-        tunnel.share = self._requests.share(member)
-        self._of_member[member] += 1
+        if not tunnel.member:
+            if self._of_member[member] >= CONNECTIONS_OF_MEMBER or self._of_member.total() >= CONNECTIONS:
+                raise Full(f"{member} has too many connections here")
+            tunnel.member = member
+            tunnel.share = self._requests.share(member)
+            self._of_member[member] += 1
+        tunnel.let_in()
 
     def _trusted(self, tunnel: _Tunnel) -> str:
         """The domain of the member at the other end, "" when it is not let in."""
@@ -235,6 +235,7 @@ class _Tunnel:
         self.caller = caller
         self.member = ""
         self.share: ConnectionShare | None = None
+        self.greeted = asyncio.Event()  # the caller was let in, or has left
         self.ended = asyncio.Event()
         self.inner = _End()
         self._outer = outer
@@ -258,6 +259,11 @@ class _Tunnel:
         """The caller is not trusted: from now on it may send little."""
         self._is_restricted, self._taken_bytes = True, 0
 
+    def let_in(self) -> None:
+        """The caller is trusted: from now on it may send what its share allows."""
+        self._is_restricted = False
+        self.greeted.set()
+
     def cut(self) -> None:
         """End both connections at once."""
         for end in (self._outer, self.inner):
@@ -273,6 +279,7 @@ class _Tunnel:
         if self.share is not None:
             self.share.close()
         if not self.ended.is_set():
+            self.greeted.set()
             self.ended.set()
             self._left()
 
