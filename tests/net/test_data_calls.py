@@ -419,3 +419,15 @@ async def test_a_port_that_takes_no_data_connections_is_no_loss(federation, cloc
         await dial(federation.address("alice", "coord"), f"127.0.0.1:{server.sockets[0].getsockname()[1]}")
     server.close()
     assert not lost
+
+
+async def test_an_error_that_names_a_path_that_is_not_utf_8_is_answered(park):
+    """Without an answer the caller would wait until its timeout, and the call keep its slot for good."""
+
+    async def fail(caller: DataCaller, head: bytes, body: memoryview) -> Answer:
+        raise NotFound(os.fsdecode(b"no /srv/\xe4"), os.fsdecode(b"make /srv/\xe4"))
+
+    _, port = await park.serve({FAIL: fail})
+    connection = await park.connect(port)
+    with pytest.raises(NotFound, match="no /srv/"):
+        await connection.call(FAIL, b"", timeout_seconds=5)

@@ -192,6 +192,15 @@ async def test_errors_keep_kind_words_and_hint(wires, kind):
         assert (raised.value.message, raised.value.hint) == ("es ist kaputt: ä", "flick es: ß")
 
 
+async def test_an_error_that_names_a_path_that_is_not_utf_8_keeps_its_kind(wires):
+    async def fail(caller, request):
+        raise Full("no room in /srv/\udce4")
+
+    await wires.serve(table(Ping=fail))
+    with pytest.raises(Full, match="no room in /srv/"):
+        await wires.ask(wires.channels(), PING)
+
+
 async def test_only_the_own_member_learns_where_a_disk_fails(wires):
     async def fail(caller: Caller, request: Any) -> Any:
         raise disk_error(OSError(errno.ENOSPC, ""), "the database /srv/alice/catalog.db cannot be used")

@@ -295,10 +295,10 @@ class AnsweringHalf:
 
 
 def error_head(error: CollectiveError) -> bytes:
-    """The head of an ERROR frame."""
+    """The head of an ERROR frame. Its texts may name paths that are not UTF-8, which protobuf would refuse."""
     return lane_pb2.LaneError(
         kind=type(error).__name__,
-        message=error.message[:ERROR_TEXT_CHARACTERS],
-        hint=error.hint[:ERROR_TEXT_CHARACTERS],
+        message=error.message[:ERROR_TEXT_CHARACTERS].encode(errors="replace").decode(),
+        hint=error.hint[:ERROR_TEXT_CHARACTERS].encode(errors="replace").decode(),
         local=error.is_local,
     ).SerializeToString()

@@ -214,5 +214,5 @@ async def _abort(context: grpc.aio.ServicerContext[Any, Any], error: CollectiveE
     await context.abort(
         codes[codes_of(error).grpc_status],
         error.message[:500].encode("ascii", "replace").decode(),
-        trailing_metadata=((ERROR_KEY, "\0".join(parts).encode()),),
+        trailing_metadata=((ERROR_KEY, "\0".join(parts).encode(errors="replace")),),
     )
