@@ -93,7 +93,7 @@ class ReachService:
         found = control_pb2.ReachedPlace(endpoint=endpoint)
         ping = self.coordinators.call_at(domain, [endpoint.grpc], PING, control_pb2.PingRequest(), DIAL_SECONDS)
         found.calls_reason = await _reason(ping)
-        found.data_reason = await _reason(self._open_connection(domain, endpoint.lane))
+        found.data_reason = await _reason(self._open_connection(domain, endpoint.lane or endpoint.grpc))
         return found
 
     async def _open_connection(self, domain: str, place: str) -> None:
