@@ -113,6 +113,24 @@ async def test_a_disk_that_sleeps_is_waited_for_when_nobody_else_has_the_film(
     assert await read_in_new_process(world, cache) == content
 
 
+async def test_a_disk_that_hangs_is_not_asked_with_every_file(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each would be opened later by the patience, and leave one more question in the queue of the disk."""
+    goes_on, asked = threading.Event(), []
+
+    def hang(files: ReadCache, name: bytes) -> None:
+        asked.append(name)
+        goes_on.wait(10)
+
+    monkeypatch.setattr(disk_cache, "PATIENCE_SECONDS", 0.05)
+    monkeypatch.setattr(ReadCache, "load_pages", hang)
+    cache = open_cache(tmp_path)
+    assert [await cache.pages(name) for name in (b"first", b"second", b"third")] == [None] * 3
+    goes_on.set()
+    await cache.pages(b"of no holder", is_last=True)
+    cache.close()
+    assert sorted(asked) == [b"first", b"of no holder"]
+
+
 async def test_a_read_that_was_given_up_writes_nothing_afterwards(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

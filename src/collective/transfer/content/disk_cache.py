@@ -103,8 +103,7 @@ class DiskCache:
             done, _ = await asyncio.wait([reading], timeout=None if is_last else PATIENCE_SECONDS)
             if not done:
                 if claim.acquire(blocking=False):
-                    self._not_before = self._clock.monotonic() + BACK_OFF_SECONDS
-                    self._observer.event("cache.slow", folder=str(self._files.folder))
+                    self._back_off()
                     return 0
                 await asyncio.wait([reading])
             found = reading.result()
@@ -129,12 +128,18 @@ class DiskCache:
             return None
         reading = asyncio.get_running_loop().run_in_executor(self._readers, self._files.load_pages, name)
         done, _ = await asyncio.wait([reading], timeout=None if is_last else PATIENCE_SECONDS)
+        if not done:
+            self._back_off()
         found = reading.result() if done else None
         if found is None:
             self._names.discard(name)
         elif len(self._names) < MOST_NAMES:
             self._names.add(name)
         return found
+
+    def _back_off(self) -> None:
+        self._not_before = self._clock.monotonic() + BACK_OFF_SECONDS
+        self._observer.event("cache.slow", folder=str(self._files.folder))
 
     def forget_pages(self, name: bytes) -> None:
         """They are written again when they are taken next."""
