@@ -195,3 +195,24 @@ async def test_a_home_that_is_off_is_reported_by_its_own_address() -> None:
             await pool.get(control_pb2.NodeLocation(address=NODE.address, lane_addresses=[LAN, "both-dial/node"]), 0)
         assert pool.rests(NODE.address, LAN) is not None
     await pool.close()
+
+
+async def test_a_connection_that_came_while_another_was_dialled_is_closed_too() -> None:
+    """An earlier path answers again just when the connection in use has broken."""
+    world, opened = World(), list[Connection]()
+
+    async def noting(address: FederatedAddress, place: str) -> Connection:
+        opened.append(await world.dial(address, place))
+        return opened[-1]
+
+    world.cut = {LAN}
+    first = await world.connection()
+    world.cut, world.pool._dial = set(), cast(Any, noting)
+    world.clock.advance(20)
+    world.paths.to(FederatedAddress("node-01", "bob.media.collective")).tried(LAN, 0.01)
+    world.clock.advance(20)
+    await world.connection()  # begins to try the earlier path
+    first.is_closed = True
+    await world.connection()
+    await world.pool.close()
+    assert [connection.is_closed for connection in opened] == [True, True]

@@ -92,7 +92,8 @@ class ConnectionPool:
             if spare is not None:
                 del self._spares[key]
                 self._ways(node.address).answered(spare.place)
-            self._current[key] = pooled = spare or await self._dial_first(node)
+            pooled = spare or await self._dial_first(node)
+            self._replace(key, pooled)  # a better path may have put one there meanwhile
             return pooled.connection
 
     async def get_for_reads(self, node: control_pb2.NodeLocation, turn: int) -> DataConnection:
@@ -297,16 +298,11 @@ class ConnectionPool:
             self._retire(new, at_once=True)
 
     def _replace(self, key: Key, pooled: _Pooled) -> None:
-        if key in self._current:
-            self._retire(self._current[key])
+        if (old := self._current.get(key)) is not None and not old.connection.is_closed:
+            self._retire(old)
         self._current[key] = pooled
 
     def _retire(self, pooled: _Pooled, *, at_once: bool = False) -> None:
         """Close it when the last call on it is over."""
-        self._tasks.start(self._close(pooled, 0.0 if at_once else LAST_CALL_SECONDS))
-
-    async def _close(self, pooled: _Pooled, wait_seconds: float) -> None:
-        try:
-            await asyncio.sleep(wait_seconds)
-        finally:
-            pooled.connection.abort(Unreachable("another path is used"))
+        waiting = self._tasks.start(asyncio.sleep(0.0 if at_once else LAST_CALL_SECONDS))
+        waiting.add_done_callback(lambda _: pooled.connection.abort(Unreachable("another path is used")))
