@@ -18,7 +18,7 @@ from collective.net.data.requests import DataReply
 from collective.net.data.responses import DataCaller
 from collective.net.paths.table import Paths
 from collective.transfer.api.data_calls import data_calls
-from collective.transfer.api.federation import change_handlers
+from collective.transfer.api.federation import for_member
 from collective.transfer.peers.client import PeerCalls
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.wire import feed_pb2, submit_pb2
@@ -44,7 +44,7 @@ class Owner:
         self.looks = 0
         self.connection_fails: CollectiveError | None = None
         self.is_of_today, self.port_is_closed, self.opens_at = True, False, ""
-        self.handlers = data_calls(change_handlers(cast(Any, self), cast(Any, self)))
+        self.handlers = data_calls({"Submit": for_member(self.receive)})
         self.caller = cast(
             DataCaller,
             SimpleNamespace(
@@ -62,8 +62,6 @@ class Owner:
     async def receive(self, member: str, request: submit_pb2.SubmitRequest) -> submit_pb2.SubmitReply:
         assert (member, request.store_id) == (BOB, b"store")
         return submit_pb2.SubmitReply(outcomes=[submit_pb2.OperationOutcome(outcome=submit_pb2.APPLIED)])
-
-    async def lease(self, *asked: object) -> None: ...
 
     async def dial(self, address: FederatedAddress, place: str) -> Owner:
         assert str(address) == f"coord@{ALICE}"
@@ -174,7 +172,7 @@ async def test_a_current_home_is_dialled_anew_with_each_call_and_never_by_grpc()
 async def test_a_dial_over_a_slow_line_outlasts_the_call_that_began_it() -> None:
     owner = Owner(is_current=True)
     owner.opens.clear()
-    with pytest.raises(Unreachable, match=r"does not answer at 192\.168\.1\.10:8001$"):
+    with pytest.raises(Unreachable, match=r"does not answer at 192\.168\.1\.10:8001\n"):
         await owner.submit()
     owner.opens.set()
     assert await owner.submit() == "lane"
