@@ -564,7 +564,7 @@ async def test_the_place_that_connects_first(wires):
         await channels.first_place(wires.peer, [], 10)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         place = f"127.0.0.1:{silent.getsockname()[1]}"
-        with pytest.raises(Unreachable, match=f"does not answer at {place}$"):  # no word of how it was tried besides
+        with pytest.raises(Unreachable, match=f"does not answer at {place}\n"):  # no word of how it was tried besides
             await channels.first_place(wires.peer, [place, "waiting/calls"], 0.3)
     await channels._connector.close()
 
