@@ -22,6 +22,7 @@ from collective.core.errors import (
     Unreachable,
 )
 from collective.core.sizes import KIB, MIB
+from collective.net.calls import PING
 from collective.net.data.dial import Dialer
 from collective.net.data.frames import MAX_BODY_BYTES, MAX_HEAD_BYTES
 from collective.net.data.responses import DataCaller
@@ -431,3 +432,14 @@ async def test_an_error_that_names_a_path_that_is_not_utf_8_is_answered(park):
     connection = await park.connect(port)
     with pytest.raises(NotFound, match="no /srv/"):
         await connection.call(FAIL, b"", timeout_seconds=5)
+
+
+async def test_an_answer_that_cannot_be_decoded_is_corrupt(park):
+    """Callers go on with the next home then; an error of protobuf would end their loop."""
+
+    async def garble(caller: DataCaller, head: bytes, body: memoryview) -> Answer:
+        return b"\xff\xff\xff", []
+
+    _, port = await park.serve({PING.number: garble})
+    with pytest.raises(Corrupt, match="cannot be decoded"):
+        await PING.ask(await park.connect(port), PING.request(), 5)

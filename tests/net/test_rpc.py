@@ -12,6 +12,7 @@ import stat
 import time
 import tracemalloc
 from collections.abc import AsyncIterator, Callable
+from types import SimpleNamespace
 from typing import Any
 
 import grpc
@@ -21,7 +22,7 @@ from net.conftest import revoke
 from support.relays import Relay
 
 from collective.core.disk_errors import disk_error
-from collective.core.errors import ERROR_CODES, CollectiveError, Full, Misconfigured, Refused, Unreachable
+from collective.core.errors import ERROR_CODES, CollectiveError, Corrupt, Full, Misconfigured, Refused, Unreachable
 from collective.core.sizes import MIB
 from collective.identity import ComponentKind, Credentials, fingerprint, generate_leaf_key
 from collective.net.data.server import DataServer
@@ -199,6 +200,22 @@ async def test_an_error_that_names_a_path_that_is_not_utf_8_keeps_its_kind(wires
     await wires.serve(table(Ping=fail))
     with pytest.raises(Full, match="no room in /srv/"):
         await wires.ask(wires.channels(), PING)
+
+
+async def test_an_answer_that_cannot_be_decoded_is_corrupt(wires):
+    """The library would hand over None in its place."""
+    garbled = SimpleNamespace(SerializeToString=lambda: b"\xff\xff\xff")
+
+    async def garble(caller, request):
+        return garbled
+
+    async def stream(caller, request):
+        yield garbled
+
+    await wires.serve(table(Ping=garble, Follow=stream))
+    for method in (PING, FOLLOW):
+        with pytest.raises(Corrupt, match="cannot be decoded"):
+            await wires.ask(wires.channels(), method)
 
 
 async def test_only_the_own_member_learns_where_a_disk_fails(wires):

@@ -467,3 +467,18 @@ async def test_who_reads_a_good_part_of_a_file_is_noticed(world: World) -> None:
         assert read == [world.reference().version_id] * times
     await source.close()
     await fetcher.close()
+
+
+async def test_a_holder_whose_answers_cannot_be_decoded_is_replaced_by_the_next(world: World) -> None:
+    alice, bob = await world.node("alice"), await world.node("bob")
+    content = os.urandom(70_001)
+    await world.put(alice, content)
+    await copy(world, alice, bob)
+
+    async def garble(*asked: object) -> tuple[bytes, tuple[()]]:
+        return b"\xff\xff\xff", ()
+
+    alice.server._handlers = dict.fromkeys(alice.server._handlers, garble)
+    fetcher = world.fetcher()
+    assert await world.read_all(fetcher) == content
+    await fetcher.close()

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from support.nodes import CLOCK, Parts
 
 from collective.catalog.permissions import Verdict
+from collective.core.errors import Corrupt
 from collective.core.layout import CHUNK_SIZE_BYTES, SEGMENT_BYTES, ChunkReference, encode_page
 from collective.core.observe import SILENT
 from collective.identity import ComponentKind
@@ -100,3 +102,10 @@ async def test_first_bytes_are_asked_of_homes_that_are_far(monkeypatch: pytest.M
         (False, False),
         (True, False),
     ]
+
+
+async def test_fewer_pages_than_were_asked_for_are_corrupt() -> None:
+    """The reader asks the next holder then."""
+    coordinators: Any = SimpleNamespace(call=AsyncMock(return_value=control_pb2.FetchPagesReply(pages=[b"one"])))
+    with pytest.raises(Corrupt):
+        await RpcTicketProvider(coordinators).fetch_pages(ALICE, b"s", b"v", [b"public", b"keys"])

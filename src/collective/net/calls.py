@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Any, ClassVar, Generic, TypeVar
 from google.protobuf.message import Message
 from typing_extensions import Buffer
 
+from collective.net.decoding import decoded
 from collective.wire import admission_pb2, control_pb2, gossip_pb2, lane_pb2, submit_pb2
 
 if TYPE_CHECKING:
@@ -36,7 +37,22 @@ class DataMethod(Generic[_Request, _Reply]):
         frame = (b"", raw) if self.in_body else (raw, body)
         answer = await connection.call(self.number, *frame, timeout_seconds=timeout_seconds, stays=stays)
         # what is answered at once is always the head
-        return self.reply.FromString(bytes(answer.body) or answer.head if self.in_body else answer.head)
+        return decoded(self.reply, bytes(answer.body) or answer.head if self.in_body else answer.head)
+
+    async def ask_into(
+        self,
+        connection: Asker,
+        request: _Request,
+        timeout_seconds: float,
+        into: memoryview,
+        body: Buffer = b"",
+        *,
+        stays: bool = True,
+    ) -> tuple[_Reply, int]:
+        """As `ask`, where the messages are heads: the reply, and how many bytes beside it stand in `into`."""
+        raw = request.SerializeToString()
+        answer = await connection.call(self.number, raw, body, into=into, timeout_seconds=timeout_seconds, stays=stays)
+        return decoded(self.reply, answer.head), len(answer.body)
 
     def answered_by(self, answer: Callable[[DataCaller, _Request], Awaitable[_Reply]]) -> DataHandler:
         """The handler, where no bytes stand beside the messages."""

@@ -19,7 +19,6 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import cast
 
 from cryptography import x509
-from google.protobuf.message import DecodeError
 from typing_extensions import Buffer
 
 from collective.core.address import FederatedAddress
@@ -44,6 +43,7 @@ from collective.net.data.requests import AskingHalf, DataReply, ShortAnswer, Sho
 from collective.net.data.responses import AnsweringHalf, DataCaller, DataHandler, error_head
 from collective.net.data.send_queue import Outbox, OutgoingFrame, as_views
 from collective.net.data.silence import LineWatch, report_of
+from collective.net.decoding import decoded
 from collective.net.methods import answered_by_release
 from collective.net.request_memory import ConnectionShare
 from collective.net.tls import keep_alive, limit_rate, peer_chain, peer_place
@@ -433,10 +433,7 @@ class DataConnection(asyncio.BufferedProtocol):
             self._asking.answered(header, head, body)
 
     def _greet(self, head: bytes) -> None:
-        try:
-            hello = lane_pb2.LaneHello.FromString(head)
-        except DecodeError as error:
-            raise Corrupt("the greeting cannot be decoded") from error
+        hello = decoded(lane_pb2.LaneHello, head, "the greeting")
         if self._hello.done():
             raise Corrupt("a second greeting")
         try:

@@ -11,6 +11,7 @@ from google.protobuf.message import Message
 
 from collective.core.errors import CollectiveError, Full, Refused, Unreachable, error_named
 from collective.core.sizes import MIB
+from collective.net.decoding import decoded
 from collective.net.rpc.late_grpc import grpc
 from collective.net.versions import CONTROL
 
@@ -106,9 +107,9 @@ async def call_unary(
     timeout_seconds: float,
 ) -> Reply:
     try:
-        call = channel.unary_unary(method, request_serializer=_serialize, response_deserializer=reply_type.FromString)
+        call: grpc.aio.UnaryUnaryMultiCallable[bytes, bytes] = channel.unary_unary(method)
         async with asyncio.timeout(timeout_seconds):  # gRPC's own deadlines may end later (`quiet_threads`)
-            reply: Reply = await call(request, timeout=timeout_seconds, metadata=_spoken())
+            reply = await call(request.SerializeToString(), timeout=timeout_seconds, metadata=_spoken())
     except TimeoutError:
         failure: CollectiveError = NoAnswer(f"{who} did not answer in time")
     except grpc.aio.AioRpcError as error:
@@ -119,7 +120,7 @@ async def call_unary(
     except grpc.aio.UsageError as error:
         raise Unreachable(f"the channel to {who} was closed") from error
     else:
-        return reply
+        return decoded(reply_type, reply)  # gRPC itself would turn what cannot be decoded into None
     # Raised outside the handler, without gRPC's own error: that refers to the call, and as long as a reference to the
     # call exists, its channel goes on dialling, closed or not.
     raise failure
@@ -129,14 +130,13 @@ async def call_stream(
     channel: grpc.aio.Channel, who: str, method: str, request: Message, reply_type: type[Reply]
 ) -> AsyncGenerator[Reply, None]:
     try:
-        call = channel.unary_stream(method, request_serializer=_serialize, response_deserializer=reply_type.FromString)(
-            request, metadata=_spoken()
-        )
+        begin: grpc.aio.UnaryStreamMultiCallable[bytes, bytes] = channel.unary_stream(method)
+        call = begin(request.SerializeToString(), metadata=_spoken())
     except grpc.aio.UsageError as error:
         raise Unreachable(f"the channel to {who} was closed") from error
     try:
         async for reply in call:
-            yield reply
+            yield decoded(reply_type, reply)
     except grpc.aio.AioRpcError as error:
         failure = _error_of(error, who)
     except asyncio.CancelledError:
@@ -146,7 +146,7 @@ async def call_stream(
         return
     finally:
         call.cancel()
-        del call
+        del call, begin
     raise failure  # as in `call_unary`
 
 
@@ -160,10 +160,6 @@ def _raise_if_cut(who: str) -> None:
 def _spoken() -> tuple[tuple[str, str], ...]:
     """The metadata of every call: the versions that this side speaks."""
     return ((VERSIONS_KEY, str(CONTROL)),)
-
-
-def _serialize(message: Message) -> bytes:
-    return message.SerializeToString()
 
 
 def _error_of(error: grpc.aio.AioRpcError, who: str) -> CollectiveError:

@@ -19,13 +19,14 @@ import grpc
 import grpc.aio
 from google.protobuf import message_factory
 from google.protobuf.descriptor import MethodDescriptor
-from google.protobuf.message import DecodeError, Message
+from google.protobuf.message import Message
 
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, Refused, codes_of
+from collective.core.errors import CollectiveError, Full, Misconfigured, Refused, codes_of
 from collective.core.observe import SILENT, Observer
 from collective.core.sizes import MIB
 from collective.identity import TrustStore
+from collective.net.decoding import decoded
 from collective.net.methods import RPC, Caller, Handler, Who, check_caller
 from collective.net.rpc.calls import ERROR_KEY, MESSAGE_LIMIT_BYTES, OPTIONS, VERSIONS_KEY
 from collective.net.rpc.gate import Gate
@@ -124,19 +125,16 @@ class RpcServer:
         request_type, handler = message_factory.GetMessageClass(method.input_type), self._handlers[method.name]
         callers = RPC[name.removeprefix("/collective.v1.")].callers
 
-        def decoded(message: bytes) -> Message:
+        def request_in(message: bytes) -> Message:
             if not local and len(message) > REQUEST_BYTES and name not in LARGE_REQUESTS:
                 raise Full(f"a request of {len(message)} bytes", f"this call takes up to {REQUEST_BYTES}")
-            try:
-                return request_type.FromString(message)
-            except DecodeError as error:
-                raise Corrupt("the call cannot be decoded") from error
+            return decoded(request_type, message, "the call")
 
         async def unary(message: bytes, context: grpc.aio.ServicerContext[Any, Any]) -> Message:
             caller = Caller(None)
             try:
                 caller = self._caller(name, callers, context, local=local)
-                answer: Message = await handler(caller, decoded(message))
+                answer: Message = await handler(caller, request_in(message))
             except Exception as error:
                 await self._fail(name, context, caller, error)
                 raise
@@ -149,7 +147,7 @@ class RpcServer:
             caller = Caller(None)
             try:
                 caller = self._caller(name, callers, context, local=local)
-                async with contextlib.aclosing(handler(caller, decoded(message))) as answers:
+                async with contextlib.aclosing(handler(caller, request_in(message))) as answers:
                     async for answer in answers:
                         if not local:
                             self._caller(name, callers, context, local=False)

@@ -129,31 +129,19 @@ class NodeRoute:
             # several at once, if need be: the beginning of a film does not wait until its first part is here
             asked = lane_pb2.OpenReadRequest(present=self.ticket(), page_index=wanted.page_index, read=wanted.request)
             try:
-                reply = await connection.call(
-                    OPEN_READ.number,
-                    asked.SerializeToString(),
-                    wanted.page,
-                    into=into,
-                    timeout_seconds=CALL_TIMEOUT_SECONDS,
-                    stays=stays,
+                opened, got = await OPEN_READ.ask_into(
+                    connection, asked, CALL_TIMEOUT_SECONDS, into, wanted.page, stays=stays
                 )
             except BaseException:
                 shown.by_steps = True
                 raise
-            opened = lane_pb2.OpenReadReply.FromString(reply.head)
             if not shown.handle:
                 shown.handle = opened.handle
                 shown.pages.add(wanted.page_index)
-            return opened.read.hash_bytes, len(reply.body)
+            return opened.read.hash_bytes, got
         wanted.request.handle = await self._show(shown, wanted)
-        reply = await connection.call(
-            READ.number,
-            wanted.request.SerializeToString(),
-            into=into,
-            timeout_seconds=CALL_TIMEOUT_SECONDS,
-            stays=stays,
-        )
-        return lane_pb2.ReadReply.FromString(reply.head).hash_bytes, len(reply.body)
+        reply, got = await READ.ask_into(connection, wanted.request, CALL_TIMEOUT_SECONDS, into, stays=stays)
+        return reply.hash_bytes, got
 
     async def _show(self, shown: _Shown, wanted: WantedSegments) -> int:
         """Show ticket and page on a connection once; returns the handle."""

@@ -12,6 +12,7 @@ from collective.core.errors import Corrupt, Unreachable
 from collective.core.sizes import MIB
 from collective.net.calls import FETCH_PAGES, OPEN_VERSION, OPEN_VERSIONS
 from collective.net.data.connection import DataConnection
+from collective.net.decoding import decoded
 from collective.transfer.content.tickets_ahead import ManyOpened, TicketAhead, TicketsAhead
 from collective.transfer.peers.client import PeerCalls
 from collective.wire import control_pb2, lane_pb2
@@ -107,8 +108,8 @@ class RpcTicketProvider:
                 into=memoryview(memory),
                 timeout_seconds=TIMEOUT_SECONDS,
             )
-            message_bytes = lane_pb2.CallReply.FromString(answer.head).message_bytes or len(answer.body)
-            reply = control_pb2.OpenVersionsReply.FromString(bytes(answer.body[:message_bytes]))
+            message_bytes = decoded(lane_pb2.CallReply, answer.head).message_bytes or len(answer.body)
+            reply = decoded(OPEN_VERSIONS.reply, bytes(answer.body[:message_bytes]))
             attached, at = [], message_bytes
             for opened in reply.versions:
                 attached.append(bytes(answer.body[at : at + opened.sealed_bytes]))
@@ -133,9 +134,11 @@ class RpcTicketProvider:
     async def fetch_pages(
         self, holder_domain: str, store_id: bytes, version_id: bytes, names: Sequence[bytes]
     ) -> list[bytes]:
-        """Pages by their names, in the order asked. Raises: Unreachable, NotFound, Refused."""
+        """Pages by their names, in the order asked. Raises: Unreachable, NotFound, Refused, Corrupt."""
         request = control_pb2.FetchPagesRequest(store_id=store_id, version_id=version_id, names=names)
         reply = await self._coordinators.call(holder_domain, FETCH_PAGES, request, TIMEOUT_SECONDS)
+        if len(reply.pages) != len(names):
+            raise Corrupt(f"{holder_domain} sends {len(reply.pages)} pages for {len(names)} names")
         return list(reply.pages)
 
     async def read_segments(
