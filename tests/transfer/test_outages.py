@@ -127,7 +127,7 @@ async def test_a_ticket_may_be_renewed_or_given_up_while_a_read_is_under_way() -
     clock.advance(TICKET_SECONDS)
     with pytest.raises(Refused):
         await holder.read(chunk, 0, b"", 0, 1, into, hashes=False)
-    shown = TicketedConnection(connections, 0, math.inf)  # type: ignore[arg-type]
+    shown = TicketedConnection(None, connections, 0, math.inf)  # type: ignore[arg-type]
     known = KnownChunk(chunk, 16, AESGCM(bytes(32)), b"", holder, shown, math.inf, 0, b"")
     assert ShortReads(clock.monotonic, Counter(), lambda holder: None).begin(known, 0, into) is None
 

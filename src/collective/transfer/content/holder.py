@@ -16,8 +16,7 @@ from typing import Protocol
 from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, NotFound, Refused, Unreachable
-from collective.net.data.connection import DataConnection
-from collective.transfer.content.routes import NodeRoute, Route, StreamRoute, TicketedConnection, WantedSegments
+from collective.transfer.content.routes import NodeRoute, StreamRoute, TicketedConnection, WantedSegments
 from collective.transfer.content.tickets_ahead import TicketAhead
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.wire import control_pb2, feed_pb2, lane_pb2
@@ -96,9 +95,9 @@ class Holder:
     opened: control_pb2.OpenVersionReply | None = None
     _renew_at: float = 0.0  # wall
     _opening: asyncio.Lock = field(default_factory=asyncio.Lock)
-    _routes: Sequence[Route] = ()
-    _route: Route | None = None  # that led to the last bytes
-    _route_of: dict[bytes, Route] = field(default_factory=lambda: BoundedMap(PLACED_CHUNKS_KEPT))  # by chunk
+    _routes: Sequence[NodeRoute] = ()
+    _route: NodeRoute | None = None  # that led to the last bytes; None: gRPC did
+    _route_of: dict[bytes, NodeRoute | None] = field(default_factory=lambda: BoundedMap(PLACED_CHUNKS_KEPT))  # by chunk
     _turn: int = 0
 
     @property
@@ -113,11 +112,6 @@ class Holder:
         if self.opened is None or route is None or left <= 0:
             return None
         return route.shown(page_index, self.clock.monotonic() + left)
-
-    def was_shown(self, chunk_id: bytes, page_index: int, connection: DataConnection, handle: int) -> None:
-        """Note that a short read of that chunk has shown the node ticket and page."""
-        if (route := self._route_of.get(chunk_id, self._route)) is not None:
-            route.was_shown(page_index, connection, handle)
 
     async def ready(self, *, with_content: bool = False) -> control_pb2.OpenVersionReply:
         """The ticket and what came with it, a first one `with_content`. It is renewed long before it ends; the old one
@@ -157,7 +151,7 @@ class Holder:
         self._renew_at = self.clock.wall() + max(left - RENEW_BEFORE_SECONDS, left / 2)
         return opened
 
-    def _all_routes(self, opened: control_pb2.OpenVersionReply) -> Iterator[Route]:
+    def _all_routes(self, opened: control_pb2.OpenVersionReply) -> Iterator[NodeRoute | StreamRoute]:
         """Those to its nodes and its coordinator; then gRPC, where that may lead further."""
         yield from self._routes  # as they are now: a renewed ticket brings others
         if not self.connections.is_last_resort(opened.nodes[-1].address):
@@ -206,7 +200,7 @@ class Holder:
                 reasons = [error.bare()]
                 continue
             if opened is self.opened:
-                self._route = self._route_of[chunk_id] = route
+                self._route = self._route_of[chunk_id] = route if isinstance(route, NodeRoute) else None
             return got
         raise reasons.pop()  # a variable that refers to it would keep this frame, and so the reader's memory
 

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
-from typing import ClassVar, Protocol
+from typing import ClassVar
 
 from collective.core.errors import Refused, Unreachable
 from collective.net.calls import OPEN_READ, PRESENT, PRESENT_PAGE, READ
@@ -36,33 +36,12 @@ class WantedSegments:
 @dataclass(frozen=True)
 class TicketedConnection:
     """An open connection to a node, on which `handle` opens the chunks of some page until `until` (monotonic); 0: the
-    ticket and the page have to be shown with the first read."""
+    ticket and the page have to be shown with the first read, of which `route` is told."""
 
+    route: NodeRoute
     connection: DataConnection
     handle: int
     until: float
-
-
-class Route(Protocol):
-    """One way. `stands_in`: only for nodes that cannot be reached."""
-
-    @property
-    def stands_in(self) -> bool: ...
-
-    async def read(self, wanted: WantedSegments, into: memoryview) -> tuple[int, int]:
-        """Encrypted segments into `into`, the hash list before them when asked for: (hash bytes, all bytes).
-
-        Raises: Unreachable, NotFound (the chunk is not there), Refused (the ticket has ended).
-        """
-        ...
-
-    def shown(self, page_index: int, until: float) -> TicketedConnection | None:
-        """A connection over which the page's chunks can be asked for at once."""
-        ...
-
-    def was_shown(self, page_index: int, connection: DataConnection, handle: int) -> None:
-        """A read that began by `shown` has shown ticket and page."""
-        ...
 
 
 @dataclass
@@ -79,9 +58,14 @@ class NodeRoute:
 
     @property
     def stands_in(self) -> bool:
+        """Whether it is only for nodes that cannot be reached."""
         return self.node.address.startswith(COORDINATOR)
 
     async def read(self, wanted: WantedSegments, into: memoryview) -> tuple[int, int]:
+        """Encrypted segments into `into`, the hash list before them when asked for: (hash bytes, all bytes).
+
+        Raises: Unreachable, NotFound (the chunk is not there), Refused (the ticket has ended).
+        """
         get = self.connections.get if self.stands_in else self.connections.get_for_reads
         for left in reversed(range(PATHS_TRIED)):
             began = self.now()
@@ -100,6 +84,7 @@ class NodeRoute:
         raise AssertionError("the loop ends by return or raise")
 
     def shown(self, page_index: int, until: float) -> TicketedConnection | None:
+        """A connection over which the page's chunks can be asked for at once."""
         if self.stands_in:
             return None
         for shown in self._shown.values():
@@ -109,13 +94,14 @@ class NodeRoute:
                 and not shown.connection.is_closed
                 and not shown.connection.is_silent
             ):
-                return TicketedConnection(shown.connection, shown.handle, until)
+                return TicketedConnection(self, shown.connection, shown.handle, until)
         connection = self.connections.opened(self.node.address)
         if connection is None or not connection.answers(OPEN_READ.number) or id(connection) in self._shown:
             return None
-        return TicketedConnection(connection, 0, until)
+        return TicketedConnection(self, connection, 0, until)
 
     def was_shown(self, page_index: int, connection: DataConnection, handle: int) -> None:
+        """A read that began by `shown` has shown ticket and page."""
         self._shown.setdefault(id(connection), _Shown(connection, handle)).pages.add(page_index)
 
     async def _ask(
@@ -166,6 +152,7 @@ class StreamRoute:
     stands_in: ClassVar[bool] = True
 
     async def read(self, wanted: WantedSegments, into: memoryview) -> tuple[int, int]:
+        """As `NodeRoute.read`."""
         request = control_pb2.ReadSegmentsRequest(
             signed_ticket=self.opened.signed_ticket,
             layout=self.opened.layout,
@@ -180,12 +167,6 @@ class StreamRoute:
         got = await self.ask(request, into)
         self.answered(began)
         return got
-
-    def shown(self, page_index: int, until: float) -> TicketedConnection | None:
-        return None
-
-    def was_shown(self, page_index: int, connection: DataConnection, handle: int) -> None:
-        """Never: no read began by `shown`."""
 
 
 @dataclass

@@ -93,7 +93,7 @@ class _Read:
         if not self.shows:
             return lane_pb2.ReadReply.FromString(head).hash_bytes
         opened = lane_pb2.OpenReadReply.FromString(head)
-        chunk.holder.was_shown(chunk.id, chunk.page_index, chunk.shown.connection, opened.handle)
+        chunk.shown.route.was_shown(chunk.page_index, chunk.shown.connection, opened.handle)
         chunk.shown = replace(chunk.shown, handle=opened.handle)
         return opened.read.hash_bytes
 

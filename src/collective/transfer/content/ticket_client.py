@@ -61,9 +61,7 @@ class RpcTicketProvider:
         reply = await self._coordinators.call(holder_domain, OPEN_VERSION, request, TIMEOUT_SECONDS)
         took = asyncio.get_running_loop().time() - began
         self._answer_seconds[holder_domain] = min(took, LONGER * self._answer_seconds.get(holder_domain, took))
-        nodes = self._located(holder_domain, reply.nodes)
-        del reply.nodes[:]
-        reply.nodes.extend(nodes)
+        self._locate(holder_domain, reply)
         return reply
 
     def issuer_ahead(self, version_id: bytes) -> str | None:
@@ -116,20 +114,19 @@ class RpcTicketProvider:
                 at += opened.sealed_bytes
         finally:
             self._memory.give_back(memory)
-        nodes = self._located(holder_domain, reply.nodes)
-        del reply.nodes[:]
-        reply.nodes.extend(nodes)
+        self._locate(holder_domain, reply)
         return reply, attached
 
-    def _located(self, domain: str, reported: Sequence[control_pb2.NodeLocation]) -> list[control_pb2.NodeLocation]:
-        """Where to dial the nodes that a holder names. Cached for some seconds: a holder names the same ones for each
-        file, and finding their addresses takes longer than the rest of the work here."""
-        now = asyncio.get_running_loop().time()
+    def _locate(self, domain: str, reply: control_pb2.OpenVersionReply | control_pb2.OpenVersionsReply) -> None:
+        """Put into the reply where to dial the nodes that it names. Cached for some seconds: a holder names the same
+        ones for each file, and finding their addresses takes longer than the rest of the work here."""
+        now, reported = asyncio.get_running_loop().time(), list(reply.nodes)
         known = self._known_nodes.get(domain)
-        if known is None or known[0] <= now or known[1] != list(reported):
+        if known is None or known[0] <= now or known[1] != reported:
             found = [self._coordinators.located(domain, node) for node in reported]
-            known = self._known_nodes[domain] = (now + LOCATED_SECONDS, list(reported), found)
-        return known[2]
+            known = self._known_nodes[domain] = (now + LOCATED_SECONDS, reported, found)
+        del reply.nodes[:]
+        reply.nodes.extend(known[2])
 
     async def fetch_pages(
         self, holder_domain: str, store_id: bytes, version_id: bytes, names: Sequence[bytes]
