@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import socket
 from collections.abc import Callable
 from typing import TypeVar
 
@@ -23,6 +24,7 @@ from collective.net.port_mapping.packets import (
 
 WAITS_SECONDS = (0.25, 0.5, 1.0)  # for the answer to each repetition. Source: RFC 6886
 MAX_ANSWERS = 64  # looked at for one question; they may come from any device that can forge the router's address
+MAX_ANSWER_BYTES = 2048  # more than a packet on the local network has
 
 Answer = TypeVar("Answer")
 
@@ -49,19 +51,6 @@ async def open_port(
     return OpenedPort(opened.internal_port, opened.external_port, address, opened.lifetime_seconds)
 
 
-class _Answers(asyncio.DatagramProtocol):
-    def __init__(self) -> None:
-        self.received: asyncio.Queue[bytes | OSError] = asyncio.Queue(MAX_ANSWERS)
-
-    def datagram_received(self, data: bytes, addr: object) -> None:
-        if not self.received.full():
-            self.received.put_nowait(data)
-
-    def error_received(self, exc: Exception) -> None:
-        if isinstance(exc, OSError) and not self.received.full():
-            self.received.put_nowait(exc)
-
-
 async def _ask(gateway: Gateway, question: bytes, parse: Callable[[bytes], Answer | None]) -> Answer:
     """Send until the answer comes. The socket takes packets from the router alone.
 
@@ -69,25 +58,22 @@ async def _ask(gateway: Gateway, question: bytes, parse: Callable[[bytes], Answe
     """
     loop = asyncio.get_running_loop()
     silent = Unreachable(f"the router {gateway.address} does not answer to PCP or NAT-PMP")
-    try:
-        transport, answers = await loop.create_datagram_endpoint(
-            _Answers, local_addr=(gateway.own_address, 0), remote_addr=(gateway.address, SERVER_PORT)
-        )
-    except OSError as error:
-        raise silent from error
     wrong: CollectiveError | None = None
     try:
-        for wait_seconds in WAITS_SECONDS:
-            transport.sendto(question)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(wait_seconds):
-                    while isinstance(answer := await answers.received.get(), bytes):
-                        try:
-                            if (found := parse(answer)) is not None:
-                                return found
-                        except Corrupt as error:
-                            wrong = error
-                    raise silent from answer
-        raise wrong or silent
-    finally:
-        transport.close()
+        family, _, _, _, router = socket.getaddrinfo(gateway.address, SERVER_PORT, flags=socket.AI_NUMERICHOST)[0]
+        with socket.socket(family, socket.SOCK_DGRAM | socket.SOCK_NONBLOCK) as asking:
+            asking.bind((gateway.own_address, 0))
+            asking.connect(router)
+            for wait_seconds in WAITS_SECONDS:
+                asking.send(question)
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(wait_seconds):
+                        for _ in range(MAX_ANSWERS):
+                            try:
+                                if (found := parse(await loop.sock_recv(asking, MAX_ANSWER_BYTES))) is not None:
+                                    return found
+                            except Corrupt as error:
+                                wrong = error
+    except OSError as error:
+        raise silent from error
+    raise wrong or silent
