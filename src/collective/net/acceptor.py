@@ -20,11 +20,10 @@ from collective.core.errors import CollectiveError
 from collective.core.observe import Observer
 from collective.core.rare_events import RareEvents
 from collective.core.tasks import Tasks
-from collective.net.listeners import open_listeners
+from collective.net.listeners import accept_from, open_listeners
 
 GREETINGS_AT_ONCE = 256  # one in the middle of TLS takes 300 KiB
 GREETINGS_OF_ONE_NETWORK = 128  # ten homes behind one address that all begin anew have fewer
-ACCEPT_PAUSE_SECONDS = 0.1
 
 Greet = Callable[[socket.socket, str], Awaitable[None]]
 """(connection whose first byte is here, address that it comes from): returns when the caller is known.
@@ -54,7 +53,7 @@ class Acceptor:
         listeners = open_listeners(host, port)
         self._listeners += listeners
         for listener in listeners:
-            self._tasks.start(self._accept_from(listener))
+            self._tasks.start(accept_from(listener, self.take, self._accept_failed))
         bound: int = listeners[0].getsockname()[1]
         return bound
 
@@ -96,16 +95,8 @@ class Acceptor:
         if not group:
             self._greetings.pop(network, None)
 
-    async def _accept_from(self, listener: socket.socket) -> None:
-        loop = asyncio.get_running_loop()
-        while True:
-            try:
-                arrived, peer = await loop.sock_accept(listener)
-            except OSError as error:  # out of descriptors, or the caller left while it waited
-                self._events.event("lane.accept_failed", error=str(error))
-                await asyncio.sleep(ACCEPT_PAUSE_SECONDS)
-                continue
-            self.take(arrived, str(peer[0]))
+    def _accept_failed(self, error: OSError) -> None:
+        self._events.event("lane.accept_failed", error=str(error))
 
     async def _run(self, arrived: socket.socket, address: str) -> None:
         try:

@@ -1,17 +1,19 @@
-"""Listening sockets for every address of a host, and clear errors when one cannot be bound."""
+"""Listening sockets for every address of a host, clear errors when one cannot be bound, and accepting at them."""
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import errno
 import socket
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from typing import Any
 
 from collective.core.errors import CollectiveError, Misconfigured
 from collective.net.endpoints import EVERYWHERE, join_host_port
 
 OTHER_PORTS = 10  # further up is room for all ports of a second home
+ACCEPT_PAUSE_SECONDS = 0.1  # after an accept that failed
 
 
 class PortInUse(Misconfigured):
@@ -70,6 +72,22 @@ def open_listeners(host: str, port: int, backlog: int = 256) -> list[socket.sock
             listener.close()
         raise _listen_error(error, host, port) from error
     return listeners
+
+
+async def accept_from(
+    listener: socket.socket,
+    take: Callable[[socket.socket, str], object],
+    failed: Callable[[OSError], None] = lambda error: None,
+) -> None:
+    """Give each connection to `take`, with the address that it comes from. Ends by cancellation."""
+    while True:
+        try:
+            arrived, peer = await asyncio.get_running_loop().sock_accept(listener)
+        except OSError as error:  # out of descriptors, or the caller left while it waited
+            failed(error)
+            await asyncio.sleep(ACCEPT_PAUSE_SECONDS)
+        else:
+            take(arrived, str(peer[0]))
 
 
 def _listener(family: int, kind: int, protocol: int, address: tuple[Any, ...], backlog: int) -> socket.socket:

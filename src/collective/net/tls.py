@@ -115,24 +115,17 @@ def peer_chain(ssl_object: ssl.SSLObject) -> tuple[x509.Certificate, Sequence[x5
     return leaf, intermediates
 
 
-def keep_alive(transport: asyncio.BaseTransport) -> None:
-    """Have the kernel probe a connection that is silent for a minute, and end it when three probes are not answered.
-
-    Home routers forget what was silent for a few minutes, although RFC 5382 wants them to wait for two hours. Who waits
-    for an answer asks sooner (net/data/silence).
-    """
-    connection = transport.get_extra_info("socket")
-    if connection is not None:
-        keep_socket_alive(connection)
-
-
 def limit_rate(connection: socket.socket, bytes_per_second: int) -> None:
     """Have the kernel send no faster than this."""
     connection.setsockopt(socket.SOL_SOCKET, SO_MAX_PACING_RATE, min(bytes_per_second, MOST_RATE))
 
 
 def keep_socket_alive(connection: socket.socket) -> None:
-    """The same for a connection without a transport."""
+    """Have the kernel probe a connection that is silent for a minute, and end it when three probes are not answered.
+
+    Home routers forget what was silent for a few minutes, although RFC 5382 wants them to wait for two hours. Who waits
+    for an answer asks sooner (net/data/silence).
+    """
     connection.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPIDLE, IDLE_SECONDS)
     connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_KEEPINTVL, PROBE_SECONDS)

@@ -46,7 +46,7 @@ from collective.net.data.silence import LineWatch, report_of
 from collective.net.decoding import decoded
 from collective.net.methods import answered_by_release
 from collective.net.request_memory import ConnectionShare
-from collective.net.tls import keep_alive, limit_rate, peer_chain, peer_place
+from collective.net.tls import keep_socket_alive, limit_rate, peer_chain, peer_place
 from collective.net.versions import DATA_PROTOCOL
 from collective.wire import lane_pb2
 
@@ -251,8 +251,9 @@ class DataConnection(asyncio.BufferedProtocol):
         self._made = True
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
-        keep_alive(self._transport)
         self._watch.connection = self._transport.get_extra_info("socket")
+        if self._watch.connection is not None:
+            keep_socket_alive(self._watch.connection)
         self._outbox.attach(self._transport.write)
         self._restart_timer(self._limits.greeting_seconds, self._greeting_late)
         try:

@@ -20,6 +20,7 @@ from collective.core.errors import CollectiveError, Unreachable
 from collective.core.sizes import KIB
 from collective.core.tasks import Tasks, end_all
 from collective.net.endpoints import parse_host_port
+from collective.net.listeners import accept_from
 from collective.net.racing import open_socket
 
 Opener = Callable[[FederatedAddress, str], Awaitable[socket.socket]]
@@ -31,7 +32,6 @@ LOCAL_PROXY = "line"
 JOINED_BYTES = 256 * KIB  # read at once, each way
 OPEN_SECONDS = 10.0  # as gRPC waits for a connection
 BACKLOG = 16
-ACCEPT_PAUSE_SECONDS = 0.1  # after an accept that failed
 
 
 def indirect_kind(place: str) -> str:
@@ -71,7 +71,9 @@ class Connector:
             listener = socket.create_server(("127.0.0.1", 0), backlog=BACKLOG)
             listener.setblocking(False)
             self._ports[key] = f"127.0.0.1:{listener.getsockname()[1]}", listener
-            self._tasks.start(self._accept(listener, peer, place))
+            self._tasks.start(
+                accept_from(listener, lambda arrived, _: self._tasks.start(self._join(arrived, peer, place)))
+            )
         return self._ports[key][0]
 
     async def close(self) -> None:
@@ -80,15 +82,6 @@ class Connector:
         for _, listener in self._ports.values():
             listener.close()
         self._ports.clear()
-
-    async def _accept(self, listener: socket.socket, peer: FederatedAddress, place: str) -> None:
-        while True:
-            try:
-                arrived, _ = await asyncio.get_running_loop().sock_accept(listener)
-            except OSError:  # out of descriptors, or the caller left while it waited
-                await asyncio.sleep(ACCEPT_PAUSE_SECONDS)
-                continue
-            self._tasks.start(self._join(arrived, peer, place))
 
     async def _join(self, arrived: socket.socket, peer: FederatedAddress, place: str) -> None:
         """Carry bytes both ways until either side ends; the caller is cut off when the path fails."""

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from collective.core.address import FederatedAddress, parse_address
+from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.tasks import Tasks, end_all
@@ -63,7 +64,8 @@ class ConnectionPool:
         self._current: dict[Key, _Pooled] = {}
         self._spares: dict[Key, _Pooled] = {}
         self._gates: dict[Key, asyncio.Lock] = {}
-        self._failed: dict[tuple[str, str], tuple[float, CollectiveError]] = {}  # (node, place) -> until, why
+        # (node, place) -> until, why
+        self._failed = BoundedMap[tuple[str, str], tuple[float, CollectiveError]](FAILURES_KEPT)
         self._known_ways: dict[str, Ways] = {}  # reading an address takes longer than all else that a read needs here
         self._improving: dict[str, asyncio.Task[None]] = {}  # by node: dials a better path
         self._opening: dict[Key, asyncio.Task[DataConnection | CollectiveError]] = {}  # in the background
@@ -228,8 +230,6 @@ class ConnectionPool:
             connection = await self._dial(address, place)
         except CollectiveError as error:
             now = self._clock.monotonic()
-            if len(self._failed) >= FAILURES_KEPT:
-                self._failed.clear()
             rest = (now - began) * REST_AFTER_FAILED_DIAL
             if self._ways(key[0]).is_indirect(place):
                 rest = min(rest, INDIRECT_REST_SECONDS)

@@ -84,7 +84,7 @@ class ReverseClient:
     made: int = 0  # reverse connections opened so far; when it rises, paths that failed may work
     _forwarder: str = ""  # who joined us to another home last
     _look: asyncio.Event = field(default_factory=asyncio.Event)  # there is a member to dial
-    _kept: asyncio.Event = field(default_factory=asyncio.Event)  # set at each new connection, and replaced
+    _kept: asyncio.Event = field(default_factory=asyncio.Event)  # wakes those who wait at each new connection
     _lost_at: float = -math.inf  # when a reverse connection ended last
     _read_at: float = -math.inf  # when another home was last seen reading over one of `_ends`
     _stalled: int = 0  # how many of them were at the last look
@@ -235,10 +235,12 @@ class ReverseClient:
                     self._pauses.pop(member, None)
                     kept_at = self.clock.monotonic()
                     self.made += 1
-                    kept, self._kept = self._kept, asyncio.Event()
-                    kept.set()
+                    self._kept.set()
+                    self._kept.clear()
                     self.observer.event("debug.line.kept", member=member, place=reverse.place)
-                await _either(reverse.connection.closed, reverse.doubtful, STAY_SECONDS)
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(STAY_SECONDS):
+                        await first_to_succeed([reverse.connection.closed.wait, reverse.doubtful.wait], bool, 0.0)
                 if reverse.connection.is_closed:
                     return
         except CollectiveError as error:
@@ -305,16 +307,6 @@ class ReverseClient:
             pass  # either side has ended, as connections do
         finally:
             self._opened[member] -= 1
-
-
-async def _either(one: asyncio.Event, other: asyncio.Event, timeout_seconds: float) -> None:
-    """Wait until one of two is set, or the time is over."""
-    waiting = [asyncio.create_task(event.wait()) for event in (one, other)]
-    try:
-        await asyncio.wait(waiting, timeout=timeout_seconds, return_when=asyncio.FIRST_COMPLETED)
-    finally:
-        for task in waiting:
-            task.cancel()
 
 
 async def _punch(helper: socket.socket) -> socket.socket:
