@@ -69,7 +69,7 @@ class Ledger:
             stored_bytes=self.stored.__getitem__,
             hosted_bytes=self.hosted.__getitem__,
             own_domain=self.own_domain,
-            members=lambda: self.known,
+            active_members=lambda: {member.domain: member for member in self.known},
             change_counter=lambda: self.changes,
         )
         self.writer = SimpleNamespace(database=SimpleNamespace(column=lambda *query: []))
