@@ -9,6 +9,7 @@ import os
 import random
 import weakref
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from support.clocks import ManualClock
@@ -18,6 +19,8 @@ from collective.chunks import EncryptedChunk, derive_chunk_key, encrypt_chunk
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, NotFound, Refused, Unreachable
 from collective.identity import ComponentKind, generate_signing_key
+from collective.net.data.requests import DataReply
+from collective.transfer.content.small_chunks import ask_present
 from collective.transfer.nodes.service import node_handlers
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.wire import lane_pb2
@@ -482,3 +485,10 @@ async def test_a_holder_whose_answers_cannot_be_decoded_is_replaced_by_the_next(
     fetcher = world.fetcher()
     assert await world.read_all(fetcher) == content
     await fetcher.close()
+
+
+async def test_a_node_that_answers_for_other_chunks_than_were_asked_is_corrupt() -> None:
+    node = AsyncMock()
+    node.call.return_value = DataReply(lane_pb2.HasReply(present=[True]).SerializeToString(), memoryview(b""))
+    with pytest.raises(Corrupt, match="1 chunks of 2"):
+        await ask_present(node, 1, [(b"a" * 32, 20), (b"b" * 32, 20)], 1.0)

@@ -17,11 +17,12 @@ from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Full, Unreachable
 from collective.core.layout import AES_GCM, CHACHA20_POLY1305
 from collective.core.tasks import end_all
-from collective.net.calls import HAS, PRESENT
+from collective.net.calls import PRESENT
 from collective.net.data.connection import DataConnection
 from collective.transfer.content.shared_memory import SharedSender
-from collective.transfer.content.small_chunks import Chunk, bundles, write_bundle
+from collective.transfer.content.small_chunks import Chunk, ask_present, bundles, write_bundle
 from collective.transfer.peers.dialing import Dial, dial_first
+from collective.transfer.time_slices import by_count
 from collective.wire import control_pb2, lane_pb2
 
 WRITE_TIMEOUT_SECONDS = 120.0  # 8 MiB at half a megabit per second
@@ -155,10 +156,8 @@ class _Node:
     async def present(self, ids: Sequence[bytes], encrypted_sizes: Sequence[int]) -> list[bool]:
         """Which chunks the node has, whole. Raises: Unreachable and others."""
         found: list[bool] = []
-        for at in range(0, len(ids), IDS_PER_QUESTION):
-            part, sizes = ids[at : at + IDS_PER_QUESTION], encrypted_sizes[at : at + IDS_PER_QUESTION]
-            request = lane_pb2.HasRequest(chunk_ids=part, sealed_sizes=sizes)
-            found.extend((await self._call(partial(_ask_has, request))).present)
+        for part in by_count(list(zip(ids, encrypted_sizes, strict=True)), IDS_PER_QUESTION):
+            found += await self._call(partial(ask_present, chunks=part, timeout_seconds=WRITE_TIMEOUT_SECONDS))
         return found
 
     async def write(self, chunks: Mapping[bytes, memoryview]) -> set[bytes]:
@@ -210,8 +209,3 @@ class _Node:
         self._shared.close()
         if self._connection is not None:
             await self._connection.close()
-
-
-async def _ask_has(request: lane_pb2.HasRequest, connection: DataConnection, handle: int) -> lane_pb2.HasReply:
-    request.handle = handle
-    return await HAS.ask(connection, request, WRITE_TIMEOUT_SECONDS)

@@ -6,8 +6,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from typing_extensions import Buffer
 
+from collective.core.errors import Corrupt
 from collective.core.sizes import KIB, MIB
-from collective.net.calls import WRITE, WRITE_MANY
+from collective.net.calls import HAS, WRITE, WRITE_MANY
 from collective.net.data.connection import DataConnection
 from collective.wire import lane_pb2
 
@@ -36,6 +37,16 @@ def bundles(chunks: Iterable[Chunk], takes_many: bool = True) -> Iterator[list[C
         yield together
 
 
+async def ask_present(
+    connection: DataConnection, handle: int, chunks: Sequence[Chunk], timeout_seconds: float
+) -> list[bool]:
+    """Which of the chunks the node has, whole. Raises: Corrupt, Unreachable and others."""
+    request = lane_pb2.HasRequest(
+        handle=handle, chunk_ids=[id_ for id_, _ in chunks], sealed_sizes=[size for _, size in chunks]
+    )
+    return _one_each((await HAS.ask(connection, request, timeout_seconds)).present, chunks)
+
+
 async def write_chunks(
     connection: DataConnection, handle: int, chunks: Sequence[Chunk], encrypted: Buffer, timeout_seconds: float
 ) -> list[bool]:
@@ -47,7 +58,7 @@ async def write_chunks(
     many = lane_pb2.WriteManyRequest(
         handle=handle, chunk_ids=[id_ for id_, _ in chunks], sealed_sizes=[size for _, size in chunks]
     )
-    return list((await WRITE_MANY.ask(connection, many, timeout_seconds, encrypted)).already_there)
+    return _one_each((await WRITE_MANY.ask(connection, many, timeout_seconds, encrypted)).already_there, chunks)
 
 
 async def write_bundle(
@@ -62,6 +73,12 @@ async def write_bundle(
         known = await write_chunks(connection, handle, chunks, body, timeout_seconds)
         there.update(id_ for (id_, _), was_there in zip(chunks, known, strict=True) if was_there)
     return there
+
+
+def _one_each(answers: Sequence[bool], chunks: Sequence[Chunk]) -> list[bool]:
+    if len(answers) != len(chunks):
+        raise Corrupt(f"a node answers for {len(answers)} chunks of {len(chunks)}")
+    return list(answers)
 
 
 def _joined(parts: Sequence[memoryview]) -> Buffer:

@@ -46,7 +46,7 @@ from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataCaller, DataHandler, QuickHandler, ShortReply
 from collective.net.methods import NODE_DATA, guarded
 from collective.transfer.content.shared_memory import SharedReceiver
-from collective.transfer.content.small_chunks import bundles, write_chunks
+from collective.transfer.content.small_chunks import ask_present, bundles, write_chunks
 from collective.transfer.nodes.limits import NodeLimits
 from collective.transfer.nodes.ticket_sessions import NodePolicy, TicketSessions, no_such_chunk, segment_run
 from collective.transfer.peers.dialing import Dial, dial_first
@@ -304,11 +304,9 @@ class NodeService:
     async def _push_all(
         self, connection: DataConnection, handle: int, chunk_ids: list[bytes], at_once: int
     ) -> lane_pb2.PushReply:
-        asked = lane_pb2.HasRequest(
-            handle=handle, chunk_ids=chunk_ids, sealed_sizes=[self.store.size_of(id_) for id_ in chunk_ids]
-        )
-        present = (await HAS.ask(connection, asked, 30)).present
-        missing = [(id_, self.store.size_of(id_)) for id_, there in zip(chunk_ids, present, strict=True) if not there]
+        sized = [(id_, self.store.size_of(id_)) for id_ in chunk_ids]
+        present = await ask_present(connection, handle, sized, 30)
+        missing = [chunk for chunk, there in zip(sized, present, strict=True) if not there]
         large, small = asyncio.Semaphore(at_once), asyncio.Semaphore(SMALL_PUSHES_AT_ONCE)
 
         async def send(chunks: Sequence[tuple[bytes, int]]) -> int:
