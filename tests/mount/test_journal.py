@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
+from replay_world import end_segment
 from support.laws import law, some_sizes
 from typing_extensions import Buffer
 
@@ -373,6 +374,29 @@ async def test_a_full_disk_is_an_error_of_that_append_alone(place: Place, monkey
     second = journal.append_operation(STORE, operation(b"second"))
     again = await place.open(path=place.copy("later"))
     assert [record.seq for record in again.recovered] == [second]
+
+
+async def test_a_record_that_found_the_disk_full_cuts_off_no_later_segment(
+    place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Segments are smaller on a full disk, so the next record may begin another one: nothing is written over the part
+    that the disk took."""
+    journal = await place.open()
+    first = journal.append_operation(STORE, operation(b"first"))
+
+    def full(descriptor: int, parts: list[bytes], position: int) -> int:
+        os.pwrite(descriptor, b"".join(parts)[:1000], position)
+        raise OSError(28, "No space left on device")
+
+    with monkeypatch.context() as patched:
+        patched.setattr(os, "pwritev", full)
+        with pytest.raises(Full):
+            await journal.append_write(INO, 0, b"x" * 2000, 1)
+    end_segment(journal)
+    second = journal.append_operation(STORE, operation(b"second"))
+    await journal.sync()
+    again = await place.open(path=place.copy("killed"))
+    assert [record.seq for record in again.recovered] == [first, second]
 
 
 async def test_syncs_are_shared_and_a_failed_one_ends_the_journal(

@@ -87,7 +87,12 @@ class Segment:
     def append(self, parts: Sequence[Buffer]) -> int:
         """Write the parts at the end, whole or not at all; where they begin. Raises: Full, Unreachable."""
         begin = self.end
-        self.write_at(begin, parts)
+        try:
+            self.write_at(begin, parts)
+        except CollectiveError:
+            with suppress(OSError):  # recovery would stop at the part that was written, and set later segments aside
+                os.ftruncate(self.descriptor, begin)
+            raise
         self.end = begin + sum(map(len, parts))  # type: ignore[arg-type]
         return begin
 
