@@ -244,6 +244,33 @@ async def test_small_records_go_on_while_a_large_one_is_written(place: Place, mo
     assert [record.seq for record in again.recovered] == [*small, seq]
 
 
+async def test_large_data_is_synced_though_a_sync_came_while_it_was_written(
+    place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its record lies in the next segment, so nothing more is appended to the one that has the data."""
+    gate = threading.Event()
+    real = Segment.write_at
+    synced: list[int] = []
+
+    def write_at(self: Segment, position: int, parts: list[bytes]) -> None:
+        if sum(map(len, parts)) > 256 * KIB:
+            assert gate.wait(10)
+        real(self, position, parts)
+
+    monkeypatch.setattr(Segment, "write_at", write_at)
+    monkeypatch.setattr(os, "fdatasync", synced.append)
+    journal = await place.open(settings=JournalSettings(segment_bytes=MIB, reserve_bytes=0))
+    with_data = journal._active
+    large = asyncio.create_task(journal.append_write(INO, 0, b"L" * MIB, 1))
+    await asyncio.sleep(0)
+    await journal.sync()
+    gate.set()
+    await large
+    synced.clear()
+    await journal.sync()
+    assert synced == [with_data.descriptor, journal._active.descriptor]
+
+
 async def test_a_torn_blob_counts_only_after_a_power_failure(place: Place) -> None:
     """With the machine up the page cache tears nothing; after a reboot the data is checked too."""
     journal = await place.open()

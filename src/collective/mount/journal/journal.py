@@ -370,6 +370,7 @@ class Journal:
         self._unfinished_blobs += 1
         try:
             blob_checksum = await self._in_thread({segment}, fill)
+            segment.writes += 1  # a sync meanwhile may have come too early for it
             record = record._replace(segment=segment.number, position=position, blob_checksum=blob_checksum)
             flags = records.UNOWNED if unowned() else 0  # its last name may have gone meanwhile
             seq = self._append(Kind.WRITE_AT, flags, records.pack_write_at(record))

@@ -45,13 +45,14 @@ def list_segments(folder: Path) -> list[tuple[int, Path]]:
 @dataclass(eq=False)
 class Segment:
     """`end` is where the next record goes, `live` counts records that still need it, `pins` users that read or fill it
-    just now, `synced_end` how far it is known to be on the disk."""
+    just now. `writes` counts appends and filled blobs, `synced_writes` those known to be on the disk."""
 
     number: int
     path: Path
     descriptor: int
     end: int = SEGMENT_HEAD_BYTES
-    synced_end: int = 0
+    writes: int = 1  # its head, or what another process left
+    synced_writes: int = 0
     live: int = 0
     pins: int = 0
 
@@ -94,6 +95,7 @@ class Segment:
                 os.ftruncate(self.descriptor, begin)
             raise
         self.end = begin + sum(map(len, parts))  # type: ignore[arg-type]
+        self.writes += 1
         return begin
 
     def write_at(self, position: int, parts: Sequence[Buffer]) -> None:

@@ -56,14 +56,14 @@ class SegmentSync:
         What is settled is synced too: after a power failure its name may be there still, and torn it would end what
         counts. The segments whose files went. Raises: Unreachable."""
         settled = self.settled[:]
-        until = [(segment, segment.end) for segment in (*settled, *segments.values())]
+        until = [(segment, segment.writes) for segment in (*settled, *segments.values())]
         async with self._lock:
             self.check()
             there = {*self.settled, *segments.values()}  # else another sync made it go
             waiting = [
-                (segment, segment.end)
-                for segment, end in sorted(until, key=lambda one: one[0].number)
-                if segment in there and segment.synced_end < end
+                (segment, segment.writes)
+                for segment, writes in sorted(until, key=lambda one: one[0].number)
+                if segment in there and segment.synced_writes < writes
             ]
             if waiting:
                 await self._sync(waiting)
@@ -117,8 +117,8 @@ class SegmentSync:
         except BaseException:  # cancelled: it may not have begun
             self.new_files = self.new_files or folder is not None
             raise
-        for segment, end in waiting:
-            segment.synced_end = end
+        for segment, writes in waiting:
+            segment.synced_writes = writes
 
     def _sync_now(self, waiting: Sequence[tuple[Segment, int]], folder: Path | None) -> None:
         with self._under_way:
