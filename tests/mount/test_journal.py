@@ -642,6 +642,24 @@ async def test_changes_of_one_file_in_two_journals_are_not_mixed(place: Place) -
     assert [data_of(journal, record) for record in journal.recovered if isinstance(record, WriteRecord)] == [b"second"]
 
 
+async def test_a_journal_that_does_not_fit_into_another_is_left_whole(place: Place) -> None:
+    """The mount starts, and sends no part of it: that would be half a file."""
+    for number in (1, 2):
+        other = place.path.with_name(f"other-{number}")
+        journal = await place.open(path=other)
+        await journal.append_write(INO + number, 0, b"x" * (200 * KIB), 1, store_id=STORE)
+        journal.append_operation(STORE, operation(b"name"))
+        await place.close(journal)
+        shutil.copytree(other / "journal-1", place.path / f"journal-{number}")
+    small = JournalSettings(bound_bytes=250 * KIB, segment_bytes=KIB, reserve_bytes=0)
+    for number in (1, 2):
+        journal = await place.open(settings=small)
+        assert [record.ino for record in journal.recovered if isinstance(record, WriteRecord)] == [INO + number]
+        assert journal.unsettled_count == 2
+        journal.settle([record.seq for record in journal.recovered])
+        await place.close(journal)
+
+
 async def test_a_segment_of_a_later_version_is_set_aside(place: Place) -> None:
     """Not read, not deleted."""
     journal = await place.open()

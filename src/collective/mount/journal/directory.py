@@ -20,7 +20,7 @@ from bisect import bisect_right
 from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
 from pathlib import Path
 
-from collective.core.errors import Conflict
+from collective.core.errors import Conflict, Full
 from collective.core.observe import Observer
 from collective.core.processes import process_start
 from collective.mount.journal.journal import Journal
@@ -155,8 +155,8 @@ class JournalFolder:
         return journal_path(self._folder, self.number)
 
     async def open(self) -> Journal:
-        """Open a journal of one's own, with everything in `recovered` that ended mounts had not sent. Files that two of
-        them had changed stay where they are until the next start.
+        """Open a journal of one's own, with everything in `recovered` that ended mounts had not sent. What `_adopt`
+        cannot take stays where it is until the next start.
 
         Raises: Full, Unreachable, Conflict (too many mounts).
         """
@@ -212,27 +212,31 @@ class JournalFolder:
         )
 
     async def _adopt(self, journal: Journal, number: int) -> None:
-        """Take over what another journal holds; it is empty afterwards, unless both have changes of one file."""
+        """Take over what another journal holds. It stays as it is when both have changes of one file, or there is no
+        room for it."""
         other = self._open(number)
-        inodes = {record.ino for record in other.recovered if not isinstance(record, OperationRecord)}
-        ours = {record.ino for record in journal.recovered if not isinstance(record, OperationRecord)}
-        if inodes & ours:
-            self._observer.event(
-                "journal.left",
-                severity="warning",
-                journal=number,
-                reason="another journal has changes of the same file",
-            )
-        else:
+        try:
+            if _files(other) & _files(journal):
+                raise Conflict("another journal has changes of the same file")
             _copy(other, journal)
+        except (Conflict, Full) as error:
+            self._observer.event("journal.left", severity="warning", journal=number, reason=error.message)
+        else:
             await journal.sync()
             other.settle([record.seq for record in other.recovered])
         await other.close()
 
 
+def _files(journal: Journal) -> set[int]:
+    return {record.ino for record in journal.recovered if not isinstance(record, OperationRecord)}
+
+
 def _copy(source: Journal, target: Journal) -> None:
+    """All that was recovered of one journal, or nothing. Raises: Full, Unreachable."""
     olds: list[int] = []
+    creates = {record.seq for record in source.recovered if isinstance(record, OperationRecord)}
     news: list[int] = []
+    copies: list[Record] = []
 
     def mapped(seq: int) -> int:
         """The seq here of the last record there up to `seq`; 0 before the first."""
@@ -247,16 +251,20 @@ def _copy(source: Journal, target: Journal) -> None:
         elif isinstance(taken, FlushRecord):
             upto, place = mapped(taken.upto), mapped(taken.place)
             # a create that is settled there is not here: nothing to merge with
-            create = mapped(taken.create_seq) if taken.create_seq in olds else 0
+            create = mapped(taken.create_seq) if taken.create_seq in creates else 0
             taken = taken._replace(upto=upto, place=place, create_seq=create)
         elif isinstance(taken, FillRecord):
-            if taken.create_seq not in olds:
+            if taken.create_seq not in creates:
                 continue  # it was answered with its create
             taken = taken._replace(upto=mapped(taken.upto), create_seq=mapped(taken.create_seq))
-        seq = _append(target, taken, data)
+        try:
+            news.append(_append(target, taken, data))
+        except Full:
+            target.settle(news)
+            raise
         olds.append(record.seq)
-        news.append(seq)
-        target.recovered = (*target.recovered, taken._replace(seq=seq))
+        copies.append(taken._replace(seq=news[-1]))
+    target.recovered += tuple(copies)
 
 
 def _append(target: Journal, record: Record, data: bytes) -> int:
