@@ -756,6 +756,23 @@ async def test_room_is_reserved_without_a_byte_for_each_block(home: Home) -> Non
     assert await read_all(mount, film.ino) == expected
 
 
+async def test_zeros_that_find_no_room_leave_the_file_to_others(home: Home) -> None:
+    """Nothing was changed here, so what another mount writes then is seen."""
+    committer = SmallCommitter(home.coordinator)
+    one, two = await home.mount(committer), await home.mount()
+    film = await create(one, top(one), b"film", b"begin")
+    await one.settled()
+    committer.free_bytes = 1000
+    handle = (await one.files.open(film.ino, os.O_WRONLY)).handle
+    with pytest.raises(Full):
+        await one.files.write(handle, 5, bytes(100_000))
+    one.files.release(handle)
+    async with asyncio.timeout(5):
+        await two.files.write((await two.files.open(film.ino, os.O_WRONLY)).handle, 5, b" and end")
+    await two.settled()
+    assert await read_all(one, film.ino) == b"begin and end"
+
+
 async def test_who_reads_a_database_elsewhere_takes_no_log_from_who_uses_it(home: Home) -> None:
     """Whoever closes one in WAL mode as the last, as far as he sees, removes its log and the memory beside it."""
     writing, reading = await home.mount(), await home.mount()

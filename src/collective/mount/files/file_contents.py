@@ -17,7 +17,7 @@ from collective.mount.changes.store_rules import StoreRules
 from collective.mount.changes.view import TreeView
 from collective.mount.coordinator_interface import Committer
 from collective.mount.journal.journal import Journal
-from collective.mount.writeback.dirty_files import DirtyFile, DirtyTable, base_size
+from collective.mount.writeback.dirty_files import Base, DirtyFile, DirtyTable, base_size
 from collective.mount.writeback.extents import Piece
 from collective.mount.writeback.pipeline import WriteBack
 from collective.mount.writeback.storage_need import ChangedChunks
@@ -84,22 +84,34 @@ class FileContents:
         if not data:
             return
         await self._check_size(node, end)
-        file = self._begin(node)
-        if _is_zeros(data) and file.has_zeros(offset, end):
-            await self._write_zeros(file, offset, end, time_ns)
+        if _is_zeros(data) and self._has_zeros(node, offset, end):
+            await self._write_zeros(node, offset, end, time_ns)
         else:
-            await self._write_back.write(file, offset, data, time_ns)
+            await self._write_back.write(self._begin(node), offset, data, time_ns)
 
-    async def _write_zeros(self, file: DirtyFile, offset: int, end: int, time_ns: int) -> None:
+    def _has_zeros(self, node: Node, start: int, end: int) -> bool:
+        """Whether nothing is stored in [start, end)."""
+        file = self._dirty.get(node.ino)
+        return file.has_zeros(start, end) if file is not None else start >= base_size(self._base(node))
+
+    async def _write_zeros(self, node: Node, offset: int, end: int, time_ns: int) -> None:
         """Zeros where nothing is stored: kept as the file's size alone.
 
         A program that reserves room writes one into each block where the mount has no call for it: the C library's
         posix_fallocate does, a million times for 4 GB. There must be room for the file's new size. Who leaves a gap
         before them wants a file with holes. Raises: Full.
         """
-        if not file.unowned and offset - BLOCK_BYTES < file.size_bytes < end:
-            await self._write_back.room_at_nodes(lambda: end - base_size(file.base) - file.chunks.changed_bytes)
+
+        def more() -> int:
+            file = self._dirty.get(node.ino)
+            if file is None:
+                return end - base_size(self._base(node)) if node.link_count else 0
+            return 0 if file.unowned else end - base_size(file.base) - file.chunks.changed_bytes
+
+        if offset - BLOCK_BYTES < (self._dirty.get(node.ino) or node).size_bytes < end:
+            await self._write_back.room_at_nodes(more)
         await self._journal.room(0)
+        file = self._begin(node)
         self._write_back.truncate(file, max(file.size_bytes, end), time_ns)
 
     async def truncate(self, node: Node, size_bytes: int, time_ns: int) -> None:
@@ -173,20 +185,25 @@ class FileContents:
                 raise OSError(errno.EFBIG, "the file would be too large")
 
     def _begin(self, node: Node) -> DirtyFile:
-        """The file, about to be changed."""
+        """The file, about to be changed: no `await` may come before that, since only a change keeps it in the table,
+        or takes it out again."""
         file = self._dirty.get(node.ino)
         if file is None:
             assert node.store_id is not None, "a file lies in a DataStore"
-            try:
-                base = self._view.content(node)
-            except NotFound:
-                raise OSError(errno.ESTALE, "the file was removed elsewhere") from None
+            base = self._base(node)
             file = self._dirty.begin(node.ino, node.store_id, base, node.size_bytes, node.mtime_ns)
             place = self._place_of(node.ino)
             file.for_recovery = place is not None and place[1].endswith(DATABASE_JOURNALS)
             if not node.link_count or (place is not None and place[1].endswith(SHARED_MEMORY)):
                 self._write_back.orphan(node.ino)
         return file
+
+    def _base(self, node: Node) -> Base:
+        """The content that the library has now. Raises: OSError (ESTALE)."""
+        try:
+            return self._view.content(node)
+        except NotFound:
+            raise OSError(errno.ESTALE, "the file was removed elsewhere") from None
 
     def journal_of(self, ino: int) -> DirtyFile | None:
         """The journal with which a database is to be repaired if the program that changes it dies just now."""
