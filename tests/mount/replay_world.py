@@ -172,9 +172,9 @@ class Mount:
         try:
             node = self.world.catalog.reader.tree.get(ino)
             base = self.world.catalog.reader.tree.content(node)
-            return self.dirty.begin(ino, self.world.store_id, base, node.size_bytes, node.mtime_ns)
+            return self.dirty.begin(ino, self.world.store_id, base, node.mtime_ns)
         except NotFound:
-            return self.dirty.begin(ino, self.world.store_id, Inline(b""), 0, self.now_ns)
+            return self.dirty.begin(ino, self.world.store_id, Inline(b""), self.now_ns)
 
     async def write(self, number: int, offset: int, data: bytes) -> None:
         self.now_ns += 1_000

@@ -297,8 +297,8 @@ def test_contents_go_to_records_and_back() -> None:
 def test_the_table_knows_a_file_by_both_numbers() -> None:
     """By ino and by DataStore and number; a dropped file is gone from both."""
     table = DirtyTable()
-    file = table.begin(INO, STORE, Inline(b""), 0, 5)
-    assert table.begin(INO, STORE, Inline(b"other"), 5, 6) is file
+    file = table.begin(INO, STORE, Inline(b""), 5)
+    assert table.begin(INO, STORE, Inline(b"other"), 6) is file
     assert table.find(STORE, 100) is file
     table.touch(file, 10.0)
     table.touch(file, 12.0)

@@ -22,7 +22,7 @@ class Program:
         self.timing = SendTiming(lambda store_id: may_rest)
         base = VersionReference(STORE, b"v" * 16, size_bytes, (b"p" * 32,), b"k" * 32)
         self.table = DirtyTable()
-        self.file = self.table.begin(1, STORE, base, size_bytes, 0)
+        self.file = self.table.begin(1, STORE, base, 0)
         self.seq = 0
         self.stored_bytes = 0
 

@@ -12,7 +12,7 @@ from pathlib import Path
 import pytest
 from home_in_memory import Mount, coordinator_of, make_home, mount_in_memory
 
-from collective.catalog import datastores
+from collective.catalog import DataStore, Node, datastores
 from collective.catalog.limits import DAY_SECONDS
 from collective.mount.changes.operations import AttributeChange, NewInode
 from collective.wire import control_pb2
@@ -92,3 +92,21 @@ async def test_a_quota_ends_a_write_and_a_removal_makes_room(mount: Mount) -> No
     await write(mount, b"two", bytes(40_000))
     await mount.settled()
     assert mount.files.lookup(top(mount), b"two").size_bytes == 40_000
+
+
+@pytest.mark.parametrize("mount", [control_pb2.DataStoreLimits(quota_bytes=100_000)], indirect=True)
+async def test_a_file_that_is_sent_while_a_write_waits_for_the_quota_keeps_its_end(
+    mount: Mount, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Another mount recalls its lease, so the library has more of it by then than the handle had seen there."""
+    opened, node = await mount.files.create(top(mount), b"file", FILE, os.O_RDWR)
+    await mount.files.write(opened.handle, 0, b"1" * 20_000)
+
+    async def wait_for_room(store: DataStore, node: Node, more_bytes: int) -> None:
+        await mount.committer.coordinator.recall((store.feed_id, node.number))
+
+    assert node.store_id is not None
+    await mount.committer.lease_directory(node.store_id, node.number)
+    monkeypatch.setattr(mount.writing._rules, "room", wait_for_room)
+    await mount.files.write(opened.handle, 0, b"2")
+    assert await mount.files.read(opened.handle, 0, 1 << 20) == b"2" + b"1" * 19_999

@@ -191,7 +191,7 @@ class FileContents:
         if file is None:
             assert node.store_id is not None, "a file lies in a DataStore"
             base = self._base(node)
-            file = self._dirty.begin(node.ino, node.store_id, base, node.size_bytes, node.mtime_ns)
+            file = self._dirty.begin(node.ino, node.store_id, base, node.mtime_ns)
             place = self._place_of(node.ino)
             file.for_recovery = place is not None and place[1].endswith(DATABASE_JOURNALS)
             if not node.link_count or (place is not None and place[1].endswith(SHARED_MEMORY)):

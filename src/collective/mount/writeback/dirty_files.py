@@ -458,11 +458,11 @@ class DirtyTable:
         bases += [file.frozen.base for file in self._files.values() if file.frozen is not None]
         return {base.version_id for base in bases if isinstance(base, VersionReference)}
 
-    def begin(self, ino: int, store_id: bytes, base: Base, size_bytes: int, mtime_ns: int) -> DirtyFile:
+    def begin(self, ino: int, store_id: bytes, base: Base, mtime_ns: int) -> DirtyFile:
         """The changed file of this ino; created when there is none."""
         file = self._files.get(ino)
         if file is None:
-            file = DirtyFile(ino, store_id, base, size_bytes, mtime_ns, base_size(base))
+            file = DirtyFile(ino, store_id, base, base_size(base), mtime_ns, base_size(base))
             self.add(file)
         return file
 
