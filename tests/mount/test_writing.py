@@ -583,6 +583,17 @@ async def test_without_write_nothing_is_changed(home: Home, monkeypatch: pytest.
         await mount.files.make(mount.files.root_ino, b"folder", folder())
 
 
+async def test_write_in_one_folder_gives_none_at_the_top(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The top of a DataStore has no name in it, like a removed file, for which WRITE anywhere is enough."""
+    committer = BobsCommitter(home.coordinator)
+    monkeypatch.setattr(committer, "may_write", lambda store, path: path in (None, b"inbox"))
+    mount = await home.mount(committer, BOB)
+    with pytest.raises(Refused):
+        await mount.files.set_attributes(top(mount), AttributeChange(mtime_ns=1))
+    with pytest.raises(Refused):
+        await create(mount, top(mount), b"file", flags=0)
+
+
 async def test_a_refused_change_is_taken_back(home: Home, bob: tuple[Mount, BobsCommitter]) -> None:
     """Bob lost WRITE while his change was on its way: the owner refuses, and the tree shows what is."""
     mount, committer = bob

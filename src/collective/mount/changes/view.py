@@ -274,7 +274,7 @@ class TreeView:
         key = (store.feed_id, folder)
         writable = self._writable.get(key)
         if writable is None:
-            nameless = not of_names and place is None  # its last name is gone: there is no check of what becomes of it
+            nameless = not node.link_count  # its last name is gone: there is no check of what becomes of it
             writable = self._writable[key] = self._may_write(store, None if nameless else self._path_in_store(folder))
         return writable
 
