@@ -264,7 +264,7 @@ async def test_flush_returns_when_the_library_has_it(world: World) -> None:
         number = mount.create(b"file")
         mount.opened(number)
         await mount.write(number, 0, b"x" * 9_000)
-        await mount.replay.flush(world.ino(number))
+        await mount.replay.flush(world.store_id, world.ino(number))
         assert world.read(b"file") == b"x" * 9_000
 
 
@@ -378,9 +378,9 @@ async def test_what_no_call_may_carry_is_left_and_all_else_goes_on(world: World)
             await mount.put(name, content)
         await until(lambda: world.ino(left) in mount.replay._contents.problems)
         with pytest.raises(Refused, match="not like this"):
-            await mount.replay.flush(world.ino(left))
+            await mount.replay.flush(world.store_id, world.ino(left))
         with pytest.raises(Refused):  # and again, for as long as it is so
-            await mount.replay.flush(world.ino(left))
+            await mount.replay.flush(world.store_id, world.ino(left))
         await mount.replay.wait()
         assert world.listing() == {**others, b"large": b""}
         assert mount.replay.trouble == "not like this"
@@ -406,7 +406,7 @@ async def test_a_content_whose_chunks_are_gone_is_uploaded_once_more(world: Worl
 
         mount.committer.never = never
         number = await mount.put(b"large", b"x" * 10_000)
-        await mount.replay.flush(world.ino(number))
+        await mount.replay.flush(world.store_id, world.ino(number))
         await mount.replay.wait()
         assert refused
         assert world.read(b"large") == b"x" * 10_000
@@ -429,7 +429,7 @@ async def test_a_full_node_is_told_and_forgotten_when_it_has_room(
         mount.committer.upload_failure = Full("the node is full")
         numbers = [await mount.put(b"%d" % index, b"x" * 10_000) for index in range(20)]
         with pytest.raises(Full):
-            await mount.replay.flush(world.ino(numbers[3]))
+            await mount.replay.flush(world.store_id, world.ino(numbers[3]))
         await until(lambda: world.ino(numbers[4]) in mount.replay._contents.problems)
         assert isinstance(mount.replay.problem(world.ino(numbers[4])), Full)
         await mount.put(b"small", b"goes on")

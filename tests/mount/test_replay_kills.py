@@ -117,7 +117,7 @@ class Program:
             await mount.replay.tick(mount.clock.monotonic())
             await submitted(mount.replay)
         elif choice == "flush":
-            await mount.replay.flush(mount.world.ino(number))
+            await mount.replay.flush(mount.world.store_id, mount.world.ino(number))
         else:
             await submitted(mount.replay)
 

@@ -681,6 +681,27 @@ async def test_fsync_of_a_backup_waits_for_the_second_home_and_says_when_there_i
     assert mount.writing.trouble == ""
 
 
+async def test_fsync_waits_for_no_file_of_another_datastore(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each DataStore counts its inodes from the same number on; the film's upload fails, the backup's does not."""
+    datastores.create_datastore(home.coordinator.catalog.writer, b"/backups", feed_pb2.BACKUP, 2, {})
+    monkeypatch.setattr("collective.mount.files.file_contents.LEVEL_SECONDS", 1.0)
+    mount = await home.mount()
+
+    async def upload(content: object) -> None:
+        raise Unreachable("the node is away")
+
+    with monkeypatch.context() as patched:
+        patched.setattr(mount.committer, "upload", upload)
+        film = await create(mount, top(mount), b"film", b"x" * 100_000)
+        backups = mount.files.lookup(mount.files.root_ino, b"backups").ino
+        opened, saved = await mount.files.create(backups, b"saved", file(), os.O_WRONLY)
+        assert saved.number == film.number
+        await mount.files.write(opened.handle, 0, b"small")
+        await mount.files.fsync(opened.handle)
+    await mount.settled()
+    assert mount.writing.trouble == ""
+
+
 async def test_the_trash_lies_in_a_datastore_that_takes_and_removes_files(home: Home) -> None:
     """File managers make a note in the trash first, and remove it when the file is put back: neither a deleted
     DataStore nor an append-only one does for both."""

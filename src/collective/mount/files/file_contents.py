@@ -270,7 +270,7 @@ class FileContents:
         level = reason = ""
         try:
             async with asyncio.timeout(LEVEL_SECONDS):
-                await self._write_back.flush(node.ino, patient=False)
+                await self._write_back.flush(store.feed_id, node.ino, patient=False)
                 content = self._view.content(self._view.get(node.ino))
                 version_id = content.version_id if isinstance(content, VersionReference) else b""
                 level = await self._committer.await_level(store.feed_id, version_id, "two", LEVEL_SECONDS)

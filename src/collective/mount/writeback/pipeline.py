@@ -324,10 +324,11 @@ class WriteBack:
 
     # ------------------------------------------------------------ waiting
 
-    async def flush(self, ino: int, *, patient: bool = True) -> None:
+    async def flush(self, store_id: bytes, ino: int, *, patient: bool = True) -> None:
         """Send the file's content as it is now; returns when it, and what was changed of the file before, is in the
         home's database. Raises: what keeps it from getting there (Full, Refused, …); waits while the home does not
         answer, unless it is not `patient`: Unreachable."""
+        queue = self._queue(store_id)
 
         def check() -> None:
             self._raise_problem(ino)
@@ -338,8 +339,7 @@ class WriteBack:
 
         if (file := self._dirty.get(ino)) is not None:
             self._contents.ask(file)
-        for queue in list(self._queues.values()):
-            await queue.finished(queue.concerning(Keys((ino & NUMBER_MASK,))), check)
+        await queue.finished(queue.concerning(Keys((ino & NUMBER_MASK,))), check)
         self._raise_problem(ino)
 
     def _raise_problem(self, ino: int) -> None:
@@ -365,7 +365,7 @@ class WriteBack:
                 while (file := self._dirty.find(store_id, inode)) is not None and not file.unowned:
                     self._contents.ask(file, last=True)
                     try:
-                        await self.flush(file.ino)
+                        await self.flush(store_id, file.ino)
                     except CollectiveError as error:
                         self._contents.problems[file.ino] = (
                             error.bare()
