@@ -16,7 +16,7 @@ from random import Random
 import pytest
 from home_in_memory import ALICE, Coordinator, MemoryCommitter, Mount, coordinator_of, make_home, mount_in_memory
 from memory_library import until
-from replay_world import submitted
+from replay_world import SETTINGS, submitted
 from support.catalogs import FEDERATION, TestFederation
 
 from collective.catalog import DataStore, Reader, datastores
@@ -26,8 +26,10 @@ from collective.catalog.deleted_datastores import delete_datastore
 from collective.catalog.models import Node
 from collective.catalog.tree.namespace import located
 from collective.core.errors import CollectiveError, Full, NotFound, Refused, Unreachable
+from collective.core.observe import SILENT
 from collective.mount.changes.operations import AttributeChange, NewInode
 from collective.mount.files.kernel_cache import Stale
+from collective.mount.journal.directory import JournalFolder
 from collective.mount.library_interface import Sources, Space
 from collective.transfer.writes.validation import ordering_directories, touched_directories
 from collective.wire import control_pb2, feed_pb2, submit_pb2
@@ -934,3 +936,19 @@ async def test_what_the_kernel_looked_up_a_second_time_can_be_opened(home: Home)
     with pytest.raises((NotFound, OSError)):
         await reading.files.open(second.ino, os.O_RDONLY, thread=thread)
     assert await read_all(reading, reading.files.lookup(folder_ino, b"state").ino) == b"state 3"
+
+
+async def test_a_mount_starts_though_its_journal_names_a_datastore_that_is_not_known(
+    home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The database came from an older copy. The change waits in the journal until its DataStore is back."""
+    unknown = b"u" * 32
+    journals = JournalFolder(home.folder / "journals-1", SETTINGS, b"boot", SILENT)
+    journal = await journals.open()
+    journal.append_operation(unknown, feed_pb2.TreeOperation(unlink=feed_pb2.Unlink(parent=1, name=b"file", inode=2)))
+    await journal.close()
+    journals.release()
+    monkeypatch.setattr("collective.mount.writer.DRAIN_SECONDS", 0.0)
+    async with mount_in_memory(home.coordinator, home.names, home.folder / "journals-1") as mount:
+        assert names_in(mount, top(mount)) == []
+        assert len(mount.writing.unsent(10)) == 1

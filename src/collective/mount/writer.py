@@ -138,7 +138,8 @@ class Writing:
             self._wall_ns,
         )
         for record in self._write_back.recover():
-            self._overlay.apply(record.seq, self.view.store(record.store_id), record.operation, self._wall_ns())
+            with suppress(NotFound):  # its DataStore is not known here now: the change waits, and is not shown
+                self._overlay.apply(record.seq, self.view.store(record.store_id), record.operation, self._wall_ns())
         committer.on_connect(self._write_back.to_claim)
 
     async def _lend_numbers(self, store_id: bytes, count: int) -> range:

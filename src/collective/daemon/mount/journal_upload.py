@@ -12,6 +12,7 @@ from pathlib import Path
 
 from collective.catalog import Overlay
 from collective.core.clock import Clock
+from collective.core.errors import NotFound
 from collective.core.observe import Observer
 from collective.daemon.home import Home
 from collective.daemon.library_client import ReadSide, open_read_side
@@ -102,7 +103,8 @@ async def recover_journals(home: Home, clock: Clock) -> None:
             dirty = DirtyTable()
             write_back = WriteBack(journal, dirty, committer, side.open, author, clock, observer, overlay.settle)
             for record in write_back.recover():
-                overlay.apply(record.seq, side.reader.store(record.store_id), record.operation, 0)
+                with contextlib.suppress(NotFound):  # its DataStore is not known here now
+                    overlay.apply(record.seq, side.reader.store(record.store_id), record.operation, 0)
             committer.on_renewal(dirty.need.taken_bytes, dirty.base_versions)
             committer.on_recall(write_back.settle)
             committer.on_connect(write_back.to_claim)
