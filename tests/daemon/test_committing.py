@@ -7,6 +7,7 @@ import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, cast
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 
@@ -454,3 +455,21 @@ async def test_background_work_of_a_mount_begins_anew_after_a_mistake(monkeypatc
     with pytest.raises(asyncio.CancelledError):
         await process.kept_up(work, SILENT)
     assert next(rounds, None) is None
+
+
+async def test_a_connection_whose_question_for_changes_failed_is_closed(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The mount dials another one twice a second."""
+    dialled: list[Mock] = []
+
+    async def dial(side: object) -> Mock:
+        dialled.append(Mock(is_closed=False, close=AsyncMock()))
+        return dialled[-1]
+
+    monkeypatch.setattr(process, "POLL_SECONDS", 0.0)
+    monkeypatch.setattr(process, "dial_own_coordinator", dial)
+    monkeypatch.setattr(process, "EVENTS", Mock(ask=AsyncMock(side_effect=Unreachable("no answer in time"))))
+    side = Mock()
+    side.reader.change_counter.return_value = 1
+    side.reader.counters.return_value = Mock(changes=2)
+    assert await anext(process._changes(side, lambda: None)) == 2
+    assert [connection.close.await_count for connection in dialled] == [1]

@@ -344,6 +344,8 @@ async def _changes(side: ReadSide, changed: Callable[[], None]) -> AsyncIterator
             read.clear()  # a file of which the coordinator does not hear is read again
             await EVENTS.ask(connection, request, EVENT_TIMEOUT_SECONDS)
         except CollectiveError:
+            if connection is not None:
+                await connection.close()
             connection = None
             await asyncio.sleep(POLL_SECONDS)
         fresh = side.reader.counters()
