@@ -48,18 +48,19 @@ def take_up(
     flushes += _filled(journal, {record.seq: record for record in operations}, changes, contents)
     merged = {flush.create_seq for flush in flushes if flush.create_seq}
     files = _restore_files(journal, flushes, changes)
-    steps: list[tuple[int, int, Callable[[], None]]] = []
+    steps: list[tuple[int, int, Callable[[], object]]] = []
     for record in operations:
         if record.seq not in merged:
-            steps.append((record.seq, 0, _operation_step(record, queue_operation)))
+            step = partial(queue_operation, record.store_id, record.operation, record.seq, record.of_directory)
+            steps.append((record.seq, 0, step))
     places: dict[int, int] = {}
     for flush in flushes:
         file = files.get(flush.ino)
         if file is not None and file.frozen is not None and file.frozen.upto == flush.upto:
             places[flush.ino] = flush.place
-            steps.append((flush.place, 1, _flush_step(flush, file, contents, queue_of)))
+            steps.append((flush.place, 1, partial(_go_on, flush, file, contents, queue_of)))
         else:
-            steps.append((flush.place, 1, _resend_step(flush, queue_of)))
+            steps.append((flush.place, 1, partial(_send_again, flush, queue_of)))
     for file in files.values():
         dirty.add(file)
         # a file is closed now; where it was closed before a rename, the content came before the rename
@@ -70,8 +71,8 @@ def take_up(
         item = Queued([], None)
         kept.append((heir, queue_of(store_id), item))
         steps.append((seq, -1, partial(kept[-1][1].add, item, Keys((number,)), ready=False)))
-    for _, _, step in sorted(steps, key=itemgetter(0, 1)):
-        step()
+    for _, _, take_step in sorted(steps, key=itemgetter(0, 1)):
+        take_step()
     for heir, queue, item in kept:
         sending = contents.flushes_of(heir.ino)
         if sending and sending[0].is_awaited:
@@ -151,8 +152,11 @@ def _restore_files(journal: Journal, flushes: Sequence[FlushRecord], changes: Ch
         if ino not in bases and isinstance(first, WriteRecord) and first.store_id:
             bases[ino] = BaseRecord(IN_FIRST_WRITE, ino, first.store_id, feed_pb2.Content(), 0, 0, 0)
     files: dict[int, DirtyFile] = {}
+    flushes_of: dict[int, list[FlushRecord]] = {}
+    for flush in flushes:
+        flushes_of.setdefault(flush.ino, []).append(flush)
     for ino, base in bases.items():
-        under_way = [flush for flush in flushes if flush.ino == ino and flush.upto > base.upto]
+        under_way = [flush for flush in flushes_of.get(ino, ()) if flush.upto > base.upto]
         upto = max((flush.upto for flush in under_way), default=0)
         file = DirtyFile.restore(base, changes.get(ino, ()), upto)
         if under_way:
@@ -175,13 +179,6 @@ def content_of_flush(flush: FlushRecord) -> feed_pb2.Content:
     return operation.create.content if operation.HasField("create") else operation.set_content.content
 
 
-def _operation_step(record: OperationRecord, queue_operation: QueueOperation) -> Callable[[], None]:
-    def step() -> None:
-        queue_operation(record.store_id, record.operation, record.seq, record.of_directory)
-
-    return step
-
-
 def _keys_of_flush(flush: FlushRecord) -> Keys:
     return keys_of(flush.staged.operation, of_directory=False)
 
@@ -190,22 +187,14 @@ def _seqs_of(flush: FlushRecord) -> list[int]:
     return [flush.seq, flush.create_seq] if flush.create_seq else [flush.seq]
 
 
-def _flush_step(
-    record: FlushRecord, file: DirtyFile, contents: Contents, queue_of: Callable[[bytes], StoreQueue]
-) -> Callable[[], None]:
-    def step() -> None:
-        queue = queue_of(record.store_id)
-        item = Queued([], record.staged)
-        flush = Flush(file, queue, item, record.place, growing=False, last=record.last, frozen=file.frozen)
-        flush.content, flush.seqs = content_of_flush(record), _seqs_of(record)
-        contents.go_on(flush)
-        queue.add(item, _keys_of_flush(record))
-
-    return step
+def _go_on(record: FlushRecord, file: DirtyFile, contents: Contents, queue_of: Callable[[bytes], StoreQueue]) -> None:
+    queue = queue_of(record.store_id)
+    item = Queued([], record.staged)
+    flush = Flush(file, queue, item, record.place, growing=False, last=record.last, frozen=file.frozen)
+    flush.content, flush.seqs = content_of_flush(record), _seqs_of(record)
+    contents.go_on(flush)
+    queue.add(item, _keys_of_flush(record))
 
 
-def _resend_step(record: FlushRecord, queue_of: Callable[[bytes], StoreQueue]) -> Callable[[], None]:
-    def step() -> None:
-        queue_of(record.store_id).add(Queued(_seqs_of(record), record.staged), _keys_of_flush(record))
-
-    return step
+def _send_again(record: FlushRecord, queue_of: Callable[[bytes], StoreQueue]) -> None:
+    queue_of(record.store_id).add(Queued(_seqs_of(record), record.staged), _keys_of_flush(record))
