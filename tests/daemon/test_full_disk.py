@@ -17,8 +17,8 @@ from collective.core.observe import SILENT
 from collective.daemon.event_loop_monitor import LoopWatch
 from collective.daemon.home import Home
 from collective.daemon.mount import process
-from collective.daemon.mount.mounting import MountOptions
 from collective.daemon.runtime import LogObserver, ready
+from collective.mount import MountSettings
 from collective.wire import feed_pb2
 
 
@@ -61,7 +61,7 @@ async def test_a_mount_goes_on_when_its_figures_cannot_be_kept(tmp_path: Path, m
     side = SimpleNamespace(fetcher=SimpleNamespace(bytes_by_member=bytes_by_member, cache=None), data_paths=dict)
     clock = ManualClock()
     parts = process._Parts(
-        Home(tmp_path), MountOptions(tmp_path), cast(Any, side), LoopWatch(clock, SILENT), clock, SILENT
+        Home(tmp_path), MountSettings(tmp_path), cast(Any, side), LoopWatch(clock, SILENT), clock, SILENT
     )
     keeping = asyncio.create_task(process._write_statistics(parts, record))
     waiting = asyncio.create_task(again.wait())

@@ -322,7 +322,7 @@ async def test_the_next_episode_comes_in_the_last_quarter(
     first = names.make_file(b"S01E01.mkv", pattern_bytes(1, size))
     names.make_file(b"S01E01.srt", pattern_bytes(2, MIB))
     names.make_file(b"S01E02.mkv", pattern_bytes(3, size))
-    settings = MountSettings(tmp_path, has_disk_cache=True)
+    settings = MountSettings(tmp_path, cache_folder=tmp_path)
     async with ContentReader(Sources(sources.open), settings, observer) as reader:
         files = OpenFiles(names, reader)
         files.on_nearly_played = Prefetcher(names, files.unread, reader, lambda: 0.0).nearly_played

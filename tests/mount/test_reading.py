@@ -249,7 +249,7 @@ async def test_a_surprise_ahead_of_readers_does_not_end_the_mount(
     tmp_path: Path,
     has_disk_cache: bool,
 ) -> None:
-    settings = MountSettings(tmp_path, has_disk_cache=has_disk_cache)
+    settings = MountSettings(tmp_path, cache_folder=tmp_path if has_disk_cache else None)
     async with ContentReader(Sources(sources.open), settings, observer) as reader:  # type: ignore[arg-type]
         sources.failure = ZeroDivisionError("surprise")
         reader.fetch_edge(film)

@@ -12,9 +12,9 @@ from collective.cli.arguments import NamedPath, current_folder, current_home, un
 from collective.cli.calls import place_of
 from collective.cli.printing import say, say_lines
 from collective.core.sizes import parse_size
-from collective.daemon.mount.mounting import MountOptions, mount_in_background, unmount
+from collective.daemon.mount.mounting import mount_in_background, unmount
 from collective.daemon.runtime import SystemClock, die_with_parent, raise_memory_thresholds, run
-from collective.mount import real_directory
+from collective.mount import MountSettings, real_directory
 
 MEMORY_CACHE, DISK_CACHE = "128MiB", "50GiB"
 
@@ -103,10 +103,10 @@ def mount(
         uid = os.geteuid() if uid is None else uid
         gid = os.getegid() if gid is None else gid
     in_memory = memory_cache_size or (None if cache_dir else vfs_cache_max_size) or MEMORY_CACHE
-    options = MountOptions(
-        directory=real_directory(directory),
+    settings = MountSettings(
+        mountpoint=real_directory(directory),
         allow_other=allow_other,
-        cache_bytes=parse_size(in_memory),
+        cache_size_bytes=parse_size(in_memory),
         cache_folder=cache_dir.absolute() if cache_dir else None,
         disk_cache_bytes=parse_size(vfs_cache_max_size or DISK_CACHE),
         read_ahead_bytes=parse_size(vfs_read_ahead),
@@ -121,9 +121,9 @@ def mount(
         from collective.daemon.mount.process import run_mounter  # all that reads and writes the library
 
         raise_memory_thresholds()
-        run(run_mounter(current_home(), options, SystemClock(), ready_descriptor))
+        run(run_mounter(current_home(), settings, SystemClock(), ready_descriptor))
     else:
-        mount_in_background(current_folder(), options)
+        mount_in_background(current_folder(), settings)
         where = directory.absolute()
         say(f"The library is at {where}. Unmount it with: collective umount {quote(str(where))}")
 

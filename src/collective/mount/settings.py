@@ -7,7 +7,7 @@ from pathlib import Path
 
 from collective.core.errors import Misconfigured
 from collective.core.layout import MAX_CHUNK_SIZE_BYTES
-from collective.core.sizes import KIB, MIB, format_size
+from collective.core.sizes import GIB, KIB, MIB, format_size
 
 MINIMUM_CACHE_BYTES = 2 * MAX_CHUNK_SIZE_BYTES  # one slot being read, one being filled
 MAXIMUM_READ_AHEAD_BYTES = 1024 * MIB
@@ -18,7 +18,7 @@ class MountSettings:
     """One mount. Sizes are bytes, times are seconds."""
 
     mountpoint: Path
-    """An existing empty directory."""
+    """An existing empty directory, absolute."""
 
     allow_other: bool = False
     """Other users of the machine see the mount too (a media server usually is another user)."""
@@ -26,8 +26,18 @@ class MountSettings:
     cache_size_bytes: int = 128 * MIB
     """`--memory-cache-size`: memory for plain bytes on their way to readers."""
 
-    has_disk_cache: bool = False
-    """`--cache-dir`: what is read from other homes stays on a disk."""
+    cache_folder: Path | None = None
+    """`--cache-dir`, absolute: what is read from other homes stays on a disk …"""
+
+    disk_cache_bytes: int = 0
+    """… up to so much (`--vfs-cache-max-size`)."""
+
+    journal_bytes: int = 4 * GIB
+    """`--vfs-write-buffer`: how much may wait to be sent."""
+
+    merged: tuple[tuple[bytes, str], ...] = ()
+    """`--merged`: paths, each with a member's domain or "" for all, whose DataStores are shown as one folder; none: the
+    library as it is."""
 
     read_ahead_bytes: int = 32 * MIB
     """`--vfs-read-ahead`: the most that is fetched ahead of one sequential reader."""

@@ -24,8 +24,8 @@ from collective.catalog.queries.changed_folders import ChangedFolders
 from collective.core.errors import CollectiveError, Refused
 from collective.core.observe import Observer
 from collective.daemon.config_notify import MediaServerConfig
-from collective.daemon.mount.mounting import MountOptions
 from collective.daemon.web_requests import WebAnswer, call_web, read_secret
+from collective.mount import MountSettings
 
 QUIET_SECONDS = 5.0
 MOST_SECONDS = 60.0
@@ -42,7 +42,7 @@ class MediaServers:
     """Those of one mount. `open_reader`: the library's names, for a thread of its own."""
 
     servers: Sequence[MediaServerConfig]
-    options: MountOptions
+    settings: MountSettings
     open_reader: Callable[[], Reader]
     observer: Observer
     _changed: asyncio.Event = field(default_factory=asyncio.Event)
@@ -86,15 +86,15 @@ class MediaServers:
     def _shown(self, folders: ChangedFolders) -> Iterable[str]:
         """The changed folders, as paths within the mount."""
         for folder in folders.next():
-            if not self.options.merged:
+            if not self.settings.merged:
                 yield os.fsdecode(folder.shown_path).lstrip("/")
-            for top, _ in self.options.merged:
+            for top, _ in self.settings.merged:
                 if (folder.own_path + b"/").startswith(top.rstrip(b"/") + b"/"):
                     yield os.fsdecode(folder.own_path[len(top.rstrip(b"/")) :]).lstrip("/")
 
     def _tell(self, server: MediaServerConfig, folders: set[str]) -> set[str]:
         """What the server is still to be told."""
-        top = PurePosixPath(server.seen_as or self.options.directory)
+        top = PurePosixPath(server.seen_as or self.settings.mountpoint)
         if len(folders) > MOST_FOLDERS:
             folders = {os.path.commonpath([f"/{folder}" for folder in folders])[1:]}
         paths = sorted({_as_text(str(top / folder)) for folder in folders})

@@ -10,7 +10,6 @@ import subprocess
 import sys
 from collections.abc import Iterable
 from contextlib import suppress
-from dataclasses import dataclass
 from itertools import takewhile
 from pathlib import Path
 from shlex import quote
@@ -27,73 +26,40 @@ UNMOUNT_SECONDS = 10.0
 MAX_REASON_BYTES = 4096  # of the log, shown when the mount failed
 
 
-@dataclass(frozen=True)
-class MountOptions:
-    """`directory` absolute; sizes in bytes; `uid`, `gid`, `umask` None: as the library has them. `merged`: paths,
-    each with a member's domain or "" for all, whose DataStores are shown as one folder; none: the library as it is.
-    `cache_bytes` are of memory, `disk_cache_bytes` of the disk, below `cache_folder` (absolute) if there is one."""
-
-    directory: Path
-    allow_other: bool = False
-    read_only: bool = False
-    cache_bytes: int = 128 << 20
-    read_ahead_bytes: int = 32 << 20
-    journal_bytes: int = 4 << 30
-    uid: int | None = None
-    gid: int | None = None
-    umask: int | None = None
-    merged: tuple[tuple[bytes, str], ...] = ()
-    cache_folder: Path | None = None
-    disk_cache_bytes: int = 0
-
-    def settings(self) -> MountSettings:
-        """The same options as `run_mount` takes them."""
-        return MountSettings(
-            mountpoint=self.directory,
-            allow_other=self.allow_other,
-            read_only=self.read_only,
-            cache_size_bytes=self.cache_bytes,
-            has_disk_cache=self.cache_folder is not None,
-            read_ahead_bytes=self.read_ahead_bytes,
-            uid=self.uid,
-            gid=self.gid,
-            umask=self.umask,
-        )
-
-    def arguments(self) -> list[str]:
-        """The same options as the command line takes them."""
-        named = (
-            ("--uid", self.uid),
-            ("--gid", self.gid),
-            ("--umask", None if self.umask is None else f"{self.umask:o}"),
-        )
-        return [
-            *("--memory-cache-size", str(self.cache_bytes), "--vfs-read-ahead", str(self.read_ahead_bytes)),
-            *("--vfs-write-buffer", str(self.journal_bytes)),
-            *(("--cache-dir", str(self.cache_folder)) if self.cache_folder else ()),
-            *(("--vfs-cache-max-size", str(self.disk_cache_bytes)) if self.cache_folder else ()),
-            *(("--allow-other",) if self.allow_other else ()),
-            *(("--read-only",) if self.read_only else ()),
-            *(word for name, value in named if value is not None for word in (name, str(value))),
-            *(
-                word
-                for path, owner in self.merged
-                for word in ("--merged", os.fsdecode(path) + (f"@{owner}" if owner else ""))
-            ),
-        ]
+def _arguments(settings: MountSettings) -> list[str]:
+    """The options of `collective mount` that give these settings."""
+    named = (
+        ("--uid", settings.uid),
+        ("--gid", settings.gid),
+        ("--umask", None if settings.umask is None else f"{settings.umask:o}"),
+    )
+    return [
+        *("--memory-cache-size", str(settings.cache_size_bytes), "--vfs-read-ahead", str(settings.read_ahead_bytes)),
+        *("--vfs-write-buffer", str(settings.journal_bytes)),
+        *(("--cache-dir", str(settings.cache_folder)) if settings.cache_folder else ()),
+        *(("--vfs-cache-max-size", str(settings.disk_cache_bytes)) if settings.cache_folder else ()),
+        *(("--allow-other",) if settings.allow_other else ()),
+        *(("--read-only",) if settings.read_only else ()),
+        *(word for name, value in named if value is not None for word in (name, str(value))),
+        *(
+            word
+            for path, owner in settings.merged
+            for word in ("--merged", os.fsdecode(path) + (f"@{owner}" if owner else ""))
+        ),
+    ]
 
 
-def mount_in_background(home: HomeFolder, options: MountOptions) -> None:
+def mount_in_background(home: HomeFolder, settings: MountSettings) -> None:
     """Start the mount process and return when the mount is there. Raises: Misconfigured with the reason why not,
     Unreachable when a suspended one has that directory."""
     home.check()
-    if find_mount(options.directory) is not None:
-        _check_continued(_processes_of(home, options.directory)[-1:], options.directory)
+    if find_mount(settings.mountpoint) is not None:
+        _check_continued(_processes_of(home, settings.mountpoint)[-1:], settings.mountpoint)
     reading, writing = os.pipe()
     arguments = [
-        *(sys.executable, "-m", "collective.cli.main", "--home", str(home.path), "mount", str(options.directory)),
+        *(sys.executable, "-m", "collective.cli.main", "--home", str(home.path), "mount", str(settings.mountpoint)),
         *("--foreground", "--ready-descriptor", str(writing)),
-        *options.arguments(),
+        *_arguments(settings),
     ]
     log_path = home.path / "mount.log"
     with log_path.open("ab") as log:

@@ -34,12 +34,11 @@ from collective.daemon.library_client import ReadSide, dial_own_coordinator, ope
 from collective.daemon.mount.coordinator_client import CoordinatorClient
 from collective.daemon.mount.journal_upload import open_writer
 from collective.daemon.mount.media_servers import MediaServers
-from collective.daemon.mount.mounting import MountOptions
 from collective.daemon.own_addresses import watch_addresses
 from collective.daemon.runtime import LogObserver, first_error, until_stopped
 from collective.daemon.service_manager import notify_service_manager
 from collective.health.event_loop_lag import holds_document
-from collective.mount import check_cache_folder, mark_unmounted
+from collective.mount import MountSettings, check_cache_folder, mark_unmounted
 from collective.mount.kernel.without_trio import without_trio
 from collective.mount.library_interface import Library, Names, Preparation, ReadStatistics, Sources, Space
 from collective.mount.merged.nearest import NearestVersion
@@ -67,7 +66,7 @@ class _Parts:
     """What a mount works with."""
 
     home: Home
-    options: MountOptions
+    settings: MountSettings
     side: ReadSide
     watch: LoopWatch
     clock: Clock
@@ -78,7 +77,7 @@ class _Parts:
     statistics: ReadStatistics = field(default_factory=ReadStatistics)
 
 
-async def run_mounter(home: Home, options: MountOptions, clock: Clock, ready_descriptor: int = -1) -> None:
+async def run_mounter(home: Home, settings: MountSettings, clock: Clock, ready_descriptor: int = -1) -> None:
     """Serve the mount until it is unmounted or stopped. Raises: Misconfigured with what is missing.
 
     `ready_descriptor`: a pipe that gets one line when the mount is there, or the reason why not.
@@ -101,11 +100,11 @@ async def run_mounter(home: Home, options: MountOptions, clock: Clock, ready_des
     try:
         if not is_awaited:
             await _wait_for_upgrade(home, observer)
-        if options.cache_folder is not None:
-            check_cache_folder(options.cache_folder, options.directory)
-        await _wait_for_library(home, options.directory, observer, RETURN_SECONDS if is_awaited else inf)
+        if settings.cache_folder is not None:
+            check_cache_folder(settings.cache_folder, settings.mountpoint)
+        await _wait_for_library(home, settings.mountpoint, observer, RETURN_SECONDS if is_awaited else inf)
         async with AsyncExitStack() as stack:
-            parts = await _open(home, options, clock, observer, stack)
+            parts = await _open(home, settings, clock, observer, stack)
             await _serve(parts, record, stack, lambda: notify_parent("ready"))
     except BaseExceptionGroup as group_error:
         first = first_error(group_error)
@@ -119,19 +118,19 @@ async def run_mounter(home: Home, options: MountOptions, clock: Clock, ready_des
         record.unlink(missing_ok=True)
 
 
-async def _open(home: Home, options: MountOptions, clock: Clock, observer: Observer, stack: AsyncExitStack) -> _Parts:
+async def _open(home: Home, settings: MountSettings, clock: Clock, observer: Observer, stack: AsyncExitStack) -> _Parts:
     watch = LoopWatch(clock, observer)
     side = await stack.enter_async_context(open_read_side(home, clock, observer, with_beginnings=True))
-    if options.cache_folder is not None:
+    if settings.cache_folder is not None:
         side.fetcher.cache = await stack.enter_async_context(
-            open_disk_cache(home, side.reader, options.cache_folder, options.disk_cache_bytes, clock, observer)
+            open_disk_cache(home, side.reader, settings.cache_folder, settings.disk_cache_bytes, clock, observer)
         )
-    if options.read_only:
-        return _Parts(home, options, side, watch, clock, observer)
+    if settings.read_only:
+        return _Parts(home, settings, side, watch, clock, observer)
     writer, committer = await stack.enter_async_context(
-        open_writer(home, side, options.directory, options.journal_bytes, clock, observer)
+        open_writer(home, side, settings.mountpoint, settings.journal_bytes, clock, observer)
     )
-    return _Parts(home, options, side, watch, clock, observer, writer, committer, writer.journal.pauses)
+    return _Parts(home, settings, side, watch, clock, observer, writer, committer, writer.journal.pauses)
 
 
 async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: Callable[[], None]) -> None:
@@ -143,7 +142,7 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
         if parts.committer is not None:
             await parts.committer.first_try()
         is_ready()
-        notify_service_manager("READY=1", f"ready: the library is at {parts.options.directory}")
+        notify_service_manager("READY=1", f"ready: the library is at {parts.settings.mountpoint}")
 
     def on_ready() -> None:
         _write_record(record, _figures(parts, {}, {}))
@@ -159,7 +158,7 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
         serving = group.create_task(
             run_mount(
                 library,
-                parts.options.settings(),
+                parts.settings,
                 parts.observer,
                 writer=parts.writer,
                 on_ready=on_ready,
@@ -188,7 +187,7 @@ def _library(parts: _Parts, media_servers: MediaServers, stack: AsyncExitStack) 
         parts.pauses.end()
         return side.fetcher.open_at_once(reference)
 
-    names, preparation = _shown(side, parts.options, parts.clock, stack)
+    names, preparation = _shown(side, parts.settings, parts.clock, stack)
     sources = Sources(open_source, open_at_once, side.prefetch, partial(_may_read, side, parts.clock))
     space = partial(_space, side) if parts.writer is None else parts.writer.space
     return Library(names, sources, _changes(side, media_servers.changed), space, preparation)
@@ -196,10 +195,10 @@ def _library(parts: _Parts, media_servers: MediaServers, stack: AsyncExitStack) 
 
 def _media_servers(parts: _Parts) -> MediaServers:
     """Those that are to hear of this mount's changes."""
-    home, options = parts.home, parts.options
-    servers = [server for server in home.media_servers() if server.mount in ("", str(options.directory))]
+    home, settings = parts.home, parts.settings
+    servers = [server for server in home.media_servers() if server.mount in ("", str(settings.mountpoint))]
     own_domain = parts.side.reader.own_domain
-    return MediaServers(servers, options, lambda: Reader.open(home.database, own_domain), parts.observer)
+    return MediaServers(servers, settings, lambda: Reader.open(home.database, own_domain), parts.observer)
 
 
 def _background(parts: _Parts, record: Path, media_servers: MediaServers) -> list[Work]:
@@ -215,12 +214,12 @@ def _background(parts: _Parts, record: Path, media_servers: MediaServers) -> lis
 
 
 def _shown(
-    side: ReadSide, options: MountOptions, clock: Clock, stack: AsyncExitStack
+    side: ReadSide, settings: MountSettings, clock: Clock, stack: AsyncExitStack
 ) -> tuple[Names, Preparation | None]:
     """The library as it is, or one folder out of several homes'. Raises: Refused (nothing of that can be read here)."""
-    if not options.merged:
+    if not settings.merged:
         return side.reader.tree, None
-    tree = MergedTree(side.reader, [MergedPath(*path) for path in options.merged], clock)
+    tree = MergedTree(side.reader, [MergedPath(*path) for path in settings.merged], clock)
     stack.callback(tree.close)
     tree.list(tree.root().ino, limit=1)
 
@@ -301,14 +300,14 @@ async def _write_statistics(parts: _Parts, record: Path) -> None:
 
 
 def _figures(parts: _Parts, bytes_by_member: dict[str, int], paths: dict[str, str]) -> dict[str, object]:
-    options, cache, writer = parts.options, parts.side.fetcher.cache, parts.writer
+    settings, cache, writer = parts.settings, parts.side.fetcher.cache, parts.writer
     return {
-        "directory": str(options.directory),
+        "directory": str(settings.mountpoint),
         "cache": None
         if cache is None
         else {
-            "folder": str(options.cache_folder),
-            "limit_bytes": options.disk_cache_bytes,
+            "folder": str(settings.cache_folder),
+            "limit_bytes": settings.disk_cache_bytes,
             "read_bytes": cache.read_bytes,
             "lacks_room": cache.lacks_room,
         },

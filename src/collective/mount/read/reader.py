@@ -151,7 +151,7 @@ class ContentReader:
     def fetch_edge(self, reference: VersionReference) -> None:
         """A player will begin to read this content in some minutes: have the disk cache hold its beginning. Memory does
         not keep so much for so long."""
-        if not self._settings.has_disk_cache:
+        if self._settings.cache_folder is None:
             self.fetch_beginning(reference)
         elif not self._fetches.is_shut:
             self._start(self._fetch_edge(self._contents.acquire(reference)))
