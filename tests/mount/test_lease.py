@@ -9,7 +9,7 @@ from math import inf
 import pytest
 
 from collective.core.errors import Unreachable
-from collective.mount.changes.leases import PATIENCE_SECONDS, Leases, LeaseState, until_reachable
+from collective.mount.changes.leases import PATIENCE_SECONDS, Leases
 
 STORE = b"s" * 32
 KEY = (STORE, 7)
@@ -164,68 +164,62 @@ async def test_a_coordinator_that_is_away_is_asked_until_it_is_back(
     source.answers = [Unreachable("away"), Unreachable("away"), 3.0]
     with pytest.raises(Unreachable):
         await leases.acquire((KEY,))
-    assert await until_reachable(lambda: leases.acquire((KEY,)), clock.sleep)
+    assert await leases.past_outage(lambda: leases.acquire((KEY,)))
 
 
-def held(*keys: tuple[bytes, int]) -> LeaseState:
-    book = LeaseState()
-    book.renew(1, 100.0)
-    for key in keys:
-        book.ask(key)
-        assert book.answer(key, 1, 0.0, granted=True)
-    return book
+async def test_an_absent_name_is_known_only_under_the_lease(leases: Leases, clock: Clock) -> None:
+    assert await leases.acquire((KEY,))
+    assert not leases.knows_absent(KEY, b"a")
+    leases.found_absent(KEY, b"a")
+    assert leases.knows_absent(KEY, b"a")
+    assert not leases.knows_absent(KEY, b"b")
+    leases.added(KEY, b"a")
+    assert not leases.knows_absent(KEY, b"a")
+    leases.removed(KEY, b"a")
+    assert leases.knows_absent(KEY, b"a")
+    clock.now = 100.0
+    assert not leases.knows_absent(KEY, b"a"), "not after the lease"
+    clock.now = 1.0
+    await leases.give_up(*KEY)
+    assert not leases.knows_absent(KEY, b"a")
 
 
-def test_an_absent_name_is_known_only_under_the_lease() -> None:
-    book = held(KEY)
-    assert not book.knows_absent(KEY, b"a", 1.0)
-    book.found_absent(KEY, b"a")
-    assert book.knows_absent(KEY, b"a", 1.0)
-    assert not book.knows_absent(KEY, b"b", 1.0)
-    book.added(KEY, b"a")
-    assert not book.knows_absent(KEY, b"a", 1.0)
-    book.removed(KEY, b"a")
-    assert book.knows_absent(KEY, b"a", 1.0)
-    assert not book.knows_absent(KEY, b"a", 100.0), "not after the lease"
-    book.give_up(KEY)
-    assert not book.knows_absent(KEY, b"a", 1.0)
+async def test_a_directory_made_here_is_known_in_full(leases: Leases) -> None:
+    assert await leases.acquire((KEY,))
+    leases.made(OTHER, KEY)
+    assert leases.holds((OTHER,))
+    assert leases.knows_absent(OTHER, b"anything")
+    leases.added(OTHER, b"file")
+    assert not leases.knows_absent(OTHER, b"file")
+    leases.removed(OTHER, b"file")
+    assert leases.knows_absent(OTHER, b"file")
 
 
-def test_a_directory_made_here_is_known_in_full() -> None:
-    book = held(KEY)
-    book.made(OTHER, 1.0, KEY)
-    assert book.holds(OTHER, 1.0)
-    assert book.knows_absent(OTHER, b"anything", 1.0)
-    book.added(OTHER, b"file")
-    assert not book.knows_absent(OTHER, b"file", 1.0)
-    book.removed(OTHER, b"file")
-    assert book.knows_absent(OTHER, b"file", 1.0)
+async def test_a_directory_made_without_a_lease_is_nobodys(leases: Leases) -> None:
+    leases.made(OTHER, KEY)
+    assert not leases.holds((OTHER,))
 
 
-def test_a_directory_made_without_a_lease_is_nobodys() -> None:
-    book = held()
-    book.made(OTHER, 1.0, KEY)
-    assert not book.holds(OTHER, 1.0)
+async def test_what_was_told_before_the_lease_or_a_doubt_is_not_certain(leases: Leases, clock: Clock) -> None:
+    clock.now = 5.0
+    await leases.acquire((KEY,))
+    clock.now = 6.0
+    assert leases.certain_since(KEY) == 5.0
+    assert leases.certain_since(OTHER) == inf
+    leases.made(OTHER, KEY)
+    clock.now = 7.0
+    leases.doubt_names()
+    assert leases.holds((KEY,))
+    assert leases.certain_since(KEY) == 7.0
+    assert not leases.knows_absent(OTHER, b"anything")
 
 
-def test_what_was_told_before_the_lease_or_a_doubt_is_not_certain() -> None:
-    book = LeaseState()
-    book.renew(1, 100.0)
-    book.ask(KEY)
-    book.answer(KEY, 1, 5.0, granted=True)
-    assert book.certain_since(KEY, 6.0) == 5.0
-    assert book.certain_since(OTHER, 6.0) == inf
-    book.made(OTHER, 6.0, KEY)
-    book.doubt_names(7.0)
-    assert book.holds(KEY, 7.0)
-    assert book.certain_since(KEY, 7.0) == 7.0
-    assert not book.knows_absent(OTHER, b"anything", 7.0)
-
-
-def test_an_answer_of_an_older_session_is_no_lease() -> None:
-    book = LeaseState()
-    book.renew(1, 100.0)
-    book.ask(KEY)
-    book.renew(2, 100.0)
-    assert not book.answer(KEY, 1, 0.0, granted=True)
-    assert not book.holds(KEY, 1.0)
+async def test_an_answer_of_an_older_session_is_no_lease(leases: Leases, source: Source) -> None:
+    source.gate.clear()
+    source.answers = [3.0, None]
+    acquiring = asyncio.create_task(leases.acquire((KEY,)))
+    await asyncio.sleep(0)
+    source.session = 2
+    source.gate.set()
+    assert not await acquiring
+    assert not leases.holds((KEY,))

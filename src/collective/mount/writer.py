@@ -23,6 +23,7 @@ from collective.catalog.tree.overlay import Overlay
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, NotFound
 from collective.core.observe import Observer
+from collective.mount.changes.commit_policy import Commits
 from collective.mount.changes.committed_changes import CommittedChanges
 from collective.mount.changes.content_leases import ContentLeases
 from collective.mount.changes.leases import Leases
@@ -126,11 +127,8 @@ class Writing:
         )
         self.changes = TreeChanges(
             self.view,
-            self._names,
-            self._overlay,
-            self._committed,
+            Commits(author.domain, self._names, self._overlay, self._committed, self._leases, committer),
             self._leases,
-            committer,
             InodeNumbers(self._lend_numbers),
             OperationMaker(author),
             self.files,
@@ -143,7 +141,8 @@ class Writing:
         committer.on_connect(self._write_back.to_claim)
 
     async def _lend_numbers(self, store_id: bytes, count: int) -> range:
-        return await self._leases.past_outage(partial(self._committer.lease_numbers, store_id, count))
+        lease = partial(self._committer.lease_numbers, store_id, count)
+        return await self._leases.past_outage(lease, may_be_elsewhere=True)
 
     async def __aenter__(self) -> Writing:
         await self._write_back.__aenter__()

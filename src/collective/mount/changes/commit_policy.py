@@ -16,8 +16,9 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Protocol
 
 from collective.catalog.commit.reserved_names import new_name
@@ -26,7 +27,8 @@ from collective.catalog.tree.namespace import located
 from collective.catalog.tree.overlay import Overlay
 from collective.core.errors import Full, Unreachable
 from collective.mount.changes.committed_changes import CommittedChanges
-from collective.mount.changes.leases import DirectoryKey, Leases, until_reachable
+from collective.mount.changes.leases import DirectoryKey, Leases
+from collective.mount.coordinator_interface import Committer
 from collective.wire import feed_pb2, submit_pb2
 
 Planned = tuple[feed_pb2.TreeOperation, bool] | None
@@ -60,18 +62,6 @@ class Recorder(Protocol):
         ...
 
 
-class CompareAndSet(Protocol):
-    """See `mount.coordinator_interface.Committer`."""
-
-    async def submit(
-        self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation], *, compare_and_set: bool
-    ) -> Sequence[submit_pb2.OperationOutcome]: ...
-
-    async def reserve_name(self, store: DataStore, operation: feed_pb2.TreeOperation) -> bool: ...
-
-    async def give_up_name(self, store: DataStore, operation: feed_pb2.TreeOperation) -> None: ...
-
-
 class Commits:
     """Commits a change in one of three ways. `own_domain` is the member whose DataStores are changed under leases."""
 
@@ -82,8 +72,7 @@ class Commits:
         overlay: Overlay,
         committed: CommittedChanges,
         leases: Leases,
-        committer: CompareAndSet,
-        sleep: Callable[[float], Awaitable[None]],
+        committer: Committer,
     ) -> None:
         self._own_domain = own_domain
         self._recorder = recorder
@@ -91,7 +80,6 @@ class Commits:
         self._committed = committed
         self._leases = leases
         self._committer = committer
-        self._sleep = sleep
 
     async def commit(
         self, store: DataStore, leased: LeasesWanted, plan: Plan, *, exclusive: bool = False
@@ -103,8 +91,8 @@ class Commits:
         while True:
             keys = leased() if own else ()
             if not self._leases.holds(keys):
-                if not await self._acquire(keys):
-                    return await self._compare_and_set_until_reachable(store, plan())
+                if not await self._leases.past_outage(partial(self._leases.acquire, keys)):
+                    return await self._leases.past_outage(partial(self._compare_and_set, store, plan()))
                 continue  # what is seen now may ask for another one
             planned = plan()
             if planned is None:
@@ -155,19 +143,6 @@ class Commits:
         if store.owner == self._own_domain and self._leases.are_to_be_had:
             with suppress(Unreachable):
                 await self._leases.acquire((directory,))
-
-    async def _acquire(self, keys: Sequence[DirectoryKey]) -> bool:
-        return await until_reachable(lambda: self._leases.acquire(keys), self._sleep)
-
-    async def _compare_and_set_until_reachable(
-        self, store: DataStore, planned: Planned
-    ) -> feed_pb2.TreeOperation | None:
-        async def attempt() -> bool:
-            await self._compare_and_set(store, planned)
-            return True
-
-        await until_reachable(attempt, self._sleep)
-        return planned[0] if planned is not None else None
 
     async def _compare_and_set(self, store: DataStore, planned: Planned) -> feed_pb2.TreeOperation | None:
         """Have the coordinator commit it now. Raises: OSError when it no longer fits; Unreachable."""

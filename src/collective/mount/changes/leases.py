@@ -20,9 +20,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
 from math import inf
-from typing import Protocol, TypeVar
+from typing import TypeVar
 
 from collective.core.errors import Unreachable
+from collective.mount.coordinator_interface import Committer
 
 T = TypeVar("T")
 DirectoryKey = tuple[bytes, int]  # store id, inode number within the store; of a file, for its content
@@ -40,95 +41,133 @@ NOTICED_SECONDS = 2.5
 MAXIMUM_KNOWN_NAMES = 65_536  # names remembered as absent in one directory; beyond it the catalogue is asked again
 
 
-class LeaseSource(Protocol):
-    """Where leases come from; `Committer` has this shape."""
-
-    @property
-    def session(self) -> int: ...
-    def leases_valid_until(self) -> float: ...
-    async def lease_directory(self, store_id: bytes, inode: int) -> float | None: ...
-    def on_recall(self, give_up: Callable[[bytes, int], Awaitable[None]]) -> None: ...
-
-
 class _Held:
-    __slots__ = ("absent", "certain_since", "names", "session")
+    __slots__ = ("absent", "certain_since", "names")
 
-    def __init__(self, session: int, now: float, names: set[bytes] | None = None) -> None:
-        self.session = session
+    def __init__(self, now: float, names: set[bytes] | None = None) -> None:
         self.certain_since = now  # what the catalogue said from then on is still true
         self.names = names  # all of them, where this mount made the directory
         self.absent: set[bytes] = set()
 
 
-class LeaseState:
-    """The state of all leases, without I/O. `now` is the clock of `valid_until`."""
+class Leases:
+    """Requests leases and answers recalls. `settle(store_id, inode)` submits what was changed in a directory and
+    returns when the coordinator has it. `now` is the clock of `leases_valid_until`."""
 
-    def __init__(self) -> None:
-        self._held: dict[DirectoryKey, _Held] = {}
-        self._recalled: set[DirectoryKey] = set()
-        self._asked: set[DirectoryKey] = set()
-        self.session = 0
-        self.valid_until = 0.0
+    def __init__(
+        self,
+        committer: Committer,
+        settle: Callable[[bytes, int], Awaitable[None]],
+        now: Callable[[], float],
+        sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
+    ) -> None:
+        self._committer = committer
+        self._settle = settle
+        self._now = now
+        self._sleep = sleep
+        self._session = committer.session
+        self._held: dict[DirectoryKey, _Held] = {}  # granted in that session
+        self._asking: dict[DirectoryKey, asyncio.Future[None]] = {}
+        self._recalled: set[DirectoryKey] = set()  # of those, before the answer came
+        committer.on_recall(self.give_up)
 
-    def holds(self, key: DirectoryKey, now: float) -> bool:
-        """Whether the directory may be changed from memory at this moment."""
+    @property
+    def are_to_be_had(self) -> bool:
+        """Whether the coordinator answered lately."""
+        return self._now() < self._committer.leases_valid_until()
+
+    def holds(self, keys: Sequence[DirectoryKey]) -> bool:
+        """Whether all of them are held at this moment; true until the caller's next `await`."""
+        return all(map(self._valid, keys))
+
+    def _valid(self, key: DirectoryKey) -> _Held | None:
+        """The lease, if it may be used at this moment."""
+        self._follow_session()
         held = self._held.get(key)
-        return held is not None and held.session == self.session and now < self.valid_until
+        return held if held is not None and self.are_to_be_had else None
 
-    def renew(self, session: int, valid_until: float) -> None:
-        """The connection was renewed; a new session voids all older leases."""
-        if session != self.session:
+    def _follow_session(self) -> None:
+        """A new session voids all older leases."""
+        if self._committer.session != self._session:
+            self._session = self._committer.session
             self._held.clear()
-            self.session = session
-        self.valid_until = valid_until
 
-    def ask(self, key: DirectoryKey) -> None:
-        """A request is on its way."""
-        self._asked.add(key)
+    async def acquire(self, keys: Sequence[DirectoryKey], patience_seconds: float = PATIENCE_SECONDS) -> bool:
+        """Wait until all are held at one moment. False when they cannot be had now: have the coordinator make the
+        change instead. Raises: Unreachable while the coordinator is away; the caller asks again until its deadline."""
+        patience_until = self._now() + patience_seconds
+        while not self.holds(keys):
+            if self._now() >= patience_until:
+                return False
+            for key in keys:
+                if not self._valid(key):
+                    await self._ask(key)
+                    if not self._valid(key):
+                        await self._sleep(RETRY_SECONDS)
+        return True
 
-    def answer(self, key: DirectoryKey, session: int, now: float, *, granted: bool) -> bool:
-        """The answer to a request arrived. Whether the lease is held now: not if it was recalled, or its session ended,
-        meanwhile."""
-        self._asked.discard(key)
-        recalled = key in self._recalled
-        self._recalled.discard(key)
-        if granted and not recalled and session == self.session:
-            self._held.setdefault(key, _Held(session, now))
-            return True
-        return False
+    async def _ask(self, key: DirectoryKey) -> None:
+        """Request a lease. One request at a time for a directory; other callers wait for its answer. A grant does not
+        count if it was recalled, or its session ended, meanwhile."""
+        asking = self._asking.get(key)
+        if asking is not None:
+            await asyncio.wait([asking])
+            return
+        asking = self._asking[key] = asyncio.get_running_loop().create_future()
+        session = self._committer.session
+        try:
+            term_seconds = await self._committer.lease_directory(*key)
+            self._follow_session()
+            if term_seconds is not None and key not in self._recalled and session == self._session:
+                self._held.setdefault(key, _Held(self._now()))
+        finally:
+            self._recalled.discard(key)
+            del self._asking[key]
+            asking.set_result(None)
 
-    def made(self, key: DirectoryKey, now: float, parent: DirectoryKey) -> None:
-        """This mount made the directory under a lease of its parent: it has the new one's lease, which is empty."""
-        if self.holds(parent, now):
-            self._held[key] = _Held(self.session, now, set())
-
-    def give_up(self, key: DirectoryKey) -> None:
-        """Recalled: not held from this moment on. May be repeated."""
+    async def give_up(self, store_id: bytes, inode: int) -> None:
+        """Recalled: stop using the lease now; return when the coordinator has everything that was changed under it. May
+        be repeated."""
+        key = store_id, inode
         self._held.pop(key, None)
-        if key in self._asked:
+        if key in self._asking:
             self._recalled.add(key)
+        await self._settle(store_id, inode)
+
+    async def past_outage(self, ask: Callable[[], Awaitable[T]], *, may_be_elsewhere: bool = False) -> T:
+        """What `ask` gets, asked again while it is Unreachable; the caller's deadline ends that. `may_be_elsewhere`: it
+        needs another home too, so Unreachable is raised once this home's coordinator is known to be there."""
+        until = self._now() + NOTICED_SECONDS
+        while True:
+            try:
+                return await ask()
+            except Unreachable:
+                if may_be_elsewhere and self.are_to_be_had and self._now() >= until:
+                    raise
+                await self._sleep(RETRY_SECONDS * 10)
 
     # ------------------------------------------------------------------ names in held directories
 
-    def knows_absent(self, key: DirectoryKey, name: bytes, now: float) -> bool:
+    def made(self, key: DirectoryKey, parent: DirectoryKey) -> None:
+        """This mount just made a directory. Under a lease of its parent it has the new one's lease, which is empty."""
+        if self._valid(parent):
+            self._held[key] = _Held(self._now(), set())
+
+    def knows_absent(self, key: DirectoryKey, name: bytes) -> bool:
         """Whether it is certain, without a call, that the directory has no such name."""
-        held = self._held.get(key)
-        if held is None or held.session != self.session or now >= self.valid_until:
+        held = self._valid(key)
+        if held is None:
             return False
         return name not in held.names if held.names is not None else name in held.absent
 
-    def found_absent(self, key: DirectoryKey, name: bytes) -> None:
-        """The catalogue says so, and the lease keeps it true."""
-        held = self._held.get(key)
-        if held is not None and held.names is None and len(held.absent) < MAXIMUM_KNOWN_NAMES:
-            held.absent.add(name)
-
-    def certain_since(self, key: DirectoryKey, now: float) -> float:
+    def certain_since(self, key: DirectoryKey) -> float:
         """Since when no other mount can have changed the directory; infinite when they may have just now."""
-        return self._held[key].certain_since if self.holds(key, now) else inf
+        held = self._valid(key)
+        return held.certain_since if held is not None else inf
 
-    def doubt_names(self, now: float) -> None:
+    def doubt_names(self) -> None:
         """Something happened that no lease covers; the catalogue is asked again. The leases stay."""
+        now = self._now()
         for held in self._held.values():
             held.certain_since = now
             held.names = None
@@ -145,117 +184,13 @@ class LeaseState:
     def removed(self, key: DirectoryKey, name: bytes) -> None:
         """This mount took a name away."""
         held = self._held.get(key)
-        if held is not None:
-            if held.names is not None:
-                held.names.discard(name)
-            elif len(held.absent) < MAXIMUM_KNOWN_NAMES:
-                held.absent.add(name)
+        if held is not None and held.names is not None:
+            held.names.discard(name)
+        else:
+            self.found_absent(key, name)
 
-
-class Leases:
-    """The driver: requests leases and answers recalls. `settle(store_id, inode)` submits what was changed in a
-    directory and returns when the coordinator has it."""
-
-    def __init__(
-        self,
-        source: LeaseSource,
-        settle: Callable[[bytes, int], Awaitable[None]],
-        now: Callable[[], float],
-        sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
-    ) -> None:
-        self._source = source
-        self._settle = settle
-        self._now = now
-        self._sleep = sleep
-        self._asking: dict[DirectoryKey, asyncio.Future[None]] = {}
-        self.book = LeaseState()
-        source.on_recall(self._recalled)
-
-    def holds(self, keys: Sequence[DirectoryKey]) -> bool:
-        """Whether all of them are held at this moment; true until the caller's next `await`."""
-        book, source = self.book, self._source
-        book.renew(source.session, source.leases_valid_until())
-        now = self._now()
-        return all(book.holds(key, now) for key in keys)
-
-    def knows_absent(self, key: DirectoryKey, name: bytes) -> bool:
-        """As the book's, at this moment."""
-        self.book.renew(self._source.session, self._source.leases_valid_until())
-        return self.book.knows_absent(key, name, self._now())
-
-    def certain_since(self, key: DirectoryKey) -> float:
-        """As the book's, at this moment."""
-        self.book.renew(self._source.session, self._source.leases_valid_until())
-        return self.book.certain_since(key, self._now())
-
-    def doubt_names(self) -> None:
-        """As the book's, at this moment."""
-        self.book.doubt_names(self._now())
-
-    def made(self, key: DirectoryKey, parent: DirectoryKey) -> None:
-        """This mount just made a directory."""
-        self.book.made(key, self._now(), parent)
-
-    @property
-    def are_to_be_had(self) -> bool:
-        """Whether the coordinator answered lately."""
-        return self._now() < self._source.leases_valid_until()
-
-    async def acquire(self, keys: Sequence[DirectoryKey], patience_seconds: float = PATIENCE_SECONDS) -> bool:
-        """Wait until all are held at one moment. False when they cannot be had now: have the coordinator make the
-        change instead. Raises: Unreachable while the coordinator is away; the caller asks again until its deadline."""
-        patience_until = self._now() + patience_seconds
-        while not self.holds(keys):
-            if self._now() >= patience_until:
-                return False
-            for key in keys:
-                if not self.holds((key,)) and not await self._ask(key):
-                    await self._sleep(RETRY_SECONDS)
-        return True
-
-    async def past_outage(self, ask: Callable[[], Awaitable[T]]) -> T:
-        """What `ask` gets, asked again while this home's coordinator is away; the caller's deadline ends that. Raises:
-        what `ask` raises while the coordinator is there."""
-        until = self._now() + NOTICED_SECONDS
-        while True:
-            try:
-                return await ask()
-            except Unreachable:
-                if self.are_to_be_had and self._now() >= until:
-                    raise
-                await self._sleep(RETRY_SECONDS * 10)
-
-    async def _ask(self, key: DirectoryKey) -> bool:
-        """Request a lease. One request at a time for a directory; other callers wait for its answer."""
-        asking = self._asking.get(key)
-        if asking is not None:
-            await asyncio.wait([asking])
-            return self.holds((key,))
-        asking = self._asking[key] = asyncio.get_running_loop().create_future()
-        session = self._source.session
-        granted = False
-        self.book.ask(key)
-        try:
-            granted = await self._source.lease_directory(*key) is not None
-        finally:
-            self.book.renew(self._source.session, self._source.leases_valid_until())
-            held = self.book.answer(key, session, self._now(), granted=granted)
-            del self._asking[key]
-            asking.set_result(None)
-        return held
-
-    async def _recalled(self, store_id: bytes, inode: int) -> None:
-        """Stop using the lease now; return when the coordinator has everything that was changed under it."""
-        self.book.give_up((store_id, inode))
-        await self._settle(store_id, inode)
-
-
-async def until_reachable(
-    attempt: Callable[[], Awaitable[bool]], sleep: Callable[[float], Awaitable[None]] = asyncio.sleep
-) -> bool:
-    """Repeat `attempt` while the coordinator is away; the caller's deadline ends it."""
-    while True:
-        try:
-            return await attempt()
-        except Unreachable:
-            await sleep(RETRY_SECONDS * 10)
+    def found_absent(self, key: DirectoryKey, name: bytes) -> None:
+        """The catalogue says so, and the lease keeps it true."""
+        held = self._held.get(key)
+        if held is not None and held.names is None and len(held.absent) < MAXIMUM_KNOWN_NAMES:
+            held.absent.add(name)

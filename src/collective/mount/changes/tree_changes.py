@@ -9,15 +9,13 @@ from __future__ import annotations
 import asyncio
 import errno
 import stat
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 from typing import Protocol
 
 from collective.catalog.models import DataStore, Node
 from collective.catalog.tree.operations import ROOT_NUMBER
-from collective.catalog.tree.overlay import Overlay
 from collective.core.errors import NotFound
-from collective.mount.changes.commit_policy import Commits, CompareAndSet, Planned, Recorder
-from collective.mount.changes.committed_changes import CommittedChanges
+from collective.mount.changes.commit_policy import Commits, Planned
 from collective.mount.changes.leases import DirectoryKey, Leases
 from collective.mount.changes.operations import (
     RENAME_EXCHANGE,
@@ -64,27 +62,22 @@ class TreeChanges:
     def __init__(
         self,
         view: TreeView,
-        recorder: Recorder,
-        overlay: Overlay,
-        committed: CommittedChanges,
+        commits: Commits,
         leases: Leases,
-        committer: CompareAndSet,
         numbers: InodeNumbers,
         maker: OperationMaker,
         files: FilesByIno,
         rules: StoreRules,
         wall_ns: Callable[[], int],
-        sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
     ) -> None:
         self._view = view
         self._leases = leases
-        self._commits = Commits(maker.writer, recorder, overlay, committed, leases, committer, sleep)
+        self._commits = commits
         self._numbers = numbers
         self._maker = maker
         self._files = files
         self._rules = rules
         self._wall_ns = wall_ns
-        self._sleep = sleep
         self._places = TrashPlaces(view.trash, view, self.make)
 
     # ------------------------------------------------------------------ names
@@ -115,7 +108,7 @@ class TreeChanges:
             raise
         finally:
             self._view.unborn.discard(ino)
-        self._leases.book.added(key, name)
+        self._leases.added(key, name)
         if stat.S_ISDIR(made.mode):
             self._leases.made((store.feed_id, number), key)
         return await self._shown(ino)
@@ -142,7 +135,7 @@ class TreeChanges:
             return self._maker.link(node.number, parent.number, name, self._wall_ns()), False
 
         await self._commits.commit(store, lambda: (key,), plan, exclusive=True)
-        self._leases.book.added(key, name)
+        self._leases.added(key, name)
         return self._view.get(ino)
 
     async def unlink(self, parent_ino: int, name: bytes) -> int:
@@ -167,7 +160,7 @@ class TreeChanges:
             return operation, False
 
         await self._commits.commit(store, lambda: (key,), plan)
-        self._leases.book.removed(key, name)
+        self._leases.removed(key, name)
         self._lost_name(removed)
         return removed.ino
 
@@ -187,7 +180,7 @@ class TreeChanges:
             return self._maker.unlink(parent.number, name, removed.number, self._wall_ns()), True
 
         await self._commits.commit(store, lambda: self._with_replaced((key,), parent_ino, name), plan)
-        self._leases.book.removed(key, name)
+        self._leases.removed(key, name)
         return removed
 
     async def rename(self, old: tuple[int, bytes], new: tuple[int, bytes], flags: int) -> Node | None:
@@ -240,8 +233,8 @@ class TreeChanges:
         done = await self._commits.commit(store, leased, plan, exclusive=flags == RENAME_NO_REPLACE)
         if done is None or flags & RENAME_EXCHANGE:
             return None
-        self._leases.book.removed(keys[0], old[1])
-        self._leases.book.added(keys[1], new[1])
+        self._leases.removed(keys[0], old[1])
+        self._leases.added(keys[1], new[1])
         if replaced is None:
             return None
         self._lost_name(replaced)
@@ -391,7 +384,7 @@ class TreeChanges:
         for _ in range(SEEN_POLLS):
             if self._standing(parent_ino, name) is not None:
                 return
-            await self._sleep(SHOWN_POLL_SECONDS)
+            await asyncio.sleep(SHOWN_POLL_SECONDS)
 
     async def _shown(self, ino: int) -> Node:
         """The node, once the database shows it: at once, but for a change that another home has just committed."""
@@ -399,7 +392,7 @@ class TreeChanges:
             try:
                 return self._view.get(ino)
             except NotFound:
-                await self._sleep(SHOWN_POLL_SECONDS)
+                await asyncio.sleep(SHOWN_POLL_SECONDS)
 
 
 def _is_of_directory(moved: Node | None, standing: Node | None, flags: int) -> bool:

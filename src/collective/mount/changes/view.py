@@ -104,7 +104,7 @@ class LeasedNames:
             return self._names.lookup(parent_ino, name)
         except NotFound:
             if held:
-                self._leases.book.found_absent(key, name)
+                self._leases.found_absent(key, name)
             raise
 
 
