@@ -6,6 +6,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Sequence
 from dataclasses import dataclass, field
+from types import SimpleNamespace
 from typing import Any, cast
 from unittest.mock import AsyncMock, Mock
 
@@ -75,6 +76,7 @@ class Coordinator:
     journals: dict[int, bool] = field(default_factory=dict)
     port: int = 0
     tasks: list[asyncio.Task[None]] = field(default_factory=list)
+    holders: dict[CoordinatorClient, Any] = field(default_factory=dict)
 
     async def start(self, *, out_before: bool = False) -> None:
         self.service = LeaseService(
@@ -107,9 +109,10 @@ class Coordinator:
         async def give_up(store_id: bytes, inode: int) -> None:
             recalled.append(inode)
 
-        made.on_recall(give_up)
-        made.on_connect(lambda: [(STORE, inode) for inode in unsent])
-        task = asyncio.create_task(made.run())
+        holder = self.holders[made] = SimpleNamespace(
+            give_up=give_up, to_claim=lambda: [(STORE, inode) for inode in unsent], waiting_bytes=int, base_versions=set
+        )
+        task = asyncio.create_task(made.run(holder))
         self.tasks.append(task)
         await until(lambda: made.leases_valid_until() > CLOCK.monotonic())
         return made, recalled, task
@@ -158,7 +161,7 @@ async def test_a_lease_is_asked_back_and_given_only_then(coordinator: Coordinato
         asked.set()
         await submitted.wait()
 
-    first.on_recall(give_up)
+    coordinator.holders[first].give_up = give_up
     await leased(first, 1)
     waiting = asyncio.create_task(leased(second, 1))
     await asyncio.wait_for(asked.wait(), PATIENCE_SECONDS)
@@ -193,17 +196,17 @@ async def test_a_mount_that_stands_still_loses_its_leases_after_the_term(
     resumed = asyncio.Event()
     renew = CoordinatorClient._renew
 
-    async def stuck(self: CoordinatorClient, *, first: bool = False) -> None:
+    async def stuck(self: CoordinatorClient, holder: Any, *, first: bool = False) -> None:
         if self is standing:
             await resumed.wait()
-        await renew(self, first=first)
+        await renew(self, holder, first=first)
 
     async def never(store_id: bytes, inode: int) -> None:
         await resumed.wait()
 
     standing = first
     monkeypatch.setattr(CoordinatorClient, "_renew", stuck)
-    first.on_recall(never)
+    coordinator.holders[first].give_up = never
     await leased(second, 1)
     assert first.leases_valid_until() < CLOCK.monotonic(), "the holder stopped before"
     assert first.session == session
@@ -293,7 +296,7 @@ async def test_a_holder_that_does_not_answer_is_cut_off(
     async def never(store_id: bytes, inode: int) -> None:
         await asyncio.Event().wait()
 
-    first.on_recall(never)
+    coordinator.holders[first].give_up = never
     await leased(first, 1)
     await leased(second, 1)
     await until(lambda: first.session > session)
@@ -389,7 +392,7 @@ async def test_a_promised_change_is_made_all_the_same(
     async def never(store_id: bytes, inode: int) -> None:
         await asyncio.Event().wait()
 
-    first.on_recall(never)
+    coordinator.holders[first].give_up = never
     await leased(first, 1)
     with pytest.raises(Unreachable, match="another mount"):
         async with coordinator.service.changing(None, [(STORE, 1)], compare_and_set=True):

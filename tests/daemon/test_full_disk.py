@@ -19,6 +19,7 @@ from collective.daemon.home import Home
 from collective.daemon.mount import process
 from collective.daemon.runtime import LogObserver, ready
 from collective.mount import MountSettings
+from collective.mount.library_interface import ReadStatistics
 from collective.wire import feed_pb2
 
 
@@ -60,8 +61,9 @@ async def test_a_mount_goes_on_when_its_figures_cannot_be_kept(tmp_path: Path, m
 
     side = SimpleNamespace(fetcher=SimpleNamespace(bytes_by_member=bytes_by_member, cache=None), data_paths=dict)
     clock = ManualClock()
+    reader = cast(Any, SimpleNamespace(statistics=ReadStatistics()))
     parts = process._Parts(
-        Home(tmp_path), MountSettings(tmp_path), cast(Any, side), LoopWatch(clock, SILENT), clock, SILENT
+        Home(tmp_path), MountSettings(tmp_path), cast(Any, side), reader, LoopWatch(clock, SILENT), clock, SILENT
     )
     keeping = asyncio.create_task(process._write_statistics(parts, record))
     waiting = asyncio.create_task(again.wait())

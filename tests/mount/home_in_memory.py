@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import time
-from collections.abc import AsyncIterator, Callable, Iterator, MutableMapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, MutableMapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -19,7 +19,7 @@ from collective.catalog.commit.inode_numbers import take_numbers
 from collective.core.errors import Unreachable
 from collective.core.layout import CHUNK_SIZE_BYTES, VersionLayout
 from collective.core.observe import SILENT, Observer
-from collective.mount.coordinator_interface import Author, EncryptedContent, GiveUp, PlainContent, Unsent
+from collective.mount.coordinator_interface import Author, EncryptedContent, PlainContent
 from collective.mount.files.file_system import FileSystem
 from collective.mount.files.kernel_cache import KernelCache
 from collective.mount.journal.directory import JournalFolder
@@ -27,7 +27,7 @@ from collective.mount.journal.journal import JournalSettings
 from collective.mount.library_interface import Sources, Space
 from collective.mount.read.reader import ContentReader
 from collective.mount.settings import MountSettings
-from collective.mount.writer import Writer, Writing
+from collective.mount.writer import Writer
 from collective.transfer.writes.validation import made_directories
 from collective.wire import feed_pb2, submit_pb2
 
@@ -55,8 +55,7 @@ class Coordinator:
     async def recall(self, directory: tuple[bytes, int]) -> None:
         """Before a change by another member."""
         if (holder := self.holders.pop(directory, None)) is not None:
-            assert holder._give_up is not None
-            await holder._give_up(*directory)
+            await holder.give_up(*directory)
 
     async def open_source(self, reference: VersionReference) -> MemorySource:
         data = self.contents[reference.version_id]
@@ -69,10 +68,11 @@ SOURCES = MemorySources(None)  # type: ignore[arg-type]  # counts and gates only
 class MemoryCommitter:
     """One mount's connection to the coordinator."""
 
+    give_up: Callable[[bytes, int], Awaitable[None]]  # of that mount
+
     def __init__(self, coordinator: Coordinator) -> None:
         self.coordinator = coordinator
         self.session = 1
-        self._give_up: GiveUp | None = None
 
     async def submit(
         self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation], *, compare_and_set: bool
@@ -113,16 +113,9 @@ class MemoryCommitter:
         async with self.coordinator.locks.setdefault(key, asyncio.Lock()):
             holder = self.coordinator.holders.get(key)
             if holder is not None and holder is not self:
-                assert holder._give_up is not None
-                await holder._give_up(store_id, inode)
+                await holder.give_up(store_id, inode)
             self.coordinator.holders[key] = self
         return 3.0
-
-    def on_connect(self, unsent: Unsent) -> None:
-        self.unsent = unsent
-
-    def on_recall(self, give_up: GiveUp) -> None:
-        self._give_up = give_up
 
     def leases_valid_until(self) -> float:
         return float("inf") if self.coordinator.reachable else 0.0
@@ -164,8 +157,6 @@ class MemoryCommitter:
 
     def space(self) -> Space:
         return Space(1 << 40, 1 << 39)
-
-    def on_renewal(self, waiting_bytes: Callable[[], int], bases: object) -> None: ...
 
 
 def make_home(folder: Path, *paths: bytes, others: Sequence[str] = ()) -> TestFederation:
@@ -233,7 +224,7 @@ class Mount:
     """One mount of the home, without a kernel."""
 
     files: FileSystem
-    writing: Writing
+    writing: Writer
     committer: MemoryCommitter
 
     async def settled(self) -> None:
@@ -256,12 +247,11 @@ async def mount_in_memory(
     journal = await folder.open()
     committer = committer or MemoryCommitter(coordinator)
     clock = RealClock()
-    writer = Writer(committer, journal, Author(domain, f"client@{domain}"), clock, names)
+    reader = ContentReader(Sources(coordinator.open_source), MountSettings(journals), observer)
+    writing = Writer(names, reader, committer, journal, Author(domain, f"client@{domain}"), clock, observer)
+    committer.give_up = writing.give_up
     try:
-        async with (
-            ContentReader(Sources(coordinator.open_source), MountSettings(journals), observer) as reader,
-            writer.begin(reader, observer) as writing,
-        ):
+        async with reader, writing:
             cache = KernelCache(writing.view, 5.0, writing.certain_since)
             files = FileSystem(writing.view, writing.files, cache, clock.monotonic, committer.space, writing.changes)
             yield Mount(files, writing, committer)

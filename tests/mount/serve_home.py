@@ -25,6 +25,7 @@ from collective.mount.journal.directory import JournalFolder
 from collective.mount.journal.journal import JournalSettings
 from collective.mount.kernel.session import run_mount
 from collective.mount.library_interface import Library, Sources
+from collective.mount.read.reader import ContentReader
 from collective.mount.settings import MountSettings
 from collective.mount.writer import Writer
 
@@ -62,12 +63,17 @@ async def serve(folder: Path, federation: TestFederation) -> None:
         journal = await journals.open()
         committer = MemoryCommitter(coordinator)
         library = open_reader()
-        writer = Writer(committer, journal, Author(ALICE, f"client@{ALICE}"), RealClock(), library)
+        observer = PrintingObserver()
+        shown = MountSettings(folder / "mount", cache_size_bytes=32 * MIB, allow_other="--allow-other" in sys.argv)
+        reader = ContentReader(Sources(coordinator.open_source), shown, observer)
+        writer = Writer(library, reader, committer, journal, Author(ALICE, f"client@{ALICE}"), RealClock(), observer)
+        committer.give_up = writer.give_up
         try:
             await run_mount(
-                Library(library.tree, Sources(coordinator.open_source), space=writer.space),
-                MountSettings(folder / "mount", cache_size_bytes=32 * MIB, allow_other="--allow-other" in sys.argv),
-                PrintingObserver(),
+                Library(library.tree, reader.sources, space=writer.space),
+                shown,
+                observer,
+                reader=reader,
                 on_ready=lambda: print("ready", flush=True),
                 writer=writer,
             )

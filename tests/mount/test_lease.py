@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from math import inf
 
 import pytest
@@ -26,7 +25,6 @@ class Source:
         self.asked: list[tuple[bytes, int]] = []
         self.gate = asyncio.Event()
         self.gate.set()
-        self.recall: Callable[[bytes, int], Awaitable[None]] | None = None
 
     def leases_valid_until(self) -> float:
         return self.valid_until
@@ -38,9 +36,6 @@ class Source:
         if isinstance(answer, Exception):
             raise answer
         return answer
-
-    def on_recall(self, give_up: Callable[[bytes, int], Awaitable[None]]) -> None:
-        self.recall = give_up
 
 
 class Clock:
@@ -109,8 +104,7 @@ async def test_a_recall_stops_at_once_and_waits_for_what_was_changed(
     leases: Leases, source: Source, settled: list[tuple[bytes, int]]
 ) -> None:
     await leases.acquire((KEY,))
-    assert source.recall is not None
-    recalling = source.recall(*KEY)
+    recalling = leases.give_up(*KEY)
     await recalling
     assert not leases.holds((KEY,))
     assert settled == [KEY]
@@ -123,8 +117,7 @@ async def test_a_recall_that_overtakes_its_grant_counts(leases: Leases, source: 
     acquiring = asyncio.create_task(leases.acquire((KEY,)))
     await asyncio.sleep(0)
     assert source.asked == [KEY]
-    assert source.recall is not None
-    await source.recall(*KEY)
+    await leases.give_up(*KEY)
     source.gate.set()
     assert not await acquiring
     assert not leases.holds((KEY,))

@@ -468,7 +468,7 @@ class FileSystemModel(RuleBasedStateMachine):
         """Another mount asks for every lease there is."""
 
         async def recall() -> None:
-            give_up = self.mount.committer._give_up
+            give_up = self.mount.committer.give_up
             assert give_up is not None
             for store_id, inode in list(self.coordinator.holders):
                 del self.coordinator.holders[store_id, inode]

@@ -774,7 +774,7 @@ async def test_room_is_reserved_without_a_byte_for_each_block(home: Home) -> Non
                 await mount.files.write(handle, end - 1, b"\0")
             break
         await mount.files.write(handle, end - 1, b"\0")
-        records.append(mount.writing._journal.unsettled_count)
+        records.append(mount.writing.journal.unsettled_count)
     assert max(records) <= 2, "a record of what the file was, one of its size"
     size = mount.files.getattr(film.ino).size_bytes
     assert size == len(records) * 4096
@@ -817,7 +817,7 @@ async def test_who_reads_a_database_elsewhere_takes_no_log_from_who_uses_it(home
     await writing.files.write(open_log, 0, b"commits")
     shared = (await writing.files.create(place, memory, file(), os.O_RDWR))[0].handle
     await writing.files.write(shared, 0, b"index")
-    await submitted(writing.writing._write_back)
+    await submitted(writing.writing.write_back)
     reading.files._files.is_locked = lambda ino: True
     assert [reading.files.lookup(place, name).size_bytes for name in (log, memory)] == [0, 0]
     own = (await reading.files.open(reading.files.lookup(place, memory).ino, os.O_RDWR)).handle

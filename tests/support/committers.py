@@ -11,7 +11,7 @@ from collective.catalog.commit import inode_numbers
 from collective.catalog.commit.batch import commit_operations
 from collective.core.errors import CollectiveError, Refused
 from collective.core.layout import CHUNK_SIZE_BYTES, SEGMENT_BYTES, VersionLayout
-from collective.mount.coordinator_interface import EncryptedContent, GiveUp, PlainContent, Unsent
+from collective.mount.coordinator_interface import EncryptedContent, PlainContent
 from collective.mount.library_interface import Space
 from collective.wire import feed_pb2, submit_pb2
 
@@ -37,7 +37,6 @@ class MemoryCommitter:
         self.batches: list[list[submit_pb2.StagedOperation]] = []
         self.outcomes: list[submit_pb2.OperationOutcome] = []
         self.uploads: list[PlainContent] = []
-        self.give_up: GiveUp | None = None
         self.upload_failure: CollectiveError | None = None
         self.submit_failure: CollectiveError | None = None
         self.never = lambda staged: False  # which operations no call may carry
@@ -76,12 +75,6 @@ class MemoryCommitter:
     async def lease_directory(self, store_id: bytes, inode: int) -> float | None:
         await self.hook("lease")
         return 3.0
-
-    def on_connect(self, unsent: Unsent) -> None:
-        self.unsent = unsent
-
-    def on_recall(self, give_up: GiveUp) -> None:
-        self.give_up = give_up
 
     @property
     def session(self) -> int:
@@ -136,8 +129,6 @@ class MemoryCommitter:
 
     def space(self) -> Space:
         return Space(1 << 40, 1 << 39)
-
-    def on_renewal(self, waiting_bytes: Callable[[], int], bases: object) -> None: ...
 
     async def open_source(self, reference: VersionReference) -> MemorySource:
         """The bytes of a version, as `OpenSource`."""

@@ -1,8 +1,8 @@
 """What a mount needs of its own coordinator and nodes to bring the journal's changes into the library.
 
-`Committer` is the one protocol; over real connections it is daemon/mount/coordinator_client.py, in tests a catalogue in
-memory. Operations and contents are complete when they are handed over, and handing one over twice changes nothing: an
-operation's id is absorbed once, a chunk's id comes from its bytes.
+Over real connections `Committer` is daemon/mount/coordinator_client.py, to which the mount answers as a `LeaseHolder`;
+in tests it is a catalogue in memory. Operations and contents are complete when they are handed over, and handing one
+over twice changes nothing: an operation's id is absorbed once, a chunk's id comes from its bytes.
 """
 
 from __future__ import annotations
@@ -19,13 +19,6 @@ from collective.wire import feed_pb2, submit_pb2
 ReadPlain = Callable[[int, memoryview], Awaitable[None]]
 """Fill the view with the plain bytes from an offset on; exactly its length, never past the content's end.
 May be called several times at once; the view is not touched after it returned or raised. Raises: CollectiveError."""
-
-GiveUp = Callable[[bytes, int], Awaitable[None]]
-"""(store id, inode number of the directory): returns when nothing changes there from memory any more and all that was
-changed is submitted."""
-
-Unsent = Callable[[], Iterable[tuple[bytes, int]]]
-"""(store id, inode number) of each directory in which changes that wait to be sent put or take names."""
 
 
 @dataclass(frozen=True)
@@ -75,6 +68,27 @@ class EncryptedContent:
     sent_bytes: int
 
 
+class LeaseHolder(Protocol):
+    """What the connection to the coordinator asks of its mount."""
+
+    def to_claim(self) -> Iterable[tuple[bytes, int]]:
+        """(store id, inode number) of each directory and file with changes that are not sent. Asked at every connection
+        before anything else."""
+        ...
+
+    async def give_up(self, store_id: bytes, inode: int) -> None:
+        """A lease is recalled: return when nothing changes under it any more, and all that was changed is submitted."""
+        ...
+
+    def waiting_bytes(self) -> int:
+        """How much this mount will bring to the nodes: other mounts do not get that space. Asked at each renewal."""
+        ...
+
+    def base_versions(self) -> Collection[bytes]:
+        """The versions that unsent contents build on, which must not be deleted. Asked at each renewal."""
+        ...
+
+
 class Committer(Protocol):
     """A mount's connection to its coordinator and nodes. Every method may be called from several tasks at once.
 
@@ -115,15 +129,6 @@ class Committer(Protocol):
         """
         ...
 
-    def on_connect(self, unsent: Unsent) -> None:
-        """Set the function that reports what is not sent yet. It is called at every connection before anything else; no
-        call is made before."""
-        ...
-
-    def on_recall(self, give_up: GiveUp) -> None:
-        """Set the function that gives a lease up. The coordinator waits for its return."""
-        ...
-
     @property
     def session(self) -> int:
         """Changes whenever the connection was lost: all leases of an older session are void."""
@@ -155,9 +160,4 @@ class Committer(Protocol):
 
     def space(self) -> Space:
         """The bytes of this home's nodes, from the last renewal: what waits in this mount counts as free."""
-        ...
-
-    def on_renewal(self, waiting_bytes: Callable[[], int], bases: Callable[[], Collection[bytes]]) -> None:
-        """Set the function that reports at each renewal how much this mount will bring to the nodes: other mounts do
-        not get that space."""
         ...

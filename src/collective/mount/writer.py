@@ -13,7 +13,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
-from dataclasses import dataclass
 from functools import partial
 from itertools import islice
 from types import TracebackType
@@ -49,29 +48,10 @@ DRAIN_SECONDS = 8.0
 """How long an unmount waits for what is not sent yet; the rest stays in the journal for the next mount."""
 
 
-@dataclass
 class Writer:
-    """What a mount needs to write, made by the process that starts it. `journal` is opened and closed by that process,
-    `library` is what its home knows; `writing` exists once it began."""
-
-    committer: Committer
-    journal: Journal
-    author: Author
-    clock: Clock
-    library: Reader
-    writing: Writing | None = None
-
-    def begin(self, reader: ContentReader, observer: Observer) -> Writing:
-        self.writing = Writing(self.library, reader, self.committer, self.journal, self.author, self.clock, observer)
-        return self.writing
-
-    def space(self) -> Space:
-        """What `df` shows."""
-        return self.writing.space() if self.writing is not None else self.committer.space()
-
-
-class Writing:
-    """The writing half of one mount. An async context manager: inside it changes are sent in the background."""
+    """The writing half of one mount, and the `LeaseHolder` for its committer. `library` is what the home knows; the
+    caller opens and closes `journal`, and what earlier mounts left in it is shown at once. An async context manager:
+    inside it changes are sent in the background."""
 
     def __init__(
         self,
@@ -84,20 +64,19 @@ class Writing:
         observer: Observer,
     ) -> None:
         self._committer = committer
-        self._journal = journal
+        self.journal = journal
         self._clock = clock
         self._observer = observer
         self._dirty = DirtyTable(StorageNeed(committer.space, clock.monotonic))
-        committer.on_renewal(self._dirty.need.taken_bytes, self._dirty.base_versions)
         self._surprises = 0
-        self._leases = Leases(committer, self._settle, clock.monotonic)
+        self.write_back = WriteBack(
+            journal, self._dirty, committer, reader.sources.open, author, clock, observer, self._settled, self._may_rest
+        )
+        self._leases = Leases(committer, self.write_back.settle, clock.monotonic)
         content_leases = ContentLeases(self._leases)
         self._leased = LeasedNames(library.tree, self._leases)
         self._overlay = Overlay(self._leased)
         self._committed = CommittedChanges(self._overlay, library.has_change, clock.monotonic)
-        self._write_back = WriteBack(
-            journal, self._dirty, committer, reader.sources.open, author, clock, observer, self._settled, self._may_rest
-        )
         self.view = TreeView(
             library.tree,
             library.datastores,
@@ -116,14 +95,14 @@ class Writing:
             content_leases,
             self._dirty,
             journal,
-            self._write_back,
+            self.write_back,
             committer,
             observer,
         )
-        self._write_back.journal_of = self._contents.journal_of
+        self.write_back.journal_of = self._contents.journal_of
         self.files = OpenFiles(self.view, reader, self._contents, self._wall_ns)
         self._names = NameChanges(
-            self.view, self._overlay, content_leases, self.files, journal, self._write_back, observer
+            self.view, self._overlay, content_leases, self.files, journal, self.write_back, observer
         )
         self.changes = TreeChanges(
             self.view,
@@ -135,17 +114,18 @@ class Writing:
             self._rules,
             self._wall_ns,
         )
-        for record in self._write_back.recover():
+        for record in self.write_back.recover():
             with suppress(NotFound):  # its DataStore is not known here now: the change waits, and is not shown
                 self._overlay.apply(record.seq, self.view.store(record.store_id), record.operation, self._wall_ns())
-        committer.on_connect(self._write_back.to_claim)
+        self.to_claim, self.give_up = self.write_back.to_claim, self._leases.give_up
+        self.waiting_bytes, self.base_versions = self._dirty.need.taken_bytes, self._dirty.base_versions
 
     async def _lend_numbers(self, store_id: bytes, count: int) -> range:
         lease = partial(self._committer.lease_numbers, store_id, count)
         return await self._leases.past_outage(lease, may_be_elsewhere=True)
 
-    async def __aenter__(self) -> Writing:
-        await self._write_back.__aenter__()
+    async def __aenter__(self) -> Writer:
+        await self.write_back.__aenter__()
         return self
 
     async def __aexit__(
@@ -156,10 +136,10 @@ class Writing:
                 await self.drained()
         except (TimeoutError, CollectiveError) as failure:
             self._observer.event(
-                "mount.unsent", severity="warning", reason=str(failure), journal_bytes=self._journal.size_bytes
+                "mount.unsent", severity="warning", reason=str(failure), journal_bytes=self.journal.size_bytes
             )
         finally:
-            await self._write_back.__aexit__(kind, error, trace)
+            await self.write_back.__aexit__(kind, error, trace)
 
     @property
     def trouble(self) -> str:
@@ -167,7 +147,7 @@ class Writing:
         alone = [
             f"the last {count} fsyncs in {path} found no second home" for path, count in self._contents.alone.items()
         ]
-        return next(iter([*filter(None, [self._write_back.trouble]), *alone]), "")
+        return next(iter([*filter(None, [self.write_back.trouble]), *alone]), "")
 
     def space(self) -> Space:
         """The figures of `df`: neither data in the journal nor space beyond a quota is free."""
@@ -175,11 +155,11 @@ class Writing:
 
     def unsent(self, limit: int) -> list[Described]:
         """The first changes that the library does not have yet."""
-        return describe(islice(self._write_back.unsent(), limit), self.view.store, self._overlay.place_of)
+        return describe(islice(self.write_back.unsent(), limit), self.view.store, self._overlay.place_of)
 
     async def drained(self) -> None:
         """Send everything, open files as they are; returns when the coordinator has it."""
-        await self._write_back.wait()
+        await self.write_back.wait()
 
     def _wall_ns(self) -> int:
         return int(self._clock.wall() * 1e9)
@@ -194,13 +174,10 @@ class Writing:
         self.view.refresh()
         self._contents.look_at_reserved()
 
-    async def _settle(self, store_id: bytes, inode: int) -> None:
-        await self._write_back.settle(store_id, inode)
-
     def _settled(self, seqs: Sequence[int]) -> None:
-        self._names.settled(seqs, self._write_back.arrived)
-        if self._write_back.surprises != self._surprises:
-            self._surprises = self._write_back.surprises
+        self._names.settled(seqs, self.write_back.arrived)
+        if self.write_back.surprises != self._surprises:
+            self._surprises = self.write_back.surprises
             self._leases.doubt_names()  # names are not what this mount made them
 
     def _may_rest(self, store_id: bytes) -> bool:

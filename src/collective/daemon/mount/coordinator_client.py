@@ -18,8 +18,9 @@ A mount that rests has given all its leases back, and renews rarely: two process
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from functools import partial
 from typing import TypeVar
 
 from google.protobuf.message import Message
@@ -34,7 +35,7 @@ from collective.core.sizes import MIB
 from collective.daemon.library_client import ReadSide, dial_own_coordinator
 from collective.daemon.mount.owners_names import OwnersNames
 from collective.daemon.mount.uploads import Uploader
-from collective.mount.coordinator_interface import EncryptedContent, GiveUp, PlainContent, Unsent
+from collective.mount.coordinator_interface import EncryptedContent, LeaseHolder, PlainContent
 from collective.mount.library_interface import Space
 from collective.net.calls import (
     AWAIT_LEVEL,
@@ -87,26 +88,21 @@ class CoordinatorClient:
         self._calls = 0  # under way
         self._called_at = clock.monotonic()  # when the last one ended
         self._space = Space(0, 0)
-        self._waiting_bytes: Callable[[], int] = lambda: 0
-        self._bases: Callable[[], Collection[bytes]] = tuple
-        self._give_up: GiveUp | None = None
-        self._unsent: asyncio.Future[Unsent] = asyncio.get_running_loop().create_future()
         self._owners_names = OwnersNames(side)
         self._uploader = Uploader(side, self._begin_upload, clock)
 
-    async def run(self) -> None:
+    async def run(self, holder: LeaseHolder) -> None:
         """Keep a connection to the coordinator, for ever. Ends by cancellation, and closes it."""
         pause = Backoff(0.05, 1.0)
-        unsent = await self._unsent
         try:
             while True:
                 try:
-                    connection = await self._connect(unsent)
+                    connection = await self._connect(holder)
                     self._tried.set()
                     pause.reset()
                     while True:
                         await self._pause(connection)
-                        await self._renew()
+                        await self._renew(holder)
                 except CollectiveError as error:
                     self._observer.event("debug.committing.broken", reason=error.message)
                 except Exception as error:  # a mistake of ours, which must not take the mount away from its programs
@@ -162,12 +158,6 @@ class CoordinatorClient:
             reply = await LEASE_DIRECTORY.ask(connection, request, CALL_TIMEOUT_SECONDS)
         return reply.term_milliseconds / 1000 if reply.granted and connection is self._connection else None
 
-    def on_connect(self, unsent: Unsent) -> None:
-        self._unsent.set_result(unsent)
-
-    def on_recall(self, give_up: GiveUp) -> None:
-        self._give_up = give_up
-
     @property
     def session(self) -> int:
         return self._session
@@ -217,9 +207,6 @@ class CoordinatorClient:
     def space(self) -> Space:
         return self._space
 
-    def on_renewal(self, waiting_bytes: Callable[[], int], bases: Callable[[], Collection[bytes]]) -> None:
-        self._waiting_bytes, self._bases = waiting_bytes, bases
-
     # ------------------------------------------------------------ the connection
 
     async def _ask(
@@ -249,15 +236,15 @@ class CoordinatorClient:
             raise Unreachable("the connection to this home's coordinator was lost")
         return self._connection
 
-    async def _connect(self, unsent: Unsent) -> DataConnection:
-        handlers: Mapping[int, DataHandler] = {RECALL.number: RECALL.answered_by(self._recalled)}
+    async def _connect(self, holder: LeaseHolder) -> DataConnection:
+        handlers: Mapping[int, DataHandler] = {RECALL.number: RECALL.answered_by(partial(self._recalled, holder))}
         connection = await dial_own_coordinator(self._side, handlers)
         self._connection = connection
         self._session += 1
         self._valid_until = 0.0
         try:
-            await self._claim(connection, list(unsent()))
-            await self._renew(first=True)
+            await self._claim(connection, list(holder.to_claim()))
+            await self._renew(holder, first=True)
         except BaseException:
             self._connection = None
             await connection.close()
@@ -290,11 +277,11 @@ class CoordinatorClient:
             self._calls -= 1
             self._called_at = self._clock.monotonic()
 
-    def _has_nothing_to_do(self) -> bool:
+    def _has_nothing_to_do(self, holder: LeaseHolder) -> bool:
         """Whether the leases may go: no program misses one soon, and nothing was changed under one that is not sent."""
         quiet_seconds = self._clock.monotonic() - self._called_at
         is_quiet = self._may_rest and not self._calls and quiet_seconds >= REST_AFTER_SECONDS
-        return is_quiet and not self._waiting_bytes() and next(iter(self._unsent.result()()), None) is None
+        return is_quiet and not holder.waiting_bytes() and next(iter(holder.to_claim()), None) is None
 
     def _begin_rest(self) -> None:
         """All leases are void from now on; the coordinator is about to take them back."""
@@ -322,7 +309,7 @@ class CoordinatorClient:
                 return
         await sleep_about(RENEW_SECONDS)
 
-    async def _renew(self, *, first: bool = False) -> None:
+    async def _renew(self, holder: LeaseHolder, *, first: bool = False) -> None:
         """Another term. Raises: Unreachable when it comes too late, or the coordinator does not answer."""
         connection = self._connection
         if connection is None or connection.is_closed:
@@ -330,12 +317,12 @@ class CoordinatorClient:
         sent = self._clock.monotonic()
         if not first and sent >= self._valid_until:
             raise Unreachable("this process stood still for longer than its leases hold")
-        if rests := self._has_nothing_to_do():
+        if rests := self._has_nothing_to_do(holder):
             self._begin_rest()
         else:
             self._end_rest()
-        request = lane_pb2.RenewRequest(waiting_bytes=self._waiting_bytes(), rests=rests)
-        bases = self._bases()
+        request = lane_pb2.RenewRequest(waiting_bytes=holder.waiting_bytes(), rests=rests)
+        bases = holder.base_versions()
         if len(bases) <= MOST_BASES:
             request.base_versions.extend(bases)
             request.names_bases = True
@@ -360,12 +347,13 @@ class CoordinatorClient:
             self._valid_until = 0.0
             await connection.close()
 
-    async def _recalled(self, caller: DataCaller, request: lane_pb2.RecallRequest) -> lane_pb2.RecallReply:
+    async def _recalled(
+        self, holder: LeaseHolder, caller: DataCaller, request: lane_pb2.RecallRequest
+    ) -> lane_pb2.RecallReply:
         """The coordinator wants a lease back; answered when it is given up and what was changed there is submitted."""
         if caller.connection is not self._connection:
             raise Refused("that lease ended with its connection")
-        if self._give_up is not None:
-            await self._give_up(request.store_id, request.inode)
+        await holder.give_up(request.store_id, request.inode)
         return lane_pb2.RecallReply()
 
 

@@ -6,13 +6,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sys
-from collections.abc import AsyncIterator, Callable, Sequence
-from itertools import islice
+from collections.abc import AsyncIterator
 from pathlib import Path
 
-from collective.catalog import Overlay
 from collective.core.clock import Clock
-from collective.core.errors import NotFound
 from collective.core.observe import Observer
 from collective.daemon.home import Home
 from collective.daemon.library_client import ReadSide, open_read_side
@@ -23,10 +20,9 @@ from collective.mount.coordinator_interface import Author
 from collective.mount.journal.directory import JournalFolder
 from collective.mount.journal.journal import Journal
 from collective.mount.journal.space import JournalSettings
-from collective.mount.writeback.described import Described
-from collective.mount.writeback.dirty_files import DirtyTable
-from collective.mount.writeback.pipeline import WriteBack
-from collective.mount.writeback.unsent import describe
+from collective.mount.library_interface import Sources
+from collective.mount.read.reader import ContentReader
+from collective.mount.settings import MountSettings
 from collective.mount.writer import Writer
 
 TELL_SECONDS = 1.0  # how old what is reported of a journal may be
@@ -35,33 +31,61 @@ BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 
 @contextlib.asynccontextmanager
 async def open_writer(
-    home: Home, side: ReadSide, directory: Path, journal_bytes: int, clock: Clock, observer: Observer
+    home: Home, side: ReadSide, reader: ContentReader, settings: MountSettings, clock: Clock, observer: Observer
 ) -> AsyncIterator[tuple[Writer, CoordinatorClient]]:
-    """The writer of a mount at `directory`, and its committer, whose `run` is the caller's to keep going. Raises: Full,
-    Unreachable, Conflict."""
-    folder = _journals(home, JournalSettings(bound_bytes=journal_bytes), observer)
+    """The writer of a mount, and its committer, whose `run` is the caller's to keep going. Raises: Full, Unreachable,
+    Conflict."""
+    folder = _journals(home, JournalSettings(bound_bytes=settings.journal_bytes), observer)
     journal = await folder.open()
-    committer = CoordinatorClient(side, folder.number, clock, observer)
-    writer = Writer(committer, journal, _author(side), clock, side.reader)
-
-    def unsent() -> Sequence[Described]:
-        return writer.writing.unsent(LISTED_CHANGES) if writer.writing is not None else ()
-
     try:
-        async with _recording_unsent(UnsentRecord(folder.path, str(directory)), journal, unsent, clock):
+        writer, committer = _writer(side, reader, journal, folder.number, clock, observer)
+        async with _recording_unsent(UnsentRecord(folder.path, str(settings.mountpoint)), writer, clock):
             yield writer, committer
     finally:
         folder.release()
 
 
+async def recover_journals(home: Home, clock: Clock) -> None:
+    """Send what mounts that are gone had not sent, and return when all of it is the library's; wait while something is
+    left that is not taken.
+
+    A mount that starts meanwhile ends this process, and goes on with what is left. Raises: Full, Unreachable (disk).
+    """
+    observer = LogObserver(sys.stderr)
+    folder = _journals(home, JournalSettings(), observer)
+    journal = await folder.open_left()
+    if journal is None:
+        return
+    observer.event("heir.began", journal=folder.number, records=journal.unsettled_count)
+    try:
+        async with open_read_side(home, clock, observer) as side:
+            reader = ContentReader(Sources(side.open), MountSettings(folder.path), observer)  # for its sources alone
+            writer, committer = _writer(side, reader, journal, folder.number, clock, observer)
+            async with _recording_unsent(UnsentRecord(folder.path, ""), writer, clock):
+                await _send_all(writer, committer, observer)
+    finally:
+        folder.release()
+    observer.event("heir.ended", journal=folder.number)
+
+
+async def _send_all(writer: Writer, committer: CoordinatorClient, observer: Observer) -> None:
+    # not inside `writer`, which goes on sending for a while when it is left: a mount may be waiting for the journal
+    async with writer.write_back, asyncio.TaskGroup() as group:
+        connected = group.create_task(committer.run(writer))
+        await writer.drained()
+        if left := writer.journal.unsettled_count:  # the next start tries again; until then no mount waits for this one
+            observer.event("heir.left", records=left, reason=writer.trouble)
+            await asyncio.Event().wait()
+        connected.cancel()
+
+
 @contextlib.asynccontextmanager
-async def _recording_unsent(
-    record: UnsentRecord, journal: Journal, unsent: Callable[[], Sequence[Described]], clock: Clock
-) -> AsyncIterator[None]:
+async def _recording_unsent(record: UnsentRecord, writer: Writer, clock: Clock) -> AsyncIterator[None]:
     """Keep known what waits in a journal, and at the end, when it is closed, what is left."""
+    journal = writer.journal
 
     def note() -> None:
-        listed = unsent()
+        listed = writer.unsent(LISTED_CHANGES)
         changes = len(listed) if len(listed) < LISTED_CHANGES else journal.unsettled_count
         record.note(changes, journal.live_bytes if changes else 0, listed, int(clock.wall() * 1000))
 
@@ -84,55 +108,14 @@ async def _recording_unsent(
             record.write()  # behind the journal's last record: it says what is left
 
 
-async def recover_journals(home: Home, clock: Clock) -> None:
-    """Send what mounts that are gone had not sent, and return when all of it is the library's; wait while something is
-    left that is not taken.
-
-    A mount that starts meanwhile ends this process, and goes on with what is left. Raises: Full, Unreachable (disk).
-    """
-    observer = LogObserver(sys.stderr)
-    folder = _journals(home, JournalSettings(), observer)
-    journal = await folder.open_left()
-    if journal is None:
-        return
-    observer.event("heir.began", journal=folder.number, records=journal.unsettled_count)
-    try:
-        async with open_read_side(home, clock, observer) as side:
-            committer = CoordinatorClient(side, folder.number, clock, observer)
-            author, overlay = _author(side), Overlay(side.reader.tree)
-            dirty = DirtyTable()
-            write_back = WriteBack(journal, dirty, committer, side.open, author, clock, observer, overlay.settle)
-            for record in write_back.recover():
-                with contextlib.suppress(NotFound):  # its DataStore is not known here now
-                    overlay.apply(record.seq, side.reader.store(record.store_id), record.operation, 0)
-            committer.on_renewal(dirty.need.taken_bytes, dirty.base_versions)
-            committer.on_recall(write_back.settle)
-            committer.on_connect(write_back.to_claim)
-
-            def unsent() -> Sequence[Described]:
-                return describe(islice(write_back.unsent(), LISTED_CHANGES), side.reader.store, overlay.place_of)
-
-            async with _recording_unsent(UnsentRecord(folder.path, ""), journal, unsent, clock):
-                await _send_all(write_back, committer, journal, observer)
-    finally:
-        folder.release()
-    observer.event("heir.ended", journal=folder.number)
-
-
-async def _send_all(write_back: WriteBack, committer: CoordinatorClient, journal: Journal, observer: Observer) -> None:
-    async with write_back, asyncio.TaskGroup() as group:
-        connected = group.create_task(committer.run())
-        await write_back.wait()
-        if journal.unsettled_count:  # the next start tries again; until then no mount waits for a recovery process
-            observer.event("heir.left", records=journal.unsettled_count, reason=write_back.trouble)
-            await asyncio.Event().wait()
-        connected.cancel()
-
-
 def _journals(home: Home, settings: JournalSettings, observer: Observer) -> JournalFolder:
     return JournalFolder(home.mounts, settings, BOOT_ID.read_bytes().strip(), observer)
 
 
-def _author(side: ReadSide) -> Author:
+def _writer(
+    side: ReadSide, reader: ContentReader, journal: Journal, number: int, clock: Clock, observer: Observer
+) -> tuple[Writer, CoordinatorClient]:
     identity = side.credentials.identity
-    return Author(identity.member_domain, str(identity.address))
+    author = Author(identity.member_domain, str(identity.address))
+    committer = CoordinatorClient(side, number, clock, observer)
+    return Writer(side.reader, reader, committer, journal, author, clock, observer), committer

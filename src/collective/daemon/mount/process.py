@@ -40,9 +40,10 @@ from collective.daemon.service_manager import notify_service_manager
 from collective.health.event_loop_lag import holds_document
 from collective.mount import MountSettings, check_cache_folder, mark_unmounted
 from collective.mount.kernel.without_trio import without_trio
-from collective.mount.library_interface import Library, Names, Preparation, ReadStatistics, Sources, Space
+from collective.mount.library_interface import Library, Names, Preparation, Sources, Space
 from collective.mount.merged.nearest import NearestVersion
 from collective.mount.merged.tree import MergedPath, MergedTree
+from collective.mount.read.reader import ContentReader
 from collective.mount.writer import Writer
 from collective.net.calls import EVENTS
 from collective.net.data.connection import DataConnection
@@ -61,20 +62,20 @@ WITH_EACH_RETRY = frozenset({"fetch.holder_left", "mount.fetch_failed"})  # even
 Work = Callable[[], Coroutine[object, object, None]]
 
 
-@dataclass(frozen=True)
+@dataclass
 class _Parts:
     """What a mount works with."""
 
     home: Home
     settings: MountSettings
     side: ReadSide
+    reader: ContentReader
     watch: LoopWatch
     clock: Clock
     observer: Observer
     writer: Writer | None = None  # None: programs can only read
     committer: CoordinatorClient | None = None
     pauses: Pauses = field(default_factory=Pauses)  # of background work; they end when a program reads or writes
-    statistics: ReadStatistics = field(default_factory=ReadStatistics)
 
 
 async def run_mounter(home: Home, settings: MountSettings, clock: Clock, ready_descriptor: int = -1) -> None:
@@ -125,12 +126,22 @@ async def _open(home: Home, settings: MountSettings, clock: Clock, observer: Obs
         side.fetcher.cache = await stack.enter_async_context(
             open_disk_cache(home, side.reader, settings.cache_folder, settings.disk_cache_bytes, clock, observer)
         )
-    if settings.read_only:
-        return _Parts(home, settings, side, watch, clock, observer)
-    writer, committer = await stack.enter_async_context(
-        open_writer(home, side, settings.mountpoint, settings.journal_bytes, clock, observer)
-    )
-    return _Parts(home, settings, side, watch, clock, observer, writer, committer, writer.journal.pauses)
+
+    async def open_source(reference: VersionReference) -> VersionSource:
+        parts.pauses.end()
+        return await side.fetcher.open(reference)
+
+    def open_at_once(reference: VersionReference) -> VersionSource | None:
+        parts.pauses.end()
+        return side.fetcher.open_at_once(reference)
+
+    sources = Sources(open_source, open_at_once, side.prefetch, partial(_may_read, side, clock))
+    reader = ContentReader(sources, settings, observer)
+    parts = _Parts(home, settings, side, reader, watch, clock, observer)
+    if not settings.read_only:
+        writer, committer = await stack.enter_async_context(open_writer(home, side, reader, settings, clock, observer))
+        parts.writer, parts.committer, parts.pauses = writer, committer, writer.journal.pauses
+    return parts
 
 
 async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: Callable[[], None]) -> None:
@@ -152,8 +163,8 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
     library = _library(parts, media_servers, stack)
     group = await stack.enter_async_context(asyncio.TaskGroup())
     background = [group.create_task(kept_up(one, parts.observer)) for one in _background(parts, record, media_servers)]
-    if parts.committer is not None:
-        background.append(group.create_task(parts.committer.run()))
+    if parts.committer is not None and parts.writer is not None:
+        background.append(group.create_task(parts.committer.run(parts.writer)))
     with until_stopped() as stop:
         serving = group.create_task(
             run_mount(
@@ -162,7 +173,7 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
                 parts.observer,
                 writer=parts.writer,
                 on_ready=on_ready,
-                statistics=parts.statistics,
+                reader=parts.reader,
             ),
         )
         stopping = group.create_task(stop.wait())
@@ -178,19 +189,9 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
 def _library(parts: _Parts, media_servers: MediaServers, stack: AsyncExitStack) -> Library:
     """What the mount shows. Raises: as `_shown`."""
     side = parts.side
-
-    async def open_source(reference: VersionReference) -> VersionSource:
-        parts.pauses.end()
-        return await side.fetcher.open(reference)
-
-    def open_at_once(reference: VersionReference) -> VersionSource | None:
-        parts.pauses.end()
-        return side.fetcher.open_at_once(reference)
-
     names, preparation = _shown(side, parts.settings, parts.clock, stack)
-    sources = Sources(open_source, open_at_once, side.prefetch, partial(_may_read, side, parts.clock))
     space = partial(_space, side) if parts.writer is None else parts.writer.space
-    return Library(names, sources, _changes(side, media_servers.changed), space, preparation)
+    return Library(names, parts.reader.sources, _changes(side, media_servers.changed), space, preparation)
 
 
 def _media_servers(parts: _Parts) -> MediaServers:
@@ -311,12 +312,12 @@ def _figures(parts: _Parts, bytes_by_member: dict[str, int], paths: dict[str, st
             "read_bytes": cache.read_bytes,
             "lacks_room": cache.lacks_room,
         },
-        "reads": parts.statistics.reads,
-        "reads_from_memory": parts.statistics.reads - parts.statistics.waited,
+        "reads": parts.reader.statistics.reads,
+        "reads_from_memory": parts.reader.statistics.reads - parts.reader.statistics.waited,
         "bytes_by_member": bytes_by_member,
         "paths": paths,
         "pending": writer.journal.unsettled_count if writer is not None else 0,
-        "trouble": writer.writing.trouble if writer is not None and writer.writing is not None else "",
+        "trouble": writer.trouble if writer is not None else "",
         "loop": holds_document(parts.watch.report()),
     }
 

@@ -69,7 +69,6 @@ class Leases:
         self._held: dict[DirectoryKey, _Held] = {}  # granted in that session
         self._asking: dict[DirectoryKey, asyncio.Future[None]] = {}
         self._recalled: set[DirectoryKey] = set()  # of those, before the answer came
-        committer.on_recall(self.give_up)
 
     @property
     def are_to_be_had(self) -> bool:

@@ -45,10 +45,10 @@ from collective.mount.kernel.mount_point import (
 )
 from collective.mount.kernel.preallocation import Preallocation
 from collective.mount.kernel.request_loop import DeviceWatch, Turns
-from collective.mount.library_interface import Library, ReadStatistics
+from collective.mount.library_interface import Library
 from collective.mount.read.reader import ContentReader
 from collective.mount.settings import MountSettings
-from collective.mount.writer import Writer, Writing
+from collective.mount.writer import Writer
 
 PYFUSE3_LOG = logging.getLogger("pyfuse3")
 IDLE_WORKERS = 8  # tasks kept waiting for requests
@@ -62,21 +62,22 @@ async def run_mount(
     *,
     writer: Writer | None = None,
     on_ready: Callable[[], None] | None = None,
-    statistics: ReadStatistics | None = None,
+    reader: ContentReader | None = None,
 ) -> None:
     """Mount and serve until unmounted from outside (returns) or cancelled (unmounts, then raises CancelledError).
 
     Without a `writer` the mount is read-only; with one the library's names are the tree of the writer's catalogue.
-    `on_ready` is called once the mount answers. Reads are counted in `statistics`.
+    `on_ready` is called once the mount answers. `reader` reads the library's sources; with a writer it is the writer's.
 
     Raises: Misconfigured (mountpoint or FUSE unfit, settings impossible), with what to do.
     """
     settings.check()
+    reader = reader or ContentReader(library.sources, settings, observer)
     with await asyncio.to_thread(Mountpoint, settings.mountpoint, allow_other=settings.allow_other) as mountpoint:
-        async with ContentReader(library.sources, settings, observer, statistics) as reader, AsyncExitStack() as stack:
+        async with reader, AsyncExitStack() as stack:
             writing = None
             if writer is not None and not settings.read_only:
-                writing = await stack.enter_async_context(writer.begin(reader, observer))
+                writing = await stack.enter_async_context(writer)
             note = partial(_note, library.names.root().ino, observer)
             locks = FileLocks()
             files, kernel_cache = _file_system(library, reader, writing, settings, note, locks)
@@ -105,7 +106,7 @@ async def run_mount(
 def _file_system(
     library: Library,
     reader: ContentReader,
-    writing: Writing | None,
+    writing: Writer | None,
     settings: MountSettings,
     note: Callable[[Stale], None],
     locks: FileLocks,

@@ -40,11 +40,9 @@ PLAYED_BYTES = 16 * MIB  # who read so much in order plays the file
 class ContentReader:
     """Reads contents through the cache. An async context manager: leaving it breaks off all fetches."""
 
-    def __init__(
-        self, sources: Sources, settings: MountSettings, observer: Observer, statistics: ReadStatistics | None = None
-    ) -> None:
+    def __init__(self, sources: Sources, settings: MountSettings, observer: Observer) -> None:
         self.sources = sources
-        self.statistics = statistics or ReadStatistics()
+        self.statistics = ReadStatistics()
         self._allowed: dict[bytes, float] = {}  # store -> when the right was seen last
         self._settings = settings
         self._observer = observer

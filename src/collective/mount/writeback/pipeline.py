@@ -35,7 +35,7 @@ from collective.mount.writeback.flush_reader import Pace, PlainReader
 from collective.mount.writeback.ordering import Keys, keys_of
 from collective.mount.writeback.recovery import take_up
 from collective.mount.writeback.send_queue import HOLD_SECONDS, Queued, StoreQueue
-from collective.mount.writeback.send_timing import SendTiming, never
+from collective.mount.writeback.send_timing import SendTiming
 from collective.mount.writeback.unsent import Unsent
 from collective.wire import feed_pb2, submit_pb2
 
@@ -72,7 +72,7 @@ class WriteBack:
         clock: Clock,
         observer: Observer,
         on_settled: Callable[[Sequence[int]], None],
-        may_rest: Callable[[bytes], bool] = never,
+        may_rest: Callable[[bytes], bool],
     ) -> None:
         self._journal = journal
         self._dirty = dirty

@@ -32,11 +32,6 @@ BURST_SECONDS = BURST_BYTES / WASTE_BYTES_PER_SECOND
 LONGEST_SECONDS = 86400.0  # the changes of a day are in the library, whatever that takes
 
 
-def never(store_id: bytes) -> bool:
-    """For a journal that is to be emptied."""
-    return False
-
-
 class SendTiming:
     """Of the files of one mount. `may_rest`: whether the journal is safe enough for what changes in a DataStore."""
 
