@@ -77,27 +77,10 @@ class Writer:
         self._leased = LeasedNames(library.tree, self._leases)
         self._overlay = Overlay(self._leased)
         self._committed = CommittedChanges(self._overlay, library.has_change, clock.monotonic)
-        self.view = TreeView(
-            library.tree,
-            library.datastores,
-            self._leased,
-            self._overlay,
-            self._dirty,
-            committer.may_write,
-            author.domain,
-            committer.may_delete,
-        )
-        self._rules = StoreRules(library, self.view, self._overlay.place_of, self._dirty, author.domain, clock)
+        self.view = TreeView(library, self._leased, self._overlay, self._dirty, committer, author.domain)
+        self._rules = StoreRules(library, self.view, self._dirty, author.domain, clock)
         self._contents = FileContents(
-            self.view,
-            self._overlay.place_of,
-            self._rules,
-            content_leases,
-            self._dirty,
-            journal,
-            self.write_back,
-            committer,
-            observer,
+            self.view, self._rules, content_leases, self._dirty, journal, self.write_back, committer, observer
         )
         self.write_back.journal_of = self._contents.journal_of
         self.files = OpenFiles(self.view, reader, self._contents, self._wall_ns)

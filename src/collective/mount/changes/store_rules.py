@@ -8,8 +8,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import stat
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from typing import Protocol
+from collections.abc import Iterable
 
 from collective.catalog import Reader
 from collective.catalog.models import DataStore, Node
@@ -24,6 +23,7 @@ from collective.catalog.state.kept_files import (
 from collective.catalog.tree.operations import RENAME_EXCHANGE
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError
+from collective.mount.changes.view import DirtyContents, TreeView
 from collective.mount.library_interface import Space
 
 Place = tuple[int, bytes]
@@ -36,46 +36,12 @@ WAIT_SECONDS = 1.5  # that a writer waits for removals on their way to make room
 LOOK_SECONDS = 0.25
 
 
-class DirtyContent(Protocol):
-    """A file whose content is being changed here."""
-
-    @property
-    def store_id(self) -> bytes: ...
-    @property
-    def writers(self) -> int: ...
-    @property
-    def grown_bytes(self) -> int:
-        """Beyond what the library has of it."""
-        ...
-
-
-class DirtyContents(Protocol):
-    def get(self, ino: int) -> DirtyContent | None: ...
-    def __iter__(self) -> Iterator[DirtyContent]: ...
-
-
-class Tree(Protocol):
-    """The names as this mount shows them."""
-
-    def lookup(self, parent_ino: int, name: bytes) -> Node: ...
-    def list(self, ino: int, after: bytes = b"", limit: int = 1000) -> Sequence[tuple[bytes, Node]]: ...
-
-
 class StoreRules:
     """The limits of all DataStores, for one mount by the member `own_domain`."""
 
-    def __init__(
-        self,
-        reader: Reader,
-        tree: Tree,
-        place_of: Callable[[int], Place | None],
-        dirty: DirtyContents,
-        own_domain: str,
-        clock: Clock,
-    ) -> None:
+    def __init__(self, reader: Reader, tree: TreeView, dirty: DirtyContents, own_domain: str, clock: Clock) -> None:
         self._reader = reader
         self._tree = tree
-        self._place_of = place_of
         self._dirty = dirty
         self._own_domain = own_domain
         self._clock = clock
@@ -120,8 +86,8 @@ class StoreRules:
             had = old is not None and is_lock_folder(old[1])
             enters = is_lock_folder(new[1]) and any(self._is_kept(store, one) for _, one in self._tree.list(node.ino))
         else:
-            had = old is not None and has_housekeeping_name(old, self._place_of)
-            enters = has_housekeeping_name(new, self._place_of) and self._is_kept(store, node)
+            had = old is not None and has_housekeeping_name(old, self._tree.place_of)
+            enters = has_housekeeping_name(new, self._tree.place_of) and self._is_kept(store, node)
         if enters and not had:
             raise PermissionError(errno.EPERM, refusal(store))
 
@@ -129,7 +95,7 @@ class StoreRules:
         """Before a program writes to a file. Raises: PermissionError."""
         if store.limits.append_only and self._is_kept(store, node):
             # of several names one may be another file's
-            self._refuse_unless_housekeeping(store, self._place_of(node.ino) if node.link_count == 1 else None)
+            self._refuse_unless_housekeeping(store, self._tree.place_of(node.ino) if node.link_count == 1 else None)
 
     def check_xattr(self, store: DataStore, node: Node) -> None:
         """Before an extended attribute is replaced or removed. Raises: PermissionError."""
@@ -156,7 +122,7 @@ class StoreRules:
         return known[2]
 
     def _refuse_unless_housekeeping(self, store: DataStore, place: Place | None) -> None:
-        if place is None or not is_housekeeping(place, self._place_of, self._has):
+        if place is None or not is_housekeeping(place, self._tree.place_of, self._has):
             raise PermissionError(errno.EPERM, refusal(store))
 
     def _has(self, folder: int, name: bytes) -> bool:

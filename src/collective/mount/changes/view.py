@@ -12,11 +12,13 @@ from __future__ import annotations
 
 import errno
 import stat
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from math import inf
 from typing import Protocol
 
+from collective.catalog import Reader
 from collective.catalog.models import DataStore, Node
+from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, ROOT_INO, located
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.catalog.tree.overlay import Overlay
@@ -24,43 +26,39 @@ from collective.core.errors import NotFound, Refused
 from collective.mount.changes.leases import DirectoryKey, Leases
 from collective.mount.changes.operations import AttributeChange
 from collective.mount.changes.trash import Trash, is_trash
-from collective.mount.library_interface import Names
+from collective.mount.coordinator_interface import Committer
 from collective.wire import feed_pb2
 
 MAXIMUM_DEPTH = 1024  # no path is deeper (catalog/tree/operations)
 
 
-class WritableNames(Names, Protocol):
-    """What a mount that writes asks of the catalogue's reader beyond `Names`."""
+class DirtyContent(Protocol):
+    """A file whose content is being changed here (`mount.writeback.dirty_files.DirtyFile`)."""
 
-    def place_of(self, ino: int) -> tuple[int, bytes] | None: ...
-    def folders_with_datastores(self) -> Sequence[int]:
-        """Real folders in which a DataStore, or a folder that only leads to one, stands."""
+    store_id: bytes
+    size_bytes: int
+    mtime_ns: int
+    hole_bytes: int
+    writers: int
+
+    @property
+    def grown_bytes(self) -> int:
+        """Beyond what the library has of it."""
         ...
 
 
-class DirtySize(Protocol):
-    """A file whose content is being changed here."""
-
-    @property
-    def size_bytes(self) -> int: ...
-    @property
-    def mtime_ns(self) -> int: ...
-    @property
-    def hole_bytes(self) -> int: ...
-
-
-class DirtySizes(Protocol):
+class DirtyContents(Protocol):
     """All of them."""
 
     def __len__(self) -> int: ...
-    def get(self, ino: int) -> DirtySize | None: ...
+    def __iter__(self) -> Iterator[DirtyContent]: ...
+    def get(self, ino: int) -> DirtyContent | None: ...
 
 
 class LeasedNames:
     """The catalogue's names; where a lease makes certain that a name does not exist, no process is asked."""
 
-    def __init__(self, names: WritableNames, leases: Leases) -> None:
+    def __init__(self, names: JoinedTree, leases: Leases) -> None:
         self._names = names
         self._leases = leases
         self._store_ids: dict[int, bytes] = {}  # by inode prefix
@@ -113,28 +111,26 @@ class TreeView:
 
     def __init__(
         self,
-        names: WritableNames,
-        datastores: Callable[[], Sequence[DataStore]],
+        library: Reader,
         leased: LeasedNames,
         overlay: Overlay,
-        dirty: DirtySizes,
-        may_write: Callable[[DataStore, bytes | None], bool],
+        dirty: DirtyContents,
+        committer: Committer,
         own_domain: str,
-        may_delete: Callable[[DataStore, bytes | None], bool] = lambda store, path: True,
     ) -> None:
         self._own_domain = own_domain
-        self._may_delete = may_delete
         self.trash = Trash(self, own_domain.split(".")[0])
-        self._names = names
-        self._datastores = datastores
+        self._names = library.tree
+        self._datastores = library.datastores
         self._leased = leased
         self._overlay = overlay
         self._dirty = dirty
-        self._may_write = may_write
+        self._committer = committer
         self._stores: dict[bytes, DataStore] = {}
         self._writable: dict[bytes | DirectoryKey, bool] = {}  # since the database changed; the owner judges anyway
         self._deletable: dict[DirectoryKey, bool] = {}
         self.content = overlay.content
+        self.place_of = overlay.place_of
         self.unborn = leased.unborn
         """Numbers that nothing in the library has: no process is asked for them."""
         self.refresh()
@@ -248,7 +244,7 @@ class TreeView:
         key = (store.feed_id, directory.number)
         deletable = self._deletable.get(key)
         if deletable is None:
-            deletable = self._deletable[key] = self._may_delete(store, self._path_in_store(directory.ino))
+            deletable = self._deletable[key] = self._committer.may_delete(store, self._path_in_store(directory.ino))
         if not deletable:
             raise Refused(f"{store.owner} has not given DELETE here, and another member made this")
 
@@ -264,7 +260,7 @@ class TreeView:
         """Whether WRITE is given on a whole DataStore that can be read here."""
         writable = self._writable.get(store.feed_id)
         if writable is None:
-            writable = self._writable[store.feed_id] = store.readable and self._may_write(store, b"")
+            writable = self._writable[store.feed_id] = store.readable and self._committer.may_write(store, b"")
         return writable
 
     def _may_write_at(self, store: DataStore, node: Node, *, of_names: bool) -> bool:
@@ -275,7 +271,8 @@ class TreeView:
         writable = self._writable.get(key)
         if writable is None:
             nameless = not node.link_count  # its last name is gone: there is no check of what becomes of it
-            writable = self._writable[key] = self._may_write(store, None if nameless else self._path_in_store(folder))
+            path = None if nameless else self._path_in_store(folder)
+            writable = self._writable[key] = self._committer.may_write(store, path)
         return writable
 
     def _path_in_store(self, ino: int) -> bytes:

@@ -4,12 +4,11 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
 from collective.catalog.models import DataStore, Node, VersionReference
-from collective.core.errors import CollectiveError, NotFound, Unreachable
+from collective.core.errors import NotFound, Unreachable
 from collective.core.layout import CHUNKS_PER_PAGE, INLINE_LIMIT_BYTES, MAX_CHUNK_SIZE_BYTES, MAX_VERSION_PAGES
 from collective.core.observe import Observer
 from collective.mount.changes.content_leases import ContentLeases
@@ -38,13 +37,12 @@ BLOCK_BYTES = 4096  # the file system's, as `df` tells it
 
 
 class FileContents:
-    """The changed contents of one mount; its nodes are those that the view gives out. `place_of`: the (directory, name)
-    of an ino, as the mount shows it."""
+    """The changed contents of one mount; its nodes are those that the view gives out. Open files use three of its
+    parts themselves: `dirty`, `leases` and `write_back`."""
 
     def __init__(
         self,
         view: TreeView,
-        place_of: Callable[[int], tuple[int, bytes] | None],
         rules: StoreRules,
         leases: ContentLeases,
         dirty: DirtyTable,
@@ -54,25 +52,15 @@ class FileContents:
         observer: Observer,
     ) -> None:
         self._view = view
-        self._place_of = place_of
         self._rules = rules
-        self._leases = leases
-        self._dirty = dirty
+        self.leases = leases
+        self.dirty = dirty
         self._journal = journal
-        self._write_back = write_back
+        self.write_back = write_back
         self._committer = committer
         self._observer = observer
         self.alone: dict[str, int] = {}
         """How many fsyncs there were since one reached the second home, by path of a DataStore that asks for it."""
-
-    def dirty(self, ino: int) -> DirtyFile | None:
-        """A file with changes that are not in the library; None: the catalogue has its present state."""
-        return self._dirty.get(ino)
-
-    async def hold(self, node: Node) -> None:
-        """Return when the catalogue shows what others wrote to the file, if they can be asked, and no other program
-        changes it; that holds until the caller's next `await`."""
-        await self._leases.hold(node)
 
     def written(self, piece: Piece) -> bytes:
         """The bytes of a piece that lies in the journal. Raises: Corrupt, Unreachable (the disk fails)."""
@@ -87,11 +75,11 @@ class FileContents:
         if _is_zeros(data) and self._has_zeros(node, offset, end):
             await self._write_zeros(node, offset, end, time_ns)
         else:
-            await self._write_back.write(self._begin(node), offset, data, time_ns)
+            await self.write_back.write(self._begin(node), offset, data, time_ns)
 
     def _has_zeros(self, node: Node, start: int, end: int) -> bool:
         """Whether nothing is stored in [start, end)."""
-        file = self._dirty.get(node.ino)
+        file = self.dirty.get(node.ino)
         return file.has_zeros(start, end) if file is not None else start >= base_size(self._base(node))
 
     async def _write_zeros(self, node: Node, offset: int, end: int, time_ns: int) -> None:
@@ -103,16 +91,16 @@ class FileContents:
         """
 
         def more() -> int:
-            file = self._dirty.get(node.ino)
+            file = self.dirty.get(node.ino)
             if file is None:
                 return end - base_size(self._base(node)) if node.link_count else 0
             return 0 if file.unowned else end - base_size(file.base) - file.chunks.changed_bytes
 
-        if offset - BLOCK_BYTES < (self._dirty.get(node.ino) or node).size_bytes < end:
-            await self._write_back.room_at_nodes(more)
+        if offset - BLOCK_BYTES < (self.dirty.get(node.ino) or node).size_bytes < end:
+            await self.write_back.room_at_nodes(more)
         await self._journal.room(0)
         file = self._begin(node)
-        self._write_back.truncate(file, max(file.size_bytes, end), time_ns)
+        self.write_back.truncate(file, max(file.size_bytes, end), time_ns)
 
     async def truncate(self, node: Node, size_bytes: int, time_ns: int) -> None:
         """As `write`."""
@@ -121,42 +109,42 @@ class FileContents:
             await self._room_to_write_anew(node)
         await self._journal.room(0)
         file = self._begin(node)
-        self._write_back.truncate(file, size_bytes, time_ns)
-        self._dirty.need.reserved.cut(file.ino, size_bytes)
-        self._dirty.need.reserved.look(file.ino, size_bytes, file.hole_bytes, is_stored=False)
+        self.write_back.truncate(file, size_bytes, time_ns)
+        self.dirty.need.reserved.cut(file.ino, size_bytes)
+        self.dirty.need.reserved.look(file.ino, size_bytes, file.hole_bytes, is_stored=False)
 
     async def reserve(self, node: Node, start: int, end: int, time_ns: int, *, keep_size: bool) -> None:
         """Room for [start, end) is kept for the file, which becomes as long unless it is to keep its size. Raises: as
         `write`."""
         await self._check_size(node, end)
-        reserved = self._dirty.need.reserved
+        reserved = self.dirty.need.reserved
 
         def more() -> int:
-            file = self._dirty.get(node.ino) or node
+            file = self.dirty.get(node.ino) or node
             return reserved.more_for(node.ino, start, end, file.size_bytes, file.hole_bytes)
 
         await self._journal.room(0)
         if node.link_count:
-            await self._write_back.room_at_nodes(more)
+            await self.write_back.room_at_nodes(more)
             reserved.reserve(node.ino, end, more())
-        file = self._dirty.get(node.ino) or node
+        file = self.dirty.get(node.ino) or node
         if end > file.size_bytes and not keep_size:
-            self._write_back.truncate(self._begin(node), end, time_ns)
+            self.write_back.truncate(self._begin(node), end, time_ns)
 
     def reserved_bytes(self, ino: int) -> int:
         """Of the room that was reserved, what is not filled yet."""
-        return self._dirty.need.reserved.left_of(ino)
+        return self.dirty.need.reserved.left_of(ino)
 
     def look_at_reserved(self) -> None:
         """Others may have removed or filled one of the files for which room is kept."""
-        reserved = self._dirty.need.reserved
+        reserved = self.dirty.need.reserved
         if (ino := reserved.next()) is not None:
             try:
                 node = self._view.get(ino)
             except NotFound:
                 reserved.release(ino)
             else:
-                reserved.look(ino, node.size_bytes, node.hole_bytes, is_stored=self._dirty.get(ino) is None)
+                reserved.look(ino, node.size_bytes, node.hole_bytes, is_stored=self.dirty.get(ino) is None)
 
     async def _room_to_write_anew(self, node: Node) -> None:
         """Programs empty a file to write it anew (editors, `cp`). The old content keeps its place at the nodes, as an
@@ -164,19 +152,19 @@ class FileContents:
 
         Raises: Full.
         """
-        dirty = self._dirty.get(node.ino)
+        dirty = self.dirty.get(node.ino)
         in_library = dirty.base_limit if dirty is not None else node.size_bytes
         if not node.link_count or in_library <= INLINE_LIMIT_BYTES:
             return
         anew = min(REWRITE_SHARE * in_library, MAX_CHUNK_SIZE_BYTES)
         chunks = dirty.chunks if dirty is not None else ChangedChunks(in_library)
-        await self._write_back.room_at_nodes(partial(chunks.more_for, 0, anew))
+        await self.write_back.room_at_nodes(partial(chunks.more_for, 0, anew))
         await self._journal.room(anew)
 
     async def _check_size(self, node: Node, size_bytes: int) -> None:
         """Raises: OSError (EFBIG) for a file that no version could hold, and EDQUOT."""
         if node.store_id is not None and node.link_count:
-            dirty = self._dirty.get(node.ino)
+            dirty = self.dirty.get(node.ino)
             more_bytes = size_bytes - (dirty.size_bytes if dirty is not None else node.size_bytes)
             await self._rules.room(self._view.store(node.store_id), node, more_bytes)
         if size_bytes > LARGE_BYTES and node.store_id is not None:
@@ -187,15 +175,15 @@ class FileContents:
     def _begin(self, node: Node) -> DirtyFile:
         """The file, about to be changed: no `await` may come before that, since only a change keeps it in the table,
         or takes it out again."""
-        file = self._dirty.get(node.ino)
+        file = self.dirty.get(node.ino)
         if file is None:
             assert node.store_id is not None, "a file lies in a DataStore"
             base = self._base(node)
-            file = self._dirty.begin(node.ino, node.store_id, base, node.mtime_ns)
-            place = self._place_of(node.ino)
+            file = self.dirty.begin(node.ino, node.store_id, base, node.mtime_ns)
+            place = self._view.place_of(node.ino)
             file.for_recovery = place is not None and place[1].endswith(DATABASE_JOURNALS)
             if not node.link_count or (place is not None and place[1].endswith(SHARED_MEMORY)):
-                self._write_back.orphan(node.ino)
+                self.write_back.orphan(node.ino)
         return file
 
     def _base(self, node: Node) -> Base:
@@ -207,26 +195,14 @@ class FileContents:
 
     def journal_of(self, ino: int) -> DirtyFile | None:
         """The journal with which a database is to be repaired if the program that changes it dies just now."""
-        if (place := self._place_of(ino)) is None:
+        if (place := self._view.place_of(ino)) is None:
             return None
         for suffix in DATABASE_JOURNALS:
             with suppress(NotFound):
-                journal = self._dirty.get(self._view.lookup(place[0], place[1] + suffix).ino)
+                journal = self.dirty.get(self._view.lookup(place[0], place[1] + suffix).ino)
                 if journal is not None and journal.size_bytes:
                     return journal
         return None
-
-    def opened(self, ino: int) -> None:
-        """One more handle that may write."""
-        self._write_back.opened(ino)
-
-    def closed(self, ino: int) -> None:
-        """One handle fewer; with the last one the content is sent."""
-        self._write_back.closed(ino)
-
-    def end_rest(self, ino: int) -> None:
-        """What is changed next comes after the content of a file that was closed."""
-        self._write_back.end_rest(ino)
 
     def losing_last_name(self, ino: int) -> None:
         """Of a file that is open, which may still fail."""
@@ -234,28 +210,24 @@ class FileContents:
 
     def lost_last_name(self, ino: int, *, is_open: bool) -> None:
         """Nothing of the file is sent any more; while it is open, all of it can be read."""
-        self._dirty.need.reserved.release(ino)
-        (self._write_back.orphan if is_open else self._write_back.forget)(ino)
+        self.dirty.need.reserved.release(ino)
+        (self.write_back.orphan if is_open else self.write_back.forget)(ino)
 
     def forget(self, ino: int) -> None:
         """No program has the file open any more."""
-        dirty = self._dirty.get(ino)
+        dirty = self.dirty.get(ino)
         if dirty is not None and dirty.unowned:
-            self._write_back.forget(ino)
+            self.write_back.forget(ino)
         self._view.forget(ino)
-
-    def problem(self, ino: int) -> CollectiveError | None:
-        """What the last attempt to send the content met, reported once."""
-        return self._write_back.problem(ino)
 
     async def sync(self, ino: int | None) -> None:
         """fsync: survives power loss, and holds the level its DataStore asks for. None: names only. Raises: Full, …"""
         if ino is not None:
-            self._write_back.synced(ino)
+            self.write_back.synced(ino)
         await self._journal.sync()
         if ino is None:
             return
-        problem = self._write_back.problem(ino)
+        problem = self.write_back.problem(ino)
         if problem is not None:
             raise problem
         node = self._view.get(ino)
@@ -270,7 +242,7 @@ class FileContents:
         level = reason = ""
         try:
             async with asyncio.timeout(LEVEL_SECONDS):
-                await self._write_back.flush(store.feed_id, node.ino, patient=False)
+                await self.write_back.flush(store.feed_id, node.ino, patient=False)
                 content = self._view.content(self._view.get(node.ino))
                 version_id = content.version_id if isinstance(content, VersionReference) else b""
                 level = await self._committer.await_level(store.feed_id, version_id, "two", LEVEL_SECONDS)

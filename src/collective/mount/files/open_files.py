@@ -141,7 +141,7 @@ class OpenFiles:
         )
         opened.handles.add(handle)
         try:
-            dirty = self._written.dirty(node.ino) if self._written is not None else None
+            dirty = self._written.dirty.get(node.ino) if self._written is not None else None
             if dirty is not None:
                 self._use_base(opened, dirty)
             elif node.link_count or opened.key is None:  # else removed while it was open: its content is the one it had
@@ -155,7 +155,7 @@ class OpenFiles:
         """The library's content of a file that was not read here lately, if it lies in chunks."""
         if not stat.S_ISREG(node.mode) or node.ino in self._open:
             return None
-        if self._written is not None and self._written.dirty(node.ino) is not None:
+        if self._written is not None and self._written.dirty.get(node.ino) is not None:
             return None
         contents = self._view.content(node)
         if isinstance(contents, Inline) or self._last_opened.had(node.ino, content_key(contents)):
@@ -186,9 +186,9 @@ class OpenFiles:
             return
         handle.counted = writing
         if writing:
-            self._written.opened(handle.opened.ino)
+            self._written.write_back.opened(handle.opened.ino)
         else:
-            self._written.closed(handle.opened.ino)
+            self._written.write_back.closed(handle.opened.ino)
 
     def close_flushed(self, ino: int) -> None:
         """The file is about to get another name: handles that were closed, and whose release is still to come, write no
@@ -198,7 +198,7 @@ class OpenFiles:
             if handle.flushed:
                 self._counted(handle, writing=False)
         if self._written is not None:
-            self._written.end_rest(ino)
+            self._written.write_back.end_rest(ino)
 
     def losing_last_name(self, ino: int) -> None:
         """The file's last name is about to be removed: open handles keep the file. The removal may still fail."""
@@ -298,7 +298,7 @@ class OpenFiles:
         if not handle.direct:
             opened.cached_reads += 1
             opened.cached_end = max(opened.cached_end, offset + length)
-        dirty = self._written.dirty(opened.ino) if self._written is not None else None
+        dirty = self._written.dirty.get(opened.ino) if self._written is not None else None
         if dirty is not None:
             self._use_base(opened, dirty)
             return await self._read_dirty(opened, dirty, offset, length)
@@ -352,10 +352,10 @@ class OpenFiles:
         self._counted(handle, writing=True)
         at_end = self._ends.wrote(opened.ino, offset, offset + len(data))
         is_append = handle.appends and (at_end or not _may_be_mapped(opened, offset))
-        await self._written.hold(opened.node)
+        await self._written.leases.hold(opened.node)
         node = self._current_node(opened)
         if is_append:  # the kernel's offset is the end as it saw it last: others may have appended since
-            dirty = self._written.dirty(opened.ino)
+            dirty = self._written.dirty.get(opened.ino)
             offset = dirty.size_bytes if dirty is not None else node.size_bytes
         await self._written.write(node, offset, data, self._wall_ns())
         opened.seen = CHANGED_HERE
@@ -415,19 +415,19 @@ class OpenFiles:
             raise OSError(errno.EISDIR, "a directory")
         if self._written is None:
             raise OSError(errno.EROFS, "the mount is read-only")
-        self._written.opened(node.ino)
+        self._written.write_back.opened(node.ino)
         try:
             yield self._written
         finally:
             opened = self._open.get(node.ino)
             if opened is not None:
                 opened.seen = CHANGED_HERE
-            self._written.closed(node.ino)
+            self._written.write_back.closed(node.ino)
 
     async def _held(self, node: Node) -> Node:
         """The file as it is, which no other mount changes until the caller's next `await`."""
         assert self._written is not None
-        await self._written.hold(node)
+        await self._written.leases.hold(node)
         with suppress(NotFound):  # removed while it is open: no other home changes it
             return self._view.get(node.ino)
         return node
@@ -439,7 +439,7 @@ class OpenFiles:
     def _current_node(self, opened: OpenInode) -> Node:
         """The node below a file that is written to; asked of the names only for the first write after an upload."""
         assert self._written is not None
-        if self._written.dirty(opened.ino) is None:
+        if self._written.dirty.get(opened.ino) is None:
             try:
                 opened.node = self._view.get(opened.ino)
             except NotFound:
@@ -452,7 +452,7 @@ class OpenFiles:
         if handle.writes and self._written is not None:
             handle.flushed = True
             self._closing[handle.opened.ino] = None
-            problem = self._written.problem(handle.opened.ino)
+            problem = self._written.write_back.problem(handle.opened.ino)
             if problem is not None:
                 raise problem
 
