@@ -143,7 +143,7 @@ class MemoryCommitter:
             pages=[os.urandom(32)] if data else [],
         )
         encrypted = feed_pb2.Content(size_bytes=len(data), version_id=version_id, key_name=store.key_name)
-        return EncryptedContent(encrypted, layout, [b"page"] * len(layout.pages), [], len(data))
+        return EncryptedContent(encrypted, layout, [b"page"] * len(layout.pages), [])
 
     async def await_level(self, store_id: bytes, version_id: bytes, level: str, timeout_seconds: float) -> str:
         self.coordinator.check()

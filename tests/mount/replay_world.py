@@ -7,6 +7,7 @@ import os
 import shutil
 import stat
 import tempfile
+import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from contextlib import asynccontextmanager, contextmanager
 from dataclasses import dataclass, field
@@ -27,8 +28,10 @@ from collective.mount.coordinator_interface import Author
 from collective.mount.journal.directory import JournalFolder
 from collective.mount.journal.journal import Journal
 from collective.mount.journal.space import JournalSettings
+from collective.mount.library_interface import Space
 from collective.mount.writeback.dirty_files import DirtyFile, DirtyTable
 from collective.mount.writeback.pipeline import WriteBack
+from collective.mount.writeback.storage_need import StorageNeed
 from collective.wire import feed_pb2, submit_pb2
 
 ALICE = f"alice.{FEDERATION}"
@@ -225,7 +228,7 @@ async def mounted(
     folder = JournalFolder(journals or world.folder / "mounts", SETTINGS, b"boot", SILENT)
     journal = await folder.open()
     committer = committer or world.committer()
-    dirty, clock, settled = DirtyTable(), ManualClock(), []
+    dirty, clock, settled = DirtyTable(StorageNeed(Space, time.monotonic)), ManualClock(), []
     author = Author(ALICE, f"client@{ALICE}")
     replay = WriteBack(
         journal, dirty, committer, committer.open_source, author, clock, SILENT, settled.extend, lambda _: may_rest
@@ -290,7 +293,7 @@ def held_uploads() -> tuple[asyncio.Event, Callable[[str], Awaitable[None]]]:
 
 async def submitted(write_back: WriteBack) -> None:
     """Return when everything queued is answered, but contents that are not uploaded and what waits for them."""
-    schedules = [queue._schedule for queue in write_back._queues.values()]
+    schedules = [queue.schedule for queue in write_back._queues.values()]
     await until(
         lambda: not any(one.takeable_count or any(entry.taken for entry in one._entries.values()) for one in schedules)
     )

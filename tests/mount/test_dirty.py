@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import time
 from random import Random
 
 import pytest
@@ -12,8 +13,10 @@ from hypothesis import strategies as st
 from collective.catalog import Inline, VersionReference
 from collective.core.layout import MAX_CHUNK_SIZE_BYTES as CHUNK
 from collective.mount.journal.records import BaseRecord, TruncateRecord, WriteRecord
-from collective.mount.writeback.dirty_files import Base, DirtyFile, DirtyTable, Frozen, base_of, content_of
+from collective.mount.library_interface import Space
+from collective.mount.writeback.dirty_files import Base, DirtyFile, DirtyTable, Frozen, base_of
 from collective.mount.writeback.extents import BASE, ZEROS, Extents, Piece, merge_ranges
+from collective.mount.writeback.storage_need import StorageNeed
 
 STORE = b"s" * 32
 INO = 7 << 40 | 100
@@ -95,7 +98,7 @@ def test_a_changed_file_is_a_bytearray(seed: int, base_bytes: int) -> None:
     start = random.randbytes(base_bytes)
     base = library.base(start)
     file = DirtyFile(INO, STORE, base, base_bytes, 5, base_bytes)
-    record = BaseRecord(0, INO, STORE, content_of(base), base_bytes, 5, 0)
+    record = BaseRecord(0, INO, STORE, base.to_content(), base_bytes, 5, 0)
     model = bytearray(start)
     frozen_model = b""
     for _ in range(random.randint(1, 25)):
@@ -178,7 +181,7 @@ def test_a_growing_file_leaves_its_chunk_and_forgets_nothing(seed: int) -> None:
     random = Random(seed)
     library = SparseLibrary()
     file = DirtyFile(INO, STORE, Inline(b""), 0, 5, 0)
-    record = BaseRecord(0, INO, STORE, content_of(file.base), 0, 5, 0)
+    record = BaseRecord(0, INO, STORE, file.base.to_content(), 0, 5, 0)
     model = Sparse()
 
     def change() -> None:
@@ -207,7 +210,7 @@ def test_a_growing_file_leaves_its_chunk_and_forgets_nothing(seed: int) -> None:
                     change()  # something goes on while it is on its way
                 if random.random() < 0.3:  # and the mount dies after it was written down
                     file = crash(frozen.upto)
-                    file.refreeze(content_of(made), frozen.upto, (frozen.keep_start, frozen.keep_end), last=False)
+                    file.refreeze(made.to_content(), frozen.upto, (frozen.keep_start, frozen.keep_end), last=False)
                 for seq in file.settle(made):
                     del library.changes[seq]  # a crash does not bring it back
                 library.seq += 1
@@ -291,12 +294,12 @@ def test_what_a_truncation_uncovers_is_changed() -> None:
 def test_contents_go_to_records_and_back() -> None:
     """Inline, empty, and in chunks."""
     for base in (Inline(b""), Inline(b"small"), VersionReference(STORE, b"v" * 16, 9, (b"p" * 32,), b"k" * 32)):
-        assert base_of(STORE, content_of(base)) == base
+        assert base_of(STORE, base.to_content()) == base
 
 
 def test_the_table_knows_a_file_by_both_numbers() -> None:
     """By ino and by DataStore and number; a dropped file is gone from both."""
-    table = DirtyTable()
+    table = DirtyTable(StorageNeed(Space, time.monotonic))
     file = table.begin(INO, STORE, Inline(b""), 5)
     assert table.begin(INO, STORE, Inline(b"other"), 6) is file
     assert table.find(STORE, 100) is file

@@ -2,14 +2,18 @@
 
 from __future__ import annotations
 
+import time
+
 import pytest
 from replay_world import World, changes, held_uploads, mounted, submitted, until
 
 from collective.catalog import VersionReference
 from collective.core.sizes import MIB
+from collective.mount.library_interface import Space
 from collective.mount.writeback import send_timing
 from collective.mount.writeback.dirty_files import DirtyFile, DirtyTable
 from collective.mount.writeback.send_timing import LONGEST_SECONDS, SendTiming
+from collective.mount.writeback.storage_need import StorageNeed
 
 STORE = b"s" * 32
 CHUNK = 8 * MIB
@@ -21,7 +25,7 @@ class Program:
     def __init__(self, size_bytes: int, *, may_rest: bool = True) -> None:
         self.timing = SendTiming(lambda store_id: may_rest)
         base = VersionReference(STORE, b"v" * 16, size_bytes, (b"p" * 32,), b"k" * 32)
-        self.table = DirtyTable()
+        self.table = DirtyTable(StorageNeed(Space, time.monotonic))
         self.file = self.table.begin(1, STORE, base, 0)
         self.seq = 0
         self.stored_bytes = 0

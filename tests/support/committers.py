@@ -105,7 +105,7 @@ class MemoryCommitter:
             pages=[os.urandom(32)] if whole else [],
         )
         encrypted = feed_pb2.Content(size_bytes=len(whole), version_id=version_id, key_name=store.key_name)
-        return EncryptedContent(encrypted, layout, [b"page"] * len(layout.pages), [], len(whole))
+        return EncryptedContent(encrypted, layout, [b"page"] * len(layout.pages), [])
 
     def _check_changed(self, content: PlainContent, whole: bytearray) -> None:
         """That what is said to be unchanged is: an upload that trusts it must come out the same."""

@@ -65,7 +65,6 @@ class EncryptedContent:
     layout: feed_pb2.Layout
     pages: Sequence[bytes]
     key_pages: Sequence[bytes]
-    sent_bytes: int
 
 
 class LeaseHolder(Protocol):

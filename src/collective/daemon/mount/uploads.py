@@ -63,7 +63,7 @@ class Uploader:
             key_name=plan.reply.key_name,
             hole_bytes=uploaded.hole_bytes,
         )
-        return EncryptedContent(made, uploaded.layout, uploaded.pages, uploaded.key_pages, uploaded.sent_bytes)
+        return EncryptedContent(made, uploaded.layout, uploaded.pages, uploaded.key_pages)
 
     async def close(self) -> None:
         for plan in self._plans.values():

@@ -12,7 +12,6 @@ is encrypted twice.
 from __future__ import annotations
 
 import math
-import time
 from collections import OrderedDict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
@@ -23,7 +22,6 @@ from collective.catalog.models import content_in
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.layout import MAX_CHUNK_SIZE_BYTES
 from collective.mount.journal.records import BaseRecord, TruncateRecord, WriteRecord
-from collective.mount.library_interface import Space
 from collective.mount.writeback.extents import ZEROS, Extents, Piece, merge_ranges
 from collective.mount.writeback.storage_need import ChangedChunks, StorageNeed
 from collective.wire import feed_pb2
@@ -40,11 +38,6 @@ def base_size(base: Base) -> int:
 
 def _hole_bytes(base: Base) -> int:
     return base.hole_bytes if isinstance(base, VersionReference) else 0
-
-
-def content_of(base: Base) -> feed_pb2.Content:
-    """In the form of feeds and records."""
-    return base.to_content()
 
 
 def base_of(store_id: bytes, content: feed_pb2.Content) -> Base:
@@ -367,7 +360,7 @@ class DirtyFile:
             0,
             self.ino,
             self.store_id,
-            content_of(self.base),
+            self.base.to_content(),
             self.size_bytes,
             self.mtime_ns,
             self.time_ns,
@@ -433,8 +426,8 @@ class DirtyFile:
 class DirtyTable:
     """The changed files of a mount, the longest untouched first. `need` counts what they will take at the nodes."""
 
-    def __init__(self, need: StorageNeed | None = None) -> None:
-        self.need = need or StorageNeed(Space, time.monotonic)
+    def __init__(self, need: StorageNeed) -> None:
+        self.need = need
         self._files: OrderedDict[int, DirtyFile] = OrderedDict()
         self._by_number: dict[tuple[bytes, int], DirtyFile] = {}
 

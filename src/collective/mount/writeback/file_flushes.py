@@ -23,9 +23,10 @@ from collective.mount.changes.operations import OperationMaker, fill_create
 from collective.mount.coordinator_interface import Author, Committer, PlainContent
 from collective.mount.journal.journal import Journal
 from collective.mount.journal.records import FillRecord, FlushRecord
-from collective.mount.writeback.dirty_files import DirtyFile, DirtyTable, Frozen, base_of, base_size, content_of
+from collective.mount.library_interface import OpenSource
+from collective.mount.writeback.dirty_files import DirtyFile, DirtyTable, Frozen, base_of, base_size
 from collective.mount.writeback.flush import Flush
-from collective.mount.writeback.flush_reader import PlainReader
+from collective.mount.writeback.flush_reader import FrozenBytes, Pace, read_journal
 from collective.mount.writeback.send_queue import Queued, StoreQueue
 from collective.wire import feed_pb2, submit_pb2
 
@@ -52,7 +53,8 @@ class Contents:
         journal: Journal,
         dirty: DirtyTable,
         committer: Committer,
-        plain: PlainReader,
+        open_source: OpenSource,
+        pace: Pace,
         author: Author,
         observer: Observer,
         queue_of: Callable[[bytes], StoreQueue],
@@ -61,7 +63,8 @@ class Contents:
         self._journal = journal
         self._dirty = dirty
         self._committer = committer
-        self._plain = plain
+        self._open_source = open_source
+        self._pace = pace
         self._maker = OperationMaker(author)
         self._observer = observer
         self._queue_of = queue_of
@@ -97,7 +100,7 @@ class Contents:
         asked = self._asked.get(file.ino)
         if asked is not None:
             asked.last = asked.last or last
-            if not asked.queue.is_newest(asked.item):
+            if asked.item.ticket != asked.queue.schedule.last:
                 asked.move_behind(self._journal.last_seq)
                 self._let_pass_if_stuck(asked)
             return
@@ -174,7 +177,7 @@ class Contents:
         flush.frozen = frozen
         self._began(file)
         if not file.records:
-            flush.content = content_of(file.base)  # what was sent provisionally is final now
+            flush.content = file.base.to_content()  # what was sent provisionally is final now
         self._start(flush)
 
     def _into_create(self, file: DirtyFile) -> bool:
@@ -189,7 +192,7 @@ class Contents:
         assert frozen is not None, "a file with records has something to freeze"
         (create_seq,) = create.seqs
         try:
-            data = self.written(frozen)
+            data = read_journal(self._journal, frozen)
             seq = self._journal.hold_flush(FillRecord(0, file.ino, frozen.upto, create_seq, frozen.mtime_ns))
         except CollectiveError as error:  # the disk: it is tried by the usual way
             self._observer.event(
@@ -214,10 +217,6 @@ class Contents:
             )
         )
         return True
-
-    def written(self, file: DirtyFile | Frozen) -> bytes:
-        """All bytes of a small file without a base. Raises: NotFound, Corrupt, Unreachable."""
-        return self._plain.read_journal(file.plan(0, file.size_bytes))
 
     # ------------------------------------------------------------ the way of a content
 
@@ -286,7 +285,7 @@ class Contents:
     async def _upload(self, flush: Flush, frozen: Frozen) -> submit_pb2.StagedOperation:
         if flush.content is not None:
             return self._staged(frozen, flush.content)
-        plain = self._plain.open(frozen)
+        plain = FrozenBytes(frozen, self._journal, self._open_source, self._pace)
         try:
             if frozen.size_bytes <= INLINE_LIMIT_BYTES:
                 data = bytearray(frozen.size_bytes)
@@ -307,7 +306,7 @@ class Contents:
         operation = self._maker.set_content(
             frozen.ino & NUMBER_MASK,
             content,
-            content_of(frozen.base),
+            frozen.base.to_content(),
             frozen.mtime_ns,
             frozen.time_ns,
             provisional=frozen.provisional,

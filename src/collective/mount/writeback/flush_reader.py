@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import time
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 
 from collective.catalog import Inline, VersionReference
 from collective.core.errors import NotFound
@@ -18,8 +18,8 @@ from collective.core.layout import runs_of
 from collective.core.sizes import KIB, MIB
 from collective.mount.journal.journal import Journal
 from collective.mount.library_interface import OpenSource, Source
-from collective.mount.writeback.dirty_files import Frozen
-from collective.mount.writeback.extents import BASE, ZEROS, Piece
+from collective.mount.writeback.dirty_files import DirtyFile, Frozen
+from collective.mount.writeback.extents import BASE, ZEROS
 
 QUIET_SECONDS = 0.05
 BUSY_BYTES_PER_SECOND = 32 * MIB
@@ -56,30 +56,19 @@ PACED_BYTES = MIB  # smaller contents are many, and each is little work
 SEGMENTS_AT_ONCE = 128  # a whole chunk
 
 
-class PlainReader:
-    """Reads what is frozen, at the pace that leaves programs their share."""
-
-    def __init__(self, journal: Journal, open_source: OpenSource, pace: Pace) -> None:
-        self._journal = journal
-        self._open_source = open_source
-        self._pace = pace
-
-    def open(self, frozen: Frozen) -> FrozenBytes:
-        """Close it when done; no call is made yet."""
-        return FrozenBytes(frozen, self._journal, self._open_source, self._pace)
-
-    def read_journal(self, pieces: Sequence[Piece]) -> bytes:
-        """Small pieces without any of the base, joined. Raises: NotFound, Corrupt, Unreachable."""
-        parts = []
-        for piece in pieces:
-            size = piece.end - piece.start
-            assert piece.seq != BASE
-            parts.append(bytes(size) if piece.seq == ZEROS else self._journal.read(piece.seq, piece.skip, size))
-        return b"".join(parts)
+def read_journal(journal: Journal, file: DirtyFile | Frozen) -> bytes:
+    """All bytes of a small file without a base. Raises: NotFound, Corrupt, Unreachable."""
+    parts = []
+    for piece in file.plan(0, file.size_bytes):
+        size = piece.end - piece.start
+        assert piece.seq != BASE
+        parts.append(bytes(size) if piece.seq == ZEROS else journal.read(piece.seq, piece.skip, size))
+    return b"".join(parts)
 
 
 class FrozenBytes:
-    """The bytes of one frozen content. `read` may be called several times at once."""
+    """The bytes of one frozen content, read at the pace that leaves programs their share. `read` may be called several
+    times at once. Close it when done."""
 
     def __init__(self, frozen: Frozen, journal: Journal, open_source: OpenSource, pace: Pace) -> None:
         self._frozen = frozen

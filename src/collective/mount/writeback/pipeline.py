@@ -31,7 +31,7 @@ from collective.mount.journal.records import OperationRecord
 from collective.mount.library_interface import OpenSource
 from collective.mount.writeback.dirty_files import IN_FIRST_WRITE, DirtyFile, DirtyTable
 from collective.mount.writeback.file_flushes import Arrived, Contents
-from collective.mount.writeback.flush_reader import Pace, PlainReader
+from collective.mount.writeback.flush_reader import Pace
 from collective.mount.writeback.ordering import Keys, keys_of
 from collective.mount.writeback.recovery import take_up
 from collective.mount.writeback.send_queue import HOLD_SECONDS, Queued, StoreQueue
@@ -86,8 +86,9 @@ class WriteBack:
         self._writers: dict[int, int] = {}
         self._next_sync = 0.0
         self._pace = Pace(lambda: journal.space.half_full)
-        plain = PlainReader(journal, open_source, self._pace)
-        self._contents = Contents(journal, dirty, committer, plain, author, observer, self._queue, self._began)
+        self._contents = Contents(
+            journal, dirty, committer, open_source, self._pace, author, observer, self._queue, self._began
+        )
         self._timing = SendTiming(may_rest)
         journal.on_pressure = self._relieve
         self.journal_of: Callable[[int], DirtyFile | None] = lambda ino: None
@@ -339,7 +340,7 @@ class WriteBack:
 
         if (file := self._dirty.get(ino)) is not None:
             self._contents.ask(file)
-        await queue.finished(queue.concerning(Keys((ino & NUMBER_MASK,))), check)
+        await queue.finished(queue.schedule.concerning(Keys((ino & NUMBER_MASK,))), check)
         self._raise_problem(ino)
 
     def _raise_problem(self, ino: int) -> None:
@@ -352,14 +353,14 @@ class WriteBack:
         Raises: Unreachable when what is queued could not be sent the last time.
         """
         if (queue := self._queues.get(store_id)) is not None:
-            concerned = queue.concerning(keys_of(operation, of_directory=of_directory))
+            concerned = queue.schedule.concerning(keys_of(operation, of_directory=of_directory))
             await queue.finished(concerned, queue.check_sending)
 
     async def settle(self, store_id: bytes, inode: int) -> None:
         """Return when nothing queued puts or takes names in a directory, or when a file's content is in the home's
         database (`inode` is its number); what may go goes at once. A content that cannot be sent now stays."""
         if (queue := self._queues.get(store_id)) is not None:
-            await queue.finished(queue.changing_names_in(inode))
+            await queue.finished(queue.schedule.changing_names_in(inode))
         try:
             async with asyncio.timeout(CONTENT_SECONDS):
                 while (file := self._dirty.find(store_id, inode)) is not None and not file.unowned:
@@ -378,7 +379,8 @@ class WriteBack:
     def to_claim(self) -> Iterator[tuple[bytes, int]]:
         """(store id, inode number) of each directory in which something queued puts or takes names, and of each file
         with changes that the library does not have."""
-        yield from ((store_id, inode) for store_id, queue in self._queues.items() for inode in queue.directories())
+        for store_id, queue in self._queues.items():
+            yield from ((store_id, inode) for inode in queue.schedule.directories())
         yield from ((file.store_id, file.ino & NUMBER_MASK) for file in self._dirty if not file.unowned)
 
     async def wait(self) -> None:

@@ -23,6 +23,7 @@ from collective.mount.journal.records import (
 from collective.mount.writeback.dirty_files import IN_FIRST_WRITE, DirtyFile, DirtyTable
 from collective.mount.writeback.file_flushes import Contents
 from collective.mount.writeback.flush import Flush
+from collective.mount.writeback.flush_reader import read_journal
 from collective.mount.writeback.ordering import Keys, keys_of
 from collective.mount.writeback.send_queue import Queued, StoreQueue
 from collective.wire import feed_pb2, submit_pb2
@@ -45,7 +46,7 @@ def take_up(
         if isinstance(change, WriteRecord | TruncateRecord):
             changes.setdefault(change.ino, []).append(change)
     flushes = [record for record in journal.recovered if isinstance(record, FlushRecord)]
-    flushes += _filled(journal, {record.seq: record for record in operations}, changes, contents)
+    flushes += _filled(journal, {record.seq: record for record in operations}, changes)
     merged = {flush.create_seq for flush in flushes if flush.create_seq}
     files = _restore_files(journal, flushes, changes)
     steps: list[tuple[int, int, Callable[[], object]]] = []
@@ -106,9 +107,7 @@ def _replaced_unsent(
             yield record.seq, store_id, number, file
 
 
-def _filled(
-    journal: Journal, operations: Mapping[int, OperationRecord], changes: Changes, contents: Contents
-) -> Iterator[FlushRecord]:
+def _filled(journal: Journal, operations: Mapping[int, OperationRecord], changes: Changes) -> Iterator[FlushRecord]:
     """The fill records as the flush records they stand for. One that no create, or no content, belongs to comes from
     another journal or a damaged disk; it is settled, and the file's changes go the usual way."""
     for record in journal.recovered:
@@ -117,7 +116,7 @@ def _filled(
         create = operations.get(record.create_seq)
         data = None
         if create is not None and create.operation.create.inode == record.ino & NUMBER_MASK:
-            data = _data_of_fill(record, create.store_id, changes, contents)
+            data = _data_of_fill(journal, record, create.store_id, changes)
         if create is None or data is None:
             journal.settle([record.seq])
             continue
@@ -126,7 +125,7 @@ def _filled(
         yield FlushRecord(record.seq, record.ino, create.store_id, staged, record.upto, create.seq, create.seq)
 
 
-def _data_of_fill(record: FillRecord, store_id: bytes, changes: Changes, contents: Contents) -> bytes | None:
+def _data_of_fill(journal: Journal, record: FillRecord, store_id: bytes, changes: Changes) -> bytes | None:
     """None when the journal has it no more, or it is damaged."""
     taken = [change for change in changes.get(record.ino, ()) if change.seq <= record.upto]
     file = DirtyFile(record.ino, store_id, Inline(b""), 0, 0, 0)
@@ -135,7 +134,7 @@ def _data_of_fill(record: FillRecord, store_id: bytes, changes: Changes, content
     if not taken or file.size_bytes > INLINE_LIMIT_BYTES:
         return None
     try:
-        return contents.written(file)
+        return read_journal(journal, file)
     except CollectiveError:
         return None
 

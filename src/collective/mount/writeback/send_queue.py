@@ -74,7 +74,8 @@ class StoreQueue:
         self._observer = observer
         self._write_down = write_down
         self._settled = settled
-        self._schedule = Schedule()
+        self.schedule = Schedule()
+        """For others to ask; only this queue changes it."""
         self._items: dict[int, Queued] = {}
         self.creates: dict[int, Queued] = {}
         """Of files by number, which no batch has and no earlier mount sent: the file's content may go with it."""
@@ -106,7 +107,7 @@ class StoreQueue:
     def add(self, item: Queued, keys: Keys, *, ready: bool = True, holds: bool = False) -> None:
         """After everything added before. `ready`: it may be sent as it is. `holds`: see above."""
         self._added += 1
-        item.ticket = self._schedule.add(keys, ready=ready, holds=holds)
+        item.ticket = self.schedule.add(keys, ready=ready, holds=holds)
         self._items[item.ticket] = item
         if holds:
             self._holding.append((item.ticket, asyncio.get_running_loop().time()))
@@ -114,32 +115,28 @@ class StoreQueue:
 
     def let_pass(self, item: Queued) -> None:
         """It cannot be made ready soon: what was added after it goes on."""
-        self._schedule.let_pass(item.ticket)
+        self.schedule.let_pass(item.ticket)
         self._look()
 
     def pass_contents(self, seconds: float, before: float = math.inf) -> None:
         """Go on past contents that have held the others for so long, up to the ticket `before`."""
         latest = asyncio.get_running_loop().time() - seconds
         while self._holding and self._holding[0][1] <= latest and self._holding[0][0] < before:
-            self._schedule.let_pass(self._holding.popleft()[0])
+            self.schedule.let_pass(self._holding.popleft()[0])
         self._look()
 
     def make_ready(self, item: Queued, other: Queued | None = None) -> None:
         """`item.staged` is what it shall be. It goes when nothing holds the `other` either."""
-        self._schedule.make_ready(item.ticket, other.ticket if other is not None else 0)
+        self.schedule.make_ready(item.ticket, other.ticket if other is not None else 0)
         self._look()
 
     def create_of(self, number: int) -> Queued | None:
         """The file's create, if a content of this moment may go with it: no other content came after it."""
         item = self.creates.get(number)
-        return item if item is not None and self._schedule.last_holding < item.ticket else None
-
-    def is_newest(self, item: Queued) -> bool:
-        """Whether nothing was added after it."""
-        return self._schedule.last == item.ticket
+        return item if item is not None and self.schedule.last_holding < item.ticket else None
 
     def _look(self) -> None:
-        count = self._schedule.takeable_count
+        count = self.schedule.takeable_count
         if count:
             if not self._some.is_set():
                 self._some.set()
@@ -186,16 +183,6 @@ class StoreQueue:
     def all_tickets(self) -> list[int]:
         return list(self._items)
 
-    def concerning(self, keys: Keys) -> Sequence[int]:
-        """What an operation with these keys must wait for."""
-        return self._schedule.concerning(keys)
-
-    def directories(self) -> Sequence[int]:
-        return self._schedule.directories()
-
-    def changing_names_in(self, directory: int) -> Sequence[int]:
-        return self._schedule.changing_names_in(directory)
-
     # ------------------------------------------------------------ out
 
     async def run(self) -> None:
@@ -228,7 +215,7 @@ class StoreQueue:
         batch: list[Queued] = []
         size = 0
         while len(batch) < BATCH_OPERATIONS and size < BATCH_BYTES:
-            taken = self._schedule.take(1)
+            taken = self.schedule.take(1)
             if not taken:
                 break
             item = self._items[taken[0]]
@@ -257,7 +244,7 @@ class StoreQueue:
                 self._report_outcome(item, outcome)
         for item in batch:
             del self._items[item.ticket]
-        self._schedule.finish(item.ticket for item in batch)
+        self.schedule.finish(item.ticket for item in batch)
         self._settled([seq for item in batch for seq in item.seqs])
         self.wake()
 

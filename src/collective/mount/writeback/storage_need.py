@@ -100,7 +100,7 @@ class ChangedChunks:
 
     def settle(self) -> None:
         """They are stored."""
-        if self._need is not None:
+        if self._need is not None and self._sending_bytes:
             self._need.stored(self._sending_bytes)
         self._sending, self._sending_bytes = set(), 0
         self._count()
