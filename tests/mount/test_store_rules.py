@@ -110,3 +110,18 @@ async def test_a_file_that_is_sent_while_a_write_waits_for_the_quota_keeps_its_e
     monkeypatch.setattr(mount.writing._rules, "room", wait_for_room)
     await mount.files.write(opened.handle, 0, b"2")
     assert await mount.files.read(opened.handle, 0, 1 << 20) == b"2" + b"1" * 19_999
+
+
+@pytest.mark.parametrize("mount", [control_pb2.DataStoreLimits(quota_bytes=100_000)], indirect=True)
+async def test_a_file_that_is_saved_anew_has_no_empty_version_and_needs_no_quota_twice(mount: Mount) -> None:
+    ino = await write(mount, b"file", b"1" * 70_000)
+    await mount.settled()
+    opened = await mount.files.open(ino, os.O_WRONLY | os.O_TRUNC)
+    await mount.files.write(opened.handle, 0, b"2" * 90_000)
+    with pytest.raises(OSError, match="the quota of /media is 100 kB"):
+        await mount.files.write(opened.handle, 90_000, b"2" * 20_000)
+    mount.files.release(opened.handle)
+    await mount.settled()
+    reader = mount.committer.coordinator.catalog.reader
+    assert reader.database.column("SELECT size_bytes FROM history") == [70_000]
+    assert reader.tree.get(ino).size_bytes == 90_000

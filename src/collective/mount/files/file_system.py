@@ -11,7 +11,7 @@ import errno
 import os
 import stat
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import Any, TypeVar
 
@@ -413,14 +413,17 @@ class FileSystem:
                 asyncio.get_running_loop().call_later(READS_AFTER_SECONDS, self._prefetcher.opened, *entry, node)
             return opened
         node = self._changing().writable(ino)
-        if flags & os.O_TRUNC and not node.is_directory:
-            await self._content_changes(node, by_root=by_root)
-            await self._files.truncate(node, 0)
-            self._kernel_cache.changed_here(ino)
-            node = self._view.get(ino)
-            self._files.note_sizes([node])  # the kernel cuts it too
-        node = await self._with_present_size(node)
-        return self._files.open(node, flags, by_root=by_root, kernel_size=self._kernel_cache.size_of(ino))
+        empties = flags & os.O_TRUNC and not node.is_directory
+        # until its handle counts as a writer, an emptied file would be sent as a version of its own
+        async with self._files.changing(node) if empties else nullcontext():
+            if empties:
+                await self._content_changes(node, by_root=by_root)
+                await self._files.truncate(node, 0)
+                self._kernel_cache.changed_here(ino)
+                node = self._view.get(ino)
+                self._files.note_sizes([node])  # the kernel cuts it too
+            node = await self._with_present_size(node)
+            return self._files.open(node, flags, by_root=by_root, kernel_size=self._kernel_cache.size_of(ino))
 
     async def _with_present_size(self, node: Node) -> Node:
         """Have the kernel ask for the size of a file that others changed, or it cuts the new content where the old one

@@ -386,14 +386,14 @@ class OpenFiles:
 
     async def truncate(self, node: Node, size_bytes: int) -> None:
         """Raises: OSError (EISDIR, EROFS), CollectiveError."""
-        async with self._changing(node) as written:
+        async with self.changing(node) as written:
             await written.truncate(await self._held(node), size_bytes, self._wall_ns())
             self._ends.cut(node.ino, size_bytes)
 
     async def preallocate(self, node: Node, mode: int, start: int, end: int) -> None:
         """Reserve room for [start, end), or make it zeros, as the flags of fallocate(2) in `mode` say. Raises: OSError,
         CollectiveError."""
-        async with self._changing(node) as written:
+        async with self.changing(node) as written:
             if mode & (PUNCH_HOLE | ZERO_RANGE):
                 zeros_end = min(end, (await self._held(node)).size_bytes)
                 if zeros_end - start > MOST_ZEROED_BYTES:
@@ -408,7 +408,7 @@ class OpenFiles:
                     self._ends.cut(node.ino, end)
 
     @asynccontextmanager
-    async def _changing(self, node: Node) -> AsyncIterator[FileContents]:
+    async def changing(self, node: Node) -> AsyncIterator[FileContents]:
         """The content of a file is changed inside, whether a program has it open or not. Raises: OSError (EISDIR,
         EROFS)."""
         if node.is_directory:
