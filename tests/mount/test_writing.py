@@ -952,3 +952,16 @@ async def test_a_mount_starts_though_its_journal_names_a_datastore_that_is_not_k
     async with mount_in_memory(home.coordinator, home.names, home.folder / "journals-1") as mount:
         assert names_in(mount, top(mount)) == []
         assert len(mount.writing.unsent(10)) == 1
+
+
+async def test_fsync_works_on_an_open_file_that_another_mount_removed(home: Home) -> None:
+    """As on a disk. Editors and databases take an error there for a failing one."""
+    one, other = await home.mount(), await home.mount()
+    opened, _ = await one.files.create(top(one), b"file", file(), os.O_RDWR)
+    await one.files.write(opened.handle, 0, b"kept")
+    await one.settled()
+    assert await one.files.read(opened.handle, 0, 10) == b"kept"
+    await other.files.unlink(top(other), b"file")
+    await other.settled()
+    await one.files.fsync(opened.handle)
+    assert await one.files.read(opened.handle, 0, 10) == b"kept"

@@ -232,7 +232,10 @@ class FileContents:
         problem = self.write_back.problem(ino)
         if problem is not None:
             raise problem
-        node = self._view.get(ino)
+        try:
+            node = self._view.get(ino)
+        except NotFound:
+            return  # removed elsewhere while it is open: no home will hold it
         if node.store_id is not None and node.link_count:
             await self._reach_level(node, self._view.store(node.store_id))
 
