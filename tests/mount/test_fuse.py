@@ -26,6 +26,7 @@ import pytest
 from memory_library import MTIME, ROOT_INO, MemoryNames, MemorySource, MemorySources, pattern_bytes, until
 from support import fork_server
 
+from collective.core.backoff import Backoff
 from collective.core.errors import Conflict, Corrupt, Misconfigured, Unreachable
 from collective.core.sizes import KIB, MIB
 from collective.mount.files import file_system
@@ -65,9 +66,10 @@ async def run(*command: object) -> str:
 
 async def seen(condition: Callable[[], bool]) -> None:
     """Ask the mount, away from its event loop, until it shows what it should; fails after 20 seconds."""
+    pause = Backoff(0.001, 2.0)  # a file that was locked keeps its content until nobody reads it for a moment
     async with asyncio.timeout(20):
         while not await asyncio.to_thread(condition):
-            await asyncio.sleep(0)
+            await asyncio.sleep(pause.next())
 
 
 @asynccontextmanager
