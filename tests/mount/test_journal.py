@@ -19,6 +19,7 @@ from typing_extensions import Buffer
 from collective.core.errors import Full, NotFound, Unreachable
 from collective.core.observe import SILENT
 from collective.core.sizes import GIB, KIB, MIB
+from collective.mount.journal import directory
 from collective.mount.journal import journal as journal_module
 from collective.mount.journal.directory import JournalFolder
 from collective.mount.journal.journal import Journal
@@ -834,3 +835,36 @@ def test_whatever_is_written_again_a_kill_loses_nothing(
 
     asyncio.run(run())
     shutil.rmtree(top)
+
+
+@pytest.mark.parametrize("copied", range(1, 6))
+async def test_a_journal_is_adopted_once_by_who_follows_a_mount_that_died_adopting_it(
+    place: Place, monkeypatch: pytest.MonkeyPatch, copied: int
+) -> None:
+    """The copy that was begun would be sent as half a file, and the whole one later as a conflict."""
+    journal = await place.open()
+    journal.append_operation(STORE, operation(b"own"))
+    await journal.append_write(INO + 1, 0, b"own", 1, store_id=STORE)
+    other = await place.open()
+    other.append_operation(STORE, operation(b"adopted"))
+    other.append_base(BaseRecord(0, INO, STORE, feed_pb2.Content(), 0, 1, 1))
+    await other.append_write(INO, 0, b"one", 2)
+    other.append_truncate(INO, 2, 3)
+    await other.append_write(INO, 2, b"two", 4)
+    await place.close(journal)
+    await place.close(other)
+    append, moments = directory._append, []
+
+    def append_and_copy(target: Journal, record: Record, data: bytes) -> int:
+        seq = append(target, record, data)
+        moments.append(place.copy(f"killed-{len(moments)}"))
+        return seq
+
+    with monkeypatch.context() as patch:
+        patch.setattr(directory, "_append", append_and_copy)
+        whole = await place.open()
+    again = await place.open(path=moments[copied - 1])
+    assert [type(record) for record in again.recovered] == [type(record) for record in whole.recovered]
+    writes = [data_of(again, record) for record in again.recovered if isinstance(record, WriteRecord)]
+    assert (writes, again.unsettled_count) == ([b"own", b"one", b"two"], 7)
+    assert list(directory.unfinished_journals(moments[copied - 1])) == [1]

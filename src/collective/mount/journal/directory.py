@@ -216,8 +216,7 @@ class JournalFolder:
         room for it."""
         other = self._open(number)
         try:
-            if _files(other) & _files(journal):
-                raise Conflict("another journal has changes of the same file")
+            _drop_copies(other, journal)
             _copy(other, journal)
         except (Conflict, Full) as error:
             self._observer.event("journal.left", severity="warning", journal=number, reason=error.message)
@@ -227,8 +226,36 @@ class JournalFolder:
         await other.close()
 
 
-def _files(journal: Journal) -> set[int]:
-    return {record.ino for record in journal.recovered if not isinstance(record, OperationRecord)}
+def _drop_copies(source: Journal, target: Journal) -> None:
+    """Settle what a process that died while adopting `source` had copied of it. Raises: Conflict when `target` has
+    other changes of the same files, and stays as it is."""
+    files = {record.ino for record in source.recovered if not isinstance(record, OperationRecord)}
+    changes = {_change(record) for record in source.recovered}
+    copies: set[int] = set()
+    for record in target.recovered:
+        if _change(record) in changes:
+            copies.add(record.seq)
+        elif not isinstance(record, OperationRecord) and record.ino in files:
+            raise Conflict("another journal has changes of the same file")
+    target.settle(copies)
+    target.recovered = tuple(record for record in target.recovered if record.seq not in copies)
+
+
+def _change(record: Record) -> tuple[object, ...]:
+    """What tells a record from others, in whichever journal it stands: an operation's id, or a time in nanoseconds."""
+    match record:
+        case OperationRecord():
+            return "operation", record.operation.id.random
+        case WriteRecord():
+            return "write", record.ino, record.time_ns, record.offset, record.size_bytes
+        case TruncateRecord():
+            return "truncate", record.ino, record.time_ns, record.size_bytes
+        case BaseRecord():
+            return "base", record._replace(upto=0).encode()
+        case FlushRecord():
+            return "flush", record.staged.operation.id.random
+        case FillRecord():
+            return "fill", record.ino, record.mtime_ns
 
 
 def _copy(source: Journal, target: Journal) -> None:
