@@ -18,6 +18,7 @@ from collective.catalog.snapshots.load import open_base, start_from
 from collective.catalog.snapshots.truncate import drop_entries
 from collective.catalog.state.snapshot_blocks import keep_blocks, parse_block, stored_blocks
 from collective.catalog.state.stores import apply_store_public
+from collective.catalog.tree.operations import MAX_XATTR_BYTES
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Misconfigured, NotFound
 from collective.wire import control_pb2, feed_pb2
 
@@ -339,3 +340,14 @@ def test_a_snapshot_does_not_take_back_what_is_here(folded: tuple[TestFederation
         list(start_from(bob.writer, store, "alice.media.collective", base, with_encrypted=False))
     with pytest.raises(Gap):
         federation.catalogs["carol"].receiver.receive(bob.writer.entries_after(store, base)[0])
+
+
+def test_large_rows_make_no_block_that_is_too_large_to_load(folded: tuple[TestFederation, bytes, int]) -> None:
+    """Who may write could else keep every new reader out, once the entries are dropped."""
+    federation, store, _ = folded
+    alice, bob = federation.catalogs["alice"], federation.catalogs["bob"]
+    for number in range(130):
+        xattr = feed_pb2.SetXattr(inode=1, name=b"user.%d" % number, value=bytes(MAX_XATTR_BYTES))
+        alice.writer.append_store(store, operations=[feed_pb2.TreeOperation(id=operation_id(), set_xattr=xattr)])
+    start(alice, bob, store, point(alice, store))
+    assert bob.database.value("SELECT count(*) FROM xattrs") == 130

@@ -102,7 +102,17 @@ def blocks_of(
             f"SELECT {names} FROM {table.table} WHERE {table.whose} = ? ORDER BY {names}", (keys[table.whose],)
         )
         while rows := cursor.fetchmany(ROWS_PER_BLOCK):
-            yield _block(table, rows).SerializeToString()
+            yield from _fitting_blocks(table, rows)
+
+
+def _fitting_blocks(table: Table, rows: Sequence[tuple[Any, ...]]) -> Iterator[bytes]:
+    """One block, or several where the rows are large: extended attributes, lists of pages."""
+    raw = _block(table, rows).SerializeToString()
+    if len(raw) <= MAX_BLOCK_BYTES or len(rows) == 1:
+        yield raw
+    else:
+        yield from _fitting_blocks(table, rows[: len(rows) // 2])
+        yield from _fitting_blocks(table, rows[len(rows) // 2 :])
 
 
 def _block(table: Table, rows: Sequence[tuple[Any, ...]]) -> feed_pb2.SnapshotBlock:
