@@ -19,7 +19,7 @@ from collective.core.layout import ChunkReference, encode_page
 from collective.transfer.replicas.receiver import ReplicaReceiver
 from collective.transfer.writes import commit_service
 from collective.transfer.writes.lease_table import Directory
-from collective.transfer.writes.validation import touched_directories
+from collective.transfer.writes.validation import OPERATIONS_PER_ENTRY, touched_directories
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
 CHUNK = b"i" * 32
@@ -440,3 +440,24 @@ async def test_a_bad_compare_and_set_batch_spoils_no_other(
     assert isinstance(outcomes[0], submit_pb2.SubmitReply)
     assert isinstance(outcomes[1], Refused)
     assert alice.names(b"/media") == [b"good"]
+
+
+async def test_nothing_is_committed_past_a_part_of_a_call_that_failed(
+    alice: WritingMember, media: DataStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The disk has room for the short second entry alone: its file would get a conflict name, for want of a folder."""
+
+    def commit(writer: object, store_id: bytes, staged: list[submit_pb2.StagedOperation], **more: object) -> object:
+        if len(staged) > 1:
+            raise Full("the disk is full")
+        return commit_operations(writer, store_id, staged, **more)  # type: ignore[arg-type]
+
+    folder = await alice.make(media.feed_id, b"folder", mode=FOLDER)
+    parent = folder.operation.create.inode
+    files = [await alice.make(media.feed_id, b"%d" % number, parent=parent) for number in range(OPERATIONS_PER_ENTRY)]
+    with monkeypatch.context() as patch:
+        patch.setattr(commit_service, "commit_operations", commit)
+        with pytest.raises(Full):
+            await alice.submit.submit(media.feed_id, [folder, *files], compare_and_set=False)
+    await alice.submit.submit(media.feed_id, [folder, *files], compare_and_set=False)
+    assert alice.names(b"/media") == [b"folder"]

@@ -66,6 +66,7 @@ class _Batch:
     actor_domain: str
     compare_and_set: bool
     done: asyncio.Future[Reply]
+    failures: list[Exception]  # shared by the batches of one call: none is committed past one that failed
 
 
 @dataclass
@@ -233,7 +234,10 @@ class CommitService:
             waiting = self._waiting[store_id] = deque()
             self._tasks.start(self._drain(store_id, waiting))
         loop = asyncio.get_running_loop()
-        batches = [_Batch(piece, actor_domain, compare_and_set, loop.create_future()) for piece in pieces(operations)]
+        failures: list[Exception] = []
+        batches = [
+            _Batch(piece, actor_domain, compare_and_set, loop.create_future(), failures) for piece in pieces(operations)
+        ]
         waiting.extend(batches)
         if len(batches) == 1:
             return await batches[0].done  # at once: `gather` wakes its caller after those whom the commit wakes
@@ -251,7 +255,7 @@ class CommitService:
             while waiting:
                 group = _take_group(waiting)
                 try:
-                    if len(group) == 1 or not await self._commit_together(store_id, group):
+                    if len(group) == 1 or group[0].failures or not await self._commit_together(store_id, group):
                         for batch in group:
                             await self._commit_alone(store_id, batch)
                 finally:
@@ -285,12 +289,15 @@ class CommitService:
                 return self._known(error, batch)
 
         try:
+            if batch.failures:
+                raise batch.failures[0]
             replies = [
                 Reply(outcomes=[refusal(answer)]) if isinstance(answer, CollectiveError) else answer
                 async for _, answer in in_halves(batch.operations, write)
             ]
             self._answer(store_id, batch, _joined(replies))
         except Exception as error:
+            batch.failures.append(error)
             if not batch.done.done():
                 batch.done.set_exception(error)
 
