@@ -169,3 +169,32 @@ async def test_numbers_of_a_doubt_are_nobody_elses(members: World, alice: Writin
     assert all(fresh.start >= lease.stop for lease in leases)
     stolen = alice.change(create=feed_pb2.Create(parent=1, name=b"stolen", inode=fresh[0], mode=FOLDER))
     assert words(await alice.submit.submit(media, [stolen], compare_and_set=False)) == ["REFUSED"]
+
+
+async def test_a_change_waits_for_an_owner_who_has_not_got_its_datastore_back(tmp_path: Path) -> None:
+    """alice's database is older than the DataStore: that she does not know it is no refusal."""
+    federation = TestFederation(tmp_path)
+    for name in ("alice", "bob"):
+        federation.add(name)
+    federation.sync()
+    yesterday = federation.saved_database("alice")
+    owner, world = federation.catalogs["alice"].writer, World(federation, flows=False)
+    media = datastores.create_datastore(owner, b"/media", 0, 0, {}).feed_id
+    datastores.grant(owner, b"/media", [feed_pb2.READ, feed_pb2.WRITE], "bob@media.collective")
+    bob = world.add("bob")
+    inode_numbers.add_numbers(bob.catalog.writer, media, inode_numbers.lease_numbers(owner, media, bob.domain, 1))
+    federation.sync()
+    federation.restart("alice", yesterday)
+    alice = world.add("alice")
+    try:
+        queued = await bob.submit.enqueue(bob.catalog.reader.store(media), [await bob.make(media, b"his", b"x")])
+        async with asyncio.timeout(PATIENCE_SECONDS):
+            while not (bob.events.named("forward.waiting") or bob.events.named("forward.refused")):
+                await bob.notifier.wait_past(bob.catalog.reader.change_counter(), 0.01)
+        assert words(await queued.reply()) == ["STAGED"]
+        federation.exchange("alice", "bob")
+        await settled(bob, media)
+        assert alice.names(b"/media") == [b"his"]
+    finally:
+        await world.close()
+        federation.close()

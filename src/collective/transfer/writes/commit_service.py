@@ -188,8 +188,9 @@ class CommitService:
     async def receive(self, member: str, request: submit_pb2.SubmitRequest) -> submit_pb2.SubmitReply:
         """Commit another member's changes to a DataStore of this home. Rights are judged by the catalogue.
 
-        Raises: NotFound (not a DataStore of ours), Refused.
+        Raises: NotFound (not a DataStore of ours), Refused, Misconfigured (in recovery mode).
         """
+        self.catalog.writer.check_verified(request.store_id)  # first: its definition may be among what was lost
         store = self.catalog.reader.store(request.store_id)
         if store.owner != self.catalog.own_domain:
             raise Refused(f"{self.catalog.own_domain} does not own this DataStore", f"send it to {store.owner}")
