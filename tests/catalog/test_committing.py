@@ -560,3 +560,23 @@ def test_a_conflict_does_not_excuse_a_number_that_was_not_leased(bench: Bench) -
         assert inode_numbers.lease_numbers(bench.alice.writer, bench.store.feed_id, ALICE, 1)
         assert words(outcomes) == ["REFUSED"]
     assert list(bench.tree()) == [b"taken"]
+
+
+@pytest.mark.parametrize("change", ["remove", "replace it", "replace another"])
+def test_a_change_that_follows_a_conflict_name_spares_a_content_that_it_did_not_expect(
+    bench: Bench, change: str
+) -> None:
+    """bob's file was kept under a conflict name; alice edits what he then removes or replaces, unaware of her."""
+    other, fresh, kept = (bench.make(name, data=b"old") for name in (b"other", b"fresh", b"taken"))
+    bench.commit(bench.make(b"taken", writer=ALICE), writer=ALICE)
+    assert words(bench.commit(other, fresh, kept)) == ["APPLIED", "APPLIED", "CONFLICT"]
+    edited = other.create.inode if change == "replace another" else kept.create.inode
+    bench.commit(bench.write(edited, b"old", b"hers", writer=ALICE), writer=ALICE)
+    operation = {
+        "remove": bench.remove(1, b"taken", edited),
+        "replace it": bench.move(fresh.create.inode, (1, b"fresh"), (1, b"taken"), replaced_inode=edited),
+        "replace another": bench.move(kept.create.inode, (1, b"taken"), (1, b"other"), replaced_inode=edited),
+    }[change]
+    operation.expectations.add(content=feed_pb2.ExpectedContent(inode=edited, inline_hash=token_of(inline(b"old"))))
+    assert words(bench.commit(operation)) == ["REFUSED" if change == "remove" else "CONFLICT"]
+    assert b"hers" in bench.tree().values()

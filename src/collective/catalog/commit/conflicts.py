@@ -91,7 +91,10 @@ class ConflictResolver:
                 return False
         if to is None:
             return False
-        del operation.expectations[:]  # they named the old place; the inode still has to stand at the new one
+        # expected links named the old place; the inode still has to stand at the new one
+        contents = [one for one in operation.expectations if one.HasField("content")]
+        del operation.expectations[:]
+        operation.expectations.extend(contents)
         return True
 
     def _name_redirect(self, parent: int, name: bytes, inode: int) -> tuple[int, bytes] | None:
