@@ -26,6 +26,9 @@ from collective.catalog.commit.batch import commit_operations
 from collective.catalog.commit.outbox import needless_changes
 from collective.catalog.requests import versions
 from collective.catalog.rights import revoke
+from collective.catalog.snapshots.create import fold
+from collective.catalog.snapshots.load import open_base, start_from
+from collective.catalog.state.snapshot_blocks import blocks_here, keep_blocks
 from collective.core.errors import NotFound, Refused, Unreachable
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
@@ -395,3 +398,21 @@ def test_what_was_staged_blindly_shows_when_the_key_comes(federation: TestFedera
     federation.sync()
     assert [name for name, _ in bob.reader.tree.list(bob.reader.tree.resolve(b"/box").ino)] == [b"gift"]
     assert [one.number for one in outbox.queued_batch(bob.writer, store.feed_id)] == [row]
+
+
+@pytest.mark.parametrize("tree_comes_later", [False, True])
+def test_a_change_that_came_back_in_a_snapshot_is_not_queued_any_more(away: Away, tree_comes_later: bool) -> None:
+    """Its entry never comes: bob's home would show his content for ever, whatever is written after it."""
+    alice, bob, store = away.alice, away.bob, away.store.feed_id
+    away.put(b"/media/hers/film", b"his")
+    assert away.deliver() == ["APPLIED"]
+    put(alice, b"/media/hers/film", b"later")
+    away.put(b"/media/waits", b"1")
+    base = fold(alice.writer, store).seq
+    for encrypted in (False, True):
+        blocks = blocks_here(alice.database, store, base, encrypted=encrypted)
+        keep_blocks(bob.database, store, base, blocks, encrypted=encrypted)
+    list(start_from(bob.writer, store, alice.own_domain, base, with_encrypted=not tree_comes_later))
+    list(open_base(bob.writer, store))
+    assert (away.read(b"/media/hers/film"), away.read(b"/media/waits")) == (b"later", b"1")
+    assert not outbox.awaits_entry(bob.writer, store)

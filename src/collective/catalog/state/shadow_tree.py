@@ -107,6 +107,13 @@ def show(database: Database, connection: sqlite3.Connection, feed: int, tree: in
         connection.execute(
             "UPDATE OR REPLACE meta SET key = replace(key, ?1, ?2) WHERE instr(key, ?1)", (f" {earlier} ", f" {tree} ")
         )
+    # queued changes that a snapshot has absorbed: their entries never come
+    if connection.execute(
+        "DELETE FROM staged WHERE feed_id = (SELECT feed_id FROM feeds WHERE id = ?) AND EXISTS"
+        " (SELECT 1 FROM absorbed a WHERE (a.writer, a.random, a.tree) = (staged.writer, staged.random, ?))",
+        (feed, tree),
+    ).rowcount:
+        connection.execute("UPDATE meta SET value = value + 1 WHERE key = 'staged'")
     database.unfinished_trees.discard(tree)
     applying.note_joined(connection)
 
