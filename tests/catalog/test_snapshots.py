@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import random
 import tempfile
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
@@ -16,10 +17,11 @@ from collective.catalog import Catalog, Gap, datastores, maintenance
 from collective.catalog.snapshots.create import due_for_snapshot, fold, point_to
 from collective.catalog.snapshots.load import open_base, start_from
 from collective.catalog.snapshots.truncate import drop_entries
+from collective.catalog.state import snapshot_blocks
 from collective.catalog.state.snapshot_blocks import keep_blocks, parse_block, stored_blocks
 from collective.catalog.state.stores import apply_store_public
 from collective.catalog.tree.operations import MAX_XATTR_BYTES
-from collective.core.errors import CollectiveError, Conflict, Corrupt, Misconfigured, NotFound
+from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, Misconfigured, NotFound
 from collective.wire import control_pb2, feed_pb2
 
 
@@ -351,3 +353,23 @@ def test_large_rows_make_no_block_that_is_too_large_to_load(folded: tuple[TestFe
         alice.writer.append_store(store, operations=[feed_pb2.TreeOperation(id=operation_id(), set_xattr=xattr)])
     start(alice, bob, store, point(alice, store))
     assert bob.database.value("SELECT count(*) FROM xattrs") == 130
+
+
+def test_no_entries_are_dropped_for_a_snapshot_that_was_stored_in_part(
+    folded: tuple[TestFederation, bytes, int], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After a crash or a full disk; a rollback would build another tree from it than other homes have."""
+    federation, store, base = folded
+    alice, bob = federation.catalogs["alice"], federation.catalogs["bob"]
+    pull_all(federation, alice, bob)
+    copy_blocks(alice, bob, store, base, encrypted=False)
+
+    def breaking_off() -> Iterator[bytes]:
+        yield from list(snapshot_blocks.blocks_here(alice.database, store, base, encrypted=True))[:3]
+        raise Full("the disk is full")
+
+    monkeypatch.setattr(snapshot_blocks, "BLOCKS_PER_CHANGE", 1)
+    with pytest.raises(Full):
+        keep_blocks(bob.database, store, base, breaking_off(), encrypted=True)
+    with pytest.raises(NotFound):
+        drop_entries(bob.writer, store, base)

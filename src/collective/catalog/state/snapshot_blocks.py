@@ -14,7 +14,7 @@ import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import closing
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain, islice
 from typing import Any
 
 from google.protobuf.message import DecodeError
@@ -260,12 +260,14 @@ BLOCKS_PER_CHANGE = 32  # a few megabytes: the writer thread is free in between
 def keep_blocks(
     database: Database, store_id: bytes, base_seq: int, blocks: Iterable[bytes], *, encrypted: bool
 ) -> None:
-    """Store the blocks of one part, a few in each change, in place of any there."""
+    """Store the blocks of one part, a few in each change, in place of any there. The first is stored last: a part
+    that lacks it was broken off, and is not here."""
     database.execute(
         "DELETE FROM snapshot_blocks WHERE feed_id = ? AND base_seq = ? AND sealed = ?", store_id, base_seq, encrypted
     )
     rows = ((store_id, base_seq, encrypted, number, block) for number, block in enumerate(blocks))
-    while batch := list(islice(rows, BLOCKS_PER_CHANGE)):
+    first_last = chain(rows, list(islice(rows, 1)))
+    while batch := list(islice(first_last, BLOCKS_PER_CHANGE)):
         database.execute_many("INSERT INTO snapshot_blocks VALUES (?, ?, ?, ?, ?)", batch)
 
 
@@ -274,7 +276,9 @@ def stored_blocks(
 ) -> Iterator[bytes]:
     """The blocks of one part, in order; none when they are not here."""
     for (block,) in connection.execute(
-        "SELECT block FROM snapshot_blocks WHERE feed_id = ? AND base_seq = ? AND sealed = ? ORDER BY number",
+        "SELECT block FROM snapshot_blocks WHERE feed_id = ?1 AND base_seq = ?2 AND sealed = ?3 AND EXISTS"
+        " (SELECT 1 FROM snapshot_blocks WHERE feed_id = ?1 AND base_seq = ?2 AND sealed = ?3 AND number = 0)"
+        " ORDER BY number",
         (store_id, base_seq, int(encrypted)),
     ):
         yield block
