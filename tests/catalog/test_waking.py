@@ -10,7 +10,17 @@ from pathlib import Path
 
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
-from support.catalogs import FEDERATION, TestFederation, commit_path, operation_id, put, rebuild, state_of, tree_of
+from support.catalogs import (
+    FEDERATION,
+    TestFederation,
+    a_layout,
+    commit_path,
+    operation_id,
+    put,
+    rebuild,
+    state_of,
+    tree_of,
+)
 
 from collective.catalog import Catalog, datastores, is_returning, maintenance, member_feed_id
 from collective.catalog.commit import inode_numbers
@@ -19,6 +29,8 @@ from collective.catalog.entries.folder_mark import is_copy, mark_place
 from collective.catalog.feeds import rollback_check
 from collective.catalog.feeds.contacts import never_connected, note_contact
 from collective.catalog.recovery.late_answers import unanswered
+from collective.catalog.recovery.reapply import replay
+from collective.catalog.recovery.return_entries import superseded_entries
 from collective.core.errors import Conflict, Corrupt, Full, Misconfigured
 from collective.identity import MemberAuthority
 from collective.wire import control_pb2, feed_pb2
@@ -568,3 +580,29 @@ def test_a_note_that_a_power_failure_left_empty_is_written_anew(tmp_path: Path) 
     shutil.copytree(tmp_path / "home", tmp_path / "copy")
     assert not is_copy(tmp_path / "home")
     assert is_copy(tmp_path / "copy")
+
+
+def test_signing_a_returned_entry_again_takes_no_longer_in_a_large_datastore(three: TestFederation) -> None:
+    """Thousands of entries may come back, and each holds the writer thread."""
+
+    def steps_of_sqlite(name: bytes) -> int:
+        old = three.saved_database("alice")
+        put(three.catalogs["alice"], name)
+        three.exchange("alice", "bob")
+        alice = three.restart("alice", old, "bob", "carol")
+        maintenance.maintain(alice.writer, three.clock.wall())
+        three.pull(alice, three.catalogs["bob"])
+        for superseded in superseded_entries(three.catalogs["bob"].writer):
+            for raw in superseded.entries:
+                alice.receiver.take_returned(raw)
+        steps: list[None] = []
+        with alice.database.change() as connection:
+            connection.set_progress_handler(lambda: steps.append(None), 1)
+            assert replay(alice.writer, three.clock.wall())
+            connection.set_progress_handler(None, 1)
+        return len(steps)
+
+    small = steps_of_sqlite(b"/media/one")
+    alice = three.catalogs["alice"]
+    alice.writer.append_store(alice.reader.datastores()[0].feed_id, layouts=[a_layout() for _ in range(1000)])
+    assert steps_of_sqlite(b"/media/two") < small + 1000

@@ -10,6 +10,7 @@ Releases are never reapplied; a new epoch based before one cancels it.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import partial
 from itertools import groupby
 from typing import TypeVar
 
@@ -85,8 +86,8 @@ def _replay_store(writer: FeedWriter, entry: ParsedEntry, public: feed_pb2.Store
             return True  # it never changed anything
     operations = [operation for operation in encrypted.operations if not writer.reader.is_applied(operation.id)]
     leases = [lease for lease in encrypted.leases if not _is_leased(writer, store, lease)]
-    known = set(writer.database.column("SELECT version_id FROM versions WHERE feed_id = ?", store.feed_id))
-    layouts = {layout.version_id: layout for layout in public.layouts if layout.version_id not in known}
+    known = partial(writer.database.has, "SELECT 1 FROM versions WHERE feed_id = ? AND version_id = ?", store.feed_id)
+    layouts = {layout.version_id: layout for layout in public.layouts if not known(layout.version_id)}
     placements = [p for p in public.placements if p.version_id in layouts]
     if leases or layouts or placements:
         writer.append_store(store.feed_id, layouts=layouts.values(), placements=placements, leases=leases)
