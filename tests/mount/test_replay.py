@@ -526,3 +526,22 @@ async def test_what_is_not_in_the_library_is_told_with_its_path(world: World) ->
         arrives.set()
         await mount.replay.wait()
         assert list(mount.replay.unsent()) == []
+
+
+@pytest.mark.parametrize("why", ["full", "left", "left after its removal"])
+async def test_nothing_is_remembered_of_a_removed_file_that_could_not_be_sent(world: World, why: str) -> None:
+    """Nor does it count as being sent: writers would wait for the room that it is about to make."""
+
+    def never(staged: submit_pb2.StagedOperation) -> bool:
+        if staged.HasField("layout") and why == "left after its removal":
+            mount.replay.forget(world.ino(number))
+        return staged.HasField("layout")
+
+    async with mounted(world) as mount:
+        contents = mount.replay._contents
+        mount.committer.never = never
+        mount.committer.upload_failure = Full("the node is full") if why == "full" else None
+        number = await mount.put(b"large", b"x" * 10_000)
+        await until(lambda: mount.replay.trouble)
+        mount.replay.forget(world.ino(number))
+        assert (contents.problems, contents._left, contents.is_sending()) == ({}, {}, False)

@@ -144,7 +144,11 @@ class Contents:
         asked = self._asked.pop(file.ino, None)
         if asked is not None:
             asked.drop()
+        self.problems.pop(file.ino, None)
+        self._made_anew.discard(file.ino)
         flush = self._under_way.get(file.ino)
+        if self._left.pop(file.ino, None) is not None:
+            del self._under_way[file.ino]
         if flush is not None and flush.is_awaited:
             if flush.task is not None:
                 flush.task.cancel()
@@ -348,6 +352,9 @@ class Contents:
             self.ask(flush.file, last=flush.last)
             return
         flush.queue.leave(flush.item, error)
+        if flush.file.unowned:
+            self._over(flush)
+            return
         self._left[ino] = self.problems[ino] = error.bare()
         asked = self._asked.pop(ino, None)
         if asked is not None:
