@@ -1,7 +1,7 @@
 """Events for logs and metrics: a name and fields. Nothing happens unless an observer is given.
 
-Names are `part.what_happened`; fields are plain values. `severity` is "warning" or "error" where the home's
-owner should know. Never a key, an invite code, a ticket or plain content.
+Names are `part.what_happened`; fields are plain values, never a key, an invite code, a ticket or plain content. An
+event states its `severity` ("info", "warning", "error") where its name does not tell it (`daemon/log_files`).
 """
 
 from __future__ import annotations

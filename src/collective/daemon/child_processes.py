@@ -95,7 +95,7 @@ async def _run_recovery(home: Path, observer: Observer) -> None:
         return
     observer.event("heir.started", pid=process.pid)
     code = await _exit_code(process)
-    observer.event("heir.ended", exit_code=code, log=str(log_path))
+    observer.event("heir.ended", severity="warning" if code else "info", exit_code=code, log=str(log_path))
 
 
 async def _exit_code(process: asyncio.subprocess.Process) -> int:

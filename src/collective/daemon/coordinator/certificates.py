@@ -160,7 +160,7 @@ class Certificates:
         ahead = self.clock.wall() - reply.wall_milliseconds / 1000
         if abs(ahead) > CLOCK_SECONDS:
             if domain not in self.ahead_seconds:
-                self.observer.event("clock.differs", member=domain, ahead_seconds=round(ahead))
+                self.observer.event("clock.differs", severity="warning", member=domain, ahead_seconds=round(ahead))
             self.ahead_seconds[domain] = ahead
         else:
             self.ahead_seconds.pop(domain, None)

@@ -65,7 +65,7 @@ async def recover_journals(home: Home, clock: Clock) -> None:
                 await _send_all(writer, committer, observer)
     finally:
         folder.release()
-    observer.event("heir.ended", journal=folder.number)
+    observer.event("heir.ended", severity="info", journal=folder.number)
 
 
 async def _send_all(writer: Writer, committer: CoordinatorClient, observer: Observer) -> None:
@@ -74,7 +74,7 @@ async def _send_all(writer: Writer, committer: CoordinatorClient, observer: Obse
         connected = group.create_task(committer.run(writer))
         await writer.drained()
         if left := writer.journal.unsettled_count:  # the next start tries again; until then no mount waits for this one
-            observer.event("heir.left", records=left, reason=writer.trouble)
+            observer.event("heir.left", severity="warning", records=left, reason=writer.trouble)
             await asyncio.Event().wait()
         connected.cancel()
 

@@ -139,7 +139,7 @@ class DiskCache:
 
     def _back_off(self) -> None:
         self._not_before = self._clock.monotonic() + BACK_OFF_SECONDS
-        self._observer.event("cache.slow", folder=str(self._files.folder))
+        self._observer.event("cache.slow", severity="warning", folder=str(self._files.folder))
 
     def forget_pages(self, name: bytes) -> None:
         """They are written again when they are taken next."""

@@ -90,7 +90,7 @@ class Deletion:
         """A round that began then had to stop; how many seconds until the next."""
         now = self.catalog.clock.monotonic()
         if error.message != self.stopped_by:
-            self.catalog.observer.event("deletion.stopped", reason=error.message)
+            self.catalog.observer.event("deletion.stopped", severity="warning", reason=error.message)
         self.stopped_by = error.message
         self._pause_seconds = min(max(2 * self._pause_seconds, PAUSE_FACTOR * (now - began)), RETRY_SECONDS)
         self._not_before = now + self._pause_seconds

@@ -199,7 +199,7 @@ class GossipDriver:
             try:
                 await self._report()
             except CollectiveError as error:
-                self._observer.event("gossip.unreadable", reason=error.message)
+                self._observer.event("gossip.unreadable", severity="warning", reason=error.message)
                 await asyncio.sleep(self._parts.settings.first_backoff_seconds)
             if counter != before:
                 await asyncio.sleep(REST_SECONDS)

@@ -254,7 +254,7 @@ class Examiner:
     async def _note_missing(self, domain: str, missing: Sequence[tuple[Version, float]]) -> None:
         await self.catalog.change(proofs.note_missed, domain, missing)
         self.catalog.observer.event(
-            "copies.missing", member=domain, versions=len(missing), version=missing[0][0][1].hex()
+            "copies.missing", severity="warning", member=domain, versions=len(missing), version=missing[0][0][1].hex()
         )
 
     # ------------------------------------------------------------ once a day

@@ -218,7 +218,7 @@ class CommitService:
             try:
                 verify_operation(staged, writer)
             except CollectiveError as error:
-                self.catalog.observer.event("submit.malformed", writer=writer, reason=error.message)
+                self.catalog.observer.event("submit.malformed", severity="warning", writer=writer, reason=error.message)
                 outcomes[index] = refusal(error)
             else:
                 sound.append(staged)
