@@ -6,7 +6,16 @@ from pathlib import Path
 from unittest.mock import Mock
 
 import pytest
-from support.catalogs import FEDERATION, TestFederation, check_copies, operation_id, put, put_versions, tree_of
+from support.catalogs import (
+    FEDERATION,
+    TestFederation,
+    check_copies,
+    copies_to_send,
+    operation_id,
+    put,
+    put_versions,
+    tree_of,
+)
 
 from collective.catalog import Catalog, datastores, holdings
 from collective.catalog.adopted_datastores import adopt_datastore, adoptable_from, release_replaced
@@ -155,3 +164,14 @@ async def test_what_has_not_arrived_holds_up_no_other(world: World, monkeypatch:
         await service.tick()
         assert [old.path for old in adoptable_from(world.bob.writer, ALICE)] == [b"/media"]
         assert notifier.notify.call_count == 1
+
+
+def test_a_holder_that_may_not_read_sends_its_copy_to_the_adopter(world: World) -> None:
+    """dave has the only copy that is left, and cannot see that a file has it."""
+    (film,) = put_versions(world.alice, world.old.feed_id, 1, [ALICE, world.dave.own_domain])
+    world.federation.sync()
+    holdings.hold(world.dave.writer, world.old.feed_id, [film])
+    world.federation.sync()
+    world.remove_alice()
+    new = world.adopt(world.bob)
+    assert copies_to_send(world.dave) == [(new.feed_id, film, BOB)]

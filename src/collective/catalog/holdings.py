@@ -257,7 +257,7 @@ _TO_SEND = (
     " CROSS JOIN versions v USING (feed_id, version_id) CROSS JOIN datastores d USING (feed_id)"
     f" CROSS JOIN feeds f USING (feed_id) WHERE m.domain = ?2 AND ({STATED_HERE} OR d.owner = ?1 AND NOT {PLACED_HERE}"
     " AND EXISTS (SELECT 1 FROM copies c WHERE c.feed_id = v.feed_id AND c.version_id = v.version_id"
-    f" AND c.domain NOT IN (?1, ?2) AND c.held)) AND {_LIVE}"
+    f" AND c.domain NOT IN (?1, ?2) AND c.held)) AND (d.owner <> ?1 AND f.opened_seq < v.seq OR {_LIVE})"
     " AND ?1 IN (d.owner, v.writer) AND (d.owner = ?1 OR m.domain = d.owner)"
 )
 
