@@ -15,7 +15,7 @@ from support.catalogs import TestFederation, copies_to_send, operation_id, put_v
 from collective.catalog import Catalog, datastores, holdings
 from collective.catalog.hosted import hosted_here, note_arrived, room_to_state
 from collective.catalog.recovery.missing_pages import want_pages
-from collective.catalog.retention import overflow, popular
+from collective.catalog.retention import overflow, pins, popular
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
 from collective.core.errors import Unreachable
 from collective.core.layout import ChunkReference, ids_in_page
@@ -480,3 +480,24 @@ async def test_files_come_back_in_portions(world: World, monkeypatch: pytest.Mon
     holdings.hold(world.alice.writer, world.store, [first[0][1]])
     assert await again.tick(200.0)
     assert len(holdings.versions_lost(world.alice.writer)) == 2
+
+
+@pytest.mark.parametrize("is_set_aside", [True, False])
+async def test_a_pinned_copy_that_lost_a_chunk_is_missing_again(world: World, is_set_aside: bool) -> None:
+    """It is not placed on carol's home. Her node found the chunk broken, or has a new disk."""
+    world.ask_for(2)
+    await world.place()
+    datastores.grant(world.alice.writer, b"/media", [feed_pb2.READ], "carol@media.collective")
+    world.federation.sync()
+    pins.pin(world.carol.writer, world.carol.reader.tree.resolve(b"/media", ALICE))
+    nothing: Any = None
+    disk: Any = world.disks[CAROL]
+    care = Repair(world.carol, disk, nothing, nothing)
+    (broken,) = world.chunks_of(world.versions[0])
+    if is_set_aside:
+        await care.tick(1.0)
+        disk.all()[0].missing = frozenset({broken})
+    del disk.chunks[broken]
+    await care.tick(2.0)
+    (one,) = pins.pinned(world.carol.writer)
+    assert pins.missing_versions(world.carol.writer, one) == [(world.versions[0], 5000)]

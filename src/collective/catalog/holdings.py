@@ -34,6 +34,10 @@ STATED_HERE = (
 PLACED_HERE = (
     "EXISTS (SELECT 1 FROM placements p WHERE p.feed_id = v.feed_id AND p.version_id = v.version_id AND p.domain = ?1)"
 )
+# the same, or it is kept here all the same: pinned, popular, or not given up yet
+_KEPT_HERE = (
+    f"({PLACED_HERE} OR EXISTS (SELECT 1 FROM held h WHERE h.feed_id = v.feed_id AND h.version_id = v.version_id))"
+)
 # versions that are to be here (home ?1) and were lost: in own DataStores found among what is missing here, which is
 # little however many files left; in those of others, where all may still be to come, among what was stated as lost
 _LOST_HERE = (
@@ -219,7 +223,7 @@ def versions_stated_here(
     stated = f"({STATED_HERE} OR v.writer = ?1)" if with_lost else STATED_HERE
     return writer.database.rows(
         "SELECT v.feed_id, v.version_id FROM versions v WHERE (v.feed_id, v.version_id) > (?2, ?3) AND NOT v.released"
-        f" AND {stated} AND {PLACED_HERE} ORDER BY v.feed_id, v.version_id LIMIT ?4",
+        f" AND {stated} AND {_KEPT_HERE} ORDER BY v.feed_id, v.version_id LIMIT ?4",
         writer.own_domain,
         *after,
         limit,
@@ -299,11 +303,10 @@ def missing_copies_numbered(writer: FeedWriter, member: str, numbers: Sequence[i
 
 
 def versions_with_chunks(writer: FeedWriter, chunk_ids: set[bytes]) -> dict[bytes, set[tuple[bytes, bytes]]]:
-    """Chunk id -> the (store, version) placed on this home that list it. Reads every page: not for event loops."""
+    """Chunk id -> the (store, version) kept at this home that list it. Reads every page: not for event loops."""
     found: dict[bytes, set[tuple[bytes, bytes]]] = {id_: set() for id_ in chunk_ids}
     rows = writer.database.rows(
-        "SELECT v.feed_id, v.version_id, v.layout FROM versions v JOIN placements p USING (feed_id, version_id)"
-        " WHERE p.domain = ? AND NOT v.released",
+        f"SELECT v.feed_id, v.version_id, v.layout FROM versions v WHERE NOT v.released AND {_KEPT_HERE}",
         writer.own_domain,
     )
     for store_id, version_id, layout in rows:

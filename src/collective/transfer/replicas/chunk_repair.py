@@ -59,7 +59,7 @@ class ChunkRepair:
     _beginnings: int = 0  # how often comparing began anew
     _is_compared: bool = False  # everything, since then
     _listing: ChunkIndex | None = None  # of all nodes, while comparing
-    _checked: Counter[bytes] = field(default_factory=Counter)  # versions that were compared since then, by DataStore
+    _checked: Counter[bytes] = field(default_factory=Counter)  # placed versions compared since then, by DataStore
     _lacked_lists: bool = False  # of versions that counted as whole for want of them
 
     async def tick(self, now: float) -> None:
@@ -184,7 +184,8 @@ class ChunkRepair:
         if beginning != self._beginnings:
             return  # a node was withdrawn meanwhile, and may be among those that answered
         self._lacked_lists = self._lacked_lists or lacks_lists
-        self._checked.update(store for store, version in versions if (store, version) not in {*without_list, *lost})
+        whole, own = set(versions) - without_list - set(lost), self.catalog.own_domain
+        self._checked.update(version[0] for version in whole if own in self.catalog.reader.placed_members(*version))
         if versions:
             self._compared = versions[-1]
         else:
