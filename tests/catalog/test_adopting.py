@@ -21,6 +21,7 @@ from collective.catalog import Catalog, datastores, holdings
 from collective.catalog.adopted_datastores import adopt_datastore, adoptable_from, release_replaced
 from collective.catalog.datastores import definition_of
 from collective.catalog.models import DataStore
+from collective.catalog.retention import pins, popular
 from collective.catalog.state.stores import note_joined
 from collective.core.errors import Conflict, Refused
 from collective.transfer.api.adoption import AdoptionService
@@ -175,3 +176,23 @@ def test_a_holder_that_may_not_read_sends_its_copy_to_the_adopter(world: World) 
     world.remove_alice()
     new = world.adopt(world.bob)
     assert copies_to_send(world.dave) == [(new.feed_id, film, BOB)]
+
+
+def test_pins_and_popular_files_go_to_the_adopted_datastore(world: World) -> None:
+    """The versions of the old one count as released: what is kept for them alone is deleted."""
+    carol = world.carol
+    pins.pin(carol.writer, carol.reader.tree.resolve(b"/media/films"))
+    for day in (100, 101):
+        popular.note_read(carol.writer, {world.films[0]: day * 86_400}, {carol.reader.datastores()[0].store_number})
+    world.remove_alice()
+    new = world.adopt(world.bob)
+    release_replaced(carol.writer)
+    assert [(one.store.feed_id, one.path) for one in pins.pinned(carol.writer)] == [(new.feed_id, b"/media/films")]
+    stores = {store.store_number for store in carol.reader.datastores()}
+    for day in (102, 103):
+        popular.note_read(carol.writer, {world.films[1]: day * 86_400}, stores)
+    assert [(file.store.feed_id, file.version_id) for file in popular.popular_files(carol.writer)] == [
+        (new.feed_id, world.films[1]),
+        (new.feed_id, world.films[0]),
+    ]
+    assert pins.unpin(carol.writer, carol.reader.tree.resolve(b"/media/films"))

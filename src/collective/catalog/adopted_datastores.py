@@ -64,7 +64,7 @@ def adoptable_from(writer: FeedWriter, owner: str) -> list[DataStore]:
 
 def release_replaced(writer: FeedWriter) -> None:
     """Let what was adopted be deleted when the member that adopted it deletes it: the versions of before do not keep
-    it, where that member might have deleted them then."""
+    it, where that member might have deleted them then. Pins and times of reading go to the DataStore that is shown."""
     for heir in writer.reader.datastores():
         if not heir.adopted_whole:
             continue
@@ -72,6 +72,12 @@ def release_replaced(writer: FeedWriter) -> None:
             old = writer.reader.store(heir.adopts)
         except NotFound:
             continue
+        if old.is_hidden and heir.readable and writer.reader.could_adopt(heir.owner, old):
+            writer.database.execute(  # under "KIND TREE INODE" (catalog/retention); inodes keep their numbers
+                "UPDATE OR REPLACE meta SET key = replace(key, ?1, ?2) WHERE instr(key, ?1)",
+                f" {old.store_number} ",
+                f" {heir.store_number} ",
+            )
         if writer.reader.could_adopt(heir.owner, old, feed_pb2.DELETE):
             writer.database.execute(
                 "UPDATE versions SET released = 1 WHERE feed_id = ? AND NOT released"

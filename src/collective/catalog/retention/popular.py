@@ -71,14 +71,13 @@ def longest_unread(files: Iterable[PopularFile], wanted_bytes: int) -> list[Popu
 
 def note_read(writer: FeedWriter, read: Mapping[bytes, float], stores: Collection[int]) -> None:
     """Mounts read these contents (version -> seconds since 1970); those in other DataStores than `stores` (numbers) do
-    not matter."""
+    not matter, nor those in one that was adopted."""
+    shown = {store.store_number for store in writer.reader.datastores() if not store.is_hidden}.intersection(stores)
     with writer.database.change() as connection:
         for version_id, now in read.items():
-            for store, number in writer.database.rows(
-                "SELECT store, number FROM inodes WHERE version_id = ? LIMIT 1", version_id
-            ):
-                if store in stores:
-                    _note(connection, f"{store} {number}", int(now))
+            files = writer.database.rows("SELECT store, number FROM inodes WHERE version_id = ?", version_id)
+            if place := next((f"{store} {number}" for store, number in files if store in shown), None):
+                _note(connection, place, int(now))
         oldest = int(max(read.values())) - REMEMBERED_SECONDS
         connection.execute(f"DELETE FROM meta WHERE {_keys(_READ)} AND value < ?", (oldest,))
         for kind in (_READ, POPULAR):
