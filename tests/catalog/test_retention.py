@@ -6,7 +6,7 @@ import os
 from collections.abc import Callable
 
 import pytest
-from support.catalogs import TestFederation, commit_path, operation_id, put, put_versions, state_of
+from support.catalogs import TestFederation, commit_path, operation_id, put, put_versions, state_of, steps
 
 from collective.catalog import Catalog, datastores
 from collective.catalog.commit import inode_numbers, outbox
@@ -14,9 +14,11 @@ from collective.catalog.commit.batch import commit_operations
 from collective.catalog.recovery.late_answers import note_unanswered
 from collective.catalog.requests import versions
 from collective.catalog.retention import release
+from collective.catalog.retention.needed_chunks import Unneeded, find_unneeded
 from collective.catalog.retention.release import GivenUp, Rule
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
 from collective.catalog.tree import operations
+from collective.chunks.index import ChunkIndex
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
 MONTH = Rule(30 * DAY_SECONDS)
@@ -232,3 +234,15 @@ def test_a_member_of_the_version_before_forgets_once_it_is_updated(
     bob = federation.restart("bob")
     assert state_of(bob)["history"] == []
     assert state_of(bob)["refused"] == state_of(alice)["refused"]
+
+
+def test_versions_that_changes_name_are_found_without_a_look_at_all_others(
+    federation: TestFederation, store: bytes
+) -> None:
+    alice = federation.catalogs["alice"]
+    named = set(put_versions(alice, store, 200, [alice.own_domain]))
+
+    def search(bases: set[bytes]) -> int:
+        return steps(alice, lambda: list(find_unneeded(alice.writer, ChunkIndex(), bases, Unneeded(), ())))
+
+    assert search(named) < 2 * search(set())

@@ -169,7 +169,9 @@ class _Search:
         own = {store.feed_id for store in self._writer.reader.own_datastores()}
         for version in self.named:
             for (raw,) in self._writer.database.rows(
-                "SELECT layout FROM versions WHERE version_id = ? AND released", version
+                # by DataStore: no index begins with the version
+                "SELECT layout FROM feeds CROSS JOIN versions USING (feed_id) WHERE version_id = ? AND released",
+                version,
             ):
                 self._keep(feed_pb2.Layout.FromString(raw))
         for rows in _portions(self._writer, "NOT released"):
