@@ -360,3 +360,30 @@ async def test_who_names_what_is_not_his_sends_it_and_then_it_counts(world: Worl
     await world.rounds(maker, 2)
     assert alice.reader.holders(store_id, bytes(16)) == [ALICE, BOB]
     assert tickets.everything == [False, True]
+
+
+async def test_a_silent_node_holds_up_no_copy_of_what_lies_on_another(world: World) -> None:
+    store_id = store_of(world)
+    alice = world.federation.catalogs["alice"]
+    stuck, _ = put_versions(alice, store_id, 2, [ALICE, BOB])
+    world.federation.sync()
+    silent = dict(chunks_of_pages(alice.reader.pages_of(alice.reader.layout(store_id, stuck))))
+
+    class Nodes(Node):
+        status = lane_pb2.NodeStatusReply()
+
+        async def holding(self, store_id: bytes, chunks: list[tuple[bytes, int]]) -> dict[bytes, Node]:
+            if any(id_ in silent for id_, _ in chunks):
+                raise Unreachable("node-02 does not answer")
+            return await super().holding(store_id, chunks)
+
+        async def present_on(self, node: Node, store_id: bytes, chunks: list[tuple[bytes, int]]) -> set[bytes]:
+            return {id_ for id_, _ in chunks if id_ not in silent}
+
+    world.nodes[ALICE] = Nodes(ALICE, world, holds_all=True)
+    maker = world.maker()
+    await world.rounds(maker)
+    assert copies_to_send(alice) == [(store_id, stuck, BOB)]
+    silent.clear()
+    await world.rounds(maker, 8)
+    assert copies_to_send(alice) == []

@@ -244,7 +244,7 @@ class ReplicaSender:
     async def _send(self, member: str, copies: Sequence[_Copy]) -> dict[bytes, str]:
         """One round of calls; the versions that were not taken, with why. Raises: what concerns one or all of them."""
         store_id = copies[0].missing.store_id
-        holding = await self.nodes.holding(store_id, _chunks_of(copies))
+        holding = await self._holding(store_id, _chunks_of(copies))
         refused = {
             copy.missing.version_id: "chunks of it are on none of our nodes: start the node that has them"
             for copy in copies
@@ -282,6 +282,15 @@ class ReplicaSender:
                 sent.unfinished -= arrived
             refused |= _refused(taken, completed.answers)
         return refused
+
+    async def _holding(self, store_id: bytes, chunks: Chunks) -> dict[bytes, NodeRecord]:
+        """Where chunks lie, of the nodes that answer. Raises: Unreachable (none does, or one just fell silent)."""
+        try:
+            return await self.nodes.holding(store_id, chunks)
+        except Unreachable:
+            if not (answering := [node for node in self.nodes.all() if node.status is not None]):
+                raise
+        return {id_: node for node in answering for id_ in await self.nodes.present_on(node, store_id, chunks)}
 
     def _offer(self, store_id: bytes, copies: Sequence[_Copy]) -> control_pb2.OfferCopyRequest:
         first, *others = copies
