@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from support.catalogs import TestFederation, copies_to_send, operation_id, put_versions, steps
@@ -19,6 +20,8 @@ from collective.core.address import FederatedAddress
 from collective.core.errors import Refused, Unreachable
 from collective.core.layout import ChunkReference, encrypted_size
 from collective.net.paths.table import Paths
+from collective.transfer.content.holder import Holder
+from collective.transfer.content.node_client import NodeClient
 from collective.transfer.nodes.chunk_lists import chunks_of_pages
 from collective.transfer.replicas import sender
 from collective.transfer.replicas.forwarding import Elsewhere
@@ -387,3 +390,23 @@ async def test_a_silent_node_holds_up_no_copy_of_what_lies_on_another(world: Wor
     silent.clear()
     await world.rounds(maker, 8)
     assert copies_to_send(alice) == []
+
+
+async def test_a_file_that_left_for_an_absent_home_holds_up_no_other_copy(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """alice is to send it on from carol to bob."""
+    store_id = store_of(world)
+    alice, carol = world.federation.catalogs["alice"], world.federation.catalogs["carol"]
+    (left,) = put_versions(alice, store_id, 1, [ALICE, CAROL])
+    world.federation.sync()
+    holdings.hold(carol.writer, store_id, [left])
+    alice.writer.append_store(store_id, placements=[feed_pb2.Placement(version_id=left, members=[BOB, CAROL])])
+    holdings.lose(alice.writer, [(store_id, left)])
+    world.nodes[ALICE].broken = {*dict(chunks_of_pages(alice.reader.pages_of(alice.reader.layout(store_id, left))))}
+    put_versions(alice, store_id, 1, [ALICE, BOB])
+    world.federation.sync()
+    monkeypatch.setattr(NodeClient, "present", AsyncMock(return_value=[False]))
+    monkeypatch.setattr(Holder, "read", AsyncMock(side_effect=Unreachable("it does not answer")))
+    await world.rounds(world.maker())
+    assert copies_to_send(alice) == [(store_id, left, BOB)]

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from collective.catalog import Catalog
 from collective.catalog.retention.surplus_copies import Version
 from collective.core.address import FederatedAddress
-from collective.core.errors import CollectiveError, Corrupt, Full, Unreachable
+from collective.core.errors import CollectiveError, Corrupt, Full, NotFound, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, MAX_ENCRYPTED_CHUNK_BYTES, ids_in_page
 from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataHandler
@@ -86,7 +86,8 @@ class Elsewhere:
     ) -> AsyncIterator[int]:
         """Bring chunks to the node that a member named for them; yields the size of each that is there.
 
-        `bytes_per_second`: 0 for no limit. Raises: Unreachable, Full and others.
+        `bytes_per_second`: 0 for no limit. Raises: Unreachable (that node), NotFound (no holder gives a chunk), Full
+        and others.
         """
 
         async def dial(
@@ -101,7 +102,10 @@ class Elsewhere:
         try:
             there = await client.present([id_ for id_, _ in chunks], [size for _, size in chunks])
             missing = [chunk for chunk, is_there in zip(chunks, there, strict=True) if not is_there]
-            async for size_bytes in self.bring(version, pages, missing, client.send):
-                yield size_bytes
+            try:
+                async for size_bytes in self.bring(version, pages, missing, client.send):
+                    yield size_bytes
+            except Unreachable as error:  # about this version: the member may take others
+                raise NotFound(error.message) from error
         finally:
             await client.aclose()
