@@ -501,3 +501,20 @@ async def test_a_pinned_copy_that_lost_a_chunk_is_missing_again(world: World, is
     await care.tick(2.0)
     (one,) = pins.pinned(world.carol.writer)
     assert pins.missing_versions(world.carol.writer, one) == [(world.versions[0], 5000)]
+
+
+async def test_a_file_that_is_released_on_its_way_out_makes_way_for_another(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It will never arrive at bob's home."""
+    monkeypatch.setattr(overflow, "LEAST_BYTES", 0)
+    datastores.create_datastore(world.alice.writer, b"/media", 0, 2, {overflow.OVERFLOW: "yes"})
+    holdings.lose(world.bob.writer, [(world.store, version) for version in world.versions])
+    world.federation.sync()
+    leaving = overflowing(world, lambda *wanted: [ALICE], None, lambda: EVERYBODY)
+    await leaving.tick(0.0)
+    (first,) = leaving.leaving
+    world.alice.writer.append_store(world.store, releases=[feed_pb2.Release(version_id=first)])
+    await leaving.tick(100.0)
+    (second,) = leaving.leaving
+    assert second != first

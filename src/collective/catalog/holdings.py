@@ -379,6 +379,12 @@ def earlier_held(writer: FeedWriter, store_id: bytes, version_id: bytes, domain:
     )
 
 
+def is_wanted_at(writer: FeedWriter, version: tuple[bytes, bytes], domain: str) -> bool:
+    """Whether a version (store, version) is placed on a member, and not released."""
+    query = "SELECT 1 FROM copies WHERE feed_id = ? AND version_id = ? AND domain = ? AND NOT released"
+    return writer.database.has(query, *version, domain)
+
+
 def holds_copies(writer: FeedWriter, store_id: bytes, domain: str) -> bool:
     """Whether a member, not removed, says that it holds something of a DataStore, placed there or not."""
     return writer.database.has(

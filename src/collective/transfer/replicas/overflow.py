@@ -14,6 +14,7 @@ from dataclasses import dataclass, field, replace
 from functools import partial
 
 from collective.catalog import Catalog, ChooseMembers, DataStore
+from collective.catalog.holdings import is_wanted_at
 from collective.catalog.retention import overflow
 from collective.catalog.retention.surplus_copies import Version, holds
 from collective.catalog.retention.unneeded_chunks import leaving
@@ -164,7 +165,7 @@ class Overflow:
         for version_id, (store_id, size_bytes) in list(self.leaving.items()):
             version = store_id, version_id
             placed = self.catalog.reader.placed_members(*version)
-            if store_id not in stores or self.catalog.own_domain not in placed:
+            if store_id not in stores or not is_wanted_at(self.catalog.writer, version, self.catalog.own_domain):
                 del self.leaving[version_id]  # it may stay, or was removed
                 continue
             takers = self._takers(version, placed, full)
