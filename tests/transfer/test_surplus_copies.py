@@ -518,3 +518,14 @@ async def test_a_file_that_is_released_on_its_way_out_makes_way_for_another(
     await leaving.tick(100.0)
     (second,) = leaving.leaving
     assert second != first
+
+
+def test_pinned_files_do_not_hide_those_that_may_leave(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As many of them as are looked at were opened longer ago."""
+    monkeypatch.setattr(overflow, "LEAST_BYTES", 0)
+    *old, newest = world.versions
+    for version in old:
+        pins.pin(world.alice.writer, world.alice.reader.tree.resolve(b"/media/" + version.hex().encode()))
+    overflow.note_opened(world.alice.writer, {newest: 4e9})
+    found = overflow.longest_unopened(world.alice.writer, world.alice.reader.store(world.store), len(old))
+    assert [version for _, version, _ in found] == [newest]

@@ -9,6 +9,7 @@ A file counts as opened when programs read it through this home's mounts, or whe
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
+from itertools import islice
 from typing import NamedTuple
 
 from collective.catalog.feeds.writer import FeedWriter
@@ -49,26 +50,23 @@ def note_opened(writer: FeedWriter, opened: Mapping[bytes, float]) -> None:
 
 
 def longest_unopened(
-    writer: FeedWriter, store: DataStore, limit: int = LOOKED_AT_ONCE
+    writer: FeedWriter, store: DataStore, limit: int | None = LOOKED_AT_ONCE
 ) -> Iterator[tuple[float, bytes, int]]:
     """(when it was opened, version id, plain bytes) of what this home holds of a DataStore and may leave it: first what
-    was removed or overwritten, or cannot be read here, then the longest unopened. `limit` -1: all. Reads every version:
-    not for event loops."""
+    was removed or overwritten, or cannot be read here, then the longest unopened. `limit` None: all. Reads every
+    version: not for event loops."""
     rows = writer.database.rows(
         "SELECT coalesce((SELECT max(max(i.ctime_ns / 1000000000, coalesce((SELECT value FROM meta"
         f" WHERE key = '{_OPENED}' || i.store || ' ' || i.number), 0))) FROM inodes i WHERE i.version_id = v.version_id"
         " AND i.store = ?3), 0) AS opened, v.version_id, v.size_bytes FROM versions v WHERE v.feed_id = ?2"
         f" AND NOT v.released AND v.size_bytes >= ?4 AND {STATED_HERE} AND {PLACED_HERE} AND NOT EXISTS (SELECT 1"
-        " FROM snapshots t WHERE v.version_id IN (t.public_version, t.sealed_version)) ORDER BY opened, v.seq LIMIT ?5",
+        " FROM snapshots t WHERE v.version_id IN (t.public_version, t.sealed_version)) ORDER BY opened, v.seq",
         writer.own_domain,
         store.feed_id,
         store.store_number,
         LEAST_BYTES,
-        limit,
     )
-    for opened, version_id, size_bytes in rows:
-        if not is_pinned(writer, version_id):
-            yield opened, version_id, size_bytes
+    return islice((row for row in rows if not is_pinned(writer, row[1])), limit)
 
 
 def leaving_bytes(writer: FeedWriter, store: DataStore) -> int:

@@ -63,7 +63,7 @@ class NodeTiers:
         versions = sorted(
             (opened, version_id, store.feed_id)
             for store in self.catalog.reader.datastores()
-            for opened, version_id, _ in longest_unopened(self.catalog.writer, store, limit=-1)
+            for opened, version_id, _ in longest_unopened(self.catalog.writer, store, limit=None)
         )
         found: dict[bytes, int] = {}
         for _, version_id, store_id in versions:
