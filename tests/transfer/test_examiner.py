@@ -7,6 +7,7 @@ from pathlib import Path
 from random import Random
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from support.catalogs import TestFederation, check_copies, put_versions
@@ -247,3 +248,19 @@ async def test_who_has_tickets_for_all_that_he_is_asked_for_fails_the_first_day(
         await world.asks.rounds(DAY_SECONDS)
     await world.asks.rounds(1)
     assert failed_members(world.alice.writer) == {BOB}
+
+
+async def test_nobody_is_asked_for_what_was_released_since_the_questions_were_drawn(world: World) -> None:
+    """bob's node is silent for a while, and he deletes meanwhile what alice gave up."""
+    await world.asks.rounds(1)
+    versions = world.bob_states(5)
+    world.asks.there[BOB] = set(versions)
+    await world.asks.rounds(DAY_SECONDS)
+    with patch.object(world.asks, "_ask", AsyncMock(return_value=Answer.SILENCE)):
+        await world.asks.rounds(1800)
+    world.alice.writer.append_store(world.store, releases=[feed_pb2.Release(version_id=one) for one in versions])
+    world.asks.there[BOB].clear()
+    for _ in range(3):
+        await world.asks.rounds(1800)
+    assert not world.asks.lacking
+    assert not failed_members(world.alice.writer)

@@ -19,6 +19,7 @@ from itertools import chain
 from random import Random
 
 from collective.catalog import Catalog, proofs
+from collective.catalog.holdings import is_wanted_at
 from collective.catalog.queries.copy_totals import totals_at
 from collective.catalog.retention.surplus_copies import Version
 from collective.chunks import chunk_id, hash_segments
@@ -268,6 +269,9 @@ class Examiner:
             questions = await asyncio.to_thread(self._draw, domain, due)
             examination = self._examinations[domain] = Examination(deque(questions))
         while (question := examination.next(self.catalog.clock.monotonic())) is not None:
+            if not is_wanted_at(self.catalog.writer, question.version, domain):
+                examination.drop(question.version)
+                continue
             answer = await self._ask(domain, question)
             if answer is Answer.SHOWN and await self._may_have_borrowed(domain, question.version):
                 answer = Answer.BORROWED

@@ -127,6 +127,11 @@ class Examination:
         for version in self._suspects.keys() & set(versions):
             self.missing[version] = self._suspects.pop(version).question.place
 
+    def drop(self, version: Version) -> None:
+        """The holder need not have this copy any more: it is not asked for."""
+        self.waiting = deque(question for question in self.waiting if question.version != version)
+        self._suspects.pop(version, None)
+
     @property
     def is_over(self) -> bool:
         return not self.waiting and not self._suspects
