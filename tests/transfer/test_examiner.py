@@ -264,3 +264,17 @@ async def test_nobody_is_asked_for_what_was_released_since_the_questions_were_dr
         await world.asks.rounds(1800)
     assert not world.asks.lacking
     assert not failed_members(world.alice.writer)
+
+
+async def test_a_copy_that_was_stated_before_it_was_placed_counts_once_it_was_shown(world: World) -> None:
+    """As a pinned one is, or one that was missing and went to another home."""
+    await world.asks.rounds(1)
+    shown, lacking = put_versions(world.alice, world.store, 2, [ALICE])
+    world.federation.sync()
+    holdings.hold(world.bob.writer, world.store, [shown, lacking])
+    world.federation.sync()
+    world.asks.there[BOB] = {shown}
+    assert await PlacementRetry(world.alice, lambda *_: [ALICE, BOB]).tick(0.0)
+    assert world.holders(lacking) == [ALICE]
+    await world.asks.rounds(1)
+    assert (world.holders(shown), world.holders(lacking)) == ([ALICE, BOB], [ALICE])

@@ -1,15 +1,16 @@
 """Which copies at other members were shown to be there: what a member states of an own DataStore counts from then on.
 
-Nothing here is signed or sent: each owner's home asks for itself, and keeps what it found.
+No proof is signed or sent: each owner's home asks for itself, and keeps what it found.
 """
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import NamedTuple
 
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.state.stores import note_change
+from collective.wire import feed_pb2
 
 ROWS_AT_ONCE = 4096
 
@@ -78,6 +79,18 @@ def unproven_copies(writer: FeedWriter, domain: str, after: Version, limit: int)
         limit,
     )
     return [Unproven((store, version), at) for store, version, at in rows]
+
+
+def place_anew(writer: FeedWriter, store_id: bytes, placements: Sequence[feed_pb2.Placement]) -> None:
+    """Sign placements in an own DataStore. What a member stated before it was placed there is still to be shown."""
+    with writer.database.change() as connection:
+        connection.executemany(
+            "INSERT OR IGNORE INTO unproven_copies SELECT domain, feed_id, version_id, NULL FROM examined_members"
+            " JOIN stated_copies USING (domain) WHERE feed_id = ?1 AND version_id = ?2 AND domain = ?3 AND held"
+            " AND NOT EXISTS (SELECT 1 FROM placements WHERE feed_id = ?1 AND version_id = ?2 AND domain = ?3)",
+            [(store_id, one.version_id, domain) for one in placements for domain in one.members],
+        )
+        writer.append_store(store_id, placements=placements)
 
 
 def note_shown(writer: FeedWriter, domain: str, versions: Iterable[Version]) -> None:

@@ -15,6 +15,7 @@ from functools import partial
 
 from collective.catalog import Catalog, ChooseMembers, DataStore
 from collective.catalog.holdings import is_wanted_at
+from collective.catalog.proofs import place_anew
 from collective.catalog.retention import overflow
 from collective.catalog.retention.surplus_copies import Version, holds
 from collective.catalog.retention.unneeded_chunks import leaving
@@ -139,7 +140,7 @@ class Overflow:
             if members != standing:
                 placements.append(feed_pb2.Placement(version_id=version_id, members=members))
         if placements:
-            self.catalog.writer.append_store(store_id, placements=placements)
+            place_anew(self.catalog.writer, store_id, placements)
 
     def _others(self, members: Iterable[str]) -> list[str]:
         return [one for one in members if one != self.catalog.own_domain]

@@ -13,7 +13,7 @@ from collective.catalog import Catalog, ChooseMembers, DataStore, Member
 from collective.catalog.commit.batch import NO_MEMBERS
 from collective.catalog.holdings import versions_off_target
 from collective.catalog.hosted import free_for_others, offered_by
-from collective.catalog.proofs import failed_members, missed_members
+from collective.catalog.proofs import failed_members, missed_members, place_anew
 from collective.catalog.queries.copy_totals import CopyTotals, copy_totals
 from collective.catalog.queries.reader import Reader
 from collective.catalog.retention.surplus_copies import members_to_keep
@@ -211,7 +211,7 @@ class PlacementRetry:
             if standing and set(members) != set(standing):
                 placements.append(feed_pb2.Placement(version_id=version_id, members=members))
         if placements:
-            self.catalog.writer.append_store(store_id, placements=placements)
+            place_anew(self.catalog.writer, store_id, placements)
         return bool(placements)
 
 
