@@ -278,3 +278,16 @@ async def test_a_copy_that_was_stated_before_it_was_placed_counts_once_it_was_sh
     assert world.holders(lacking) == [ALICE]
     await world.asks.rounds(1)
     assert (world.holders(shown), world.holders(lacking)) == ([ALICE, BOB], [ALICE])
+
+
+async def test_a_version_without_bytes_has_nothing_to_show(world: World) -> None:
+    """Any member that may write can commit one; the other new copies at its holder are asked for with it."""
+    await world.asks.rounds(1)
+    empty = feed_pb2.Layout(version_id=bytes(16), chunk_size_bytes=8 << 20, members=[ALICE, BOB])
+    world.alice.writer.append_store(world.store, layouts=[empty])
+    world.federation.sync()
+    holdings.hold(world.bob.writer, world.store, [empty.version_id])
+    world.federation.sync()
+    with patch.object(AliceAsks, "_ask", Examiner._ask):
+        await world.asks.rounds(1)
+    assert world.holders(empty.version_id) == [ALICE, BOB]

@@ -351,6 +351,8 @@ class Examiner:
         """(page's index, page, chunk id, segment); None where no chunk of that page has bytes. Raises: CollectiveError
         when the list is not here."""
         layout = self.catalog.reader.layout(*question.version)
+        if not layout.pages:
+            return None
         at = question.place * VersionLayout(layout.size_bytes, layout.chunk_size_bytes).chunk_count
         page_index, in_page = divmod(int(at), CHUNKS_PER_PAGE)
         page = self.catalog.reader.page(layout.pages[page_index])
