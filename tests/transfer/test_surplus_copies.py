@@ -16,7 +16,10 @@ from collective.catalog import Catalog, datastores, holdings
 from collective.catalog.hosted import hosted_here, note_arrived, room_to_state
 from collective.catalog.recovery.missing_pages import want_pages
 from collective.catalog.retention import overflow, pins, popular
+from collective.catalog.retention.needed_chunks import Unneeded, find_unneeded
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
+from collective.catalog.retention.unneeded_chunks import note_done
+from collective.chunks.index import ChunkIndex
 from collective.core.errors import Unreachable
 from collective.core.layout import ChunkReference, ids_in_page
 from collective.transfer.deletion.rounds import Deletion
@@ -529,3 +532,19 @@ def test_pinned_files_do_not_hide_those_that_may_leave(world: World, monkeypatch
     overflow.note_opened(world.alice.writer, {newest: 4e9})
     found = overflow.longest_unopened(world.alice.writer, world.alice.reader.store(world.store), len(old))
     assert [version for _, version, _ in found] == [newest]
+
+
+async def test_a_list_of_holes_stays_when_a_new_file_has_it_too(world: World) -> None:
+    """It names no chunk to the guard. The second file is stored while the round is under way."""
+    alice, holes = world.alice, [ChunkReference(None, 5000)]
+    (first,) = put_versions(alice, world.store, 1, [ALICE], chunks=holes)
+    (page,) = world.layout(first).pages
+    alice.writer.append_store(world.store, releases=[feed_pb2.Release(version_id=first)])
+    found = Unneeded()
+    list(find_unneeded(alice.writer, ChunkIndex(), set(), found, ()))
+    (second,) = put_versions(alice, world.store, 1, [ALICE], chunks=holes)
+    list(note_done(alice.writer, found, lambda chunk_id: False))
+    assert alice.reader.page(page) is not None
+    alice.writer.append_store(world.store, releases=[feed_pb2.Release(version_id=second)])
+    await world.days_pass(alice, 1)
+    assert alice.reader.page(page) is None

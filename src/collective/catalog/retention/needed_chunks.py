@@ -46,12 +46,18 @@ class Chunks(Protocol):
 class Unneeded:
     """What was found beside the chunks that are left: those of them that a released version lists, and (store, version,
     its pages that nothing else uses) of released versions of which no chunk is left. `surplus`: copies to give up.
-    `hosted_bytes`: what versions of others' DataStores need."""
+    `hosted_bytes`: what versions of others' DataStores need. `newest`: `newest_contents` when the search began."""
 
     listed: set[bytes] = field(default_factory=set)
     done: list[tuple[bytes, bytes, list[bytes]]] = field(default_factory=list)
     surplus: list[Version] = field(default_factory=list)
     hosted_bytes: int = 0
+    newest: object = None
+
+
+def newest_contents(writer: FeedWriter) -> object:
+    """Equal as long as no version was laid out and no change was queued."""
+    return writer.database.row("SELECT (SELECT max(rowid) FROM versions), (SELECT max(number) FROM staged)")
 
 
 def find_unneeded(
@@ -62,6 +68,7 @@ def find_unneeded(
     `bases`: versions that contents in journals build on. `in_step`: members whose newest statements are here.
     Raises: NotFound (a page of what this home holds is missing), Corrupt.
     """
+    found.newest = newest_contents(writer)
     released: list[tuple[tuple[bytes, bytes], feed_pb2.Layout]] = []
     yield from _find_released(writer, released)
     pages = {name for _, layout in released for name in (*layout.pages, *layout.key_pages)}

@@ -12,7 +12,7 @@ from dataclasses import dataclass
 from itertools import islice
 
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.retention.needed_chunks import Chunks, Unneeded
+from collective.catalog.retention.needed_chunks import Chunks, Unneeded, newest_contents
 from collective.catalog.retention.running_time import DAY_SECONDS, running_seconds
 from collective.core.layout import ids_in_page
 
@@ -109,14 +109,20 @@ def deleted_among(writer: FeedWriter, chunk_ids: Iterable[bytes]) -> list[bytes]
 def note_done(writer: FeedWriter, found: Unneeded, is_kept: Callable[[bytes], bool]) -> Iterator[None]:
     """Of released versions nothing is left on the nodes: their lists go, and then the note that they are here.
 
-    `is_kept`: whether something began to need a chunk since the search; it may use the same list.
+    `is_kept`: whether something began to need a chunk since the search; it may use the same list. A list of holes
+    names no chunk: any content that came since may use it.
     """
+
+    def may_be_used(store_id: bytes, version_id: bytes) -> bool:
+        lists = map(ids_in_page, writer.reader.pages_of(writer.reader.committed_layout(store_id, version_id)))
+        return any(any(map(is_kept, ids)) if ids else newest_contents(writer) != found.newest for ids in lists)
+
     for start in range(0, len(found.done), VERSIONS_PER_SLICE):
         with writer.database.change() as connection:
             part = [
                 (store, version, names)
                 for store, version, names in found.done[start : start + VERSIONS_PER_SLICE]
-                if not any(map(is_kept, _ids(writer, store, version)))
+                if not may_be_used(store, version)
             ]
             pages = [(name,) for *_, names in part for name in names]
             connection.executemany("DELETE FROM pages WHERE name = ?", pages)
