@@ -73,11 +73,7 @@ def release_replaced(writer: FeedWriter) -> None:
         except NotFound:
             continue
         if old.is_hidden and heir.readable and writer.reader.could_adopt(heir.owner, old):
-            writer.database.execute(  # under "KIND TREE INODE" (catalog/retention); inodes keep their numbers
-                "UPDATE OR REPLACE meta SET key = replace(key, ?1, ?2) WHERE instr(key, ?1)",
-                f" {old.store_number} ",
-                f" {heir.store_number} ",
-            )
+            writer.database.move_marks(old.store_number, heir.store_number)  # inodes keep their numbers
         if writer.reader.could_adopt(heir.owner, old, feed_pb2.DELETE):
             writer.database.execute(
                 "UPDATE versions SET released = 1 WHERE feed_id = ? AND NOT released"

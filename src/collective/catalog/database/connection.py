@@ -195,6 +195,11 @@ class Database:
         """Keep a number under a key, as a `change`."""
         self.execute("INSERT OR REPLACE INTO meta VALUES (?, ?)", key, value)
 
+    def move_marks(self, tree: int, new_tree: int) -> None:
+        """Move pins and times of reading (catalog/retention), which `meta` has as KIND TREE INODE."""
+        query = "UPDATE OR REPLACE meta SET key = replace(key, ?1, ?2) WHERE instr(key, ?1)"
+        self.execute(query, f" {tree} ", f" {new_tree} ")
+
     def watch(
         self,
         functions: Mapping[str, tuple[int, Callable[..., None]]],

@@ -103,10 +103,7 @@ def show(database: Database, connection: sqlite3.Connection, feed: int, tree: in
     connection.execute("DELETE FROM loose_trees WHERE number = ?", (tree,))
     if earlier != tree:
         connection.execute("INSERT INTO loose_trees VALUES (?)", (earlier,))
-        # pins and times of reading (catalog/retention) are kept in `meta` under "KIND TREE INODE"
-        connection.execute(
-            "UPDATE OR REPLACE meta SET key = replace(key, ?1, ?2) WHERE instr(key, ?1)", (f" {earlier} ", f" {tree} ")
-        )
+        database.move_marks(earlier, tree)
     # queued changes that a snapshot has absorbed: their entries never come
     if connection.execute(
         "DELETE FROM staged WHERE feed_id = (SELECT feed_id FROM feeds WHERE id = ?) AND EXISTS"
