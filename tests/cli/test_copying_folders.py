@@ -349,3 +349,22 @@ def test_put_says_when_copies_took_long(
     """Its rate is that of storing in this home."""
     _print_put(put.PutResult(files=1, seconds=1.0, level_seconds=level_seconds, level="two"))
     assert ("then waited 99 s for copies" in capsys.readouterr().out) == is_said
+
+
+@pytest.mark.parametrize("changed", ["a", "b", "ab"])
+def test_names_that_are_one_file_no_more_keep_their_own_contents(library: Library, source: Path, changed: str) -> None:
+    """An editor that saves by renaming ends a hard link. While the names are one file, it keeps its versions."""
+    (source / "a").write_text("first")
+    os.link(source / "a", source / "b")
+    library.run("put", source, "/media/in")
+    (source / "a").write_text("shared")
+    library.run("put", source, "/media/in")
+    assert len(library.told("versions", "/media/in/a")["versions"]) == 2
+    for name in changed:
+        (source / name).unlink()
+        (source / name).write_text(name)
+    library.run("put", "--move", source, "/media/in")
+    source.mkdir()
+    for name in "ab":
+        library.run("get", f"/media/in/{name}", source)
+        assert (source / name).read_text() == (name if name in changed else "shared")

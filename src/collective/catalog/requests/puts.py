@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import stat
+from collections import defaultdict
+from collections.abc import Sequence
 
 from collective.catalog.models import Inline, Node
 from collective.catalog.requests.planner import Planner, locate, shown_path
@@ -15,8 +17,12 @@ NEW_FILE_MODE = 0o644
 def plan_put_many(plan: Planner, names: list[bytes], request: control_pb2.PutMany) -> None:
     """Have all of them there. What is there already as asked changes nothing, so the same request can be planned again
     after a part of it was done. Raises: as `plan_put`, for the first that cannot be."""
+    further: defaultdict[bytes, list[Node | None]] = defaultdict(list)
     for file in request.files:
-        plan_put(plan, _names_in(plan, file.path, request.owner), file)
+        if file.same_file:
+            further[file.same_file].append(plan.tree.find(file.path, request.owner or None))
+    for file in request.files:
+        plan_put(plan, _names_in(plan, file.path, request.owner), file, further[file.path])
 
 
 def _names_in(plan: Planner, path: bytes, owner: str) -> list[bytes]:
@@ -26,8 +32,14 @@ def _names_in(plan: Planner, path: bytes, owner: str) -> list[bytes]:
     return names
 
 
-def plan_put(plan: Planner, names: list[bytes], request: control_pb2.PutFile) -> None:
-    """Create a file or replace its content. Raises: Conflict, NotFound, Refused, Unreachable (no numbers)."""
+def plan_put(
+    plan: Planner, names: list[bytes], request: control_pb2.PutFile, further: Sequence[Node | None] = ()
+) -> None:
+    """Create a file or replace its content. `further`: what stands at the other names that the request gives it; hard
+    links that are not among them keep the content that they have.
+
+    Raises: Conflict, NotFound, Refused, Unreachable (no numbers).
+    """
     kind = stat.S_IFMT(request.mode) or stat.S_IFREG
     if kind == stat.S_IFDIR:
         _put_folder(plan, names, request)
@@ -46,7 +58,11 @@ def plan_put(plan: Planner, names: list[bytes], request: control_pb2.PutFile) ->
         return
     if kind == stat.S_IFREG:
         _check_expected(request, standing)
-    if standing is not None and (kind != stat.S_IFREG or not stat.S_ISREG(standing.mode)):
+    if standing is not None and (
+        kind != stat.S_IFREG
+        or not stat.S_ISREG(standing.mode)
+        or standing.link_count > 1 + sum(node is not None and node.ino == standing.ino for node in further)
+    ):
         plan.unlink(feed_pb2.Unlink(parent=parent, name=name, inode=standing.number))
         standing = None
     if standing is None:
