@@ -12,6 +12,7 @@ import time
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner, Result
@@ -21,6 +22,7 @@ from collective.cli import trash
 from collective.cli.files import _print_put
 from collective.cli.main import collective
 from collective.cli.times import note_what_is_gone
+from collective.core.errors import Misconfigured
 from collective.core.timestamps import EARLIEST_NS
 from collective.daemon.commands import put
 from collective.daemon.home import Home
@@ -368,3 +370,17 @@ def test_names_that_are_one_file_no_more_keep_their_own_contents(library: Librar
     for name in "ab":
         library.run("get", f"/media/in/{name}", source)
         assert (source / name).read_text() == (name if name in changed else "shared")
+
+
+def test_a_further_name_fails_with_the_first_in_put(
+    library: Library, source: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It does not become a name of the older file that stands at the first."""
+    (source / "a").write_text("old")
+    library.run("put", source, "/media/in")
+    (source / "a").write_text("new")
+    os.link(source / "a", source / "b")
+    monkeypatch.setattr(put, "read_small", Mock(side_effect=Misconfigured("cannot read it")))
+    told = library.told("put", "--move", source, "/media/in", fails=True)
+    assert (told["removed"], told["failed"]) == (0, [str(source / "a"), str(source / "b")])
+    assert library.run("ls", "/media/in").stdout == "a\n"

@@ -17,7 +17,7 @@ from pathlib import Path
 
 from collective.catalog import DataStore
 from collective.core.clock import Clock
-from collective.core.errors import Conflict, Corrupt, Misconfigured, NotFound, Refused
+from collective.core.errors import CollectiveError, Conflict, Corrupt, Misconfigured, NotFound, Refused
 from collective.core.layout import INLINE_LIMIT_BYTES
 from collective.daemon.commands.control import new_commit, open_control
 from collective.daemon.commands.local_tree import LocalFile, describe, judge_own_folders, read_small, read_tree
@@ -201,6 +201,7 @@ class _Put:
         self._level_timeout_seconds = level_timeout_seconds
         self._gate = asyncio.Semaphore(FILES_AT_ONCE)
         self._stored: list[_Stored] = []
+        self._errors: dict[bytes, CollectiveError] = {}  # by path in the library
 
     async def run(self, files: list[LocalFile], level: str | None) -> list[_Stored]:
         """Store them, portion after portion; one is committed while the next is encrypted."""
@@ -224,6 +225,10 @@ class _Put:
         for portion in portions(folders, lambda file: 0):  # again: what was made in them has changed their times
             await self._commit(await self._encrypt(portion))
         return self._stored
+
+    def _fail(self, file: LocalFile, error: CollectiveError) -> None:
+        self._errors[file.path] = error
+        self._result.failures.add(file.source, error)
 
     # ------------------------------------------------------------ contents
 
@@ -291,7 +296,7 @@ class _Put:
                     sent = put.content.size_bytes
                     advance(sent)
             except ABOUT_ONE_FILE as error:
-                self._result.failures.add(file.source, error)
+                self._fail(file, error)
                 return None
         return _Ready(file, put, sent)
 
@@ -326,6 +331,10 @@ class _Put:
 
     async def _commit(self, ready: list[_Ready], *, is_sent_again: bool = False) -> None:
         """All in one, or where something does not fit, one by one; what was deleted meanwhile is sent again, once."""
+        for one in ready:
+            if one.file.same_file in self._errors:  # it would become a name of an older file that stands there
+                self._fail(one.file, self._errors[one.file.same_file])
+        ready = [one for one in ready if one.file.same_file not in self._errors]
         if not ready:
             return
         try:
@@ -337,7 +346,7 @@ class _Put:
             elif error.hint == SEND_AGAIN and not is_sent_again:
                 await self._commit(await self._encrypt([ready[0].file]), is_sent_again=True)
             else:
-                self._result.failures.add(ready[0].file.source, error)
+                self._fail(ready[0].file, error)
             return
         self._stored.append(_Stored(reply, [one.put.content.version_id for one in ready if one.put.content.version_id]))
         files = [one for one in ready if stat.S_ISREG(one.put.mode)]
