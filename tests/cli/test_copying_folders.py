@@ -24,7 +24,7 @@ from collective.cli.main import collective
 from collective.cli.times import note_what_is_gone
 from collective.core.errors import Misconfigured
 from collective.core.timestamps import EARLIEST_NS
-from collective.daemon.commands import put
+from collective.daemon.commands import get, put
 from collective.daemon.home import Home
 from collective.daemon.home_folder import HomeFolder
 from collective.wire.control_pb2 import EmptyTrashReply, EmptyTrashRequest
@@ -384,3 +384,17 @@ def test_a_further_name_fails_with_the_first_in_put(
     told = library.told("put", "--move", source, "/media/in", fails=True)
     assert (told["removed"], told["failed"]) == (0, [str(source / "a"), str(source / "b")])
     assert library.run("ls", "/media/in").stdout == "a\n"
+
+
+def test_a_further_name_fails_with_the_first_in_get(
+    library: Library, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It does not become a name of whatever this machine has at the first."""
+    (source / "a").write_text("stored")
+    os.link(source / "a", source / "b")
+    library.run("put", source, "/media/in")
+    for name in "ab":
+        (tmp_path / name).write_text(name)
+    monkeypatch.setattr(get, "fetch_file", Mock(side_effect=Misconfigured("cannot write it")))
+    told = library.told("get", "/media/in", tmp_path, fails=True)
+    assert ((tmp_path / "b").read_text(), told["files"], len(told["failed"])) == ("b", 0, 2)

@@ -97,6 +97,7 @@ class _Copy:
         self._files: list[tuple[Node, Path]] = []
         self._first_names: dict[int, Path] = {}
         self._other_names: list[tuple[Node, Path]] = []
+        self._errors: dict[int, CollectiveError] = {}  # by ino
         self._gate = asyncio.Semaphore(FILES_AT_ONCE)
 
     async def run(self, node: Node, destination: Path, advance: Advance) -> None:
@@ -171,6 +172,7 @@ class _Copy:
                 resumed = await fetch_file(self._side, self._tree, node, target, xattrs, progress.of_file())
             except CollectiveError as error:
                 self._result.failures.add(target, error)
+                self._errors[node.ino] = error
                 return
         if node.mode & SET_ID_BITS:
             self._result.left_out.add("copied without its set-user-ID and set-group-ID bits", target)
@@ -187,6 +189,9 @@ class _Copy:
 
     def _link(self, node: Node, target: Path) -> None:
         """A further name of a file that was fetched."""
+        if node.ino in self._errors:  # another file may stand at the first name
+            self._result.failures.add(target, self._errors[node.ino])
+            return
         try:
             with replacing(target) as partial:
                 os.link(self._first_names[node.ino], partial)
