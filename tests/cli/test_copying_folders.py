@@ -398,3 +398,11 @@ def test_a_further_name_fails_with_the_first_in_get(
     monkeypatch.setattr(get, "fetch_file", Mock(side_effect=Misconfigured("cannot write it")))
     told = library.told("get", "/media/in", tmp_path, fails=True)
     assert ((tmp_path / "b").read_text(), told["files"], len(told["failed"])) == ("b", 0, 2)
+
+
+def test_a_file_named_like_a_partial_one_is_left_alone(library: Library, source: Path, tmp_path: Path) -> None:
+    (source / "notes").write_text("stored")
+    library.run("put", source / "notes", "/media/")
+    (tmp_path / ".notes.part").write_text("another program's")
+    library.run("get", "/media/notes", tmp_path)
+    assert (tmp_path / ".notes.part").read_text() == "another program's"

@@ -149,7 +149,7 @@ def _write_inline(target: Path, content: bytes, node: Node, xattrs: Mapping[byte
 @contextlib.contextmanager
 def replacing(target: Path) -> Iterator[Path]:
     """A free name beside `target`; what the block makes there takes its place. Raises: Misconfigured, Full."""
-    partial = _partial_name(target, ".part")
+    partial = _partial_name(target, ".part-collective")  # other programs make .NAME.part
     try:
         partial.unlink(missing_ok=True)
         try:
