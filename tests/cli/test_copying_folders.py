@@ -406,3 +406,12 @@ def test_a_file_named_like_a_partial_one_is_left_alone(library: Library, source:
     (tmp_path / ".notes.part").write_text("another program's")
     library.run("get", "/media/notes", tmp_path)
     assert (tmp_path / ".notes.part").read_text() == "another program's"
+
+
+def test_get_replaces_no_pipe_or_device_that_it_is_named(library: Library, source: Path) -> None:
+    """As root, `get FILE /dev/null` would leave a regular file there."""
+    (source / "film").write_text("content")
+    library.run("put", source / "film", "/media/")
+    os.mkfifo(source / "pipe")
+    assert "stdout" in str(library.run("get", "/media/film", source / "pipe", fails=True).exception)
+    assert (source / "pipe").is_fifo()

@@ -80,6 +80,10 @@ async def get_path(
         else:
             if not node.is_directory and destination.is_dir():
                 destination = destination / os.fsdecode(path.rsplit(b"/", 1)[-1])
+            elif stat.S_ISREG(node.mode) and os.path.exists(destination) and not destination.is_file():
+                raise Refused(
+                    f"{destination} is neither a file nor a folder", "name - to write to stdout, and redirect it"
+                )
             await _Copy(side, tree, result).run(node, destination, advance)
         result.served_by = side.fetcher.bytes_by_member()
     result.seconds = clock.monotonic() - began
