@@ -415,3 +415,20 @@ def test_get_replaces_no_pipe_or_device_that_it_is_named(library: Library, sourc
     os.mkfifo(source / "pipe")
     assert "stdout" in str(library.run("get", "/media/film", source / "pipe", fails=True).exception)
     assert (source / "pipe").is_fifo()
+
+
+def test_a_destination_with_a_slash_is_a_folder(library: Library, source: Path) -> None:
+    """Else each file that is moved into a mistyped folder replaces the one before."""
+    for name in "ab":
+        (source / name).write_text(name)
+    library.run("put", source, "/media/in")
+    for command in ("mv", "cp"):
+        for destination in ("/media/in/b/", "/media/in/missing/"):
+            library.run(command, "/media/in/a", destination, fails=True)
+    for destination in ("b", "missing"):
+        library.run("get", "/media/in/a", f"{source}/{destination}/", fails=True)
+    assert {path.name: path.read_text() for path in source.iterdir()} == {"a": "a", "b": "b"}
+    library.run("mv", "/media/in", "/media/new/")
+    library.run("cp", "/media/new/a", "/media/")
+    library.run("mv", "/media/a", "/media/new/")
+    assert library.run("ls", "-R", "/media").stdout.split() == ["new/", "new/a", "new/b"]

@@ -103,7 +103,8 @@ def locate(
 
 
 def places_of(home: HomeFolder, source: str, destination: str, remedy: str) -> tuple[bytes, bytes, str]:
-    """(source's path, destination's path, owner) for a request with one owner, which is the source's.
+    """(source's path, destination's path, owner) for a request with one owner, which is the source's. The
+    destination keeps a slash at its end.
 
     Raises: Refused with `remedy` when the destination names an owner and is not in the source's DataStore.
     """
@@ -117,7 +118,7 @@ def places_of(home: HomeFolder, source: str, destination: str, remedy: str) -> t
             if store != target_store:
                 raise Refused("source and destination lie in different DataStores", remedy)
             target = path.removesuffix(rest) + inside
-    return path, target, owner
+    return path, target + b"/" * destination.endswith("/"), owner
 
 
 def revoke_machine(home: HomeFolder, request: control_pb2.RevokeMachineRequest) -> control_pb2.RevokeMachineReply:

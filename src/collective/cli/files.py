@@ -204,11 +204,11 @@ def _print_put(result: PutResult) -> None:
 
 @click.command()
 @click.argument("address")
-@click.argument("destination", type=NamedPath(path_type=Path, allow_dash=True))
+@click.argument("destination", type=NamedPath(allow_dash=True))
 @at_option
 @quiet_option
 @json_option
-def get(address: str, destination: Path, at: float | None, quiet: bool) -> None:
+def get(address: str, destination: str, at: float | None, quiet: bool) -> None:
     """Fetch the file or folder at ADDRESS into DESTINATION; `-` writes a file to stdout, and nothing else, even with
     --json.
 
@@ -218,15 +218,15 @@ def get(address: str, destination: Path, at: float | None, quiet: bool) -> None:
     home = current_home()
     path, owner = path_and_owner(address, known_domains(home))
     raise_memory_thresholds()
-    to_stdout = str(destination) == "-"
+    to_stdout = destination == "-"
     with _progress_bar(address.rsplit("/", 1)[-1], quiet) as advance:
-        target = None if to_stdout else destination
+        target = None if to_stdout else Path(destination)
         at_ns = None if at is None else int(at * 1e9)
-        result = run(get_path(home, path, owner, target, advance, SystemClock(), at_ns))
+        result = run(get_path(home, path, owner, target, advance, SystemClock(), at_ns, into=destination.endswith("/")))
     if at is not None:
         note_what_is_gone(home, path, at, owner)
     if not to_stdout:
-        _print_get(result, destination)
+        _print_get(result, Path(destination))
         result.failures.raise_first("could not be fetched")
         if result.is_partial:
             raise Unreachable(

@@ -57,7 +57,10 @@ def _both_ends(
         raise Refused("source and destination lie in different DataStores", f"fetch it and put it there{then}")
     if not names:
         raise Refused(f"{shown_path(request.source)} is a DataStore and stays where it is")
-    return *plan.existing(request.source, names), to_names
+    parent, source = plan.existing(request.source, names)
+    if request.destination.endswith(b"/") and not source.is_directory:
+        plan.directory(to_names, make=False)  # as in POSIX, a file does not take the name of a folder
+    return parent, source, to_names
 
 
 def _taken(plan: Planner, standing: Node) -> Conflict:

@@ -58,10 +58,13 @@ async def get_path(
     advance: Advance,
     clock: Clock,
     at_ns: int | None = None,
+    *,
+    into: bool = False,
 ) -> GetResult:
     """Fetch a file, or a folder with everything below; `destination` None writes one file to stdout.
 
-    `at_ns`: as it was at that time, in nanoseconds since 1970.
+    `at_ns`: as it was at that time, in nanoseconds since 1970. `into`: a file goes into `destination`, which must be a
+    folder.
 
     A file that fails does not keep the others of its folder from being fetched. Raises: NotFound, Refused, and for a
     single file as `fetch_file`.
@@ -78,7 +81,7 @@ async def get_path(
                 raise Refused("only a file can be written to stdout")
             await write_to_stdout(side, tree, node, Progress(node.size_bytes, advance).of_file())
         else:
-            if not node.is_directory and destination.is_dir():
+            if not node.is_directory and (into or destination.is_dir()):
                 destination = destination / os.fsdecode(path.rsplit(b"/", 1)[-1])
             elif stat.S_ISREG(node.mode) and os.path.exists(destination) and not destination.is_file():
                 raise Refused(
