@@ -432,3 +432,17 @@ def test_a_destination_with_a_slash_is_a_folder(library: Library, source: Path) 
     library.run("cp", "/media/new/a", "/media/")
     library.run("mv", "/media/a", "/media/new/")
     assert library.run("ls", "-R", "/media").stdout.split() == ["new/", "new/a", "new/b"]
+
+
+def test_a_restored_file_has_its_permissions(library: Library, source: Path) -> None:
+    """A private file does not come back readable by all."""
+    for text in ("first", "second"):
+        (source / "key").write_text(text)
+        (source / "key").chmod(0o700)
+        library.run("put", source / "key", "/media/")
+    first = library.told("versions", "/media/key")["versions"][-1]["version"]
+    library.run("restore", "/media/key", "--as", "/media/beside")
+    library.run("rm", "/media/key")
+    library.run("restore", "/media/key", "--version", first, "--as", "/media/first")
+    library.run("restore", "/media/key")
+    assert [stat.S_IMODE(file["mode"]) for file in library.told("ls", "/media")["files"]] == [0o700] * 3

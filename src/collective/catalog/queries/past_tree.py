@@ -145,7 +145,7 @@ class PastTree:
                 return None
             then = feed_pb2.Content(removed=feed_pb2.InodeAttributes(mode=FOLDER_MODE)), 0, 0
         content, size, mtime_ns = then
-        kept = content.removed if content.HasField("removed") else self._attributes(store, number)
+        kept = content.removed if content.HasField("removed") else last_attributes(self._reader, store, number)
         mode = kept.mode if stat.S_IFMT(kept.mode) in KINDS and kept.mode <= 0xFFFF else FILE_MODE
         return Node(
             ino=located(store, number),
@@ -164,12 +164,6 @@ class PastTree:
             version_id=content.version_id or None,
             hole_bytes=content.hole_bytes,
         )
-
-    def _attributes(self, store: DataStore, number: int) -> feed_pb2.InodeAttributes:
-        """Attributes of a file that was removed with a later content than the one asked for."""
-        query = "SELECT content FROM history WHERE store = ? AND inode = ? AND removed"
-        content = feed_pb2.Content.FromString(self._reader.database.value(query, store.store_number, number) or b"")
-        return content.removed if content.HasField("removed") else feed_pb2.InodeAttributes(mode=FILE_MODE)
 
     def _is_known(self, store: DataStore, number: int) -> bool:
         query = "SELECT 1 FROM history WHERE store = ? AND inode = ? LIMIT 1"
@@ -194,6 +188,16 @@ class PastTree:
         if store.feed_id not in self._last_changes:
             self._last_changes[store.feed_id] = place_in_feed(self._reader, store, self._at_ns)
         return self._last_changes[store.feed_id]
+
+
+def last_attributes(reader: Reader, store: DataStore, number: int) -> feed_pb2.InodeAttributes:
+    """Mode and owner of a file as they are, or were when it was removed."""
+    key = store.store_number, number
+    if row := reader.database.row("SELECT mode, uid, gid FROM inodes WHERE store = ? AND number = ?", *key):
+        return feed_pb2.InodeAttributes(mode=row[0], uid=row[1], gid=row[2])
+    query = "SELECT content FROM history WHERE store = ? AND inode = ? AND removed"
+    content = feed_pb2.Content.FromString(reader.database.value(query, *key) or b"")
+    return content.removed if content.HasField("removed") else feed_pb2.InodeAttributes(mode=FILE_MODE)
 
 
 def held_names(reader: Reader, store: DataStore, number: int) -> bool:

@@ -12,7 +12,7 @@ from shlex import quote
 
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore, Node
-from collective.catalog.queries.past_tree import inodes_at
+from collective.catalog.queries.past_tree import inodes_at, last_attributes
 from collective.catalog.requests.planner import Planner, check_removal_sent, locate, shown_path
 from collective.core.errors import Conflict, NotFound
 from collective.wire import control_pb2, feed_pb2
@@ -84,7 +84,7 @@ def plan_restore(plan: Planner, names: list[bytes], request: control_pb2.Restore
     `seq` 0: the newest that is not current and not empty. Folders that are gone are made. Raises: NotFound, Conflict,
     Unreachable.
     """
-    content, mtime_ns = _content(plan.writer, plan.store, names, request)
+    content, mtime_ns, inode = _content(plan.writer, plan.store, names, request)
     if request.destination:
         to_store, names = locate(plan.writer, request.destination, request.owner)
         if to_store.feed_id != plan.store.feed_id:
@@ -94,7 +94,9 @@ def plan_restore(plan: Planner, names: list[bytes], request: control_pb2.Restore
     parent = plan.directory(names[:-1], make=True)
     standing = plan.child(parent, names[-1]) if not plan.staged else None
     if standing is None:
-        plan.create(parent, names[-1], stat.S_IFREG | 0o644, mtime_nanoseconds=mtime_ns, content=content)
+        kept = last_attributes(plan.writer.reader, plan.store, inode)
+        mode = stat.S_IFREG | stat.S_IMODE(kept.mode)
+        plan.create(parent, names[-1], mode, uid=kept.uid, gid=kept.gid, mtime_nanoseconds=mtime_ns, content=content)
         return
     plan.same_store(names[-1], standing)
     if not stat.S_ISREG(standing.mode):
@@ -104,8 +106,8 @@ def plan_restore(plan: Planner, names: list[bytes], request: control_pb2.Restore
 
 def _content(
     writer: FeedWriter, store: DataStore, names: list[bytes], request: control_pb2.RestoreVersion
-) -> tuple[feed_pb2.Content, int]:
-    """(content, mtime) of the version asked for."""
+) -> tuple[feed_pb2.Content, int, int]:
+    """(content, mtime, inode) of the version asked for."""
     known = [one for one in list_versions(writer, request.path, request.owner) if not one.current]
     # programs that save over a file empty it first: without a name that moment is not what a user wants back
     filled = [one for one in known if one.size_bytes] or known
@@ -118,7 +120,7 @@ def _content(
     inodes = _inodes_at(writer, store, names, writer.reader.tree.find(request.path, request.owner or None))
     marks = ", ".join("?" * len(inodes))
     row = writer.database.row(
-        f"SELECT content, mtime_ns FROM history WHERE store = ? AND change = ? AND inode IN ({marks})",
+        f"SELECT content, mtime_ns, inode FROM history WHERE store = ? AND change = ? AND inode IN ({marks})",
         store.store_number,
         wanted[0].seq,
         *inodes,
@@ -127,4 +129,4 @@ def _content(
         raise NotFound(f"{shown_path(request.path)} has no such earlier version")
     content = feed_pb2.Content.FromString(row[0]) if row[0] is not None else feed_pb2.Content()
     content.ClearField("removed")
-    return content, row[1]
+    return content, row[1], row[2]
