@@ -27,6 +27,7 @@ from collective.core.timestamps import EARLIEST_NS
 from collective.daemon.commands import get, put
 from collective.daemon.home import Home
 from collective.daemon.home_folder import HomeFolder
+from collective.daemon.runtime import SystemClock, run
 from collective.wire.control_pb2 import EmptyTrashReply, EmptyTrashRequest
 
 YEAR_1601_NS = -11_644_473_600 * 10**9
@@ -446,3 +447,14 @@ def test_a_restored_file_has_its_permissions(library: Library, source: Path) -> 
     library.run("restore", "/media/key", "--version", first, "--as", "/media/first")
     library.run("restore", "/media/key")
     assert [stat.S_IMODE(file["mode"]) for file in library.told("ls", "/media")["files"]] == [0o700] * 3
+
+
+def test_a_folder_as_it_was_has_the_datastores_inside_it(library: Library, source: Path, tmp_path: Path) -> None:
+    (source / "f").write_text("then")
+    for path in ("/media/photos", "/media/old/films"):
+        library.run("datastore", "create", path, "--replicas", "1")
+        library.run("put", source / "f", f"{path}/")
+    at_ns = time.time_ns()
+    library.run("rm", "/media/photos/f")
+    run(get.get_path(Home(library.home), b"/media", "", tmp_path / "out", lambda *done: None, SystemClock(), at_ns))
+    assert [(tmp_path / "out" / name).read_text() for name in ("photos/f", "old/films/f")] == ["then"] * 2

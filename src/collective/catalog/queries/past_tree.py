@@ -36,6 +36,7 @@ class PastTree:
     def __init__(self, reader: Reader, at_ns: int, *, store_id: bytes = b"", last_change: int = 0) -> None:
         self._reader = reader
         self._at_ns = at_ns
+        self._is_one_store = bool(store_id)
         self._last_changes = {store_id: last_change} if store_id else {}  # by DataStore
         self._listed: tuple[int, builtins.list[tuple[bytes, Node]]] | None = None  # the folder listed last
 
@@ -123,9 +124,12 @@ class PastTree:
             after = page[-1][0]
             for name, node in page:
                 change = made.get(node.number)
-                if node.store_id != store.feed_id or change is None:
-                    continue  # another DataStore that stands inside, or only queued here
-                if change <= last:
+                if node.store_id != store.feed_id:  # another DataStore that stands inside, or a folder leading to one
+                    if not self._is_one_store:
+                        found[name] = node
+                elif change is None:
+                    continue  # only queued here
+                elif change <= last:
                     found[name] = node
                 elif stat.S_ISREG(node.mode) and (then := self._row_then(store, node.number, last)) is not None:
                     content, size, mtime_ns = then
