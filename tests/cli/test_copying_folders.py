@@ -458,3 +458,15 @@ def test_a_folder_as_it_was_has_the_datastores_inside_it(library: Library, sourc
     library.run("rm", "/media/photos/f")
     run(get.get_path(Home(library.home), b"/media", "", tmp_path / "out", lambda *done: None, SystemClock(), at_ns))
     assert [(tmp_path / "out" / name).read_text() for name in ("photos/f", "old/films/f")] == ["then"] * 2
+
+
+def test_get_goes_on_in_a_read_only_folder_of_its_own(library: Library, source: Path, tmp_path: Path) -> None:
+    """The first run has given the folder its mode, whether or not all files came."""
+    (source / "f").write_text("content")
+    source.chmod(0o555)
+    library.run("put", source, "/media/in")
+    (tmp_path / "out").mkdir(0o555)
+    as_a_user = ["setpriv", "--bounding-set=-dac_override"] if os.geteuid() == 0 else []
+    command = [*as_a_user, sys.executable, "-m", "collective.cli.main", "--home", str(library.home)]
+    subprocess.run([*command, "get", "/media/in", str(tmp_path / "out")], check=True)
+    assert shape(tmp_path / "out") == shape(source)

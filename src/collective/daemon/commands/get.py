@@ -224,6 +224,8 @@ def _make_folder(target: Path, *, top: bool = False) -> None:
         if not top and target.is_symlink():
             target.unlink()
         target.mkdir(parents=top, exist_ok=True)
+        if not os.access(target, os.W_OK | os.X_OK):  # as an earlier run left it; its mode is set last
+            target.chmod(target.stat().st_mode | stat.S_IRWXU)
     except OSError as error:
         raise cannot_write(target, error) from error
 
