@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import stat
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock, Mock
 
+import pytest
 from support.catalogs import TestFederation, put
 
 from collective.catalog import datastores
@@ -31,3 +34,17 @@ async def test_a_file_of_another_member_runs_with_nobodys_rights(tmp_path: Path)
     )
     assert stat.S_IMODE((tmp_path / "tool").stat().st_mode) == 0o755
     federation.close()
+
+
+async def test_an_interrupted_read_only_file_can_be_continued(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Its owner can still write to the partial file after Ctrl-C during the sync, which is long for a film."""
+    node = Mock(mode=stat.S_IFREG | 0o444, size_bytes=0, mtime_ns=0)
+    tree = Mock(**{"content.return_value.version_id": bytes(32)})
+    side = AsyncMock(**{"open.return_value.layout.chunk_size_bytes": 1})
+    monkeypatch.setattr("collective.daemon.commands.fetch_file.write_version", AsyncMock())
+    monkeypatch.setattr("asyncio.to_thread", AsyncMock(side_effect=asyncio.CancelledError))
+    with pytest.raises(asyncio.CancelledError):
+        await fetch_file(side, tree, node, tmp_path / "film", {}, lambda done: None)
+    monkeypatch.undo()
+    (partial,) = tmp_path.iterdir()
+    assert partial.stat().st_mode & stat.S_IWUSR

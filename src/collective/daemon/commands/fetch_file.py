@@ -122,12 +122,12 @@ async def _fetch_into(
             os.lseek(descriptor, start, os.SEEK_SET)
             await write_version(source, descriptor, start, advance)
             os.ftruncate(descriptor, node.size_bytes)
-            _set_attributes(descriptor, node, xattrs)
             try:
                 await asyncio.to_thread(os.fsync, descriptor)
             except OSError:
                 partial.unlink()  # the kernel takes what it dropped for written: the next attempt could not tell
                 raise
+            _set_attributes(descriptor, node, xattrs)  # last: a read-only partial file could not be continued
         finally:
             os.close(descriptor)
         partial.replace(target)
