@@ -333,3 +333,33 @@ def test_read_on_a_folder_is_refused_whatever_the_path_is_made_of(federation: Te
     datastores.create_datastore(alice.writer, b"/m\xe9dia", 0, 0, {})
     with pytest.raises(Refused, match="is a folder inside"):
         datastores.grant(alice.writer, b"/m\xe9dia/films", [feed_pb2.READ], f"bob@{FEDERATION}")
+
+
+@pytest.mark.parametrize("has_an_end", [False, True])
+def test_rights_that_were_passed_on_do_not_keep_each_other_alive(federation: TestFederation, has_an_end: bool) -> None:
+    """Along a chain they count while the owner's grant at its beginning does; in a circle they end with it too."""
+    alice = federation.catalogs["alice"]
+    store = datastores.create_datastore(alice.writer, b"/media", 0, 0, {})
+    names, now = ("bob", "carol"), federation.clock.wall()
+
+    def grant(right: int, name: str, giver: str = "alice") -> None:
+        by = f"client@{giver}.{FEDERATION}"
+        datastores.grant(alice.writer, b"/media", [right], f"{name}@{FEDERATION}", granted_by=by)
+
+    def may_write(at: float) -> list[bool]:
+        maintenance.maintain(alice.writer, at)
+        subjects = [f"coord@{name}.{FEDERATION}" for name in (*names, "dave")]
+        return [alice.reader.may(subject, feed_pb2.WRITE, store.feed_id, now=at).allowed for subject in subjects]
+
+    for name in names:
+        federation.add(name)
+        grant(feed_pb2.SHARE, name)
+    owners = datastores.grant(
+        alice.writer, b"/media", [feed_pb2.WRITE], f"bob@{FEDERATION}", valid_until=int(now + 60) * 1000 * has_an_end
+    )
+    for name, giver in (("bob", "bob"), ("carol", "bob"), ("bob", "carol"), ("dave", "carol")):
+        grant(feed_pb2.WRITE, name, giver)
+    assert may_write(now) == [True] * 3
+    if not has_an_end:
+        alice.writer.publish(feed_pb2.GrantWithdrawal(grant_id=owners.id))
+    assert may_write(now + 120) == [False] * 3

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Sequence
+from functools import cache
 
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.invites import GRANT_ID_BYTES, give_promised
@@ -124,11 +125,12 @@ def _withdraw_lapsed_shares(writer: FeedWriter, now: float) -> bool:
     changes: list[feed_pb2.Grant | feed_pb2.GrantWithdrawal] = []
     grants = writer.reader.grants_of(writer.own_domain)
     ends = {grant.valid_until_milliseconds for grant in grants} - {0}
-    for grant in grants:
-        giver = parse_address(grant.granted_by) if grant.granted_by else None
-        if giver is None or giver.domain == writer.own_domain or _may_pass_on(writer, giver, grant, now):
-            continue
-        end = max((end for end in ends if _may_pass_on(writer, giver, grant, end / 1000 - 1)), default=0)
+    lapsed = cache(lambda at: _lapsed_shares(writer, grants, at))
+    # all are judged before one is changed
+    last_ends = [
+        (grant, max((end for end in ends if grant not in lapsed(end / 1000 - 1)), default=0)) for grant in lapsed(now)
+    ]
+    for grant, end in last_ends:
         if not end:
             changes.append(feed_pb2.GrantWithdrawal(grant_id=grant.id))
         elif not 0 < grant.valid_until_milliseconds <= end:
@@ -139,11 +141,26 @@ def _withdraw_lapsed_shares(writer: FeedWriter, now: float) -> bool:
     return bool(changes)
 
 
-def _may_pass_on(writer: FeedWriter, giver: FederatedAddress, grant: feed_pb2.Grant, now: float) -> bool:
-    """Whether a member has SHARE and the rights of a grant, where that counts."""
+def _lapsed_shares(writer: FeedWriter, grants: Sequence[feed_pb2.Grant], now: float) -> list[feed_pb2.Grant]:
+    """Those that no chain of givers connects with the owner's own grants, such as what a member gave itself."""
+    lapsed = {
+        one.id: one for one in grants if one.granted_by and parse_address(one.granted_by).domain != writer.own_domain
+    }
+    valid = [one for one in grants if one.id not in lapsed]
+    while found := [one for one in lapsed.values() if _may_pass_on(writer, valid, one, now)]:
+        valid += [lapsed.pop(one.id) for one in found]
+    return list(lapsed.values())
+
+
+def _may_pass_on(writer: FeedWriter, valid: Sequence[feed_pb2.Grant], grant: feed_pb2.Grant, now: float) -> bool:
+    """Whether the giver of a grant has SHARE and its rights, where that counts, by the `valid` grants."""
+    giver = parse_address(grant.granted_by)
+    store = next((one for one in writer.reader.own_datastores() if one.feed_id == grant.feed_id), None)
+    if store is None or giver.domain in writer.reader.removed_members():
+        return False
     folder = writer.reader.decrypt_sub_path(grant.feed_id, grant.sealed_sub_path) if grant.sealed_sub_path else b""
     return all(
-        writer.reader.may(giver, right, grant.feed_id, folder or b"", now=now).allowed
+        writer.reader.judge(valid, giver, right, store, folder or b"", now=now).allowed
         for right in (feed_pb2.SHARE, *grant.rights)
     )
 
