@@ -363,3 +363,17 @@ def test_rights_that_were_passed_on_do_not_keep_each_other_alive(federation: Tes
     if not has_an_end:
         alice.writer.publish(feed_pb2.GrantWithdrawal(grant_id=owners.id))
     assert may_write(now + 120) == [False] * 3
+
+
+def test_a_right_in_a_folder_is_revoked_only_if_it_is_lost_there(federation: TestFederation) -> None:
+    """A grant on the folder above would keep it; one in another DataStore below would not."""
+    alice, bob, now = federation.catalogs["alice"], f"bob@{FEDERATION}", federation.clock.wall()
+    for path in (b"/media", b"/media/photos"):
+        datastores.create_datastore(alice.writer, path, 0, 0, {})
+    put(alice, b"/media/a/b/file")
+    for path in (b"/media/a", b"/media/a/b", b"/media/photos"):
+        datastores.grant(alice.writer, path, [feed_pb2.WRITE], bob)
+    with pytest.raises(Refused, match="may WRITE in /media/a"):
+        revoke(alice.writer, b"/media/a/b", [], bob, now=now)
+    for path in (b"/media/a", b"/media/a/b"):
+        revoke(alice.writer, path, [], bob, now=now)

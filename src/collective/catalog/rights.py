@@ -80,10 +80,12 @@ def _check_really_lost(
     subject = FederatedAddress("coord", member_domain(pattern))
     for grant in found:
         for store in writer.reader.own_datastores():
-            if not path_covers(grant.path, store.path):
+            sealed = grant.sealed_sub_path
+            folder = writer.reader.decrypt_sub_path(store.feed_id, sealed) if sealed else b""
+            if folder is None or not path_covers(grant.path, store.path):
                 continue
             for right in set(rights or grant.rights) & set(grant.rights):
-                verdict = writer.reader.judge(left, subject, right, store, now=now)
+                verdict = writer.reader.judge(left, subject, right, store, folder, now=now)
                 if verdict.allowed:
                     raise Refused(
                         f"{pattern} would keep that right: {verdict.reason}", "take that grant back first, or as well"
