@@ -377,3 +377,14 @@ def test_a_right_in_a_folder_is_revoked_only_if_it_is_lost_there(federation: Tes
         revoke(alice.writer, b"/media/a/b", [], bob, now=now)
     for path in (b"/media/a", b"/media/a/b"):
         revoke(alice.writer, path, [], bob, now=now)
+
+
+def test_a_right_in_a_folder_is_revoked_where_its_datastore_stands_now(federation: TestFederation) -> None:
+    """Also after a rename to a path below the old one, which leaves the grants where they are."""
+    alice, bob = federation.catalogs["alice"], f"bob@{FEDERATION}"
+    store = datastores.create_datastore(alice.writer, b"/media", 0, 0, {})
+    put(alice, b"/media/inbox/file")
+    datastores.grant(alice.writer, b"/media/inbox", [feed_pb2.WRITE], bob)
+    datastores.rename_datastore(alice.writer, b"/media", b"/media/old")
+    revoke(alice.writer, b"/media/old/inbox", [], bob, now=federation.clock.wall())
+    assert not alice.reader.grants(store.feed_id)

@@ -168,8 +168,8 @@ def _may_pass_on(writer: FeedWriter, valid: Sequence[feed_pb2.Grant], grant: fee
 
 
 def _shown_path(writer: FeedWriter, grant: feed_pb2.Grant) -> bytes:
-    """The path as it was granted, also where it is a folder inside."""
+    """The path as it was granted; of a folder inside a DataStore, where that stands now."""
     if not grant.sealed_sub_path:
         return grant.path
     folder = writer.reader.decrypt_sub_path(grant.feed_id, grant.sealed_sub_path)
-    return grant.path + b"/" + folder if folder else b""
+    return writer.reader.store(grant.feed_id).path + b"/" + folder if folder else b""
