@@ -388,3 +388,14 @@ def test_a_right_in_a_folder_is_revoked_where_its_datastore_stands_now(federatio
     datastores.rename_datastore(alice.writer, b"/media", b"/media/old")
     revoke(alice.writer, b"/media/old/inbox", [], bob, now=federation.clock.wall())
     assert not alice.reader.grants(store.feed_id)
+
+
+def test_a_right_is_passed_on_in_a_datastore_that_is_younger_than_one_inside_it(federation: TestFederation) -> None:
+    alice, bob = federation.catalogs["alice"], federation.add("bob")
+    datastores.create_datastore(alice.writer, b"/media/photos", 0, 0, {})
+    store = datastores.create_datastore(alice.writer, b"/media", 0, 0, {})
+    datastores.grant(alice.writer, b"/media", [feed_pb2.READ, feed_pb2.SHARE], f"bob@{FEDERATION}")
+    giver = f"client@{bob.own_domain}"
+    passed_on = datastores.grant(alice.writer, b"/media", [feed_pb2.READ], f"carol@{FEDERATION}", granted_by=giver)
+    maintenance.maintain(alice.writer, federation.clock.wall())
+    assert passed_on in alice.reader.grants(store.feed_id)

@@ -259,7 +259,7 @@ def grant(
     made = feed_pb2.Grant(
         id=os.urandom(16),
         subject=str(pattern),
-        feed_id=covered[0].feed_id if covered[0].path == path else b"",
+        feed_id=next((store.feed_id for store in covered if store.path == path), b""),
         path=path,
         sealed_sub_path=encrypted_folder,
         rights=rights,  # type: ignore[arg-type]  # ints of the enum
