@@ -165,3 +165,10 @@ def test_an_enrolled_client_tells_owners_from_names(alice: Home, folder: str, tm
     desk.ok("mv", f"{folder}/f", f"{folder}/photo@2x.png")
     assert (names(desk, folder + OWN), names(desk, folder + BOBS)) == (["photo@2x.png"], ["f"])
     assert "different DataStores" in desk.run("mv", folder, f"{folder}@carol.media.collective").err
+
+
+def test_an_owner_may_be_followed_by_the_slash_of_a_folder(alice: Home, folder: str, tmp_path: Path) -> None:
+    (tmp_path / "g").touch()
+    alice.ok("put", tmp_path / "g", f"{folder}{BOBS}/")
+    assert names(alice, folder + BOBS) == ["f", "g"]
+    assert not any("@" in name for name in names(alice, "/media"))

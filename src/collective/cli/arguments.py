@@ -81,7 +81,7 @@ def path_and_owner(text: str, known_domains: set[str]) -> tuple[bytes, str]:
     if not raw.startswith(b"/"):
         whole = quote(f"/{text}") if text and not text.startswith((".", "~")) else "/media/movies/film.mkv"
         raise Refused(f"{text!r} is not a path in the library", f"write it from the top: {whole}")
-    path, separator, suffix = raw.rpartition(b"@")
+    path, separator, suffix = raw.rstrip(b"/").rpartition(b"@")
     if separator:
         domain = as_typed(suffix.decode(errors="replace")).lower()
         if domain in known_domains:
