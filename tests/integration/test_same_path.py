@@ -172,3 +172,17 @@ def test_an_owner_may_be_followed_by_the_slash_of_a_folder(alice: Home, folder: 
     alice.ok("put", tmp_path / "g", f"{folder}{BOBS}/")
     assert names(alice, folder + BOBS) == ["f", "g"]
     assert not any("@" in name for name in names(alice, "/media"))
+
+
+def test_printed_paths_keep_the_owner_that_was_named(alice: Home, folder: str) -> None:
+    """Without it, pasted into a command, they would mean the own DataStore."""
+    file = f"{folder}/f{BOBS}"
+    for address in (file, folder + BOBS):
+        lines = alice.ok("rm", "-r", "--dry-run", address).out.splitlines()
+        assert (lines[0], address in lines[-1]) == (f"would remove {file}", True)
+    assert f"collective versions {file}" in alice.run("restore", file).err
+    assert f"collective versions {file}" in alice.run("trash", "restore", file).err
+    assert f"collective trash restore {folder}/g{BOBS}" in alice.run("versions", f"{folder}/g{BOBS}").err
+    alice.ok("rm", file)
+    assert wait_for(lambda: file in alice.ok("trash", "list", folder + BOBS).out, "the entry")
+    alice.ok("trash", "restore", file)

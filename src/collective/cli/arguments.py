@@ -101,9 +101,10 @@ def _clean(raw: bytes, text: str) -> bytes:
     return b"/" + b"/".join(parts)
 
 
-def shown_name(name: bytes) -> str:
-    """A name from the library for people: whatever steers a terminal, or is no text, as an escape."""
-    return printable(name.decode(errors="backslashreplace"))
+def shown_name(name: bytes, owner: str = "") -> str:
+    """A name from the library for people: whatever steers a terminal, or is no text, as an escape. With the `owner`
+    that a command named, it can be pasted into another."""
+    return printable(name.decode(errors="backslashreplace") + (owner and f"@{owner}"))
 
 
 def unsent_lines(journal: UnsentJournal) -> Iterator[str]:

@@ -99,12 +99,12 @@ async def _print_removal(home: HomeFolder, path: bytes, owner: str) -> None:
     count = size = 0
     is_file = False
     async for info in list_path(home, path, owner, True, SystemClock()):
-        say(f"would remove {shown_name(info.path)}")
+        say(f"would remove {shown_name(info.path, owner)}")
         is_file = info.path == path
         count, size = count + 1, size + info.size_bytes
     if not is_file:
         inside = f"{count} files and folders" if count != 1 else "1 file or folder"
-        say(f"would remove {shown_name(path)} with {inside}, {format_size(size)}")
+        say(f"would remove {shown_name(path, owner)} with {inside}, {format_size(size)}")
 
 
 @click.command()

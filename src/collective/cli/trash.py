@@ -38,7 +38,7 @@ def list_(address: str) -> None:
         print_json({"removed": [_item_dict(item) for item in items]})
         return
     for item in items:
-        name = shown_name(item.path) + ("/" if item.directory else "")
+        name = shown_name(item.path, owner) + ("/" if item.directory else "")
         files = f"{format_count(item.files, 'file')}" if item.directory else ""
         say(f"{shown_moment(item.removed_nanoseconds)}  {format_size(item.size_bytes):>8}  {files:>12}  {name}")
     if not items:
@@ -69,7 +69,7 @@ def restore(addresses: tuple[str, ...], destination: str) -> None:
 async def _restore_in_place(home: HomeFolder, address: str, path: bytes, owner: str) -> None:
     async for place, reply in restore_all(home, path, owner, SystemClock()):
         print_commit_notes(reply)
-        _print_restored(address if place == path else shown_name(place), reply)
+        _print_restored(address if place == path else shown_name(place, owner), reply)
 
 
 def _print_restored(address: str, reply: control_pb2.CommitReply) -> None:

@@ -35,8 +35,9 @@ class Plan:
     staged: list[submit_pb2.StagedOperation] = field(default_factory=list)
 
 
-def shown_path(path: bytes) -> str:
-    return path.decode(errors="replace")
+def shown_path(path: bytes, owner: str = "") -> str:
+    """With the `owner` that a request named, a command in a hint means the same DataStore."""
+    return path.decode(errors="replace") + (owner and f"@{owner}")
 
 
 def locate(writer: FeedWriter, path: bytes, owner: str) -> tuple[DataStore, list[bytes]]:

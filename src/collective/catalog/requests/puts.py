@@ -49,7 +49,7 @@ def plan_put(
     parent, name = plan.directory(names[:-1], make=request.make_parents), names[-1]
     standing = plan.child(parent, name)
     if standing is not None and standing.is_directory:
-        hint = f"to put it inside write {shown_path(request.path)}/; else choose another name"
+        hint = f"to put it inside write {shown_path(request.path, request.owner)}/; else choose another name"
         raise Conflict(f"{shown_path(request.path)} is there and is not a file", hint)
     if request.same_file:
         _put_name(plan, parent, name, standing, request)

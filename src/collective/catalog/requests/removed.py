@@ -208,9 +208,7 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
         return
     if not found:
         check_removal_sent(writer, plan.store, starts[0], request.path, request.owner)
-        raise NotFound(
-            f"nothing that was removed at {shown_path(request.path)} is kept", _where_else(plan, request.path)
-        )
+        raise NotFound(f"nothing that was removed at {shown_path(request.path)} is kept", _where_else(plan, request))
     raise Conflict(
         f"everything that was removed at {shown_path(request.path)} stands there again, or something else does",
         "restore it elsewhere with --as ADDRESS",
@@ -253,7 +251,7 @@ def _stood_at(plan: Planner, request: control_pb2.RestoreRemoved, names: list[by
             )
         ][:MAX_AT_ONE_PATH]
         if not found:
-            raise NotFound(f"nothing ever stood at {plan.shown(names[:depth])}", _where_else(plan, path))
+            raise NotFound(f"nothing ever stood at {plan.shown(names[:depth])}", _where_else(plan, request))
     standing = writer.reader.tree.find(path, request.owner or None)
     if standing is None or standing.number != found[0] or standing.is_directory:
         return found
@@ -261,13 +259,15 @@ def _stood_at(plan: Planner, request: control_pb2.RestoreRemoved, names: list[by
     if not folders:
         raise Conflict(
             f"{shown_path(path)} is there",
-            f"its earlier versions: collective versions {shown_path(path)}; to bring one back: collective restore",
+            f"its earlier versions: collective versions {quote(shown_path(path, request.owner))};"
+            " to bring one back: collective restore",
         )
     return folders
 
 
-def _where_else(plan: Planner, path: bytes) -> str:
+def _where_else(plan: Planner, request: control_pb2.RestoreRemoved) -> str:
     """The remedy when nothing was removed at a path: a file manager's trash may hold it, or a deleted DataStore."""
+    path = request.path
     trashed = plan.writer.database.row(
         "SELECT t.name FROM links t JOIN links f ON f.store = t.store AND f.parent = t.inode AND f.name = ?"
         " JOIN links n ON n.store = f.store AND n.parent = f.inode AND n.name = ?"
@@ -279,8 +279,9 @@ def _where_else(plan: Planner, path: bytes) -> str:
         b".Trash-",
     )
     if trashed is not None:
-        held = plan.shown([trashed[0], b"files", path.rpartition(b"/")[2]])
-        move = f"collective mv {quote(held)} {quote(shown_path(path))}"
+        top = plan.store.path if request.owner else plan.tree.shown_path(plan.store)
+        held = b"/".join([top, trashed[0], b"files", path.rpartition(b"/")[2]])
+        move = f"collective mv {quote(shown_path(held, request.owner))} {quote(shown_path(path, request.owner))}"
         return f"a file manager's trash has that name; put it back there, or: {move}"
     own = plan.writer.reader.own_datastores()
     for store in own:

@@ -45,7 +45,7 @@ def list_versions(writer: FeedWriter, path: bytes, owner: str = "") -> list[cont
     if not found:
         for inode in _inodes_at(writer, store, names, node):
             check_removal_sent(writer, store, inode, path, owner)
-        shown = shown_path(path)
+        shown = shown_path(path, owner)
         raise NotFound(
             f"no file ever stood at {shown}",
             f"a removed folder comes back with: collective trash restore {quote(shown)}",
@@ -115,7 +115,7 @@ def _content(
     if not wanted:
         raise NotFound(
             f"{shown_path(request.path)} has no such earlier version",
-            f"see them: collective versions {shown_path(request.path)}",
+            f"see them: collective versions {quote(shown_path(request.path, request.owner))}",
         )
     inodes = _inodes_at(writer, store, names, writer.reader.tree.find(request.path, request.owner or None))
     marks = ", ".join("?" * len(inodes))
