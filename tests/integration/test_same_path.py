@@ -186,3 +186,9 @@ def test_printed_paths_keep_the_owner_that_was_named(alice: Home, folder: str) -
     alice.ok("rm", file)
     assert wait_for(lambda: file in alice.ok("trash", "list", folder + BOBS).out, "the entry")
     alice.ok("trash", "restore", file)
+
+
+def test_hard_links_are_put_at_the_owner_named(alice: Home, folder: str, tmp_path: Path) -> None:
+    (tmp_path / "g").hardlink_to(tmp_path / "f")
+    alice.ok("put", tmp_path, folder + BOBS)
+    assert (names(alice, folder), names(alice, folder + BOBS)) == (["f"], ["f", "g"])

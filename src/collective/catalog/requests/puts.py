@@ -19,6 +19,7 @@ def plan_put_many(plan: Planner, names: list[bytes], request: control_pb2.PutMan
     after a part of it was done. Raises: as `plan_put`, for the first that cannot be."""
     further: defaultdict[bytes, list[Node | None]] = defaultdict(list)
     for file in request.files:
+        file.owner = request.owner
         if file.same_file:
             further[file.same_file].append(plan.tree.find(file.path, request.owner or None))
     for file in request.files:
