@@ -470,3 +470,15 @@ def test_get_goes_on_in_a_read_only_folder_of_its_own(library: Library, source: 
     command = [*as_a_user, sys.executable, "-m", "collective.cli.main", "--home", str(library.home)]
     subprocess.run([*command, "get", "/media/in", str(tmp_path / "out")], check=True)
     assert shape(tmp_path / "out") == shape(source)
+
+
+def test_a_removed_folder_whose_path_a_datastore_has_is_not_restored_a_level_up(library: Library, source: Path) -> None:
+    """Every DataStore's top has the same inode number."""
+    (source / "photos").mkdir()
+    for name in ("photos/inside", "beside"):
+        (source / name).write_text(name)
+    library.run("put", source, "/media")
+    library.run("rm", "-r", "/media/photos", "/media/beside")
+    library.run("datastore", "create", "/media/photos", "--replicas", "1")
+    library.run("trash", "restore", "/media")
+    assert library.run("ls", "-R", "/media").stdout.split() == ["beside", "photos/"]

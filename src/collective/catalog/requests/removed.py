@@ -361,7 +361,7 @@ def _bring(
     number = plan.made.get((parent, name))
     is_folder = number in made
     if number is None and (standing := plan.child(parent, name)) is not None:
-        number, is_folder = standing.number, standing.is_directory
+        number, is_folder = standing.number, standing.is_directory and standing.store_id == plan.store.feed_id
     if number is not None:
         if not (is_folder and node.is_directory):
             return 0
