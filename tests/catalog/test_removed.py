@@ -354,3 +354,15 @@ def test_a_right_that_was_revoked_does_not_come_back_with_a_deleted_datastore(
     rights.revoke(alice.writer, granted, [], "bob@media.collective", now=now)
     bring_datastore_back(alice.writer, b"/shared/a")
     assert not alice.reader.may_read(bob.own_domain, store.feed_id, now)
+
+
+def test_a_renamed_datastore_opens_no_other_one_below_its_new_path(federation: TestFederation) -> None:
+    alice, bob, now = federation.catalogs["alice"], federation.add("bob"), federation.clock.wall()
+    datastores.create_datastore(alice.writer, b"/public", 0, 0, {})
+    secret = datastores.create_datastore(alice.writer, b"/p/secret", 0, 0, {})
+    datastores.grant(alice.writer, b"/public", [feed_pb2.READ], "bob@media.collective")
+    with pytest.raises(Conflict, match="rights in /p/secret too"):
+        datastores.rename_datastore(alice.writer, b"/public", b"/p")
+    assert not alice.reader.may_read(bob.own_domain, secret.feed_id, now)
+    datastores.grant(alice.writer, b"/p/secret", [feed_pb2.READ], "bob@media.collective")
+    assert datastores.rename_datastore(alice.writer, b"/public", b"/p").path == b"/p"

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
+from itertools import product
 from shlex import quote
 
 from collective.catalog import store_keys
@@ -109,7 +110,7 @@ def rename_datastore(writer: FeedWriter, path: bytes, new_path: bytes, *, may_mo
     """Let an own DataStore stand at another path, where the same members have the same rights in it. `may_move` as in
     `create_datastore`.
 
-    Raises: NotFound, Refused, Conflict (the path is taken).
+    Raises: NotFound, Refused, Conflict (the path is taken, or the rights would count in another DataStore below it).
     """
     check_datastore_path(new_path)
     with writer.database.change():
@@ -130,8 +131,27 @@ def rename_datastore(writer: FeedWriter, path: bytes, new_path: bytes, *, may_mo
             for grant in writer.reader.grants_of(writer.own_domain)
             if path_covers(grant.path, path) and not path_covers(grant.path, new_path)
         ]
+        _check_nothing_opens(writer, grants, [other for other in own if path_covers(new_path, other.path)])
         writer.publish(definition, *grants)
         return writer.reader.store(store.feed_id)
+
+
+def _check_nothing_opens(writer: FeedWriter, moved: Sequence[feed_pb2.Grant], below: Sequence[DataStore]) -> None:
+    """A grant counts in all DataStores below its path. Raises: Conflict where that gives anybody more than before."""
+    standing = [grant for grant in writer.reader.grants_of(writer.own_domain) if not grant.sealed_sub_path]
+    for grant, store in product(moved, below):
+        same = [
+            one
+            for one in standing
+            if one.subject == grant.subject
+            and one.valid_until_milliseconds in (0, grant.valid_until_milliseconds)
+            and path_covers(one.path, store.path)
+        ]
+        if not grant.sealed_sub_path and not set(grant.rights) <= {right for one in same for right in one.rights}:
+            raise Conflict(
+                f"{grant.subject} would get rights in {_text(store.path)} too, which lies below {_text(grant.path)}",
+                f"grant them in {_text(store.path)} first if that is meant; else give that DataStore another path",
+            )
 
 
 def _moved(grant: feed_pb2.Grant, store: DataStore, new_path: bytes, *, keeps_old: bool) -> feed_pb2.Grant:
