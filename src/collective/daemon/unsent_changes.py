@@ -46,9 +46,10 @@ class UnsentJournal:
 
     @property
     def hint(self) -> str:
-        """What mends that."""
-        ended = "" if self.mounted else "the coordinator of this home sends them, as soon as it runs"
-        return next((one.hint for one in self.listed if one.hint), ended)
+        """What mends that, and who sends them when the mount has ended."""
+        remedy = next((one.hint for one in self.listed if one.hint), "")
+        sender = "" if self.mounted else "the coordinator of this home sends them, as soon as it can"
+        return "; ".join(filter(None, (remedy, sender)))
 
 
 class UnsentRecord:
