@@ -75,6 +75,15 @@ def test_a_change_that_did_not_happen_is_not_counted(alice: Catalog) -> None:
     assert alice.file_counts.of(store.feed_id).files == 3
 
 
+def test_a_commit_is_counted_as_soon_as_readers_see_it(alice: Catalog) -> None:
+    (store,) = alice.reader.datastores()
+    check_counts(alice, store.feed_id)
+    counted = []
+    alice.database.after_commit.insert(0, lambda: counted.append(alice.file_counts.of(store.feed_id).files))
+    put_versions(alice, store.feed_id, 1, [ALICE])
+    assert counted[-1] == 1
+
+
 def test_many_changes_are_read_in_one_go(alice: Catalog) -> None:
     (store,) = alice.reader.datastores()
     check_counts(alice, store.feed_id)

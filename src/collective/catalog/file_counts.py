@@ -177,6 +177,8 @@ class FileCounts:
             row = self._database.row("SELECT tree FROM feeds WHERE feed_id = ?", store_id)
             tree = row[0] if row is not None else 0
             with self._marks_lock:
+                for owner, part in self._changing.copy():  # readers see a commit before `_committed` is called
+                    self._touched[owner].add(part)
                 in_store, in_tree = self._touched.pop(store_id, set()), self._touched.pop(tree, set())
             known = self._known.pop(store_id, None)  # and back when nothing failed
             until_ns = counted_until_ns(self._clock.wall())
