@@ -7,6 +7,7 @@ import signal
 import sqlite3
 import subprocess
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -86,19 +87,31 @@ def on_the_card(alice: Home) -> bool:
         connection.close()
 
 
+def store_head(home: Home) -> tuple[str, int]:
+    """The feed id of the only DataStore, and how far this home's database has its feed."""
+    with closing(sqlite3.connect(f"file:{home.path / 'catalog.db'}?mode=ro", uri=True)) as connection:
+        return connection.execute("SELECT lower(hex(feed_id)), seq FROM feeds WHERE kind = 'store'").fetchone()
+
+
 def put_small(alice: Home, folder: Path, name: str) -> None:
     (folder / name).write_text(name)
     alice.ok("put", folder / name, f"/media/{name}")
 
 
 @pytest.mark.long
-def test_the_node_has_every_head_when_an_entry_is_acknowledged(node: SeparateNode, tmp_path: Path) -> None:
+def test_the_node_has_every_head_before_another_home_has_the_entry(
+    node: SeparateNode, federation: Federation, tmp_path: Path
+) -> None:
     """At once while it is connected; after it was away as soon as it is back; and it never goes back."""
-    alice = node.alice
+    alice, bob = node.alice, federation.join("bob")
+    alice.ok("datastore", "grant", "/media", "read", "bob@media.collective")
+    bob.start()
     wait_for(lambda: node.heads() == read_heads(alice.path / "heads"), "the node to have caught up")
     for number in range(3):
         put_small(alice, tmp_path, f"connected-{number}")
-        assert node.heads() == read_heads(alice.path / "heads"), "no later than the acknowledgement"
+        feed_id, seq = store_head(alice)
+        wait_for(lambda: store_head(bob) == store_head(alice), "bob to have the entry")
+        assert node.heads()[feed_id].seq >= seq
     assert node.process is not None
     node.process.send_signal(signal.SIGSTOP)
     for number in range(4):
@@ -109,7 +122,7 @@ def test_the_node_has_every_head_when_an_entry_is_acknowledged(node: SeparateNod
     wait_for(lambda: node.heads() == read_heads(alice.path / "heads"), "the node to have caught up after its sleep")
     node.kill()
     put_small(alice, tmp_path, "while-away")
-    assert node.heads() != read_heads(alice.path / "heads")
+    assert node.heads()[feed_id].seq < store_head(alice)[1]
     node.start()
     wait_for(lambda: node.heads() == read_heads(alice.path / "heads"), "the node to have caught up again")
 
@@ -130,6 +143,8 @@ def test_a_home_put_back_whole_is_betrayed_by_its_node(
     alice.start()
     wait_for(lambda: any(row["answers"] for row in alice.status()["nodes"]), "the node to be registered again")
     put_small(alice, tmp_path, "after")
+    feed_id, seq = store_head(alice)
+    wait_for(lambda: node.heads()[feed_id].seq >= seq, "the node to keep the head")
     alice.kill()
     shutil.rmtree(alice.path)
     shutil.copytree(tmp_path / "backup", alice.path)
