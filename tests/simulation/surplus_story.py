@@ -12,7 +12,7 @@ from simulation.disks import Care
 from simulation.homes import Home, Life
 from simulation.storage_story import StorageStory
 
-from collective.catalog import DataStore, datastores
+from collective.catalog import DataStore, datastores, holdings
 from collective.catalog.retention import surplus_copies
 from collective.core.errors import CollectiveError
 from collective.transfer.replicas.placement import PlacementRetry
@@ -88,5 +88,7 @@ class SurplusStory(StorageStory):
 
 
 def forget_to_state_what_is_given_up(patch: pytest.MonkeyPatch) -> None:
-    """A planted mistake: the owner counts on the copy again when more are asked for."""
+    """A planted mistake: the owner counts on the copy again when more are asked for. The comparison with the disk
+    would mend that, so it looks at placed copies only."""
     patch.setattr(surplus_copies, "lose", lambda writer, versions: None)
+    patch.setattr(holdings, "_KEPT_HERE", holdings.PLACED_HERE)
