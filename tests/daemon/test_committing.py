@@ -412,12 +412,20 @@ def test_changes_are_cut_to_what_a_call_carries() -> None:
         list(coordinator_client._portions([submit_pb2.StagedOperation(pages=[bytes(9 << 20)])]))
 
 
-async def test_a_certificate_that_ended_refuses_no_change(coordinator: Coordinator) -> None:
+@pytest.mark.parametrize(
+    "call",
+    [
+        lambda mount: mount.submit(STORE, [submit_pb2.StagedOperation()], compare_and_set=False),
+        lambda mount: mount.lease_directory(STORE, 1),
+    ],
+    ids=["submit", "lease"],
+)
+async def test_a_certificate_that_ended_refuses_no_change(coordinator: Coordinator, call) -> None:
     """After a long sleep the coordinator's has ended until it is renewed: the mount keeps what it has to send."""
     await coordinator.start()
     mount, _, _ = await coordinator.mount()
     assert mount._connection is not None
-    sent = asyncio.create_task(mount.submit(STORE, [submit_pb2.StagedOperation()], compare_and_set=False))
+    sent = asyncio.create_task(call(mount))
     await asyncio.sleep(0)
     mount._connection.refuse(Refused("the certificate of coord@alice.media.collective is not trusted: it has expired"))
     with pytest.raises(Unreachable, match="has expired"):

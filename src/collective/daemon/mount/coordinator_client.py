@@ -155,7 +155,8 @@ class CoordinatorClient:
                 self._end_rest()
             connection = await self._open_connection()
             request = lane_pb2.LeaseDirectoryRequest(store_id=store_id, inode=inode)
-            reply = await LEASE_DIRECTORY.ask(connection, request, CALL_TIMEOUT_SECONDS)
+            with _closing_as_outage(connection):
+                reply = await LEASE_DIRECTORY.ask(connection, request, CALL_TIMEOUT_SECONDS)
         return reply.term_milliseconds / 1000 if reply.granted and connection is self._connection else None
 
     @property
@@ -214,13 +215,8 @@ class CoordinatorClient:
     ) -> _Reply:
         with self._calling():
             connection = await self._open_connection()
-            try:
+            with _closing_as_outage(connection):
                 return await method.ask(connection, request, timeout_seconds)
-            except Refused as error:
-                if not connection.is_closed:
-                    raise
-                # not what was asked for: a certificate that ended while this machine slept, until it is renewed
-                raise Unreachable(f"the connection to the coordinator ended: {error.message}", error.hint) from error
 
     async def _open_connection(self) -> DataConnection:
         """The connection, waited for a moment. Raises: Unreachable."""
@@ -355,6 +351,18 @@ class CoordinatorClient:
             raise Refused("that lease ended with its connection")
         await holder.give_up(request.store_id, request.inode)
         return lane_pb2.RecallReply()
+
+
+@contextmanager
+def _closing_as_outage(connection: DataConnection) -> Iterator[None]:
+    """A refusal that closed the connection is not about what was asked: a certificate ended while this machine slept,
+    and is about to be renewed. Raises: Unreachable instead, so that the caller waits."""
+    try:
+        yield
+    except Refused as error:
+        if not connection.is_closed:
+            raise
+        raise Unreachable(f"the connection to the coordinator ended: {error.message}", error.hint) from error
 
 
 def _portions(
