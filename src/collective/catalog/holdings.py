@@ -34,7 +34,7 @@ STATED_HERE = (
 PLACED_HERE = (
     "EXISTS (SELECT 1 FROM placements p WHERE p.feed_id = v.feed_id AND p.version_id = v.version_id AND p.domain = ?1)"
 )
-# the same, or it is kept here all the same: pinned, popular, or not given up yet
+# placed here, or held without a placement: pinned, popular, or not given up yet
 _KEPT_HERE = (
     f"({PLACED_HERE} OR EXISTS (SELECT 1 FROM held h WHERE h.feed_id = v.feed_id AND h.version_id = v.version_id))"
 )

@@ -82,7 +82,7 @@ def unproven_copies(writer: FeedWriter, domain: str, after: Version, limit: int)
 
 
 def place_anew(writer: FeedWriter, store_id: bytes, placements: Sequence[feed_pb2.Placement]) -> None:
-    """Sign placements in an own DataStore. What a member stated before it was placed there is still to be shown."""
+    """Sign placements in an own DataStore. A member that stated a copy before its placement has to prove it."""
     with writer.database.change() as connection:
         connection.executemany(
             "INSERT OR IGNORE INTO unproven_copies SELECT domain, feed_id, version_id, NULL FROM examined_members"

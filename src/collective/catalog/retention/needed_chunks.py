@@ -56,7 +56,7 @@ class Unneeded:
 
 
 def newest_contents(writer: FeedWriter) -> object:
-    """Equal as long as no version was laid out and no change was queued."""
+    """A value that changes when a version is added or a change is queued."""
     return writer.database.row("SELECT (SELECT max(rowid) FROM versions), (SELECT max(number) FROM staged)")
 
 

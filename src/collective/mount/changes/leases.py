@@ -148,7 +148,7 @@ class Leases:
     # ------------------------------------------------------------------ names in held directories
 
     def made(self, key: DirectoryKey, parent: DirectoryKey) -> None:
-        """This mount just made a directory. Under a lease of its parent it has the new one's lease, which is empty."""
+        """This mount made a directory. If it holds the parent's lease, it holds the new, empty directory's too."""
         if self._valid(parent):
             self._held[key] = _Held(self._now(), set())
 

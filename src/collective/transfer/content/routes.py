@@ -36,7 +36,7 @@ class WantedSegments:
 @dataclass(frozen=True)
 class TicketedConnection:
     """An open connection to a node, on which `handle` opens the chunks of some page until `until` (monotonic); 0: the
-    ticket and the page have to be shown with the first read, of which `route` is told."""
+    first read has to present the ticket and the page, and its caller then calls `route.was_shown`."""
 
     route: NodeRoute
     connection: DataConnection

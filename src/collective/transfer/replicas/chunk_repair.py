@@ -59,7 +59,7 @@ class ChunkRepair:
     _beginnings: int = 0  # how often comparing began anew
     _is_compared: bool = False  # everything, since then
     _listing: ChunkIndex | None = None  # of all nodes, while comparing
-    _checked: Counter[bytes] = field(default_factory=Counter)  # placed versions compared since then, by DataStore
+    _checked: Counter[bytes] = field(default_factory=Counter)  # placed versions compared in this pass, by DataStore
     _lacked_lists: bool = False  # of versions that counted as whole for want of them
 
     async def tick(self, now: float) -> None:
