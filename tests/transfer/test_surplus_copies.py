@@ -343,6 +343,14 @@ async def test_a_full_disk_takes_popular_copies_at_once(world: World) -> None:
     assert set(world.chunks_of(never)) <= set(disk.chunks)
 
 
+def allow_overflow(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Files of any size may leave alice's home; bob has none of them."""
+    monkeypatch.setattr(overflow, "LEAST_BYTES", 0)
+    datastores.create_datastore(world.alice.writer, b"/media", 0, 2, {overflow.OVERFLOW: "yes"})
+    holdings.lose(world.bob.writer, [(world.store, version) for version in world.versions])
+    world.federation.sync()
+
+
 def overflowing(world: World, choose: Any, shows: Any, in_step: Any) -> Overflow:
     """Alice's, whose disk is full."""
     disk: Any = world.disks[ALICE]
@@ -432,10 +440,7 @@ async def test_a_file_that_leaves_waits_no_longer_for_a_home_that_went_away(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Bob is to take it, with carol, and goes on holiday; a restart is no reason to send it elsewhere."""
-    monkeypatch.setattr(overflow, "LEAST_BYTES", 0)
-    datastores.create_datastore(world.alice.writer, b"/media", 0, 2, {overflow.OVERFLOW: "yes"})
-    holdings.lose(world.bob.writer, [(world.store, version) for version in world.versions])
-    world.federation.sync()
+    allow_overflow(world, monkeypatch)
     dave = "dave.media.collective"
     there = {BOB, CAROL, dave}
 
@@ -510,10 +515,7 @@ async def test_a_file_that_is_released_on_its_way_out_makes_way_for_another(
     world: World, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """It will never arrive at bob's home."""
-    monkeypatch.setattr(overflow, "LEAST_BYTES", 0)
-    datastores.create_datastore(world.alice.writer, b"/media", 0, 2, {overflow.OVERFLOW: "yes"})
-    holdings.lose(world.bob.writer, [(world.store, version) for version in world.versions])
-    world.federation.sync()
+    allow_overflow(world, monkeypatch)
     leaving = overflowing(world, lambda *wanted: [ALICE], None, lambda: EVERYBODY)
     await leaving.tick(0.0)
     (first,) = leaving.leaving
