@@ -15,13 +15,13 @@ from collective.catalog.database import migrations
 from collective.catalog.database.connection import is_upgraded, open_for_reading, open_for_writing, upgrade_database
 from collective.catalog.database.migrations import MIGRATIONS, SCHEMA_VERSION, backup_path
 from collective.core.errors import Full, Misconfigured
-from collective.core.observe import Field
+from collective.core.observe import Field, Observer
 
 OLD = 5
 
 
-class Events(dict[str, dict[str, Field]]):
-    def event(self, name: str, **fields: Field) -> None:
+class Events(dict[str, dict[str, Field]], Observer):
+    def event(self, name: str, severity: str, **fields: Field) -> None:
         self[name] = fields
 
 

@@ -27,7 +27,7 @@ def test_what_cannot_be_logged_ends_no_process(monkeypatch: pytest.MonkeyPatch) 
     """A node writes into a file of its home, also that it is ready."""
     went_on = False
     with suppress(OSError), open("/dev/full", "w") as full:  # closing it fails
-        LogObserver(full).event("node.registered")
+        LogObserver(full).info("node.registered")
         with monkeypatch.context() as patched:
             patched.setattr(sys, "stdout", full)
             ready("ready: node-01@alice.media.collective")

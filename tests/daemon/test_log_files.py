@@ -28,9 +28,9 @@ def test_a_process_is_logged_once_wherever_its_stderr_goes(tmp_path: Path) -> No
     """Into the journal and the home's log; when stderr is that log already, not a second time."""
     log = tmp_path / "node.log"
     with (tmp_path / "journal").open("a") as journal:
-        LogObserver(journal, kept=log).event("node.started", pid=1)
+        LogObserver(journal, kept=log).info("node.started", pid=1)
     with log.open("a") as same:
-        LogObserver(same, kept=log).event("node.ended", pid=1)
+        LogObserver(same, kept=log).info("node.ended", pid=1)
     assert [json.loads(line)["event"] for line in log.read_text().splitlines()] == ["node.started", "node.ended"]
 
 
@@ -39,8 +39,8 @@ def test_a_terminal_gets_what_people_need(tmp_path: Path) -> None:
     seen, terminal = pty.openpty()
     with open(terminal, "w") as stderr:
         observer = LogObserver(stderr, kept=tmp_path / "coordinator.log")
-        observer.event("gossip.member", member="bob")
-        observer.event("gossip.refused", member="\x1b[2Jbob")
+        observer.info("gossip.member", member="bob")
+        observer.warning("gossip.refused", member="\x1b[2Jbob")
         assert os.read(seen, 1000) == b"warning: gossip.refused  member=\\x1b[2Jbob\r\n"
     os.close(seen)
     assert len((tmp_path / "coordinator.log").read_text().splitlines()) == 2
@@ -54,7 +54,7 @@ def test_logs_are_cut_by_size_and_read_on(tmp_path: Path, monkeypatch: pytest.Mo
         tail = LogTail(tmp_path / "coordinator.log", "coordinator")
         followed = []
         for number in range(100):
-            observer.event("nodes.silent", number=number)
+            observer.info("nodes.silent", number=number)
             if number % 7 == 0 or number == 99:
                 followed += [logged.fields["number"] for logged in tail.new()]
     assert followed == list(range(100))
@@ -103,9 +103,10 @@ def test_levels_processes_and_times_choose(tmp_path: Path) -> None:
 
 def test_an_event_states_its_severity(tmp_path: Path) -> None:
     """Whatever its name ends with."""
-    events = [{"event": "replay.left", "severity": "error"}, {"event": "replay.waits", "severity": "warning"}]
-    lines = [json.dumps({"time": "2199-01-01T00:00:00Z", **event}) for event in [*events, {"event": "replay.done"}]]
-    (tmp_path / "mount.log").write_text("\n".join(lines) + "\n")
+    observer = LogObserver(io.StringIO(), kept=tmp_path / "mount.log")
+    observer.error("replay.left")
+    observer.warning("replay.waits")
+    observer.info("copies.held")
     assert len(shown(tmp_path, "--level", "warning")) == 2
     assert len(shown(tmp_path, "--level", "error")) == 1
 

@@ -12,13 +12,14 @@ from support.clocks import ManualClock
 
 from collective.core.address import parse_address
 from collective.core.errors import Refused
+from collective.core.observe import Observer
 from collective.daemon import node_registration
 from collective.daemon.node_registration import PATIENCE_SECONDS, Registration, fixed_places
 from collective.wire import control_pb2
 
 
-class Events(list[tuple[str, str]]):
-    def event(self, name: str, **fields: Any) -> None:
+class Events(list[tuple[str, str]], Observer):
+    def event(self, name: str, severity: str, **fields: Any) -> None:
         self.append((name, fields.get("hint", "")))
 
 

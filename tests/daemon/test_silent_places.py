@@ -13,7 +13,7 @@ import pytest
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from collective.core.errors import Refused
-from collective.core.observe import SILENT
+from collective.core.observe import SILENT, Observer
 from collective.daemon import node_registration
 from collective.daemon.home import Home
 from collective.daemon.joining import finish_joining, keep_request, kept_request
@@ -190,8 +190,8 @@ async def test_registering_at_a_coordinator_of_the_first_release(
 async def test_registering_a_node(alice: Coordinator, silent_port: int, tmp_path: Path) -> None:
     registered = asyncio.Event()
 
-    class Events:
-        def event(self, name: str, **fields: Any) -> None:
+    class Events(Observer):
+        def event(self, name: str, severity: str, **fields: Any) -> None:
             assert name == "node.registered", fields
             registered.set()
 

@@ -17,6 +17,7 @@ from memory_library import MemoryNames, MemorySources
 from replay_world import World, world_in_memory
 from served_mount import serving
 
+from collective.core.observe import Observer
 from collective.core.sizes import MIB
 from collective.mount.library_interface import Library, Sources
 from collective.mount.settings import MountSettings
@@ -24,13 +25,13 @@ from collective.mount.settings import MountSettings
 Mounted = Callable[..., AbstractAsyncContextManager[Path]]
 
 
-class RecordingObserver:
+class RecordingObserver(Observer):
     """Keeps every event, so that a test can ask what was told."""
 
     def __init__(self) -> None:
         self.events: list[tuple[str, dict[str, object]]] = []
 
-    def event(self, name: str, **fields: object) -> None:
+    def event(self, name: str, severity: str, **fields: object) -> None:
         self.events.append((name, fields))
 
     def named(self, name: str) -> list[dict[str, object]]:

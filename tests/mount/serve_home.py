@@ -17,7 +17,7 @@ from typing import Any
 from home_in_memory import ALICE, FolderContents, MemoryCommitter, RealClock, coordinator_of, make_home
 from support.catalogs import TestFederation
 
-from collective.core.observe import SILENT
+from collective.core.observe import SILENT, Observer
 from collective.core.sizes import MIB
 from collective.mount.coordinator_interface import Author
 from collective.mount.files.file_system import FileSystem
@@ -30,10 +30,10 @@ from collective.mount.settings import MountSettings
 from collective.mount.writer import Writer
 
 
-class PrintingObserver:
+class PrintingObserver(Observer):
     """What went wrong, on stderr."""
 
-    def event(self, name: str, **fields: object) -> None:
+    def event(self, name: str, severity: str, **fields: object) -> None:
         if name in ("mount.unexpected", "mount.call_failed", "mount.change_refused", "replay.not_as_asked"):
             print(name, fields, file=sys.stderr, flush=True)
 

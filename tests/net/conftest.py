@@ -54,14 +54,14 @@ class WallClock:
         return time.monotonic()
 
 
-class Recorder:
+class Recorder(Observer):
     """An observer that remembers; `seen` waits until an event has come."""
 
     def __init__(self) -> None:
         self.events: list[tuple[str, dict[str, Any]]] = []
         self._more = asyncio.Event()
 
-    def event(self, name: str, **fields: Any) -> None:
+    def event(self, name: str, severity: str, **fields: Any) -> None:
         self.events.append((name, fields))
         self._more.set()
 

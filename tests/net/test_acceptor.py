@@ -93,7 +93,7 @@ def test_events_that_others_cause_are_told_rarely(recorder) -> None:
     clock = ManualClock()
     events = RareEvents(recorder, clock)
     for _ in range(100):
-        events.event("refused", reason="silent")
+        events.info("refused", reason="silent")
     clock.advance(61)
-    events.event("refused", reason="silent")
+    events.info("refused", reason="silent")
     assert recorder.events == [("refused", {"reason": "silent"}), ("refused", {"reason": "silent", "times": 100})]

@@ -146,4 +146,4 @@ class Care:
                 try:
                     await self._receiver.complete(other.domain, request)
                 except CollectiveError as error:
-                    home.witness.event("copies.refused", reason=error.message)
+                    home.witness.info("copies.refused", reason=error.message)

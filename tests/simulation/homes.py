@@ -342,7 +342,7 @@ class Life:
         try:
             return kind.FromString(raw)
         except DecodeError as error:
-            self.home.witness.event("wire.unreadable", bytes=len(raw))
+            self.home.witness.info("wire.unreadable", bytes=len(raw))
             raise Corrupt("what came cannot be read") from error
 
     def refresh_trust(self) -> None:

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any
 from simulation.loop import VirtualLoop
 from simulation.world import START, Network
 
+from collective.core.observe import Observer
 from collective.wire import feed_pb2
 
 if TYPE_CHECKING:
@@ -104,7 +105,7 @@ class Street:
         self.loop.close()
 
 
-class Witness:
+class Witness(Observer):
     """Sees what a home's parts tell, and remembers the newest."""
 
     def __init__(self, home: Home) -> None:
@@ -112,7 +113,7 @@ class Witness:
         self.counts: Counter[str] = Counter()
         self.newest: list[str] = []
 
-    def event(self, name: str, **fields: object) -> None:
+    def event(self, name: str, severity: str, **fields: object) -> None:
         if name.startswith("debug."):
             return
         street = self._home.street

@@ -15,6 +15,7 @@ from collective.catalog import Catalog
 from collective.catalog.commit.batch import writer_and_owner
 from collective.core.address import FederatedAddress
 from collective.core.errors import Unreachable
+from collective.core.observe import Observer
 from collective.daemon.runtime import SystemClock
 from collective.net.calls import PeerMethod
 from collective.transfer.nodes.free_space import StorageSpace
@@ -28,13 +29,13 @@ FILE, FOLDER = 0o100644, 0o040755
 SYSTEM = SystemClock()
 
 
-class Events:
+class Events(Observer):
     """Keeps what was observed."""
 
     def __init__(self) -> None:
         self.seen: list[tuple[str, dict[str, object]]] = []
 
-    def event(self, name: str, **fields: object) -> None:
+    def event(self, name: str, severity: str, **fields: object) -> None:
         self.seen.append((name, fields))
 
     def named(self, name: str) -> list[dict[str, object]]:

@@ -37,7 +37,7 @@ class DeputyService:
         if domain not in self.catalog.reader.root_state().deputies:
             await self.catalog.change(lambda writer: writer.publish_root(deputy_for(writer, domain)))
             self.home.after_change()
-            self.home.observer.event("deputy.added", member=domain)
+            self.home.observer.info("deputy.added", member=domain)
         return control_pb2.AddDeputyReply(member=domain)
 
     async def take_over(self, caller: Caller, request: control_pb2.TakeOverRequest) -> control_pb2.TakeOverReply:
@@ -61,5 +61,5 @@ class DeputyService:
 
         await self.catalog.write(sign)
         self.home.after_change()
-        self.home.observer.event("root.taken_over", before=before)
+        self.home.observer.info("root.taken_over", before=before)
         return control_pb2.TakeOverReply(before=before, not_asked=silent)

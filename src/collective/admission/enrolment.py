@@ -73,7 +73,7 @@ class EnrolmentService:
             self.catalog.clock.wall(),
             capabilities=frozenset(component.capabilities) or None,
         )
-        self.home.observer.event("machine.enrolled", machine=component.name, kind=component.kind)
+        self.home.observer.info("machine.enrolled", machine=component.name, kind=component.kind)
         return self._enrolment(leaf, authority)
 
     def renew(self, request: admission_pb2.RenewEnded) -> admission_pb2.Enrolment:
@@ -84,7 +84,7 @@ class EnrolmentService:
         )
         if self._is_revoked(leaf):
             raise Refused("this machine was revoked", "enrol it anew: collective enroll token")
-        self.home.observer.event("certificate.renewed", component=str(read_identity(leaf).address))
+        self.home.observer.info("certificate.renewed", component=str(read_identity(leaf).address))
         return self._enrolment(leaf, authority)
 
     def _enrolment(self, leaf: x509.Certificate, authority: MemberAuthority) -> admission_pb2.Enrolment:

@@ -59,7 +59,7 @@ class InviteService:
                 raise Refused("this home does not know this kind of request", "use the same version as the inviter")
             await answer(question, reply)
         except CollectiveError as error:
-            self.home.observer.event("guest.not_admitted", reason=error.message)
+            self.home.observer.warning("guest.not_admitted", reason=error.message)
             reply.error.CopyFrom(
                 admission_pb2.GuestError(kind=type(error).__name__, message=error.message, hint=error.hint)
             )
@@ -145,7 +145,7 @@ class InviteService:
             return [redemption]
 
         ca = await self.admission.admit_member(domain, csr, judge)
-        self.home.observer.event("member.admitted", member=domain, inviter=asked.invite.inviter)
+        self.home.observer.info("member.admitted", member=domain, inviter=asked.invite.inviter)
         return self.admission.bundle_for(domain, ca).SerializeToString()
 
     async def admit_for_member(self, caller: Caller, request: admission_pb2.AdmitRequest) -> admission_pb2.AdmitReply:

@@ -90,7 +90,7 @@ class RecoveryService:
         if backup is None or backup.words_key != found.terms.recovery.words_key:
             raise Refused("the recovery words were replaced since this code was made", "ask for a new code")
         await self.catalog.change(use_enrolment, found.invite.id, raw_key, arrived)
-        self.home.observer.event("recovery.handed_out", member=member.domain)
+        self.home.observer.info("recovery.handed_out", member=member.domain)
         return admission_pb2.Recovery(
             encrypted=backup.encrypted,
             member_ca_certificate=member.ca_certificate.public_bytes(Encoding.DER),
@@ -114,4 +114,4 @@ class RecoveryService:
             member_domain=domain, wall_milliseconds=int(self.catalog.clock.wall() * 1000), refused=refused
         )
         await self.home.publish(self.catalog, notice)
-        self.home.observer.event("recovery.refused" if refused else "recovery.allowed", member=domain)
+        self.home.observer.info("recovery.refused" if refused else "recovery.allowed", member=domain)

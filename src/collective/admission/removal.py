@@ -54,7 +54,7 @@ class RemovalService:
         if request.really:
             await self.catalog.write(lambda: self._append(domain))
             self.home.after_change()
-            self.home.observer.event("member.removed", member=domain)
+            self.home.observer.info("member.removed", member=domain)
             reply.removed = True
         return reply
 
@@ -72,7 +72,7 @@ class RemovalService:
             return await self.nodes.consequences(address) if is_node else control_pb2.RevokeMachineReply()
         await self.catalog.write(lambda: self._revoke(request, hash_, address))
         self.home.after_change()
-        self.home.observer.event("machine.revoked", machine=request.name)
+        self.home.observer.info("machine.revoked", machine=request.name)
         if is_node:
             await self.nodes.withdraw(address)
         return control_pb2.RevokeMachineReply()

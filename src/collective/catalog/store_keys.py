@@ -84,7 +84,7 @@ def open_wraps(writer: FeedWriter) -> int:
             if key_name_of(key) != key_name:
                 raise Corrupt("a wrapped key is not the one it is named after")
         except Corrupt as error:
-            writer.observer.event("catalog.wrap_refused", feed=feed_id.hex(), reason=error.message)
+            writer.observer.warning("catalog.wrap_refused", feed=feed_id.hex(), reason=error.message)
             continue
         keep_key(writer, feed_id, key)
         opened += 1

@@ -11,7 +11,7 @@ from dataclasses import asdict
 import click
 
 from collective.cli.printing import print_json
-from collective.core.observe import Field
+from collective.core.observe import Field, Observer, Severity
 from collective.daemon.mdns import LocalDiscovery, find_homes
 from collective.daemon.runtime import run
 
@@ -34,10 +34,10 @@ def mdns(search: bool, member: str, root: str, host: str, port: int, lane: int) 
     run(_announce(LocalDiscovery(member, root, _Lines()), host, port, lane))
 
 
-class _Lines:
+class _Lines(Observer):
     """Events as lines on stdout."""
 
-    def event(self, name: str, **fields: Field) -> None:
+    def event(self, name: str, severity: Severity, **fields: Field) -> None:
         if name == "mdns.announced":
             print_json({"announced": str(fields["addresses"]).split(", ")})
         else:

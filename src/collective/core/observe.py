@@ -1,27 +1,37 @@
 """Events for logs and metrics: a name and fields. Nothing happens unless an observer is given.
 
-Names are `part.what_happened`; fields are plain values, never a key, an invite code, a ticket or plain content. An
-event states its `severity` ("info", "warning", "error") where its name does not tell it (`daemon/log_files`).
+Names are `part.what_happened`; fields are plain values, never a key, an invite code, a ticket or plain content.
 """
 
 from __future__ import annotations
 
-from typing import Protocol
+from typing import Literal
 
 Field = str | int | float | bool | None
+Severity = Literal["debug", "info", "warning", "error"]
 
 
-class Observer(Protocol):
-    """Takes events; must not raise and must not block."""
+class Observer:
+    """Listens to nothing. One that does overrides `event`, which must not raise and must not block."""
 
-    def event(self, name: str, **fields: Field) -> None: ...
+    def event(self, name: str, severity: Severity, **fields: Field) -> None:
+        """Take an event."""
+
+    def debug(self, name: str, **fields: Field) -> None:
+        """A step of the work, logged with `--debug` as `debug.NAME`."""
+        self.event(f"debug.{name}", "debug", **fields)
+
+    def info(self, name: str, **fields: Field) -> None:
+        """Something happened as it should."""
+        self.event(name, "info", **fields)
+
+    def warning(self, name: str, **fields: Field) -> None:
+        """Something was refused, waits, or is tried again."""
+        self.event(name, "warning", **fields)
+
+    def error(self, name: str, **fields: Field) -> None:
+        """Something failed for a program, was lost, or needs a person."""
+        self.event(name, "error", **fields)
 
 
-class SilentObserver:
-    """Listens to nothing."""
-
-    def event(self, name: str, **fields: Field) -> None:
-        return None
-
-
-SILENT: Observer = SilentObserver()
+SILENT = Observer()

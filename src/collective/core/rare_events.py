@@ -5,14 +5,14 @@ from __future__ import annotations
 from collections.abc import Container
 
 from collective.core.clock import Clock
-from collective.core.observe import Field, Observer
+from collective.core.observe import Field, Observer, Severity
 
 EVERY_SECONDS = 60.0
 KINDS_REMEMBERED = 256
 DISTINCT = ("reason", "error", "peer", "holder")  # fields that make another kind of an event
 
 
-class RareEvents:
+class RareEvents(Observer):
     """An observer that passes on the first event of a kind, and within a minute no other.
 
     The next one says in `times` for how many it stands. With `only`, it limits the events of these names alone.
@@ -24,9 +24,9 @@ class RareEvents:
         self._clock = clock
         self._told: dict[tuple[Field, ...], tuple[float, int]] = {}  # -> when, how many since
 
-    def event(self, name: str, **fields: Field) -> None:
+    def event(self, name: str, severity: Severity, **fields: Field) -> None:
         if self._only is not None and name not in self._only:
-            self._observer.event(name, **fields)
+            self._observer.event(name, severity, **fields)
             return
         now, kind = self._clock.monotonic(), (name, *map(fields.get, DISTINCT))
         at, since = self._told.get(kind, (-EVERY_SECONDS, 0))
@@ -36,4 +36,4 @@ class RareEvents:
         if len(self._told) >= KINDS_REMEMBERED:
             self._told.clear()
         self._told[kind] = now, 0
-        self._observer.event(name, **fields, **({"times": since + 1} if since else {}))
+        self._observer.event(name, severity, **fields, **({"times": since + 1} if since else {}))

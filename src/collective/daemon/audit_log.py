@@ -24,7 +24,7 @@ from google.protobuf.message import Message
 from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Refused
-from collective.core.observe import Observer
+from collective.core.observe import Field, Observer, Severity
 from collective.net.methods import Caller, Handler
 from collective.wire import control_pb2, feed_pb2
 
@@ -250,16 +250,16 @@ def _plain(value: object) -> object:
 
 
 @dataclass(frozen=True)
-class AuditedObserver:
+class AuditedObserver(Observer):
     """Passes events on, and notes who was let in."""
 
     log: AuditLog
     observer: Observer
 
-    def event(self, name: str, **fields: str | int | float | bool | None) -> None:
+    def event(self, name: str, severity: Severity, **fields: Field) -> None:
         if name in NOTED_EVENTS:
             self.log.note(name, **fields)
-        self.observer.event(name, **fields)
+        self.observer.event(name, severity, **fields)
 
 
 def read_audit(folder: Path) -> Iterator[bytes]:

@@ -42,4 +42,4 @@ async def stay_renewed(
             if await asyncio.to_thread(credentials.reload, directory):
                 trust.set_root(credentials.root)
         except CollectiveError as error:
-            observer.event("certificate.not_taken_over", reason=error.message)
+            observer.warning("certificate.not_taken_over", reason=error.message)

@@ -60,12 +60,12 @@ class NodeChild:
         since = self._log_path.stat().st_size if self._log_path.exists() else 0
         process = await start_process(self._arguments, self._log_path, stdin=asyncio.subprocess.PIPE)
         self.pid, self._began = process.pid, self._clock.monotonic()
-        self._observer.event("node.started", pid=process.pid)
+        self._observer.info("node.started", pid=process.pid)
         code = await _exit_code(process)
         self.pid = None
         self._last_error = reason, hint = last_error(self._log_path, since)
         why = {"reason": reason, "hint": hint} if reason else {"log": str(self._log_path)}
-        self._observer.event("node.ended", exit_code=code, **why)
+        self._observer.warning("node.ended", exit_code=code, **why)
 
 
 async def keep_recovering_journals(home: Path, leases: LeaseService, clock: Clock, observer: Observer) -> None:
@@ -91,11 +91,11 @@ async def _run_recovery(home: Path, observer: Observer) -> None:
     try:
         process = await start_process(("--home", str(home), "heir", "--parent", str(os.getpid())), log_path)
     except OSError as error:  # no memory, no descriptors: tried again
-        observer.event("heir.not_started", reason=str(error))
+        observer.error("heir.not_started", reason=str(error))
         return
-    observer.event("heir.started", pid=process.pid)
+    observer.info("heir.started", pid=process.pid)
     code = await _exit_code(process)
-    observer.event("heir.ended", severity="warning" if code else "info", exit_code=code, log=str(log_path))
+    observer.event("heir.ended", "warning" if code else "info", exit_code=code, log=str(log_path))
 
 
 async def _exit_code(process: asyncio.subprocess.Process) -> int:

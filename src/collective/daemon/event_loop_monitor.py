@@ -64,8 +64,8 @@ class LoopWatch:
                 if self._holds.note(now, held):
                     # little of its own work in a long hold: it waited for a disk, or another thread for a processor
                     worked = round((busy - busy_before) * 1000)
-                    name = "loop.held" if held > LOGGED_SECONDS else "debug.loop.held"
-                    self._observer.event(name, milliseconds=round(held * 1000), worked_milliseconds=worked)
+                    log = self._observer.warning if held > LOGGED_SECONDS else self._observer.debug
+                    log("loop.held", milliseconds=round(held * 1000), worked_milliseconds=worked)
         finally:
             queue.close()
             growth.close()

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import json
 import os
+import re
 import threading
 from collections.abc import Iterator
 from dataclasses import dataclass, field
@@ -19,21 +20,9 @@ LEVELS = ("debug", "info", "warning", "error")
 MOST_BYTES = 8 << 20  # of one log; as much again is kept of what was before
 LAST_BYTES = 1 << 20  # a process that ends at its start says little
 ERROR_MARK = "collective: "  # begins what a process prints when it ends with an error
-_ERRORS = ("unexpected", "broken", "lost", "fork", "failed")
-_WARNINGS = (
-    "ended",
-    "late",
-    "silent",
-    "refused",
-    "held",
-    "warning",
-    "unavailable",
-    "stalled",
-    "cut",
-    "full",
-    "away",
-    "doubt",
-)
+# Earlier versions logged no severity; their events' names end with what happened.
+_OLD_ERROR = re.compile(r"(unexpected|broken|lost|fork|failed)$")
+_OLD_WARNING = re.compile(r"(ended|late|silent|refused|held|warning|unavailable|stalled|cut|full|away|doubt)$|not_")
 
 
 class LogFile:
@@ -86,21 +75,19 @@ class Logged:
         """For people; others chose some of its words."""
         if not self.event:
             return str(self.fields.get("text", ""))
-        return "  ".join([self.event, *(f"{name}={value}" for name, value in self.fields.items())])
+        shown = (f"{name}={value}" for name, value in self.fields.items() if name != "severity")
+        return "  ".join([self.event, *shown])
 
     @property
     def level(self) -> str:
-        """What the event states, else derived from its name, which ends with what happened."""
+        """The severity that the event states."""
         if not self.event:
             return "info" if str(self.fields.get("text", "")).startswith("ready") else "error"
-        if self.event.startswith("debug."):
-            return "debug"
         if (stated := self.fields.get("severity")) in LEVELS:
             return str(stated)
-        last = self.event.rpartition(".")[2]
-        return (
-            "error" if last.endswith(_ERRORS) else "warning" if last.endswith(_WARNINGS) or "not_" in last else "info"
-        )
+        if self.event.startswith("debug."):
+            return "debug"
+        return "error" if _OLD_ERROR.search(self.event) else "warning" if _OLD_WARNING.search(self.event) else "info"
 
 
 @dataclass

@@ -113,14 +113,14 @@ class LocalDiscovery:
                 here = own_interfaces(host)
                 async with _announced(own, here) as self._network:
                     self._unavailable = ""
-                    self._observer.event("mdns.announced", addresses=", ".join(str(one.ip) for one in here))
+                    self._observer.info("mdns.announced", addresses=", ".join(str(one.ip) for one in here))
                     self._settled.set()
                     await _address_changed(host, here)
             except (OSError, RuntimeError, Error, Unreachable) as error:
                 if str(error) != self._unavailable:  # reported once
                     self._unavailable = str(error)
                     hint = "others are found by address or DNS alone"
-                    self._observer.event("mdns.unavailable", reason=str(error), hint=hint)
+                    self._observer.warning("mdns.unavailable", reason=str(error), hint=hint)
                 self._settled.set()
                 await asyncio.sleep(RETRY_SECONDS)
             finally:

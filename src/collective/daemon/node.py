@@ -139,7 +139,7 @@ async def _scrub(store: ChunkStore, note: Path, clock: Clock, observer: Observer
             await asyncio.to_thread(store.look)
             if store.is_scrubbed:
                 for finding in await asyncio.to_thread(scrubber.tick, clock.monotonic(), SCRUB_CHUNKS):
-                    observer.event("node.chunk_broken", chunk=finding.chunk_id.hex(), reason=finding.reason)
+                    observer.error("node.chunk_broken", chunk=finding.chunk_id.hex(), reason=finding.reason)
             if clock.monotonic() - noted_at >= SCRUB_NOTED_SECONDS:
                 noted_at = clock.monotonic()
                 await asyncio.to_thread(keep_position)

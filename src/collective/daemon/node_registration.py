@@ -78,7 +78,7 @@ class Registration:
                 place, connection = await self._registered(coordinator, known, request, join_host_port(host, port))
             except CollectiveError as error:
                 if registered:
-                    self.observer.event("node.coordinator_lost", reason=error.message)
+                    self.observer.warning("node.coordinator_lost", reason=error.message)
                     since = self.clock.monotonic()
                 elif self.clock.monotonic() - since >= PATIENCE_SECONDS:
                     self._report("node.not_registered", error.message, error.hint)
@@ -86,7 +86,7 @@ class Registration:
                 await asyncio.sleep(RETRY_SECONDS)
                 continue
             if not registered:
-                self.observer.event("node.registered", coordinator=str(coordinator))
+                self.observer.info("node.registered", coordinator=str(coordinator))
                 self._reported.clear()
                 if _is_hidden_from(host, place):
                     hint = f"start it with --lane 0.0.0.0:{port}"
@@ -137,12 +137,12 @@ class Registration:
 
     def _report(self, event: str, reason: str, hint: str) -> None:
         if reason not in self._reported:
-            self.observer.event(event, reason=reason, hint=hint)
+            self.observer.warning(event, reason=reason, hint=hint)
         self._reported.add(reason)
 
     def _renewed(self) -> None:
         self.trust.set_root(self.credentials.root)
-        self.observer.event("certificate.renewed", component=self.credentials.identity.address.local_part)
+        self.observer.info("certificate.renewed", component=self.credentials.identity.address.local_part)
 
     async def _register(
         self, connection: DataConnection, known: Sequence[str], request: control_pb2.RegisterNodeRequest

@@ -130,14 +130,14 @@ class RouterPorts:
         if problem != self.problem:
             self.problem = problem
             if problem:
-                self.observer.event("router.no_ports", reason=problem)
+                self.observer.info("router.no_ports", reason=problem)
 
     def _look(self) -> None:
         """Tell when others need other addresses."""
         reported = self.endpoints()
         if reported != self._reported:
             self._reported = reported
-            self.observer.event("router.ports", opened=", ".join(end.grpc for end in reported))
+            self.observer.info("router.ports", opened=", ".join(end.grpc for end in reported))
             self.changed()
 
     async def _ask(self, gateway: Gateway, lifetime_seconds: int) -> list[OpenedPort]:

@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import IO, TypeVar
 
 from collective.core.errors import CollectiveError
+from collective.core.observe import Field, Observer, Severity
 from collective.core.printable import printable
 from collective.daemon.log_files import LogFile, Logged
 from collective.daemon.service_manager import notify_service_manager, watched
@@ -41,8 +42,8 @@ class SystemClock:
         return time.monotonic()
 
 
-class LogObserver:
-    """Writes each event as one JSON line: time, event, fields. `kept`: a log of the home that takes them too.
+class LogObserver(Observer):
+    """Writes each event as one JSON line: time, event, fields, severity. `kept`: a log of the home that takes them too.
 
     With such a log a terminal gets warnings and errors alone, in words: who looks there wants to know what is wrong.
     """
@@ -53,17 +54,16 @@ class LogObserver:
         self._quiet = minimum != "debug"
         self._for_people = self._quiet and self._kept is not None and stream.isatty()
 
-    def event(self, name: str, **fields: str | int | float | bool | None) -> None:
-        if self._quiet and name.startswith("debug."):
+    def event(self, name: str, severity: Severity, **fields: Field) -> None:
+        if self._quiet and severity == "debug":
             return
-        line = {"time": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime()), "event": name, **fields}
-        text = json.dumps(line, default=str)
-        logged = Logged("", "", name, fields)
+        now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+        text = json.dumps({"time": now, "event": name, **fields, "severity": severity}, default=str)
         with contextlib.suppress(OSError):  # a full disk loses lines and nothing else
             if not self._for_people:
                 print(text, file=self._stream, flush=True)
-            elif logged.level in ("warning", "error"):
-                print(f"{logged.level}: {printable(logged.text)}", file=self._stream, flush=True)
+            elif severity in ("warning", "error"):
+                print(f"{severity}: {printable(Logged(now, '', name, fields).text)}", file=self._stream, flush=True)
         if self._kept is not None:
             self._kept.write(text)
 

@@ -118,9 +118,7 @@ class Writer:
             async with asyncio.timeout(DRAIN_SECONDS):
                 await self.drained()
         except (TimeoutError, CollectiveError) as failure:
-            self._observer.event(
-                "mount.unsent", severity="warning", reason=str(failure), journal_bytes=self.journal.size_bytes
-            )
+            self._observer.warning("mount.unsent", reason=str(failure), journal_bytes=self.journal.size_bytes)
         finally:
             await self.write_back.__aexit__(kind, error, trace)
 

@@ -87,7 +87,7 @@ class Acceptor:
         oldest = next(iter(group))
         self._ended(network, oldest)
         oldest.cancel()
-        self._events.event("greeting.cut", reason="too many connections at once have not said whose they are")
+        self._events.warning("greeting.cut", reason="too many connections at once have not said whose they are")
 
     def _ended(self, network: str, task: asyncio.Task[None]) -> None:
         group = self._greetings.get(network, {})
@@ -96,7 +96,7 @@ class Acceptor:
             self._greetings.pop(network, None)
 
     def _accept_failed(self, error: OSError) -> None:
-        self._events.event("lane.accept_failed", error=str(error))
+        self._events.error("lane.accept_failed", error=str(error))
 
     async def _run(self, arrived: socket.socket, address: str) -> None:
         try:
@@ -109,7 +109,7 @@ class Acceptor:
         except (CollectiveError, OSError, ssl.SSLError, TimeoutError) as error:
             arrived.close()
             reason = f"handshake: {error}" if str(error) else "it did not say in time whose it is"
-            self._events.event("lane.refused", reason=reason, address=address)
+            self._events.warning("lane.refused", reason=reason, address=address)
         except Exception:
             arrived.close()
             raise

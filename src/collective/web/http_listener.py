@@ -71,7 +71,7 @@ class HttpListener:
             server = await asyncio.to_thread(importlib.import_module, "collective.web.server")
             self._served = await server.serve(listening, self._sources, self._names)
         except Exception as error:  # the home goes on without its pages
-            self._observer.event("http.failed", error=f"{type(error).__name__}: {error}")
+            self._observer.error("http.failed", error=f"{type(error).__name__}: {error}")
             listening.close()
 
     async def close(self) -> None:

@@ -42,7 +42,7 @@ def migrate(connection: sqlite3.Connection, path: Path, observer: Observer = SIL
         return
     backup = None
     if version:
-        observer.event("database.upgrading", schema=version, to_schema=SCHEMA_VERSION)
+        observer.info("database.upgrading", schema=version, to_schema=SCHEMA_VERSION)
         backup = _back_up(connection, path, version)
     steps = [
         f"{resources.files(__package__).joinpath(MIGRATIONS[number]).read_text()}\nPRAGMA user_version = {number + 1};"
@@ -59,7 +59,7 @@ def migrate(connection: sqlite3.Connection, path: Path, observer: Observer = SIL
         for older in path.parent.glob(f"{path.stem}-schema-*{path.suffix}"):
             if older != backup:
                 older.unlink(missing_ok=True)
-        observer.event(
+        observer.info(
             "database.upgraded",
             schema=version,
             to_schema=SCHEMA_VERSION,

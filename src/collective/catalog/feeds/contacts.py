@@ -32,7 +32,7 @@ def begin_contacts(writer: FeedWriter) -> None:
                     if member.card is not None or member.signing_certificate or member.domain in contacts
                 )
         except (Full, Misconfigured) as error:
-            writer.observer.event("catalog.contacts_not_kept", reason=error.message)
+            writer.observer.warning("catalog.contacts_not_kept", reason=error.message)
 
 
 def note_contact(writer: FeedWriter, domain: str) -> None:

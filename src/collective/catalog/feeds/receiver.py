@@ -166,7 +166,7 @@ class FeedReceiver:
 
     def _unapply(self, connection: sqlite3.Connection, feed: Feed, kept_seq: int) -> None:
         count = unapply(self._applier, connection, feed, kept_seq)
-        self._writer.observer.event("catalog.unapplied", feed=feed.feed_id.hex(), kept=kept_seq, entries=count)
+        self._writer.observer.warning("catalog.unapplied", feed=feed.feed_id.hex(), kept=kept_seq, entries=count)
 
     def _own_came(self, feed: Feed, entry: ParsedEntry, standing: bytes | None) -> bool:
         """Handle a verified entry of an own verified feed that is not on the chain here."""
@@ -213,4 +213,4 @@ class FeedReceiver:
             connection.execute("INSERT OR IGNORE INTO forks VALUES (?, ?, ?)", (header.feed_id, header.seq, entry.raw))
             connection.execute("UPDATE feeds SET forked = 1 WHERE feed_id = ?", (header.feed_id,))
             note_change(connection)
-        self._writer.observer.event("catalog.fork", feed=header.feed_id.hex(), seq=header.seq)
+        self._writer.observer.error("catalog.fork", feed=header.feed_id.hex(), seq=header.seq)

@@ -87,7 +87,7 @@ def _compare(writer: FeedWriter, feed_id: bytes, kept: feed_pb2.Position) -> boo
         if feed_id in writer.member_responses.lost or not (ahead or other):
             return False
         if feed_id not in writer.unverified_feeds():
-            writer.observer.event("catalog.doubt", feed=feed_id.hex(), here=here.seq, kept=kept.seq)
+            writer.observer.warning("catalog.doubt", feed=feed_id.hex(), here=here.seq, kept=kept.seq)
             record_unverified(writer, feed_id, BEHIND if writer.own_is_admitted() else LOST)
         return True
 

@@ -120,7 +120,7 @@ class FeedWriter:
             try:
                 self._keep_heads()
             except (Full, Misconfigured) as error:
-                self.observer.event("catalog.head_not_kept", reason=error.message)
+                self.observer.warning("catalog.head_not_kept", reason=error.message)
             return not self._unkept
 
     def _committed(self) -> None:
@@ -187,7 +187,7 @@ class FeedWriter:
         """Sign nothing on an own feed until all members reported what they have of it."""
         if reason == rollback_check.FOREIGN:
             self.member_responses.stopped.add(feed_id)
-        self.observer.event("catalog.doubt", feed=feed_id.hex(), reason=reason)
+        self.observer.warning("catalog.doubt", feed=feed_id.hex(), reason=reason)
         rollback_check.record_unverified(self, feed_id, reason)
 
     def writes(self, kind: str, owner: str) -> bool:

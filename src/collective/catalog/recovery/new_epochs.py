@@ -38,7 +38,7 @@ def open_epochs(writer: FeedWriter) -> bool:
                 # all members answered and none knows what it was: it never left this home
                 connection.execute("DELETE FROM doubts WHERE feed_id = ?", (feed_id,))
                 writer.member_responses.lost.add(feed_id)
-                writer.observer.event("catalog.feed_lost", feed=feed_id.hex())
+                writer.observer.error("catalog.feed_lost", feed=feed_id.hex())
     if not writer.unverified_feeds():
         writer.heads_kept.settle()
         begin_contacts(writer)
@@ -65,4 +65,4 @@ def open_epoch(writer: FeedWriter, feed_id: bytes) -> None:
             base=head.position(), opened_by=writer.own_domain if feed_id == writer.root_feed_id else ""
         ),
     )
-    writer.observer.event("catalog.epoch_opened", feed=feed_id.hex(), epoch=number, base=head.seq)
+    writer.observer.info("catalog.epoch_opened", feed=feed_id.hex(), epoch=number, base=head.seq)

@@ -119,7 +119,7 @@ class _Again(Batch):
 def _report_refused(writer: FeedWriter, store: DataStore, operation: feed_pb2.TreeOperation, reason: str) -> None:
     """Report an operation that is no longer possible, such as the removal of what was changed since."""
     kind = operation.WhichOneof("change") or ""
-    writer.observer.event(
+    writer.observer.warning(
         "catalog.replay_refused", store=store.feed_id.hex(), writer=operation.id.writer, change=kind, reason=reason
     )
 

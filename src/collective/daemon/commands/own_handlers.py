@@ -10,7 +10,7 @@ from typing import Any
 from google.protobuf.message import Message
 
 from collective.core.clock import Clock
-from collective.core.observe import Field
+from collective.core.observe import Field, Observer, Severity
 from collective.daemon.coordinator.context import open_context
 from collective.daemon.coordinator.wiring import CoordinatorServices
 from collective.daemon.coordinator_calls import CoordinatorCalls
@@ -19,10 +19,10 @@ from collective.daemon.home_folder import HomeFolder
 from collective.net.methods import Caller
 
 
-class UpgradeNotes:
+class UpgradeNotes(Observer):
     """Tells the person at the terminal that the command upgraded the home's database, and nothing else."""
 
-    def event(self, name: str, **fields: Field) -> None:
+    def event(self, name: str, severity: Severity, **fields: Field) -> None:
         if name == "database.upgraded":
             print(
                 f"note: this home's database was upgraded; as it was before: {fields['kept_before']}", file=sys.stderr

@@ -21,9 +21,9 @@ async def guarded(observer: Observer, what: str, work: Callable[[], Awaitable[ob
     try:
         await work()
     except CollectiveError as error:
-        observer.event("background.failed", what=what, reason=error.message)
+        observer.error("background.failed", what=what, reason=error.message)
     except Exception as error:
-        observer.event("background.unexpected", what=what, error=f"{type(error).__name__}: {error}")
+        observer.error("background.unexpected", what=what, error=f"{type(error).__name__}: {error}")
 
 
 async def at_changes(

@@ -160,7 +160,7 @@ class Certificates:
         ahead = self.clock.wall() - reply.wall_milliseconds / 1000
         if abs(ahead) > CLOCK_SECONDS:
             if domain not in self.ahead_seconds:
-                self.observer.event("clock.differs", severity="warning", member=domain, ahead_seconds=round(ahead))
+                self.observer.warning("clock.differs", member=domain, ahead_seconds=round(ahead))
             self.ahead_seconds[domain] = ahead
         else:
             self.ahead_seconds.pop(domain, None)
@@ -169,14 +169,14 @@ class Certificates:
 
     def _note(self, names: Iterable[str]) -> None:
         for name in names:
-            self.observer.event("certificate.renewed", component=name)
+            self.observer.info("certificate.renewed", component=name)
 
     def _try(self, work: Callable[[], object]) -> None:
         try:
             work()
         except CollectiveError as error:
             if error.message not in self._reported:
-                self.observer.event("certificate.not_renewed", reason=error.message, hint=error.hint)
+                self.observer.warning("certificate.not_renewed", reason=error.message, hint=error.hint)
             self._reported.add(error.message)
 
 

@@ -69,12 +69,12 @@ class AlertService:
         except CollectiveError as error:
             book.failed()
             self._failed[sender.name] = error.message
-            self.observer.event("alerts.failed", to=sender.name, reason=error.message)
+            self.observer.error("alerts.failed", to=sender.name, reason=error.message)
             return False
         book.accepted(due)
         self._failed.pop(sender.name, None)
         self._missed[sender.name] = missed
-        self.observer.event("alerts.sent", to=sender.name, new=len(due.new), over=len(due.over), missed=missed)
+        self.observer.info("alerts.sent", to=sender.name, new=len(due.new), over=len(due.over), missed=missed)
         return True
 
     def findings(self) -> Iterator[Finding]:

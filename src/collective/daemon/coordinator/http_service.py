@@ -35,10 +35,10 @@ class HttpService:
             while not self.address:
                 try:
                     self.address = await self._open(listener, place)
-                    self.observer.event("http.listening", address=self.address)
+                    self.observer.info("http.listening", address=self.address)
                 except CollectiveError as error:
                     if error.message != self.failed:  # said once, however often it is tried
-                        self.observer.event("http.not_listening", reason=error.message)
+                        self.observer.warning("http.not_listening", reason=error.message)
                     self.failed = error.message
                     await asyncio.sleep(AGAIN_SECONDS)
             await asyncio.Event().wait()

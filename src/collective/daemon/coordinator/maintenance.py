@@ -195,7 +195,7 @@ class Maintenance:
         configured = self._context.config.datastores
         for wanted in configured:
             if not wanted.is_owned_by(self._catalog.own_domain):
-                self._catalog.observer.event(
+                self._catalog.observer.warning(
                     "datastores.skipped", path=wanted.path, reason=f"{wanted.owner} is to make it"
                 )
         for wanted in datastores_to_make(self._catalog.reader, configured):

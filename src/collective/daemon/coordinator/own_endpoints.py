@@ -70,5 +70,5 @@ class AddressWatch:
         others = [endpoint for endpoint in self.published if endpoint not in self._found]  # what a router opened
         self.published[:] = [*found, *(endpoint for endpoint in others if endpoint not in found)]
         self._found = found
-        self.observer.event("endpoints.changed", endpoints=", ".join(f"{end.type}:{end.grpc}" for end in found))
+        self.observer.info("endpoints.changed", endpoints=", ".join(f"{end.type}:{end.grpc}" for end in found))
         self.changed()

@@ -56,7 +56,7 @@ async def run_coordinator(
         context.catalog.writer.member_responses.excused.update(settings.without)
         parts = CoordinatorServices(context, stop.set)
         for warning in start_warnings(context, settings):
-            observer.event("config.warning", message=warning)
+            observer.warning("config.warning", message=warning)
         credentials = context.home_keys.coordinator
         handlers = parts.handlers()
         grpc_server = RpcServer(handlers, context.trust, clock, observer)
@@ -125,7 +125,7 @@ async def _serve(
                 await context.nodes.refresh()
             else:  # a slow disk, a clock that is not set yet: it goes on trying, and the rest works meanwhile
                 log = context.nodes.starting_log
-                context.observer.event("node.late", seconds=NODE_START_SECONDS, log=log)
+                context.observer.warning("node.late", seconds=NODE_START_SECONDS, log=log)
         maintenance = parts.maintenance()
         await maintenance.begin()
         begin(_network_jobs(parts, settings, here))
@@ -167,7 +167,7 @@ def _network_jobs(parts: CoordinatorServices, settings: CoordinatorSettings, her
     is_lan_only = all(endpoint.type == "lan" for endpoint in context.endpoints)
     if not to_open and is_lan_only and is_wanted(None, listening.host):
         hint = "--open-ports has the router open this home's ports; or forward them there"
-        context.observer.event("outside.not_reachable", reason="only this network's addresses are known", hint=hint)
+        context.observer.warning("outside.not_reachable", reason="only this network's addresses are known", hint=hint)
     look = partial(own_endpoints, context.config, context.catalog.reader, settings)
     addresses = AddressWatch(look, context.endpoints, context.catalog.notifier.notify, context.observer)
 
@@ -248,7 +248,7 @@ async def _report_refusals(parts: CoordinatorServices) -> None:
     while not (reasons := parts.refusals()):
         await sleep_about(IDLE_SECONDS)
     for reason in reasons:
-        parts.context.observer.event("home.access_lost", reason=reason)
+        parts.context.observer.error("home.access_lost", reason=reason)
 
 
 def _sources(parts: CoordinatorServices, server: RpcServer) -> Sources:

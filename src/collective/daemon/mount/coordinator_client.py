@@ -104,7 +104,7 @@ class CoordinatorClient:
                         await self._pause(connection)
                         await self._renew(holder)
                 except CollectiveError as error:
-                    self._observer.event("debug.committing.broken", reason=error.message)
+                    self._observer.debug("committing.broken", reason=error.message)
                 except Exception as error:  # a mistake of ours, which must not take the mount away from its programs
                     self._report_unexpected("staying connected", error)
                 self._tried.set()
@@ -188,7 +188,7 @@ class CoordinatorClient:
             raise Unreachable("the upload failed, and is tried again; the mount's log says why") from error
 
     def _report_unexpected(self, doing: str, error: Exception) -> None:
-        self._observer.event("mount.unexpected", doing=doing, kind=type(error).__name__, reason=str(error))
+        self._observer.error("mount.unexpected", doing=doing, kind=type(error).__name__, reason=str(error))
 
     async def _begin_upload(self, store_id: bytes, size_bytes: int) -> control_pb2.BeginUploadReply:
         # what is in the journal was taken: it goes to the nodes as far as there is room, whatever of it they have

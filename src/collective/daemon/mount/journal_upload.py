@@ -56,7 +56,7 @@ async def recover_journals(home: Home, clock: Clock) -> None:
     journal = await folder.open_left()
     if journal is None:
         return
-    observer.event("heir.began", journal=folder.number, records=journal.unsettled_count)
+    observer.info("heir.began", journal=folder.number, records=journal.unsettled_count)
     try:
         async with open_read_side(home, clock, observer) as side:
             reader = ContentReader(Sources(side.open), MountSettings(folder.path), observer)  # for its sources alone
@@ -65,7 +65,7 @@ async def recover_journals(home: Home, clock: Clock) -> None:
                 await _send_all(writer, committer, observer)
     finally:
         folder.release()
-    observer.event("heir.ended", severity="info", journal=folder.number)
+    observer.info("heir.ended", journal=folder.number)
 
 
 async def _send_all(writer: Writer, committer: CoordinatorClient, observer: Observer) -> None:
@@ -74,7 +74,7 @@ async def _send_all(writer: Writer, committer: CoordinatorClient, observer: Obse
         connected = group.create_task(committer.run(writer))
         await writer.drained()
         if left := writer.journal.unsettled_count:  # the next start tries again; until then no mount waits for this one
-            observer.event("heir.left", severity="warning", records=left, reason=writer.trouble)
+            observer.warning("heir.left", records=left, reason=writer.trouble)
             await asyncio.Event().wait()
         connected.cancel()
 

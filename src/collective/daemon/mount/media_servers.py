@@ -101,9 +101,9 @@ class MediaServers:
         try:
             tell(server, paths)
         except CollectiveError as error:
-            self.observer.event("notify.failed", server=server.type, reason=error.message)
+            self.observer.error("notify.failed", server=server.type, reason=error.message)
             return folders
-        self.observer.event("notify.told", server=server.type, folders=len(paths))
+        self.observer.info("notify.told", server=server.type, folders=len(paths))
         return set()
 
 

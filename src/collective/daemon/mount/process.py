@@ -243,7 +243,7 @@ async def kept_up(work: Work, observer: Observer) -> None:
         try:
             return await work()
         except Exception as error:
-            observer.event("mount.unexpected", doing="background work", kind=type(error).__name__, reason=str(error))
+            observer.error("mount.unexpected", doing="background work", kind=type(error).__name__, reason=str(error))
             await asyncio.sleep(AGAIN_SECONDS)
 
 
@@ -252,7 +252,7 @@ async def _wait_for_upgrade(home: Home, observer: Observer) -> None:
     reported = False
     while not is_upgraded(home.database):
         if not reported:
-            observer.event("mount.waiting", reason="the coordinator has not upgraded the database yet: start it")
+            observer.warning("mount.waiting", reason="the coordinator has not upgraded the database yet: start it")
             notify_service_manager("", "waits for the coordinator, which upgrades the database")
             reported = True
         await asyncio.sleep(POLL_SECONDS)
@@ -263,7 +263,7 @@ async def _wait_for_library(home: Home, directory: Path, observer: Observer, pat
     servers would believe that the rest was deleted. Raises: Misconfigured when that takes longer than someone waits."""
     if not is_returning(home.database):
         return
-    observer.event("mount.waiting", reason="this home's database was lost, and comes back from the other homes")
+    observer.warning("mount.waiting", reason="this home's database was lost, and comes back from the other homes")
     notify_service_manager("", "waits for the library, which comes back from the other homes")
     mark_unmounted(directory)
     waited_seconds = 0.0

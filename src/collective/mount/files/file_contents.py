@@ -258,7 +258,7 @@ class FileContents:
             self.alone.pop(path, None)
         else:
             self.alone[path] = self.alone.get(path, 0) + 1
-            self._observer.event("mount.level_not_reached", path=path, level="local", reason=reason)
+            self._observer.warning("mount.level_not_reached", path=path, level="local", reason=reason)
 
 
 def _is_zeros(data: bytes) -> bool:

@@ -52,7 +52,7 @@ class NameChanges:
         reason = apply(seq, store, operation, operation.time_nanoseconds)
         self._leases.recorded(seq, store.feed_id, operation)
         if reason:  # checked before, under the same rules: a user who sees this has found a bug
-            self._observer.event("mount.change_refused", severity="error", reason=reason)
+            self._observer.error("mount.change_refused", reason=reason)
             raise OSError(errno.EIO, reason)
 
     async def room(self) -> None:

@@ -219,7 +219,7 @@ class JournalFolder:
             _drop_copies(other, journal)
             _copy(other, journal)
         except (Conflict, Full) as error:
-            self._observer.event("journal.left", severity="warning", journal=number, reason=error.message)
+            self._observer.warning("journal.left", journal=number, reason=error.message)
         else:
             await journal.sync()
             other.settle([record.seq for record in other.recovered])

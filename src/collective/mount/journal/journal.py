@@ -240,7 +240,7 @@ class Journal:
         look = partial(self.space.look, size_bytes) if size_bytes else self.space.look_for_change
         if look():
             return
-        self._observer.event("journal.full", size_bytes=self.space.total_bytes)
+        self._observer.warning("journal.full", size_bytes=self.space.total_bytes)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._settings.deadline_seconds
         while not look():

@@ -65,7 +65,7 @@ def recover(folder: Path, boot_id: bytes, observer: Observer) -> Recovery:
         try:
             _read_segment(segment, steps, boots)
         except Corrupt as error:
-            observer.event("journal.cut", segment=str(path), position=segment.end, reason=error.message)
+            observer.warning("journal.cut", segment=str(path), position=segment.end, reason=error.message)
             segment.cut()
             _set_aside(paths[index + 1 :], "it follows a record that is not whole", observer)
             break
@@ -137,7 +137,7 @@ def _without_torn_blobs(found: Recovery, steps: list[_Step], observer: Observer)
         source = segments.get(record.segment)
         if source is not None and source.blob_is_whole(record.position, record.size_bytes, record.blob_checksum):
             continue
-        observer.event("journal.cut", segment=str(step.segment.path), position=step.begin, reason="data is torn")
+        observer.warning("journal.cut", segment=str(step.segment.path), position=step.begin, reason="data is torn")
         step.segment.end = step.begin
         step.segment.cut()
         later = [segment for segment in found.segments if segment.number > step.segment.number]
@@ -166,4 +166,4 @@ def _keep_live(found: Recovery, steps: Sequence[_Step]) -> None:
 def _set_aside(paths: Sequence[tuple[int, Path]], reason: str, observer: Observer) -> None:
     for _, path in paths:
         path.rename(path.with_suffix(".damaged"))
-        observer.event("journal.set_aside", severity="error", segment=str(path), reason=reason)
+        observer.error("journal.set_aside", segment=str(path), reason=reason)

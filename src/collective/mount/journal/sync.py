@@ -83,7 +83,7 @@ class SegmentSync:
         self._repair_at = now + REPAIR_SECONDS
         waiting = {segment.number: (segment, segment.end) for segment in (*self.settled, *segments.values())}
         await self._in_thread({segment for segment, _ in waiting.values()}, lambda: self._repair_now(waiting))
-        self._observer.event("journal.repaired")
+        self._observer.warning("journal.repaired")
         return None
 
     def _repair_now(self, waiting: Mapping[int, tuple[Segment, int]]) -> None:
@@ -127,7 +127,7 @@ class SegmentSync:
                 _sync_segments(waiting, folder)
             except OSError as error:  # kept here: nobody may wait for it any more
                 self.failure = disk_failure(error, "the mount's journal could not be made safe")
-                self._observer.event("journal.sync_failed", reason=self.failure.message)
+                self._observer.error("journal.sync_failed", reason=self.failure.message)
                 with contextlib.suppress(OSError):
                     (self._folder / SYNC_FAILED).touch()
                 self.check()

@@ -51,7 +51,7 @@ async def follow_changes(
                         owed = kernel_cache.owed_in(clock())
                         await asyncio.sleep(max(REST_SECONDS, REST_SHARE * (clock() - began), owed or 0.0))
         except Exception as failure:
-            observer.event("mount.changes_lost", kind=type(failure).__name__, reason=str(failure))
+            observer.error("mount.changes_lost", kind=type(failure).__name__, reason=str(failure))
         changes = None
 
 

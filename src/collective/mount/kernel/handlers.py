@@ -134,7 +134,7 @@ class Operations(pyfuse3.Operations):
         if len(self._told) >= MOST_TOLD:
             self._told.clear()
         self._told[operation, reason] = now
-        self.observer.event("mount.call_failed", operation=operation, kind=type(error).__name__, reason=reason)
+        self.observer.error("mount.call_failed", operation=operation, kind=type(error).__name__, reason=reason)
 
     def is_gone(self, inode: Any) -> bool:
         return self._files.is_gone(self._ino(inode))

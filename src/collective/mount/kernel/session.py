@@ -92,7 +92,7 @@ async def run_mount(
             with in_new_session(preallocation, operations.direct_io):
                 _mount(operations, watch, mountpoint, settings, read_only=writing is None)
             if not preallocation.works:
-                observer.event("mount.without_preallocation", reason="this build of pyfuse3 is of an unknown form")
+                observer.info("mount.without_preallocation", reason="this build of pyfuse3 is of an unknown form")
             try:
                 changed = _nothing if writing is None else writing.refresh
                 keeping = follow_changes(library.names, kernel_cache, note, library.changes, observer, changed)
@@ -140,7 +140,7 @@ class _Refusals(logging.Handler):
     def emit(self, record: logging.LogRecord) -> None:
         reason = record.getMessage()
         if not reason.endswith(os.strerror(errno.ENOENT)):  # who asked was killed meanwhile
-            self._observer.event("mount.answer_refused", reason=reason)
+            self._observer.warning("mount.answer_refused", reason=reason)
 
 
 def _nothing() -> None:
@@ -194,7 +194,7 @@ async def _serve(
             requests = raise_request_limit(entry.device)
             locks.mounted(entry.device)
         reader.allow_waiting(requests)
-        observer.event("mount.ready", kernel_read_ahead=not problem, kernel_requests=requests, reason=problem)
+        observer.info("mount.ready", kernel_read_ahead=not problem, kernel_requests=requests, reason=problem)
         if on_ready is not None:
             on_ready()
         await asyncio.wait({serving})
@@ -207,7 +207,7 @@ async def _serve(
         if not serving.done():
             pyfuse3.terminate()
         await serving
-        observer.event("mount.stopped", reads=reader.statistics.reads, read_bytes=reader.statistics.read_bytes)
+        observer.info("mount.stopped", reads=reader.statistics.reads, read_bytes=reader.statistics.read_bytes)
 
 
 def _note(root_ino: int, observer: Observer, stale: Stale) -> None:
@@ -220,4 +220,4 @@ def _note(root_ino: int, observer: Observer, stale: Stale) -> None:
             pyfuse3.invalidate_entry(ino, stale.name)
     except OSError as error:
         if error.errno != errno.ENOENT:  # the kernel had forgotten it already
-            observer.event("mount.note_refused", reason=str(error))
+            observer.warning("mount.note_refused", reason=str(error))

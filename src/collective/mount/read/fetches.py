@@ -189,7 +189,7 @@ class Fetches:
             error = unexpected(self._observer, "filling a slot", failure)
         finally:
             if error is not None:
-                self._observer.event("mount.fetch_failed", ahead=fetch.ahead, reason=error.message)
+                self._observer.warning("mount.fetch_failed", ahead=fetch.ahead, reason=error.message)
             slot.pending &= ~fetch.mask
             slot.fetches.remove(fetch)
             content.busy -= 1
@@ -238,7 +238,7 @@ async def _wait_for_turn(content: Content, after: asyncio.Future[CollectiveError
 
 def unexpected(observer: Observer, doing: str, failure: Exception) -> CollectiveError:
     """What was not foreseen, reported and made an error of ours, of a kind that is not tried again."""
-    observer.event("mount.unexpected", doing=doing, kind=type(failure).__name__, reason=str(failure))
+    observer.error("mount.unexpected", doing=doing, kind=type(failure).__name__, reason=str(failure))
     return Corrupt(f"{doing} failed: {failure}")
 
 

@@ -90,7 +90,7 @@ class Patience:
                 error = failure.bare()
                 outage.failed(failure, loop.time(), self._seconds)
         since = round(loop.time() - outage.since, 1)
-        self._observer.event("mount.read_failed", content=what, away_seconds=since, reason=error.message)
+        self._observer.error("mount.read_failed", content=what, away_seconds=since, reason=error.message)
         raise error
 
     @contextmanager

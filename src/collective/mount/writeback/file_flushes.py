@@ -199,9 +199,7 @@ class Contents:
             data = read_journal(self._journal, frozen)
             seq = self._journal.hold_flush(FillRecord(0, file.ino, frozen.upto, create_seq, frozen.mtime_ns))
         except CollectiveError as error:  # the disk: it is tried by the usual way
-            self._observer.event(
-                "replay.upload_waits", severity="warning", reason=error.message, size_bytes=frozen.size_bytes
-            )
+            self._observer.warning("replay.upload_waits", reason=error.message, size_bytes=frozen.size_bytes)
             file.thaw()
             return False
         queue.creates.pop(file.ino & NUMBER_MASK)
@@ -267,9 +265,7 @@ class Contents:
                     self._ready(flush, await self._upload(flush, frozen))
             except CollectiveError as error:
                 if not pause:  # said once, not at every attempt
-                    self._observer.event(
-                        "replay.upload_waits", severity="warning", reason=error.message, size_bytes=frozen.size_bytes
-                    )
+                    self._observer.warning("replay.upload_waits", reason=error.message, size_bytes=frozen.size_bytes)
                 self._cannot_store(flush, error.bare())
                 pause = min(max(FIRST_PAUSE_SECONDS, pause * 2), LAST_PAUSE_SECONDS)
                 await asyncio.sleep(pause)
@@ -385,7 +381,7 @@ class Contents:
             try:
                 before, file.base_seq = file.base_seq, self._journal.append_base(file.to_record())
             except CollectiveError as error:  # after a crash now the file would have the time of its last write
-                self._observer.event("replay.base_waits", severity="warning", reason=error.message)
+                self._observer.warning("replay.base_waits", reason=error.message)
             else:
                 self._journal.settle([before])
 
@@ -416,7 +412,7 @@ class Contents:
             gone.append(before)
         except CollectiveError as error:
             # what is known of the old base stays whole until the new one is written down
-            self._observer.event("replay.base_waits", severity="warning", reason=error.message)
+            self._observer.warning("replay.base_waits", reason=error.message)
             self._overdue[file.ino] = gone[:]
             gone.clear()
 

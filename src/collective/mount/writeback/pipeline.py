@@ -374,7 +374,7 @@ class WriteBack:
                         raise
                     await asyncio.sleep(BUSY_SECONDS)
         except (CollectiveError, TimeoutError) as error:
-            self._observer.event("replay.content_not_given_up", reason=str(error))
+            self._observer.warning("replay.content_not_given_up", reason=str(error))
 
     def to_claim(self) -> Iterator[tuple[bytes, int]]:
         """(store id, inode number) of each directory in which something queued puts or takes names, and of each file
@@ -421,7 +421,7 @@ class WriteBack:
                 while await self._journal.compact():
                     continue
             except CollectiveError as error:
-                self._observer.event("replay.journal_failed", reason=error.message)
+                self._observer.error("replay.journal_failed", reason=error.message)
 
     def _relieve(self) -> None:
         """A writer waits for space in the journal: send whatever there is."""

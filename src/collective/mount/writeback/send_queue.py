@@ -261,9 +261,7 @@ class StoreQueue:
                 return error.bare()
             except CollectiveError as error:
                 self.failure = error.bare()
-                self._observer.event(
-                    "replay.waits", severity="warning", reason=error.message, operations=len(operations)
-                )
+                self._observer.warning("replay.waits", reason=error.message, operations=len(operations))
                 self.wake()
                 await asyncio.sleep(pause.next())
             else:
@@ -274,14 +272,14 @@ class StoreQueue:
         """No home takes it."""
         assert item.staged is not None
         change = item.staged.operation.WhichOneof("change")
-        self._observer.event("replay.left", severity="error", change=change, reason=error.message)
+        self._observer.error("replay.left", change=change, reason=error.message)
         self.left.append((item.staged.operation, error))
 
     def _report_outcome(self, item: Queued, outcome: submit_pb2.OperationOutcome) -> None:
         if outcome.outcome in (submit_pb2.CONFLICT, submit_pb2.REFUSED, submit_pb2.MISSED):
             assert item.staged is not None
             self.surprises += 1
-            self._observer.event(
+            self._observer.warning(
                 "replay.not_as_asked",
                 outcome=submit_pb2.Outcome.Name(outcome.outcome),
                 change=item.staged.operation.WhichOneof("change"),

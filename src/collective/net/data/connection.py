@@ -272,7 +272,7 @@ class DataConnection(asyncio.BufferedProtocol):
             self._share = self._answering.share = self._admit(self, peer)
             self._caller = DataCaller(peer, self, self._answering.memory, peer_place(transport))
         except CollectiveError as error:
-            self._observer.event("lane.refused", reason=error.message)
+            self._observer.warning("lane.refused", reason=error.message)
             self.refuse(error)
             return
         if self._reason is not None:
@@ -296,7 +296,7 @@ class DataConnection(asyncio.BufferedProtocol):
         try:
             self._reader.buffer_updated(nbytes)
         except CollectiveError as error:
-            self._observer.event("lane.broken", peer=self._who(), reason=error.message)
+            self._observer.warning("lane.broken", peer=self._who(), reason=error.message)
             self.refuse(error)
 
     def eof_received(self) -> bool:
@@ -352,7 +352,7 @@ class DataConnection(asyncio.BufferedProtocol):
         try:
             self._trust.verify(*self._chain, now=self._clock.wall())
         except CollectiveError as error:
-            self._observer.event("lane.cut", peer=self._who(), reason=error.message)
+            self._observer.warning("lane.cut", peer=self._who(), reason=error.message)
             self.refuse(error)
 
     def _restart_timer(self, seconds: float, action: Callable[[], None]) -> None:
@@ -375,7 +375,7 @@ class DataConnection(asyncio.BufferedProtocol):
         stalled = now - self._last_written > self._limits.stall_seconds
         reads = self._transport is not None and self._transport.is_reading()  # else it waits for memory
         if stalled or (self._reader.in_frame and reads and silent_seconds > self._limits.stall_seconds):
-            self._observer.event("lane.stalled", peer=self._who(), backlog_bytes=self._outbox.backlog_bytes)
+            self._observer.warning("lane.stalled", peer=self._who(), backlog_bytes=self._outbox.backlog_bytes)
             self.abort(Unreachable(f"{self._who()} does not take or send bytes any more"))
             return
         idle = self._asking.is_idle and self._answering.is_idle
@@ -440,7 +440,7 @@ class DataConnection(asyncio.BufferedProtocol):
         try:
             DATA_PROTOCOL.check(hello.version, hello.oldest_version)
         except Refused as refusal:
-            self._observer.event("lane.refused", reason=refusal.message)
+            self._observer.warning("lane.refused", reason=refusal.message)
             self.refuse(refusal)
             return
         self._reader.open_wide()

@@ -61,7 +61,7 @@ class GuestService:
         address = network_of(str((transport.get_extra_info("peername") or ("",))[0]))
         reason = self._refusal(address)
         if reason:
-            self._observer.event("guest.refused", reason=reason, address=address)
+            self._observer.warning("guest.refused", reason=reason, address=address)
             transport.abort()
             return
         self._open[address] += 1

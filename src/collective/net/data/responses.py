@@ -234,7 +234,7 @@ class AnsweringHalf:
         except DecodeError:
             self._fail(header, Corrupt("the call cannot be decoded"))
         except Exception as error:
-            self._observer.event("lane.handler_failed", method=header.method, error=f"{type(error).__name__}: {error}")
+            self._observer.error("lane.handler_failed", method=header.method, error=f"{type(error).__name__}: {error}")
             self._fail(header, CollectiveError("internal error at the other side"))
         else:
             task = asyncio.current_task()

@@ -301,7 +301,7 @@ class _Tunnel:
         self._requests[frame.stream] = self._requests.get(frame.stream, 0) + size_bytes
         if not fits:
             why = "it is refused, and goes on calling" if self._is_restricted else "its requests are too large"
-            self._events.event("rpc.cut", peer=self.member or self.caller.address, reason=why)
+            self._events.warning("rpc.cut", peer=self.member or self.caller.address, reason=why)
             self.cut()
 
     def _answered(self, frame: Frame) -> None:

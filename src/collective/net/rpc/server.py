@@ -193,7 +193,7 @@ class RpcServer:
             await _abort(context, error, outside=is_other)
         elif not isinstance(error, grpc.aio.AbortError):
             self._count(name, "internal")
-            self._observer.event("rpc.handler_failed", method=name, error=f"{type(error).__name__}: {error}")
+            self._observer.error("rpc.handler_failed", method=name, error=f"{type(error).__name__}: {error}")
             await _abort(context, CollectiveError("internal error at the other side"))
 
 

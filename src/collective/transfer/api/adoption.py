@@ -39,7 +39,7 @@ class AdoptionService:
                 except CollectiveError as error:  # what has not arrived whole holds up no other
                     if self._refused.get(old.feed_id) != error.message:
                         path = old.path.decode(errors="replace")
-                        self.catalog.observer.event("adoption.refused", path=path, reason=error.message)
+                        self.catalog.observer.warning("adoption.refused", path=path, reason=error.message)
                     self._refused[old.feed_id] = error.message
 
     async def _adopt(self, old: DataStore, path: bytes) -> control_pb2.DataStoreInfo:
@@ -57,5 +57,5 @@ class AdoptionService:
             for store in self.catalog.reader.datastores()
             if store.adopts == old.feed_id and store.owner == self.catalog.own_domain
         )
-        self.catalog.observer.event("datastore.adopted", path=new.path.decode(errors="replace"), owner=old.owner)
+        self.catalog.observer.info("datastore.adopted", path=new.path.decode(errors="replace"), owner=old.owner)
         return await asyncio.to_thread(self.control.info, new)

@@ -225,7 +225,7 @@ class FederationService:
             renewed = self.renew(certificate)
             return renewed.public_bytes(Encoding.DER) if renewed is not None else b""
         except CollectiveError as error:  # the node goes on with what it has, and asks again
-            self.catalog.observer.event(
+            self.catalog.observer.warning(
                 "certificate.not_renewed", component=str(identity.address), reason=error.message
             )
             return b""
@@ -242,7 +242,7 @@ class FederationService:
             and version_id
             and self.catalog.reader.is_public_snapshot_for(identity.member_domain, store_id, version_id)
         ):
-            self.catalog.observer.event(
+            self.catalog.observer.warning(
                 "access.refused", caller=str(identity.address), right="READ", reason=verdict.reason
             )
             raise NotFound("no such version here for you", was_refused=self._knows_rights(store_id))

@@ -42,4 +42,4 @@ class Complaints:
         try:
             await holder.read(wanted.chunk_id, wanted.page_index, wanted.page, 0, 1, buffer, hashes=False, check=True)
         except CollectiveError as error:
-            self._observer.event("fetch.holder_checked", holder=holder.domain, outcome=error.message)
+            self._observer.info("fetch.holder_checked", holder=holder.domain, outcome=error.message)

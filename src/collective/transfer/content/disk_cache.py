@@ -139,7 +139,7 @@ class DiskCache:
 
     def _back_off(self) -> None:
         self._not_before = self._clock.monotonic() + BACK_OFF_SECONDS
-        self._observer.event("cache.slow", severity="warning", folder=str(self._files.folder))
+        self._observer.warning("cache.slow", folder=str(self._files.folder))
 
     def forget_pages(self, name: bytes) -> None:
         """They are written again when they are taken next."""
@@ -187,7 +187,7 @@ class DiskCache:
             if isinstance(error, OSError):
                 self.failure = disk_error(error, f"not all could be written into the cache in {self._files.folder}")
             if error is not None and not self._is_failing:
-                self._observer.event("cache.not_written", folder=str(self._files.folder), reason=str(error))
+                self._observer.warning("cache.not_written", folder=str(self._files.folder), reason=str(error))
             self._is_failing = error is not None
 
         writing.add_done_callback(ended)

@@ -82,7 +82,7 @@ class Fetcher:
     def back_off(self, holder: Holder, reason: str) -> None:
         """Ask this member last for a while, because of `reason`."""
         self.backed_off[holder.domain] = self.clock.monotonic() + BACK_OFF_SECONDS
-        self.observer.event("fetch.holder_left", holder=holder.domain, reason=reason)
+        self.observer.info("fetch.holder_left", holder=holder.domain, reason=reason)
 
     def failed(self, holder: Holder, error: CollectiveError) -> None:
         self.absences.failed(holder.domain, error)

@@ -90,7 +90,7 @@ class Deletion:
         """A round that began then had to stop; how many seconds until the next."""
         now = self.catalog.clock.monotonic()
         if error.message != self.stopped_by:
-            self.catalog.observer.event("deletion.stopped", severity="warning", reason=error.message)
+            self.catalog.observer.warning("deletion.stopped", reason=error.message)
         self.stopped_by = error.message
         self._pause_seconds = min(max(2 * self._pause_seconds, PAUSE_FACTOR * (now - began)), RETRY_SECONDS)
         self._not_before = now + self._pause_seconds
@@ -147,7 +147,7 @@ class Deletion:
                 total += await self.release_portions(store.feed_id, rule)
                 total += await self._release_unnamed(store.feed_id)
         if total.contents or total.size_bytes:
-            self.catalog.observer.event("deletion.released", contents=total.contents, size_bytes=total.size_bytes)
+            self.catalog.observer.info("deletion.released", contents=total.contents, size_bytes=total.size_bytes)
             self.soon()
         return total
 
@@ -224,7 +224,7 @@ class Deletion:
             self._next_at = self.catalog.clock.monotonic() + max(left.running_seconds, LEAST_SECONDS)
         if freed:
             await self.nodes.refresh()
-            self.catalog.observer.event("deletion.freed", size_bytes=freed, left_bytes=left.size_bytes)
+            self.catalog.observer.info("deletion.freed", size_bytes=freed, left_bytes=left.size_bytes)
         return freed
 
     async def _delete_due(self, chains_before: object, bases_before: Set[bytes]) -> int:

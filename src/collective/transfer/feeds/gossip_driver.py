@@ -155,7 +155,7 @@ class GossipDriver:
                     self._drained.clear()
                     await self._drained.wait()
         except TimeoutError:
-            self._observer.event("gossip.leave_unfinished", waiting=", ".join(self._queues))
+            self._observer.info("gossip.leave_unfinished", waiting=", ".join(self._queues))
         reached = [peer for peer in live if peer not in self._reasons and peer not in self._queues]
         return reached, sorted(set(peers) - set(reached))
 
@@ -184,7 +184,7 @@ class GossipDriver:
             effects = engine.start(parts.load(), self._member_list(), heads, now)
         except Misconfigured as error:
             # nothing is lost with it but a round of questions: others know this member's incarnation
-            self._observer.event("gossip.state_broken", reason=error.message)
+            self._observer.error("gossip.state_broken", reason=error.message)
             effects = engine.start(b"", self._member_list(), heads, now)
         self._carry_out(effects)
         self._carry_out(engine.describe(engine.statements.own.endpoints, self._view.datastores, now))
@@ -199,7 +199,7 @@ class GossipDriver:
             try:
                 await self._report()
             except CollectiveError as error:
-                self._observer.event("gossip.unreadable", severity="warning", reason=error.message)
+                self._observer.warning("gossip.unreadable", reason=error.message)
                 await asyncio.sleep(self._parts.settings.first_backoff_seconds)
             if counter != before:
                 await asyncio.sleep(REST_SECONDS)
@@ -269,9 +269,9 @@ class GossipDriver:
         try:
             effects = self._engine.receive(sender, raw, self._clock.monotonic())
         except CollectiveError as error:
-            self._observer.event("gossip.refused", peer=sender, reason=error.message)
+            self._observer.warning("gossip.refused", peer=sender, reason=error.message)
             raise
-        log_message(self._observer, "debug.gossip.received", sender, raw)
+        log_message(self._observer, "gossip.received", sender, raw)
         self._carry_out(effects, replies, sender)
         return control_pb2.GossipReply(messages=[SignedGossip.FromString(reply) for reply in replies])
 
@@ -282,7 +282,7 @@ class GossipDriver:
                 case Persist(state):
                     self._parts.save(state)
                 case Send(peer, raw) if replies is not None and peer == caller:
-                    log_message(self._observer, "debug.gossip.sent", peer, raw)
+                    log_message(self._observer, "gossip.sent", peer, raw)
                     replies.append(raw)
                 case Send(peer, raw):
                     self._queue(peer, raw)
@@ -297,7 +297,7 @@ class GossipDriver:
                     self._parts.coordinators.book.learn(domain, endpoints)
                 case StateChanged(domain, old, new):
                     self._dial.heard(domain, answers=new in REACHABLE)
-                    self._observer.event("gossip.member", member=domain, was=str(old), now=str(new))
+                    self._observer.info("gossip.member", member=domain, was=str(old), now=str(new))
         self._alarm.set()
 
     def _spawn(self, work: Callable[[], Coroutine[object, object, None]], name: str) -> None:
@@ -306,7 +306,7 @@ class GossipDriver:
                 await work()
             except Exception as error:
                 # what one peer sends must never end the coordinator; it is reported loudly
-                self._observer.event("gossip.unexpected", what=name, error=f"{type(error).__name__}: {error}")
+                self._observer.error("gossip.unexpected", what=name, error=f"{type(error).__name__}: {error}")
 
         if self._running is not None:  # else stopping
             self._running.create_task(guarded(), name=name)
@@ -327,7 +327,7 @@ class GossipDriver:
             self._drained.set()
 
     async def _send(self, peer: str, raw: bytes) -> None:
-        log_message(self._observer, "debug.gossip.sent", peer, raw)
+        log_message(self._observer, "gossip.sent", peer, raw)
         try:
             if self.life(peer):  # others get no entries
                 contacts.note_contact(self._catalog.writer, peer)
@@ -344,10 +344,10 @@ class GossipDriver:
             answer = message.SerializeToString()
             try:
                 effects = self._engine.receive(peer, answer, self._clock.monotonic())
-                log_message(self._observer, "debug.gossip.received", peer, answer)
+                log_message(self._observer, "gossip.received", peer, answer)
                 self._carry_out(effects)
             except CollectiveError as error:
-                self._observer.event("gossip.refused", peer=peer, reason=error.message)
+                self._observer.warning("gossip.refused", peer=peer, reason=error.message)
 
     def _lost(self, peer: str) -> None:
         """A connection to a member broke, or a call failed: it is probed at once."""
@@ -368,7 +368,7 @@ class GossipDriver:
             except Exception as error:
                 if not isinstance(error, CollectiveError):
                     reason = f"{type(error).__name__}: {error}"
-                    self._observer.event("gossip.unexpected", what="deliver", error=reason)
+                    self._observer.error("gossip.unexpected", what="deliver", error=reason)
             self._carry_out(self._engine.refused(batch.peer, batch.feed, self._clock.monotonic()))
 
     async def _pull(self, peer: str, feeds: Sequence[bytes]) -> None:
@@ -378,7 +378,7 @@ class GossipDriver:
                 pulled = await self._parts.taker.pull(peer, feeds)
                 await self._report()  # the next comparison must see what came
         except CollectiveError as error:
-            self._observer.event("sync.broken", peer=peer, reason=error.message)
+            self._observer.error("sync.broken", peer=peer, reason=error.message)
         finally:
             now = self._clock.monotonic()
             self._carry_out(self._engine.pulled(peer, pulled.complete, pulled.progress, now))

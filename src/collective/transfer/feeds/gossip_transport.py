@@ -69,9 +69,7 @@ class GossipDial:
                 try:
                     place, reply = await self._coordinators.call_at(peer, list(places), GOSSIP, message, CALL_SECONDS)
                 except CollectiveError as error:
-                    self._observer.event(
-                        "debug.gossip.not_found", peer=peer, places=" ".join(places), reason=error.message
-                    )
+                    self._observer.debug("gossip.not_found", peer=peer, places=" ".join(places), reason=error.message)
                 else:
                     self._answered(peer, places[place])
                     return reply
@@ -87,7 +85,7 @@ def log_message(observer: Observer, event: str, peer: str, raw: bytes) -> None:
     """Log a message that was made here or that the engine accepted; others may not even be messages."""
     message = GossipMessage.FromString(SignedGossip.FromString(raw).message)
     parts = ",".join(name.name for name, _ in message.ListFields() if name.number >= FIRST_PART)
-    observer.event(
+    observer.debug(
         event,
         peer=peer,
         type=GossipType.Name(message.type),

@@ -83,7 +83,7 @@ class PageBackup:
                 self._pause.reset()
                 self.failure = None
         except (OSError, CollectiveError) as error:
-            self._catalog.observer.event("pages.backup_failed", file=str(self._path), reason=str(error))
+            self._catalog.observer.error("pages.backup_failed", file=str(self._path), reason=str(error))
             self._pause.begin(now)
             if isinstance(error, OSError):
                 self.failure = disk_error(error, f"{self._path} cannot be written")
@@ -117,7 +117,7 @@ class PageBackup:
                 await self._catalog.change(holdings.put_pages, some)
                 count += len(some)
         if count:
-            self._catalog.observer.event("pages.restored", file=str(self._path), pages=count)
+            self._catalog.observer.info("pages.restored", file=str(self._path), pages=count)
 
     def _extend(self, state: _State, *, renew: bool) -> _State:
         """`renew`: write it anew in any case, which mends damage. Raises: OSError, CollectiveError."""

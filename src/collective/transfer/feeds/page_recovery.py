@@ -53,7 +53,7 @@ class PageRecovery:
             await self.catalog.change(holdings.lose, lost)
         if not missing:
             await self.catalog.change(missing_pages.want_pages, False)
-        self.catalog.observer.event("waking.pages", fetched=fetched, missing=missing, lost=len(lost))
+        self.catalog.observer.info("waking.pages", fetched=fetched, missing=missing, lost=len(lost))
 
     async def fetch(self, store_id: bytes, version_id: bytes, names: list[bytes]) -> bool | None:
         """Get pages of a version from the first member that has them all. False: no member has them; None: one that may
@@ -68,7 +68,7 @@ class PageRecovery:
             try:
                 pages = await self.provider.fetch_pages(other, store_id, version_id, names)
             except CollectiveError as error:
-                self.catalog.observer.event("waking.pages_failed", holder=other, reason=error.message)
+                self.catalog.observer.error("waking.pages_failed", holder=other, reason=error.message)
                 reached = reached and not isinstance(error, Unreachable)
                 continue
             if [page_name(page) for page in pages] == names:

@@ -37,7 +37,7 @@ async def _rounds(catalog: Catalog, tick: Callable[[float], Awaitable[None]], id
         try:
             await tick(catalog.clock.monotonic())
         except CollectiveError as error:
-            catalog.observer.event("waking.failed", reason=error.message)
+            catalog.observer.error("waking.failed", reason=error.message)
 
     await catalog.notifier.rounds(look, idle_seconds=idle_seconds, rest_seconds=REST_SECONDS)
 
@@ -75,14 +75,14 @@ class RollbackRecovery:
         pulled = await self._pull(domain, now + PAUSE_SECONDS)
         if pulled is not None and pulled.returned and pulled.complete:
             await self.catalog.change(note_late_answer, domain)
-            self.catalog.observer.event("waking.answered", member=domain)
+            self.catalog.observer.info("waking.answered", member=domain)
 
     async def _ask(self, domain: str, now: float) -> None:
         pulled = await self._pull(domain, now + ASK_AGAIN_SECONDS)
         if pulled is None:
             return
         if pulled.complete and rollback_check.note_answer(self.catalog.writer, domain):
-            self.catalog.observer.event("waking.answered", member=domain)
+            self.catalog.observer.info("waking.answered", member=domain)
         if pulled.progress:
             self._not_before.pop(domain, None)
         self.catalog.notifier.notify()
@@ -93,7 +93,7 @@ class RollbackRecovery:
         try:
             return await self.taker.pull(domain)
         except CollectiveError as error:
-            self.catalog.observer.event("debug.waking.not_answered", member=domain, reason=error.message)
+            self.catalog.observer.debug("waking.not_answered", member=domain, reason=error.message)
             return None
 
 
@@ -113,7 +113,7 @@ class HandBackService:
                 try:
                     self.catalog.receiver.take_returned(entry)
                 except Conflict as error:  # two histories of ours: kept as evidence; the rest is taken all the same
-                    self.catalog.observer.event("waking.conflict", feed=request.feed_id.hex(), reason=error.message)
+                    self.catalog.observer.warning("waking.conflict", feed=request.feed_id.hex(), reason=error.message)
 
         await self.catalog.write(keep)
         self.catalog.notifier.notify()
@@ -141,7 +141,7 @@ class SupersededSender:
                 await self._send(superseded)
             except CollectiveError as error:
                 self._not_before[superseded.owner] = now + PAUSE_SECONDS
-                self.catalog.observer.event("waking.hand_back_failed", owner=superseded.owner, reason=error.message)
+                self.catalog.observer.error("waking.hand_back_failed", owner=superseded.owner, reason=error.message)
 
     async def _send(self, superseded: SupersededEntries) -> None:
         if not self.coordinators.book.endpoints(superseded.owner):
@@ -154,6 +154,6 @@ class SupersededSender:
         )
         await self.catalog.change(return_entries.note_returned, superseded)
         count = len(superseded.entries)
-        self.catalog.observer.event(
+        self.catalog.observer.info(
             "waking.handed_back", owner=superseded.owner, feed=superseded.feed_id.hex(), entries=count
         )

@@ -115,7 +115,7 @@ class SnapshotMaker:
                 raise NotFound("a part of the snapshot was deleted as one of an earlier one", "it is made again")
             await self.catalog.write(point)
         self.catalog.notifier.notify()
-        self.catalog.observer.event(
+        self.catalog.observer.info(
             "snapshot.made", store=store_id.hex(), base=base.seq, size_bytes=tree.layout.size_bytes
         )
 
@@ -170,7 +170,7 @@ class SnapshotTaker:
                 self.catalog.write, load.start_from(self.catalog.writer, *place, with_encrypted=with_encrypted)
             )
             self.catalog.notifier.notify()
-            self.catalog.observer.event(
+            self.catalog.observer.info(
                 "snapshot.started_from", store=offer.store_id.hex(), base=offer.base_seq, peer=peer
             )
             return True
@@ -192,7 +192,7 @@ class SnapshotTaker:
                 if next(snapshot_blocks.blocks_here(self.catalog.database, *place, encrypted=encrypted), None) is None:
                     await self._fetch(offer, [offer.owner, *offer.public.members], encrypted=encrypted)
             await self.catalog.change(truncate.drop_entries, *place)
-            self.catalog.observer.event("snapshot.dropped", store=offer.store_id.hex(), up_to=offer.base_seq)
+            self.catalog.observer.info("snapshot.dropped", store=offer.store_id.hex(), up_to=offer.base_seq)
 
     async def _fetch(self, offer: Offer, holders: Sequence[str], *, encrypted: bool) -> None:
         """One part from its holders into the database's blocks; every byte verified against the offer's layout."""

@@ -111,13 +111,15 @@ class EntryTaker:
                 new += await self._receive(some)
         except CollectiveError as error:
             self.catalog.notifier.notify()  # the ones before it count
-            kind = "debug.sync.gap" if isinstance(error, Gap) else "sync.entry_refused"
-            self.catalog.observer.event(kind, peer=domain, feed=feed.hex(), reason=error.message)
+            if isinstance(error, Gap):
+                self.catalog.observer.debug("sync.gap", peer=domain, feed=feed.hex(), reason=error.message)
+            else:
+                self.catalog.observer.warning("sync.entry_refused", peer=domain, feed=feed.hex(), reason=error.message)
             raise
         if new:
             self.catalog.notifier.notify()
             last = position_in(entries[-1]).seq
-            self.catalog.observer.event("debug.change.applied", peer=domain, feed=feed.hex()[:8], entries=new, seq=last)
+            self.catalog.observer.debug("change.applied", peer=domain, feed=feed.hex()[:8], entries=new, seq=last)
             await self.after_receive()
         return new
 
@@ -212,7 +214,7 @@ class EntryTaker:
         try:
             started = await self.take_snapshot(domain, message.snapshot_entry)
         except CollectiveError as error:
-            self.catalog.observer.event(
+            self.catalog.observer.warning(
                 "sync.snapshot_refused", peer=domain, feed=message.feed_id.hex(), reason=error.message
             )
             self._entries_only.add(domain)

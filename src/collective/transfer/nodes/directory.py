@@ -132,7 +132,7 @@ class NodeDirectory:
         if record is None:
             record = NodeRecord(address, request.capacity, dict(request.labels), endpoints, places)
             self._nodes[str(address)] = record
-            self._observer.event("nodes.registered", node=str(address), capacity_bytes=request.capacity)
+            self._observer.info("nodes.registered", node=str(address), capacity_bytes=request.capacity)
         elif record.places != places:
             record.connection = record.status = None  # it is dialled anew where it is now
         record.capacity_bytes, record.labels = request.capacity, dict(request.labels)
@@ -322,7 +322,7 @@ class NodeDirectory:
             node.status = None
             node.trouble = ("", "") if isinstance(error, Unreachable) else (error.message, error.hint)
             if not node.is_reported_silent:  # said once, however often it is asked
-                self._observer.event("nodes.silent", node=str(node.address), reason=error.message)
+                self._observer.warning("nodes.silent", node=str(node.address), reason=error.message)
             node.is_reported_silent = True
 
     async def _ask_status(self, node: NodeRecord) -> tuple[lane_pb2.NodeStatusReply, frozenset[bytes]]:

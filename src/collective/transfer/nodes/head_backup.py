@@ -70,7 +70,7 @@ class NodeHeads(FolderHeadKeeper):
             sending.result(WAIT_SECONDS)
         except (concurrent.futures.TimeoutError, concurrent.futures.CancelledError):
             sending.cancel()
-            self._observer.event("heads.node_late", seconds=WAIT_SECONDS)
+            self._observer.warning("heads.node_late", seconds=WAIT_SECONDS)
 
     async def _send(self, connected: list[NodeRecord], feed_id: bytes, position: feed_pb2.Position) -> None:
         assert self._nodes is not None
@@ -80,7 +80,7 @@ class NodeHeads(FolderHeadKeeper):
             try:
                 await nodes.call(node, KEEP_HEAD, request, CALL_SECONDS)
             except CollectiveError as error:
-                self._observer.event("heads.node_away", node=str(node.address), reason=error.message)
+                self._observer.warning("heads.node_away", node=str(node.address), reason=error.message)
 
         await asyncio.gather(*(one(node) for node in connected))
 
@@ -106,7 +106,7 @@ async def compare_heads(writer: FeedWriter, nodes: NodeDirectory, observer: Obse
                 if feed_id not in doubtful and kept.get(feed_id) != here:
                     await nodes.call(node, KEEP_HEAD, _keep_request(feed_id, here))
         except (CollectiveError, DecodeError) as error:
-            observer.event("heads.node_away", node=str(node.address), reason=str(error))
+            observer.warning("heads.node_away", node=str(node.address), reason=str(error))
 
     await asyncio.gather(*(one(node) for node in nodes.all()))
 

@@ -367,7 +367,7 @@ class NodeService:
 
     async def delete(self, caller: DataCaller, request: lane_pb2.DeleteRequest) -> lane_pb2.DeleteReply:
         freed = await asyncio.to_thread(self.store.delete, request.chunk_ids)
-        self.observer.event("chunks.deleted", chunks=len(request.chunk_ids), freed_bytes=freed)
+        self.observer.info("chunks.deleted", chunks=len(request.chunk_ids), freed_bytes=freed)
         return lane_pb2.DeleteReply(freed_bytes=freed)
 
     async def keep_head(self, caller: DataCaller, request: lane_pb2.KeepHeadRequest) -> lane_pb2.KeepHeadReply:

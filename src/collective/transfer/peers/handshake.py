@@ -58,10 +58,10 @@ class Handshakes:
             try:
                 await self._ask(domain)
             except Unreachable as error:
-                self.catalog.observer.event("debug.peer.not_met", member=domain, reason=error.message)
+                self.catalog.observer.debug("peer.not_met", member=domain, reason=error.message)
                 continue
             except CollectiveError as error:
-                self.catalog.observer.event("peer.refused", member=domain, reason=error.message)
+                self.catalog.observer.warning("peer.refused", member=domain, reason=error.message)
             self._known[domain] = life
 
     async def _ask(self, domain: str) -> None:

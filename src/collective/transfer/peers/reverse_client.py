@@ -237,14 +237,14 @@ class ReverseClient:
                     self.made += 1
                     self._kept.set()
                     self._kept.clear()
-                    self.observer.event("debug.line.kept", member=member, place=reverse.place)
+                    self.observer.debug("line.kept", member=member, place=reverse.place)
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(STAY_SECONDS):
                         await first_to_succeed([reverse.connection.closed.wait, reverse.doubtful.wait], bool, 0.0)
                 if reverse.connection.is_closed:
                     return
         except CollectiveError as error:
-            self.observer.event("debug.line.none", member=member, reason=error.message)
+            self.observer.debug("line.none", member=member, reason=error.message)
         finally:
             self._tended.discard(member)
             self._connections.pop(member, None)

@@ -141,7 +141,7 @@ class ReverseServer:
             self._waiting[member] = _Waiting(caller.connection)
             if before is not None:
                 before.over.set()
-            self.observer.event("debug.line.waiting", member=member)
+            self.observer.debug("line.waiting", member=member)
         return lane_pb2.WaitReply(seen_address=caller.seen_address)
 
     async def punch_hole(self, caller: DataCaller, request: lane_pb2.MeetRequest) -> lane_pb2.MeetReply:

@@ -101,7 +101,7 @@ class ChunkRepair:
             await self._fetch(version, needing)
         except CollectiveError as error:
             if self.reasons.get(version[1]) != error.message:  # else the log would say it every minute for a month
-                self.catalog.observer.event("refetch.failed", version=version[1].hex(), reason=error.message)
+                self.catalog.observer.error("refetch.failed", version=version[1].hex(), reason=error.message)
             self.reasons[version[1]] = error.message
             self._pauses[version[1]].begin(now)
             return False
@@ -151,7 +151,7 @@ class ChunkRepair:
         ]
         if lost:
             await self.catalog.change(holdings.lose, lost)
-            self.catalog.observer.event("refetch.lost", versions=len(lost), chunks=len(missing))
+            self.catalog.observer.error("refetch.lost", versions=len(lost), chunks=len(missing))
 
     async def _compare_some(self, now: float) -> None:
         """A portion of what this home says it holds; what is not on its nodes is stated as lost."""
@@ -180,7 +180,7 @@ class ChunkRepair:
             await self.catalog.change(missing_pages.want_pages)
         if lost:
             await self.catalog.change(holdings.lose, lost)
-            self.catalog.observer.event("refetch.lost", versions=len(lost))
+            self.catalog.observer.error("refetch.lost", versions=len(lost))
         if beginning != self._beginnings:
             return  # a node was withdrawn meanwhile, and may be among those that answered
         self._lacked_lists = self._lacked_lists or lacks_lists
@@ -232,7 +232,7 @@ class ChunkRepair:
         if lacking:
             node = await self.nodes.for_writing(version[1], sum(size for _, size in lacking))
             await self._pull(version, lacking, node)
-        self.catalog.observer.event("refetch.whole", version=version[1].hex(), chunks=len(lacking))
+        self.catalog.observer.info("refetch.whole", version=version[1].hex(), chunks=len(lacking))
 
     async def _state_whole(self, versions: Iterable[Version]) -> None:
         by_store: dict[bytes, list[bytes]] = {}

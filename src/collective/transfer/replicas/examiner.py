@@ -126,7 +126,7 @@ class Examiner:
             await work(domain)
         except CollectiveError as error:
             await self._fell_silent(domain)
-            self.catalog.observer.event("questions.failed", member=domain, reason=error.message)
+            self.catalog.observer.error("questions.failed", member=domain, reason=error.message)
         finally:
             del self._busy[domain, kind]
 
@@ -254,8 +254,8 @@ class Examiner:
 
     async def _note_missing(self, domain: str, missing: Sequence[tuple[Version, float]]) -> None:
         await self.catalog.change(proofs.note_missed, domain, missing)
-        self.catalog.observer.event(
-            "copies.missing", severity="warning", member=domain, versions=len(missing), version=missing[0][0][1].hex()
+        self.catalog.observer.warning(
+            "copies.missing", member=domain, versions=len(missing), version=missing[0][0][1].hex()
         )
 
     # ------------------------------------------------------------ once a day
@@ -286,7 +286,7 @@ class Examiner:
             del self._examinations[domain]
             now = proofs.Examined(self.catalog.clock.wall(), examination.has_failed)
             await self.catalog.change(proofs.note_examined, domain, now)
-            self.catalog.observer.event(
+            self.catalog.observer.info(
                 "copies.examined", member=domain, questions=examination.asked, missing=len(examination.missing)
             )
 

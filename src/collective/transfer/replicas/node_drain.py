@@ -101,7 +101,7 @@ class NodeDrain:
                     return
                 moved += len(await self.move(node, portion, others))
         if moved:
-            self.observer.event("node.emptied", node=str(node.address), chunks=moved)
+            self.observer.info("node.emptied", node=str(node.address), chunks=moved)
 
     async def move(
         self, node: NodeRecord, chunks: Chunks, others: Iterable[NodeRecord], target: NodeRecord | None = None

@@ -184,7 +184,7 @@ class Overflow:
                 self._not_shown[version_id] = self.catalog.clock.monotonic() + NOT_SHOWN_SECONDS
             self.leaving.pop(version_id, None)
         if gone:
-            self.catalog.observer.event("overflow.left", size_bytes=gone)
+            self.catalog.observer.info("overflow.left", size_bytes=gone)
             self.catalog.notifier.notify()
             self.free()
 

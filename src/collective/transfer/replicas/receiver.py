@@ -182,9 +182,7 @@ class ReplicaReceiver:
 
         await self.catalog.write(state)
         self.catalog.notifier.notify()
-        self.catalog.observer.event(
-            "copies.held", severity="info", sender=sender, versions=len(whole), version=next(iter(whole)).hex()
-        )
+        self.catalog.observer.info("copies.held", sender=sender, versions=len(whole), version=next(iter(whole)).hex())
 
     async def _to_be_shown(self, sender: str, store_id: bytes, there: list[bytes]) -> set[bytes]:
         """Those of the chunks that are here which the sender may not name before he has sent them."""

@@ -218,7 +218,7 @@ class CommitService:
             try:
                 verify_operation(staged, writer)
             except CollectiveError as error:
-                self.catalog.observer.event("submit.malformed", severity="warning", writer=writer, reason=error.message)
+                self.catalog.observer.warning("submit.malformed", writer=writer, reason=error.message)
                 outcomes[index] = refusal(error)
             else:
                 sound.append(staged)
@@ -322,8 +322,8 @@ class CommitService:
             outcomes, position = await self.catalog.write(commit)
         self._heads.committed()
         if position is not None:
-            self.catalog.observer.event(
-                "debug.change.committed",
+            self.catalog.observer.debug(
+                "change.committed",
                 member=like.actor_domain,
                 feed=store_id.hex()[:8],
                 seq=position.seq,
@@ -335,7 +335,7 @@ class CommitService:
         """The error as a CollectiveError; unexpected ones are reported, and tell other members nothing."""
         if isinstance(error, CollectiveError):
             return error if batch.actor_domain == self.catalog.own_domain else error.for_others()
-        self.catalog.observer.event("submit.unexpected", kind=type(error).__name__, reason=str(error))
+        self.catalog.observer.error("submit.unexpected", kind=type(error).__name__, reason=str(error))
         detail = f": {type(error).__name__}: {error}" if batch.actor_domain == self.catalog.own_domain else ""
         return CollectiveError(f"it cannot be committed{detail}", "the log of its owner's coordinator says why")
 
@@ -343,7 +343,7 @@ class CommitService:
         """Log conflicts and refusals, and give the reply to the batch's caller."""
         for staged, outcome in zip(batch.operations, reply.outcomes, strict=True):
             if outcome.outcome in (submit_pb2.CONFLICT, submit_pb2.REFUSED):
-                self.catalog.observer.event(
+                self.catalog.observer.warning(
                     "submit.conflict" if outcome.outcome == submit_pb2.CONFLICT else "submit.refused",
                     store=store_id.hex()[:12],
                     writer=batch.actor_domain,

@@ -130,7 +130,7 @@ class LeaseService:
         try:
             self.orphaned_journals.look(self._journals(), self._clock.monotonic())
         except CollectiveError as error:  # what was seen the last time stands
-            self._observer.event("leases.journals_not_seen", reason=error.message)
+            self._observer.warning("leases.journals_not_seen", reason=error.message)
         if before and not self.orphaned_journals.open:
             self._wake()
         elif self.orphaned_journals.open:
@@ -242,7 +242,7 @@ class LeaseService:
             if not held:
                 return
             if now >= deadline:
-                self._observer.event("leases.not_given_up", directories=len(held), exact=compare_and_set)
+                self._observer.warning("leases.not_given_up", directories=len(held), exact=compare_and_set)
                 if compare_and_set:
                     raise Unreachable(
                         "another mount of this home holds the folder and does not answer", "try again in a moment"
@@ -291,7 +291,7 @@ class LeaseService:
                 return  # it lapsed while we asked
             call.result()
         except CollectiveError as error:
-            self._observer.event("leases.recall_failed", session=session, reason=error.message)
+            self._observer.error("leases.recall_failed", session=session, reason=error.message)
             connection.refuse(Unreachable("a recalled lease was not given up"))
         else:
             self.table.give_up(session, directory)

@@ -73,7 +73,7 @@ class NumberStock:
             FederatedAddress("coord", member), feed_pb2.WRITE, store.feed_id, None, now=self.catalog.clock.wall()
         )
         if not verdict.allowed:
-            self.catalog.observer.event("access.refused", caller=member, right="WRITE", reason=verdict.reason)
+            self.catalog.observer.warning("access.refused", caller=member, right="WRITE", reason=verdict.reason)
             raise Refused(verdict.reason)
         leased = await self.catalog.change(inode_numbers.lease_numbers, store.feed_id, member, request.count)
         return submit_pb2.LeaseNumbersReply(first=leased.start, count=len(leased))
@@ -100,7 +100,7 @@ class NumberStock:
             await self._fetch(store)
         except CollectiveError as error:
             self._not_before[store.feed_id] = self.catalog.clock.monotonic() + PAUSE_SECONDS
-            self.catalog.observer.event("numbers.not_leased", owner=store.owner, reason=error.message)
+            self.catalog.observer.warning("numbers.not_leased", owner=store.owner, reason=error.message)
 
     async def _fetch(self, store: DataStore) -> None:
         """A fresh block from the owner into the stock.

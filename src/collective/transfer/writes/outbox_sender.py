@@ -184,7 +184,7 @@ class OutboxSender:
         try:
             await self._note_done(store, done, position)
         except CollectiveError as error:
-            self.catalog.observer.event("forward.not_noted", reason=error.message)
+            self.catalog.observer.warning("forward.not_noted", reason=error.message)
 
     @asynccontextmanager
     async def _behind_the_queue(self, store: DataStore) -> AsyncIterator[None]:
@@ -236,11 +236,11 @@ class OutboxSender:
                 continue
             except CollectiveError as error:
                 queue.answered = False
-                self.catalog.observer.event("forward.waiting", store=store_id.hex()[:12], reason=error.message)
+                self.catalog.observer.warning("forward.waiting", store=store_id.hex()[:12], reason=error.message)
             except Exception as error:
                 # what waits must not be stuck for ever because of one surprise; it is reported loudly and tried again
                 queue.answered = False
-                self.catalog.observer.event("forward.unexpected", error=f"{type(error).__name__}: {error}")
+                self.catalog.observer.error("forward.unexpected", error=f"{type(error).__name__}: {error}")
             await self._pause(self.catalog.reader.store(store_id), pause.next())
 
     async def _pause(self, store: DataStore, seconds: float) -> None:
@@ -295,7 +295,7 @@ class OutboxSender:
                 raise self._away(store)
             assert self.commit_own is not None
             return await self.commit_own(store, operations, compare_and_set)
-        self.catalog.observer.event("debug.change.sent", owner=store.owner, changes=short_ids(operations))
+        self.catalog.observer.debug("change.sent", owner=store.owner, changes=short_ids(operations))
         request = submit_pb2.SubmitRequest(store_id=store.feed_id, operations=operations, exact=compare_and_set)
         return await self.coordinators.call(store.owner, SUBMIT, request, CALL_TIMEOUT_SECONDS)
 
@@ -308,7 +308,7 @@ class OutboxSender:
         for row, outcome in zip(rows, reply.outcomes, strict=True):
             staged = row.staged
             if outcome.outcome != submit_pb2.APPLIED:
-                self.catalog.observer.event(
+                self.catalog.observer.warning(
                     "forward.conflict" if outcome.outcome == submit_pb2.CONFLICT else "forward.refused",
                     owner=store.owner,
                     operation=staged.operation.id.random.hex(),
