@@ -482,3 +482,40 @@ def test_a_removed_folder_whose_path_a_datastore_has_is_not_restored_a_level_up(
     library.run("datastore", "create", "/media/photos", "--replicas", "1")
     library.run("trash", "restore", "/media")
     assert library.run("ls", "-R", "/media").stdout.split() == ["beside", "photos/"]
+
+
+@pytest.mark.parametrize("typed", ["to-folder", "to-folder/", "to-folder/.", "to-file", "to-itself"])
+def test_a_link_that_is_named_is_not_moved(library: Library, source: Path, typed: str) -> None:
+    """Nor is what it leads to. Shells add the slash by themselves."""
+    (source / "films").mkdir()
+    (source / "films" / "film").write_text("content")
+    for name, target in (("to-folder", "films"), ("to-file", "films/film"), ("to-itself", "to-itself")):
+        (source / name).symlink_to(target)
+    before = shape(source)
+    assert "is a link" in str(library.run("put", "--move", f"{source}/{typed}", "/media/in", fails=True).exception)
+    assert (shape(source), library.run("ls", "/media").stdout) == (before, "")
+
+
+def test_a_move_removes_only_folders_that_the_library_has(library: Library, source: Path) -> None:
+    """Also the one that a DataStore stands for."""
+    (source / "taken").touch()
+    library.run("put", "--move", source, "/media")
+    for name in ("taken", "stored"):
+        (source / name).mkdir(parents=True)
+    library.run("put", "--move", source, "/media", fails=True)
+    assert [path.name for path in source.iterdir()] == ["taken"]
+    (source / "taken").rmdir()
+    library.run("put", "--move", source, "/media")
+    assert not source.exists()
+
+
+def test_a_link_does_not_replace_the_file_that_it_leads_to(library: Library, source: Path, tmp_path: Path) -> None:
+    """People leave links into the mount where their files were, and import the folder again."""
+    for name in ("film", "other"):
+        (source / name).write_text("content")
+    library.run("put", "--move", source, "/media/in")
+    source.mkdir()
+    for name in ("film", "other"):
+        (source / name).symlink_to(tmp_path / "library/media/in/film")
+    assert library.told("put", source, "/media/in", fails=True)["failed"] == [str(source / "film")]
+    assert [stat.S_ISREG(file["mode"]) for file in library.told("ls", "/media/in")["files"]] == [True, False]

@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 import os
+from contextlib import nullcontext
 from pathlib import Path
+from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 
 from collective.core.errors import Refused
-from collective.daemon.commands import source_removal
+from collective.daemon.commands import local_tree, source_removal
 from collective.daemon.commands.local_tree import LocalFile, judge_own_folders, library_devices, read_tree
 from collective.daemon.commands.many_files import Failures, LeftOut
 from collective.daemon.commands.source_removal import SourceRemoval, check_may_move
@@ -49,6 +52,46 @@ def test_a_file_on_a_mount_of_the_library_stays(files: dict[str, LocalFile], mon
     assert files["still"].source.exists()
     with pytest.raises(Refused, match="library already"):
         check_may_move(files["films"].source, Path("/nowhere"))
+
+
+def test_a_link_that_was_made_anew_stays(files: dict[str, LocalFile]) -> None:
+    """ext4 gives it the number of the old one, which then differs in its time alone."""
+    os.utime(files["link"].source, ns=(0, 0), follow_symlinks=False)
+    SourceRemoval(LeftOut()).remove([files["link"]])
+    assert files["link"].source.is_symlink()
+
+
+@pytest.mark.parametrize("mounted", ["fuse.mergerfs sk:oc", "fuse /proc"])
+def test_nothing_is_moved_out_of_a_mount_that_shows_the_library(
+    files: dict[str, LocalFile], mounted: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """mergerfs and bindfs would remove it from the library too. /proc stands for the library's mount."""
+    device = tmp_path.stat().st_dev
+    (tmp_path / "mounts").write_text(f"9 1 {os.major(device)}:{os.minor(device)} / /my\\040pool rw - {mounted} rw\n")
+    monkeypatch.setattr(local_tree, "MOUNTS", tmp_path / "mounts")
+    monkeypatch.setattr(os, "getxattr", lambda path, name: {"/my pool/.mergerfs": b"/no/disk:/proc"}[path])
+    monkeypatch.setattr(source_removal, "library_devices", lambda: {os.stat("/proc").st_dev})
+    with pytest.raises(Refused, match="a mount that shows it"):
+        check_may_move(files["films"].source, Path("/nowhere"))
+    files["one"].source.unlink()
+    removal = SourceRemoval(LeftOut())
+    removal.remove(files.values())
+    removal.remove_folders()
+    assert (removal.removed, files["inside"].source.exists()) == (0, True)
+
+
+def test_files_of_two_disks_with_one_inode_number_are_not_one_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A pool or a server shows both as one device. The second would get the content of the first."""
+    entries = []
+    for name, size_bytes, mtime_ns in (("a", 1, 1), ("a too", 1, 1), ("b", 2, 1), ("c", 1, 2)):
+        status = Mock(st_mode=0o100644, st_dev=1, st_ino=2, st_nlink=2, st_size=size_bytes, st_mtime_ns=mtime_ns)
+        entries.append(SimpleNamespace(name=name, stat=Mock(return_value=status)))
+    with monkeypatch.context() as patch:
+        patch.setattr(os, "scandir", lambda folder: nullcontext(entries))
+        found = read_tree(tmp_path, b"/in", LeftOut(), Failures())
+    assert [file.same_file for file in found[1:]] == [b"", b"/in/a", b"", b""]
 
 
 def test_the_home_itself_is_not_moved(tmp_path: Path) -> None:

@@ -6,6 +6,7 @@ The folders in which the library itself lies are left out: the home with its key
 from __future__ import annotations
 
 import os
+import re
 import stat
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -47,6 +48,12 @@ class LocalFile:
         return self.status.st_size if self.has_content else 0
 
 
+def identity(status: os.stat_result) -> tuple[int, ...]:
+    """What is equal for the names of one unchanged file. Inode numbers are used again, and repeat among the disks of a
+    pool or a server; the ctime changes when another name goes."""
+    return status.st_dev, status.st_ino, status.st_mode, status.st_size, status.st_mtime_ns
+
+
 def read_tree(
     source: Path,
     path: bytes,
@@ -71,7 +78,7 @@ def read_tree(
         raise Refused(f"{source} is neither a file nor a folder")
     found: list[LocalFile] = []
     waiting = [LocalFile(source, path, status)]
-    first_names: dict[tuple[int, int], bytes] = {}
+    first_names: dict[tuple[int, ...], bytes] = {}
     while waiting:
         folder = waiting.pop()
         found.append(folder)
@@ -84,7 +91,7 @@ def read_tree(
 
 
 def _inside(
-    folder: LocalFile, left_out: LeftOut, failures: Failures, first_names: dict[tuple[int, int], bytes]
+    folder: LocalFile, left_out: LeftOut, failures: Failures, first_names: dict[tuple[int, ...], bytes]
 ) -> Iterator[LocalFile]:
     """One folder's names, sorted."""
     try:
@@ -104,7 +111,7 @@ def _inside(
         if stat.S_ISCHR(status.st_mode) or stat.S_ISBLK(status.st_mode):
             left_out.add("device files are left out", source)
         elif stat.S_ISREG(status.st_mode) and status.st_nlink > 1:
-            first = first_names.setdefault((status.st_dev, status.st_ino), path)
+            first = first_names.setdefault(identity(status), path)
             yield LocalFile(source, path, status, first if first != path else b"")
         else:
             yield LocalFile(source, path, status)
@@ -156,14 +163,31 @@ def read_small(file: Path) -> bytes:
     return content
 
 
+def _mounts(table: Path) -> Iterator[tuple[int, str, str, str]]:
+    """(device number, mount point, type, source) of each mount. Source: proc_pid_mountinfo(5)."""
+    for line in os.fsdecode(table.read_bytes()).split("\n")[:-1]:
+        fields = [re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), field) for field in line.split(" ")]
+        dash = fields.index("-", 6)
+        yield os.makedev(*map(int, fields[2].split(":"))), fields[4], fields[dash + 1], fields[dash + 2]
+
+
 def library_devices(table: Path = MOUNTS) -> set[int]:
     """The device numbers of mounts of the library on this machine."""
-    found = set()
-    for line in table.read_text(errors="surrogateescape").splitlines():
-        fields, _, rest = line.partition(" - ")
-        if rest.split(" ")[1:2] == [LIBRARY]:
-            major, _, minor = fields.split(" ")[2].partition(":")
-            found.add(os.makedev(int(major), int(minor)))
+    return {device for device, _, _, source in _mounts(table) if source == LIBRARY}
+
+
+def with_views(devices: set[int]) -> set[int]:
+    """These, and the mergerfs and bindfs mounts of folders on them: what is removed there is removed here."""
+    found = set(devices)
+    for device, place, kind, source in _mounts(MOUNTS) if devices else ():
+        folders = [source] if kind.startswith("fuse") else []
+        if kind == "fuse.mergerfs":  # its source is shortened
+            with suppress(OSError):
+                folders = os.fsdecode(os.getxattr(f"{place}/.mergerfs", "user.mergerfs.srcmounts")).split(":")
+        for folder in filter(os.path.isabs, folders):
+            with suppress(OSError):
+                if os.stat(folder).st_dev in found:
+                    found.add(device)
     return found
 
 

@@ -8,6 +8,7 @@ Small files go in portions: one upload ticket, one connection and one commit for
 from __future__ import annotations
 
 import asyncio
+import os
 import stat
 from collections.abc import Mapping, Sequence
 from contextlib import AsyncExitStack
@@ -134,11 +135,13 @@ async def put_path(
         control = await stack.enter_async_context(open_control(home, clock, need_running=needs_node))
         side = await stack.enter_async_context(open_read_side(home, clock))
         stored: list[_Stored] = []
-        for store, part in _by_datastore(side, files, owner):
+        parts = _by_datastore(side, files, owner)
+        for store, part in parts:
             put = _Put(control, side, store, owner, result, progress, removal, level_timeout_seconds)
             stored += await put.run(part, level)
         if removal is not None:
-            await asyncio.to_thread(removal.remove_folders, [file for file in files if file.is_folder])
+            sent = {file.path for _, part in parts for file in part}  # the others are DataStores, or lead to them
+            await asyncio.to_thread(removal.remove_folders, [file for file in files if file.path not in sent])
             result.removed, result.kept = removal.removed, removal.kept
         if not files[0].is_folder and result.failures.errors:
             raise result.failures.errors[0][1]
@@ -303,13 +306,20 @@ class _Put:
     def _describe(self, file: LocalFile) -> control_pb2.PutFile:
         """All but a large content, and what stands there now: another one when it is committed is a Conflict."""
         put = describe(file)
+        if not (file.has_content or put.symlink_target):
+            return put
+        standing = self._side.reader.tree.find(file.path, self._owner or None) if self._store.readable else None
         if file.has_content:
-            standing = self._side.reader.tree.find(file.path, self._owner or None) if self._store.readable else None
             if standing is not None:
                 put.expected_inode, put.expected_version_id = standing.number, standing.version_id or b""
             if file.size_bytes <= INLINE_LIMIT_BYTES:
                 put.content.inline = read_small(file.source)
                 put.content.size_bytes = len(put.content.inline)
+        elif (
+            standing and stat.S_ISREG(standing.mode) and os.fsencode(os.path.realpath(file.source)).endswith(file.path)
+        ):
+            # by its path, since the library need not be mounted now
+            raise Conflict(f"{file.source} is a link to the file that it would replace", "remove the link")
         return put
 
     def _keep_version(self, put: control_pb2.PutFile) -> None:

@@ -16,9 +16,10 @@ import stat
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
+from shlex import quote
 
 from collective.core.errors import Refused
-from collective.daemon.commands.local_tree import LocalFile, library_devices, part_of_a_home
+from collective.daemon.commands.local_tree import LocalFile, identity, library_devices, part_of_a_home, with_views
 from collective.daemon.commands.many_files import LeftOut
 
 
@@ -27,7 +28,8 @@ class SourceRemoval:
 
     def __init__(self, left_out: LeftOut) -> None:
         self._left_out = left_out
-        self._libraries = library_devices()
+        self._libraries = with_views(library_devices())
+        self._folders: set[Path] = set()  # that the library has
         self.removed = 0
         self.kept = 0
 
@@ -35,6 +37,8 @@ class SourceRemoval:
         """Files and links that the library has. Folders stay until `remove_folders`."""
         for file in files:
             if file.is_folder:
+                if file.status.st_dev not in self._libraries:
+                    self._folders.add(file.source)
                 continue
             try:
                 reason = self._remove(file)
@@ -53,11 +57,12 @@ class SourceRemoval:
                 self._left_out.add(f"left where it was, because {reason}", file.source)
                 self.kept += 1
 
-    def remove_folders(self, folders: Sequence[LocalFile]) -> None:
-        """Those that are empty, the innermost first."""
-        for folder in sorted(folders, key=lambda one: len(one.source.parts), reverse=True):
+    def remove_folders(self, given: Iterable[LocalFile] = ()) -> None:
+        """Those that the library has and that are empty here, the innermost first. It has the `given` ones too."""
+        self.remove(given)
+        for folder in sorted(self._folders, key=lambda one: len(one.parts), reverse=True):
             with suppress(OSError):  # something is left in it, or came meanwhile
-                folder.source.rmdir()
+                folder.rmdir()
 
     def _remove(self, file: LocalFile) -> str:
         """ "" or why it stays."""
@@ -66,16 +71,10 @@ class SourceRemoval:
         with _closed_to_writers(file) as is_closed:
             if not is_closed:
                 return "a program has it open for writing"
-            if _identity(os.lstat(file.source)) != _identity(file.status):
+            if identity(os.lstat(file.source)) != identity(file.status):
                 return "it was changed meanwhile; put it again"
             os.unlink(file.source)
         return ""
-
-
-def _identity(status: os.stat_result) -> tuple[int, ...]:
-    """What tells whether a file is the one that was read. Another name of it that went has changed its ctime."""
-    same = (status.st_dev, status.st_ino, status.st_mode, status.st_size, status.st_mtime_ns)
-    return same if stat.S_ISREG(status.st_mode) else same[:3]
 
 
 @contextmanager
@@ -102,12 +101,16 @@ def _closed_to_writers(file: LocalFile) -> Iterator[bool]:
 
 
 def check_may_move(source: Path, home: Path) -> None:
-    """Raises: Refused for this home's own folder, for what belongs to another home, and for the library itself."""
-    whole, own = source.resolve(), home.resolve()
+    """Raises: Refused for this home's own folder, for what belongs to another home, for the library itself, and for a
+    link: mv would take it and leave what it leads to, `put` stores what it leads to."""
+    whole, own = Path(os.path.realpath(source)), home.resolve()
+    if os.path.islink(source):
+        raise Refused(f"{source} is a link, and is not moved", f"to move what it leads to, name {quote(str(whole))}")
     if whole == own or whole in own.parents or own in whole.parents:
         raise Refused(f"{source} and this home's own folder lie in each other", "move its parts, without the home")
     for place in (whole, *whole.parents):
         if part := part_of_a_home(place):
             raise Refused(f"{source} cannot be moved: {place} is {part}", "that home would lose it")
-    if source.exists() and source.stat().st_dev in library_devices():
-        raise Refused(f"{source} lies in the library already", "rename it there: collective mv")
+    if source.exists() and source.stat().st_dev in with_views(library_devices()):
+        hint = "rename it there: collective mv. Of a mergerfs pool, name the folder on the disk itself"
+        raise Refused(f"{source} lies in the library already, or in a mount that shows it", hint)
