@@ -435,6 +435,28 @@ def test_a_destination_with_a_slash_is_a_folder(library: Library, source: Path) 
     assert library.run("ls", "-R", "/media").stdout.split() == ["new/", "new/a", "new/b"]
 
 
+@pytest.mark.parametrize(("command", "name"), [("restore", "a"), ("trash restore", "a"), ("trash restore", "b too")])
+def test_a_file_is_restored_into_a_destination_with_a_slash(
+    library: Library, source: Path, command: str, name: str
+) -> None:
+    """As by cp: it neither replaces a file of that name, nor takes the name of a folder that is missing."""
+    (source / "folder").mkdir()
+    for file in "ab":
+        (source / file).write_text(file)
+    os.link(source / "b", source / "b too")
+    library.run("put", source, "/media/in")
+    library.run("rm", f"/media/in/{name}")
+    before = library.told("ls", "-R", "/media")
+    restore = [*command.split(), f"/media/in/{name}", "--as"]
+    for destination, said in (("/media/in/b/", "is not a folder"), ("/media/missing/", "there is no folder")):
+        assert said in str(library.run(*restore, destination, fails=True).exception)
+    assert library.told("ls", "-R", "/media") == before
+    for folder in ("/media/in/folder/", "/media/"):
+        library.run(*restore, folder)
+        library.run("get", folder + name, source / "back")
+        assert (source / "back").read_text() == name[0]
+
+
 def test_a_restored_file_has_its_permissions(library: Library, source: Path) -> None:
     """A private file does not come back readable by all."""
     for text in ("first", "second"):

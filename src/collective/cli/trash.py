@@ -47,7 +47,9 @@ def list_(address: str) -> None:
 
 @trash.command()
 @click.argument("addresses", nargs=-1, required=True)
-@click.option("--as", "destination", default="", metavar="ADDRESS", help="Restore to this name instead.")
+@click.option(
+    "--as", "destination", default="", metavar="ADDRESS", help="Restore to this name, or a file into FOLDER/."
+)
 def restore(addresses: tuple[str, ...], destination: str) -> None:
     """Bring back the removed files and folders at ADDRESSES, folders with everything in them.
 

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import click
 
-from collective.cli.arguments import current_folder, unsent_lines
+from collective.cli.arguments import current_folder, shown_name, unsent_lines
 from collective.cli.calls import RESTORE_THEN_COPY, call, commit, place_of, places_of
 from collective.cli.printing import json_option, print_json, print_result, say, say_lines, wants_json
 from collective.cli.times import shown_moment
@@ -62,16 +62,19 @@ def versions(address: str) -> None:
     default=0,
     help="A number that `versions` lists (default: the last version).",
 )
-@click.option("--as", "destination", default="", metavar="ADDRESS", help="Restore to this name instead.")
+@click.option(
+    "--as", "destination", default="", metavar="ADDRESS", help="Restore to this name, or a file into FOLDER/."
+)
 def restore(address: str, seq: int, destination: str) -> None:
     """Restore an earlier version of the file at ADDRESS, or a removed file. The present version is kept too."""
     home = current_folder()
     home.check()
-    path, target, owner = places_of(home, address, destination or address, RESTORE_THEN_COPY)
+    path, target, owner = places_of(home, address, destination or address.rstrip("/") or address, RESTORE_THEN_COPY)
     commit(home, restore_version=control_pb2.RestoreVersion(path=path, owner=owner, seq=seq, destination=target))
-    now = _versions_of(home, target, owner)[0]
+    name = path.rpartition(b"/")[2] if target.endswith(b"/") else b""
+    now = _versions_of(home, target + name, owner)[0]
     size, moment = format_size(now.size_bytes), shown_moment(now.mtime_nanoseconds)
-    say(f"Restored {destination or address}: {size} of {moment}")
+    say(f"Restored {destination or address}{shown_name(name)}: {size} of {moment}")
 
 
 @click.command()

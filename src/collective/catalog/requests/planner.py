@@ -206,6 +206,14 @@ class Planner:
                 return standing.number, old_name, self.child(standing.number, old_name)
         return parent, names[-1], standing
 
+    def file_place(self, destination: bytes, names: list[bytes], old_name: bytes) -> list[bytes]:
+        """The names of a file that goes to `destination`, which has `names`. With a slash at its end that is a folder,
+        and the file keeps its name. Raises: Conflict, NotFound (it is no folder)."""
+        if not destination.endswith(b"/"):
+            return names
+        self.directory(names, make=False)
+        return [*names, old_name]
+
     def not_inside(self, moved: Node, directory: int) -> None:
         """Raises: Conflict when the directory is the moved one or lies below it."""
         ino: int | None = located(self.store, directory)

@@ -175,7 +175,7 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
     try:
         starts = _stood_at(plan, request, names)
     except NotFound:
-        yield from bring_names_alone(plan, names, to_names)
+        yield from bring_names_alone(plan, names, to_names, request.destination)
         if plan.staged:
             return
         raise
@@ -196,14 +196,15 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
             except NotFound:  # it stood there under another name of a folder above
                 continue
             found = True
-            yield from _bring_tree(plan, past, then, to_names, made, brought)
+            place = to_names if then.is_directory else plan.file_place(request.destination, to_names, names[-1])
+            yield from _bring_tree(plan, past, then, place, made, brought)
         if plan.staged:
             first = _first_of_last_go(removals)
             going = first.change, max(removal.change for removal in removals)
             elsewhere, since_ns = bool(request.destination), first.at_ns - PAUSE_NS
             yield from bring_second_names(plan, going, brought, made, since_ns=since_ns, elsewhere=elsewhere)
             return
-    yield from bring_names_alone(plan, names, to_names)
+    yield from bring_names_alone(plan, names, to_names, request.destination)
     if plan.staged:
         return
     if not found:

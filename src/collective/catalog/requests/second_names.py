@@ -62,17 +62,18 @@ def bring_second_names(
                     plan.link(number, parent, name.name)
 
 
-def bring_names_alone(plan: Planner, names: list[bytes], to_names: list[bytes]) -> Iterator[None]:
-    """Link files that have other names still: under the name at a path, restored as `to_names`, or under those that
-    went last from inside the folder that stands there. An entry at each step."""
+def bring_names_alone(plan: Planner, names: list[bytes], to_names: list[bytes], destination: bytes) -> Iterator[None]:
+    """Link files that have other names still: under the name at a path, restored to `destination` (its names are
+    `to_names`), or under those that went last from inside the folder that stands there. An entry at each step."""
     try:
         parent = plan.directory(names[:-1], make=False)
         standing = plan.number_at(names) if names else ROOT_NUMBER
     except (Conflict, NotFound):  # its folder is gone
         return
     found: list[feed_pb2.Unlink] = []
-    if standing is None and to_names:
-        found = yield from _removed_names(plan, {parent}, names[-1])
+    if standing is None and (to_names or destination.endswith(b"/")):
+        if found := (yield from _removed_names(plan, {parent}, names[-1])):
+            to_names = plan.file_place(destination, to_names, names[-1])
     elif standing is not None and names == to_names:
         found = yield from _removed_names(plan, _folders_in(plan, standing))
     with plan.writer.database.change():

@@ -86,9 +86,10 @@ def plan_restore(plan: Planner, names: list[bytes], request: control_pb2.Restore
     """
     content, mtime_ns, inode = _content(plan.writer, plan.store, names, request)
     if request.destination:
-        to_store, names = locate(plan.writer, request.destination, request.owner)
+        to_store, to_names = locate(plan.writer, request.destination, request.owner)
         if to_store.feed_id != plan.store.feed_id:
             raise Conflict("a version is restored within its DataStore", "restore it there and copy it")
+        names = plan.file_place(request.destination, to_names, names[-1])
     if not names:
         raise Conflict(f"{shown_path(request.destination or request.path)} is a DataStore, not a file")
     parent = plan.directory(names[:-1], make=True)
