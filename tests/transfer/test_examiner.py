@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
+from itertools import chain, repeat
 from pathlib import Path
 from random import Random
 from types import SimpleNamespace
@@ -291,3 +293,27 @@ async def test_a_version_without_bytes_has_nothing_to_show(world: World) -> None
     with patch.object(AliceAsks, "_ask", Examiner._ask):
         await world.asks.rounds(1)
     assert world.holders(empty.version_id) == [ALICE, BOB]
+
+
+@pytest.mark.parametrize("off", [ALICE, BOB])
+@pytest.mark.parametrize("answers_once", [False, True])
+async def test_silence_adds_up_over_days_with_a_home_that_is_off_at_night(
+    world: World, off: str, answers_once: bool
+) -> None:
+    """bob's home answers calls and gives no bytes, ten hours a day. The nights do not count; an answer begins anew."""
+    await world.asks.rounds(1)
+    world.asks.there[BOB] = set(world.bob_states(5))
+    await world.asks.rounds(DAY_SECONDS)
+    ask = AsyncMock(return_value=Answer.SILENCE)
+    with patch.object(AliceAsks, "_ask", ask):
+        for day in range(3):
+            assert not failed_members(world.alice.writer)
+            if answers_once and day == 1:
+                ask.side_effect = chain([Answer.SHOWN], repeat(Answer.SILENCE))
+            for _ in range(10):
+                await world.asks.rounds(3600)
+            with patch.object(world.asks, "present", set if off == BOB else world.asks.present):
+                await world.asks.rounds(14 * 3600)
+            if off == ALICE:
+                world.asks = replace(world.asks, _silences={}, _examinations={}, _pauses={})
+    assert failed_members(world.alice.writer) == (set() if answers_once else {BOB})

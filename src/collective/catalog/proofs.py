@@ -13,6 +13,7 @@ from collective.catalog.state.stores import note_change
 from collective.wire import feed_pb2
 
 ROWS_AT_ONCE = 4096
+_SILENT = "silent "  # then a member's domain, in `meta`; the value is in milliseconds
 
 Version = tuple[bytes, bytes]
 """(store id, version id)."""
@@ -64,6 +65,17 @@ def note_examined(writer: FeedWriter, domain: str, examined: Examined) -> None:
             (domain, int(examined.asked_until * 1000), examined.failed),
         )
         note_change(connection)
+
+
+def silent_seconds(writer: FeedWriter, domain: str) -> float:
+    """For how long a member was asked in vain since it last answered a question, in all runs of this home."""
+    return (writer.database.meta(_SILENT + domain) or 0) / 1000
+
+
+def note_silent(writer: FeedWriter, domain: str, seconds: float) -> None:
+    """Set what `silent_seconds` says."""
+    with writer.database.change():
+        writer.database.set_meta(_SILENT + domain, round(seconds * 1000))
 
 
 def unproven_copies(writer: FeedWriter, domain: str, after: Version, limit: int) -> list[Unproven]:

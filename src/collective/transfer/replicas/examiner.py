@@ -64,7 +64,7 @@ class _Pause:
     seconds: float = FIRST_PAUSE_SECONDS
     misses: int = 0
     borrowed: int = 0  # answers for which the bytes were fetched elsewhere
-    began_at: float = 0.0
+    asked_at: float = 0.0  # in vain, the last time
 
     def lengthen(self, now: float) -> None:
         self.until, self.seconds = now + self.seconds, min(2 * self.seconds, LAST_PAUSE_SECONDS)
@@ -131,12 +131,23 @@ class Examiner:
             del self._busy[domain, kind]
 
     async def _fell_silent(self, domain: str) -> None:
-        """It answers calls, and gives no bytes. After as long as a home may be away it holds nothing that counts."""
+        """It answers calls, and gives no bytes. After as long as a home may be away it holds nothing that counts.
+
+        Time in which one of the two homes is off neither counts nor ends the silence.
+        """
         now = self.catalog.clock.monotonic()
-        silence = self._silences.setdefault(domain, _Pause(began_at=now))
+        silence = self._silences.setdefault(domain, _Pause(asked_at=now))
         silence.lengthen(now)
-        if self.gone_after_seconds is not None and now - silence.began_at >= self.gone_after_seconds:
+        seconds = proofs.silent_seconds(self.catalog.writer, domain) + now - silence.asked_at
+        silence.asked_at = now
+        await self.catalog.change(proofs.note_silent, domain, seconds)
+        if self.gone_after_seconds is not None and seconds >= self.gone_after_seconds:
             await self._note_failed(domain)
+
+    async def _answered(self, domain: str) -> None:
+        self._silences.pop(domain, None)
+        if proofs.silent_seconds(self.catalog.writer, domain):
+            await self.catalog.change(proofs.note_silent, domain, 0.0)
 
     async def _note_failed(self, domain: str) -> None:
         examined = proofs.examined_members(self.catalog.writer)[domain]
@@ -239,13 +250,13 @@ class Examiner:
             if answer is Answer.SHOWN:
                 shown.append(question.version)
                 self._pauses.pop((domain, question.version), None)
-                self._silences.pop(domain, None)
                 continue
             pause = self._pauses.setdefault((domain, question.version), _Pause())
             if pause.note(answer, self.catalog.clock.monotonic()):
                 missing.append((question.version, question.place))
                 borrowed += answer is Answer.BORROWED
         if shown:
+            await self._answered(domain)
             await self.catalog.change(proofs.note_shown, domain, shown)
         if missing:
             await self._note_missing(domain, missing)
@@ -280,7 +291,7 @@ class Examiner:
             if answer is Answer.SILENCE:
                 await self._fell_silent(domain)
                 return
-            self._silences.pop(domain, None)
+            await self._answered(domain)
             await asyncio.sleep(REST_SECONDS)
         if examination.is_over:
             del self._examinations[domain]
