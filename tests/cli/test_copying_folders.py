@@ -24,7 +24,7 @@ from collective.cli.main import collective
 from collective.cli.times import note_what_is_gone
 from collective.core.errors import Misconfigured
 from collective.core.timestamps import EARLIEST_NS
-from collective.daemon.commands import get, put
+from collective.daemon.commands import fetch_file, get, put
 from collective.daemon.home import Home
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock, run
@@ -112,6 +112,10 @@ def test_extended_attributes_go_along(library: Library, tmp_path: Path) -> None:
     library.run("put", tmp_path / "song", "/media/song")
     library.run("get", "/media/song", tmp_path / "back")
     assert os.getxattr(tmp_path / "back", "user.mood") == b"fine"
+    (tmp_path / "link").symlink_to("song")
+    library.run("put", tmp_path / "link", "/media/followed")
+    library.run("get", "/media/followed", tmp_path / "followed")
+    assert os.getxattr(tmp_path / "followed", "user.mood") == b"fine"
 
 
 def test_nobody_gets_a_program_that_runs_with_their_rights(library: Library, tmp_path: Path) -> None:
@@ -541,3 +545,54 @@ def test_a_link_does_not_replace_the_file_that_it_leads_to(library: Library, sou
         (source / name).symlink_to(tmp_path / "library/media/in/film")
     assert library.told("put", source, "/media/in", fails=True)["failed"] == [str(source / "film")]
     assert [stat.S_ISREG(file["mode"]) for file in library.told("ls", "/media/in")["files"]] == [True, False]
+
+
+def test_a_folder_that_cannot_be_made_keeps_nothing_else_back(library: Library, source: Path, tmp_path: Path) -> None:
+    for name in "abc":
+        (source / name).mkdir()
+        (source / name / "inside").write_text(name)
+    library.run("put", source, "/media/in")
+    (tmp_path / "b").write_text("in the way")
+    told = library.told("get", "/media/in", tmp_path, fails=True)
+    assert (told["files"], told["failed"]) == (2, [str(tmp_path / "b")])
+
+
+def test_a_destination_that_holds_other_things_keeps_its_permissions(
+    library: Library, source: Path, tmp_path: Path
+) -> None:
+    """As root, `get FOLDER /tmp` would shut all others out."""
+    (source / "film").touch()
+    library.run("put", source, "/media/in")
+    (tmp_path / "tmp").mkdir()
+    for destination, mode in ((tmp_path, 0o750), (tmp_path / "tmp", 0o1777)):
+        destination.chmod(mode)
+        library.run("get", "/media/in", destination)
+        assert stat.S_IMODE(destination.stat().st_mode) == mode
+
+
+def test_names_that_differ_in_case_do_not_replace_each_other(
+    library: Library, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Both are fetched where the disk tells them apart; elsewhere the second is named."""
+    for name in ("IMG.jpg", "img.jpg"):
+        (source / name).write_text(name)
+    library.run("put", source, "/media/in")
+    library.run("get", "/media/in", tmp_path / "ext4")
+    assert shape(tmp_path / "ext4") == shape(source)
+    monkeypatch.setattr(fetch_file, "_partial_name", lambda path, end: path.with_name(f".{path.name}{end}".lower()))
+    assert library.told("get", "/media/in", tmp_path / "fat", fails=True)["failed"] == [str(tmp_path / "fat/img.jpg")]
+    assert [path.read_text() for path in (tmp_path / "fat").iterdir()] == ["IMG.jpg"]
+
+
+def test_get_replaces_neither_a_link_to_its_output_nor_a_pipe_with_a_link(library: Library, source: Path) -> None:
+    """As root, `get FILE /dev/stdout >out` would leave a regular file in /dev, and nothing in `out`."""
+    (source / "film").write_text("content")
+    (source / "stdout").symlink_to("/proc/self/fd/1")
+    library.run("put", source, "/media/in")
+    command = [sys.executable, "-m", "collective.cli.main", "--home", str(library.home), "get", "/media/in/film"]
+    with (source / "out").open("w") as out:
+        assert subprocess.run([*command, str(source / "stdout")], stdout=out, check=False).returncode
+    os.mkfifo(source / "pipe")
+    library.run("get", "/media/in/stdout", source / "pipe", fails=True)
+    assert (source / "stdout").is_symlink()
+    assert stat.S_ISFIFO((source / "pipe").lstat().st_mode)

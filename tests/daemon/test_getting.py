@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import stat
+from contextlib import suppress
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -13,6 +15,7 @@ import pytest
 from support.catalogs import TestFederation, put
 
 from collective.catalog import datastores
+from collective.core.errors import Conflict, Unreachable
 from collective.daemon.commands.fetch_file import fetch_file
 
 
@@ -48,3 +51,25 @@ async def test_an_interrupted_read_only_file_can_be_continued(tmp_path: Path, mo
     monkeypatch.undo()
     (partial,) = tmp_path.iterdir()
     assert partial.stat().st_mode & stat.S_IWUSR
+
+
+async def test_a_second_get_leaves_the_partial_file_of_the_first_alone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It would cut off the chunk that was begun, and the first would go on behind a hole."""
+    node = Mock(mode=stat.S_IFREG | 0o644, size_bytes=6, mtime_ns=0)
+    tree = Mock(**{"content.return_value.version_id": bytes(32)})
+    side = AsyncMock(**{"open.return_value.layout.chunk_size_bytes": 4})
+
+    async def write(source: object, descriptor: int, *more: object) -> None:
+        os.write(descriptor, b"abc")
+        monkeypatch.setattr(
+            "collective.daemon.commands.fetch_file.write_version", AsyncMock(side_effect=Unreachable(""))
+        )
+        with suppress(Conflict, Unreachable):
+            await fetch_file(side, tree, node, tmp_path / "film", {}, lambda done: None)
+        os.write(descriptor, b"def")
+
+    monkeypatch.setattr("collective.daemon.commands.fetch_file.write_version", write)
+    await fetch_file(side, tree, node, tmp_path / "film", {}, lambda done: None)
+    assert (tmp_path / "film").read_bytes() == b"abcdef"

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import fcntl
 import os
 import stat
 from collections.abc import Awaitable, Callable, Iterator, Mapping
@@ -15,7 +16,7 @@ from blake3 import blake3
 from collective.catalog import Inline, Node, VersionReference
 from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.queries.past_tree import PastTree
-from collective.core.errors import CollectiveError, Full, Misconfigured
+from collective.core.errors import CollectiveError, Conflict, Full, Misconfigured
 from collective.daemon.library_client import ReadSide
 from collective.transfer.content.download import VersionSource
 from collective.transfer.version_stream import write_all, write_version
@@ -24,6 +25,7 @@ NAME_BYTES = 255  # the longest name on Linux's file systems
 SET_ID_BITS = stat.S_ISUID | stat.S_ISGID
 STDOUT = 1
 PAGE_NAMES = 1000
+PARTIAL = ".part-collective"  # other programs make .NAME.part
 
 FileTree = JoinedTree | PastTree
 """Where names and contents come from: the library as it is, or as it was."""
@@ -48,7 +50,8 @@ async def fetch_file(
     """Fetch a regular file with its mode, time and attributes; how many bytes an earlier try had left.
 
     It belongs to the user who fetches it. So it never gets set-user-ID and set-group-ID bits: they would let others run
-    it with that person's rights. Raises: Misconfigured, Full (it cannot be written), NotFound, Unreachable, Corrupt.
+    it with that person's rights. Raises: Misconfigured, Full (it cannot be written), NotFound, Unreachable, Corrupt,
+    Conflict (another process fetches it).
     """
     content = tree.content(node)
     if isinstance(content, Inline):
@@ -97,6 +100,23 @@ def _partial_name(target: Path, ending: str) -> Path:
     return target.with_name(f".{name}{ending}")
 
 
+def check_apart(first: Path, other: Path) -> None:
+    """Raises: Misconfigured where two names of one folder are one to its file system, as on most USB disks; Full."""
+    if first == other:
+        return
+    probe = _partial_name(first, PARTIAL)
+    try:
+        os.close(_open_partial(probe))
+        is_one = os.path.lexists(_partial_name(other, PARTIAL))
+        probe.unlink()
+    except OSError as error:
+        raise cannot_write(other, error) from error
+    if is_one:
+        raise Misconfigured(
+            f"{other} would replace {first.name}: that disk ignores case", "fetch it under another name"
+        )
+
+
 def cannot_write(target: Path, error: OSError) -> CollectiveError:
     """What the person reads when this machine's file system refuses."""
     kind = Full if error.errno in (errno.ENOSPC, errno.EDQUOT) else Misconfigured
@@ -116,6 +136,7 @@ async def _fetch_into(
     try:
         descriptor = _open_partial(partial)
         try:
+            _lock(descriptor, target)
             have = min(os.fstat(descriptor).st_size, node.size_bytes)
             start = have - have % source.layout.chunk_size_bytes
             os.ftruncate(descriptor, start)
@@ -149,7 +170,7 @@ def _write_inline(target: Path, content: bytes, node: Node, xattrs: Mapping[byte
 @contextlib.contextmanager
 def replacing(target: Path) -> Iterator[Path]:
     """A free name beside `target`; what the block makes there takes its place. Raises: Misconfigured, Full."""
-    partial = _partial_name(target, ".part-collective")  # other programs make .NAME.part
+    partial = _partial_name(target, PARTIAL)
     try:
         partial.unlink(missing_ok=True)
         try:
@@ -163,6 +184,15 @@ def replacing(target: Path) -> Iterator[Path]:
 
 def _open_partial(partial: Path) -> int:
     return os.open(partial, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
+
+
+def _lock(descriptor: int, target: Path) -> None:
+    """Raises: Conflict. A second `get` would cut the partial file, and leave a hole in what the first one completes."""
+    with contextlib.suppress(OSError):  # a file system without locks
+        try:
+            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+        except BlockingIOError:
+            raise Conflict(f"another get is fetching {target}", "wait for it, or end it") from None
 
 
 def _set_attributes(descriptor: int, node: Node, xattrs: Mapping[bytes, bytes]) -> None:

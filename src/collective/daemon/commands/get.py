@@ -17,12 +17,14 @@ from pathlib import Path
 from collective.catalog import Node, VersionReference, is_returning
 from collective.catalog.queries.past_tree import PastTree
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Refused
+from collective.core.errors import CollectiveError, Full, Misconfigured, Refused
 from collective.core.layout import SEGMENT_BYTES
 from collective.daemon.commands.fetch_file import (
     SET_ID_BITS,
+    STDOUT,
     FileTree,
     cannot_write,
+    check_apart,
     children,
     fetch_file,
     replacing,
@@ -83,7 +85,7 @@ async def get_path(
         else:
             if not node.is_directory and (into or destination.is_dir()):
                 destination = destination / os.fsdecode(path.rsplit(b"/", 1)[-1])
-            elif stat.S_ISREG(node.mode) and os.path.exists(destination) and not destination.is_file():
+            elif not node.is_directory and _is_stream(destination):
                 raise Refused(
                     f"{destination} is neither a file nor a folder", "name - to write to stdout, and redirect it"
                 )
@@ -121,7 +123,7 @@ class _Copy:
         for child, target in self._other_names:
             self._link(child, target)
         for folder, target in reversed(self._folders):  # last: what is made in a folder changes its time
-            self._finish_folder(folder, target)
+            self._finish_folder(folder, target, is_top=target == destination)
         if not node.is_directory and self._result.failures.errors:
             raise self._result.failures.errors[0][1]
 
@@ -132,18 +134,24 @@ class _Copy:
         while waiting:
             folder, target = waiting.pop()
             self._folders.append((folder, target))
+            folded: dict[str, Path] = {}
             for name, child in children(self._tree, folder):
                 inside = target / os.fsdecode(name)
-                if not child.is_directory:
-                    self._take(child, inside)
-                elif not child.readable:
-                    self._result.left_out.add("left out, because this home may not read it", inside)
-                else:
-                    _make_folder(inside)
-                    waiting.append((child, inside))
+                try:
+                    check_apart(folded.setdefault(inside.name.casefold(), inside), inside)
+                    if not child.is_directory:
+                        self._take(child, inside)
+                    elif not child.readable:
+                        self._result.left_out.add("left out, because this home may not read it", inside)
+                    else:
+                        _make_folder(inside)
+                        waiting.append((child, inside))
+                except (Full, Misconfigured) as error:
+                    self._result.failures.add(inside, error)
 
     def _take(self, node: Node, target: Path) -> None:
-        """A file or its further name, to be fetched; everything else that is no folder is made at once."""
+        """A file or its further name, to be fetched; everything else that is no folder is made at once. Raises:
+        Misconfigured, Full."""
         if stat.S_ISREG(node.mode):
             if node.link_count > 1 and self._first_names.setdefault(node.ino, target) != target:
                 self._other_names.append((node, target))
@@ -152,12 +160,8 @@ class _Copy:
         elif stat.S_ISCHR(node.mode) or stat.S_ISBLK(node.mode):
             self._result.left_out.add("device files are left out", target)  # made by root, they would open its disks
         else:
-            try:
-                _make_special(node, target)
-            except CollectiveError as error:
-                self._result.failures.add(target, error)
-            else:
-                self._result.links += stat.S_ISLNK(node.mode)
+            _make_special(node, target)
+            self._result.links += stat.S_ISLNK(node.mode)
 
     def _ask_together(self, files: Iterable[Node]) -> None:
         """Ask for many small files with one question to each home that has them."""
@@ -207,14 +211,28 @@ class _Copy:
         else:
             self._result.files += 1
 
-    def _finish_folder(self, folder: Node, target: Path) -> None:
+    def _finish_folder(self, folder: Node, target: Path, *, is_top: bool) -> None:
         if folder.store_id is None:
             return  # it leads to DataStores, and has neither mode nor time of its own
         try:
+            if is_top and (
+                target.stat().st_mode & stat.S_ISVTX
+                or set(os.listdir(bytes(target))) - {name for name, _ in children(self._tree, folder)}
+            ):
+                return  # it is more than the copy, as /tmp is even while empty, or a user's own folder
             target.chmod(stat.S_IMODE(folder.mode))
             os.utime(target, ns=(folder.mtime_ns, folder.mtime_ns))
         except OSError as error:
             self._result.failures.add(target, cannot_write(target, error))
+
+
+def _is_stream(destination: Path) -> bool:
+    """Whether it is a device, a pipe, or a link to this process's output as /dev/stdout is."""
+    with suppress(OSError):
+        status = destination.stat()
+        is_output = destination.is_symlink() and os.path.samestat(status, os.fstat(STDOUT))
+        return is_output or not stat.S_ISREG(status.st_mode)
+    return False
 
 
 def _make_folder(target: Path, *, top: bool = False) -> None:

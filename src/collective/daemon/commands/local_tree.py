@@ -144,11 +144,11 @@ def describe(file: LocalFile) -> control_pb2.PutFile:
 def _own_xattrs(source: Path) -> Iterator[control_pb2.Xattr]:
     """The attributes that people and programs give; those of the system mean something on this machine alone."""
     try:
-        names = [name for name in os.listxattr(source, follow_symlinks=False) if name.startswith("user.")]
+        names = [name for name in os.listxattr(source) if name.startswith("user.")]
     except OSError:  # a file system without them
         return
     for name in names:
-        yield control_pb2.Xattr(name=os.fsencode(name), value=os.getxattr(source, name, follow_symlinks=False))
+        yield control_pb2.Xattr(name=os.fsencode(name), value=os.getxattr(source, name))
 
 
 def read_small(file: Path) -> bytes:
