@@ -4,19 +4,24 @@ over."""
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
 from support.catalogs import TestFederation, put
 from support.writing import FOLDER, World, WritingMember
 
-from collective.catalog import datastores
+from collective.catalog import Catalog, datastores, maintenance, rights
 from collective.catalog.commit import inode_numbers, outbox
-from collective.core.errors import Unreachable
+from collective.catalog.commit.batch import commit_operations
+from collective.catalog.recovery.new_epochs import open_epochs
+from collective.core.errors import Misconfigured, Unreachable
+from collective.transfer.writes.reservation_service import ReservationService
 from collective.wire import feed_pb2, submit_pb2
 
 PATIENCE_SECONDS = 20.0
+BOB = "bob@media.collective"
 
 
 @pytest.fixture
@@ -198,3 +203,100 @@ async def test_a_change_waits_for_an_owner_who_has_not_got_its_datastore_back(tm
     finally:
         await world.close()
         federation.close()
+
+
+@pytest.fixture
+async def writers(tmp_path: Path) -> AsyncIterator[World]:
+    """bob may write in alice's /media, and has inode numbers for it. No home's services run yet."""
+    federation = TestFederation(tmp_path)
+    alice, bob, _ = (federation.add(name) for name in ("alice", "bob", "carol"))
+    media = datastores.create_datastore(alice.writer, b"/media", 0, 0, {}).feed_id
+    datastores.grant(alice.writer, b"/media", [feed_pb2.READ], "*@*.collective")
+    datastores.grant(alice.writer, b"/media", [feed_pb2.WRITE], BOB)
+    inode_numbers.add_numbers(bob.writer, media, inode_numbers.lease_numbers(alice.writer, media, bob.own_domain, 1))
+    federation.sync()
+    made = World(federation, flows=False)
+    try:
+        yield made
+    finally:
+        await made.close()
+        federation.close()
+
+
+def revoke(alice: Catalog) -> None:
+    rights.revoke(alice.writer, b"/media", [feed_pb2.WRITE], BOB, now=alice.clock.wall())
+
+
+def grant_to_carol(alice: Catalog) -> None:
+    datastores.grant(alice.writer, b"/media", [feed_pb2.WRITE], "carol@media.collective")
+
+
+def remove_bob(alice: Catalog) -> None:
+    alice.writer.publish_root(feed_pb2.RemoveMember(member_domain="bob.media.collective"))
+
+
+def forget(world: World, decide: Callable[[Catalog], None]) -> tuple[WritingMember, bytes]:
+    """alice on a database from before a decision that carol alone received; and her DataStore, whose feed is whole."""
+    federation = world.federation
+    yesterday = federation.saved_database("alice")
+    decide(federation.catalogs["alice"])
+    federation.pull(federation.catalogs["alice"], federation.catalogs["carol"])
+    alice = federation.restart("alice", yesterday)
+    media = alice.reader.datastores()[0].feed_id
+    assert len(alice.writer.unverified_feeds()) == 1
+    assert not alice.writer.is_unverified(media)
+    return world.add("alice"), media
+
+
+@pytest.mark.parametrize(("decide", "names"), [(revoke, []), (grant_to_carol, [b"his"])])
+async def test_a_change_waits_for_the_rights_that_its_owner_forgot(
+    writers: World, decide: Callable[[Catalog], None], names: list[bytes]
+) -> None:
+    """It is judged when they are back: refused if the right was revoked, else committed."""
+    alice, media = forget(writers, decide)
+    bob = writers.add("bob")
+    queued = await bob.submit.enqueue(bob.catalog.reader.store(media), [await bob.make(media, b"his", b"x")])
+    async with asyncio.timeout(PATIENCE_SECONDS):
+        while outbox.has_work(bob.catalog.writer, media) and not bob.events.named("forward.waiting"):
+            await bob.notifier.wait_past(bob.catalog.reader.change_counter(), 0.01)
+    assert words(await queued.reply()) == ["STAGED"]
+    assert alice.names(b"/media") == []
+    writers.federation.exchange("alice", "bob", "carol")
+    await settled(bob, media)
+    assert alice.names(b"/media") == names
+    assert [one.state for one in outbox.pending(bob.catalog.writer)] == ([] if names else [outbox.REFUSED])
+
+
+@pytest.mark.parametrize("decide", [revoke, remove_bob, grant_to_carol])
+async def test_old_rights_decide_nothing_for_other_members(writers: World, decide: Callable[[Catalog], None]) -> None:
+    """Neither for bob, who has WRITE by them, nor for carol, who has not. The owner needs no right, and writes on."""
+    alice, media = forget(writers, decide)
+    for member in (writers.add("bob"), writers.add("carol")):
+        change = member.change(create=feed_pb2.Create(parent=1, name=b"theirs", inode=2 << 16, mode=FOLDER))
+        with pytest.raises(Misconfigured, match="older"):
+            await alice.submit.receive(member.domain, submit_pb2.SubmitRequest(store_id=media, operations=[change]))
+        with pytest.raises(Misconfigured, match="older"):
+            await alice.numbers.lease(member.domain, submit_pb2.LeaseNumbersRequest(store_id=media))
+        request = submit_pb2.ReserveNameRequest(store_id=media, operation=change.operation)
+        assert not ReservationService(alice.submit).reserve(member.domain, request).granted
+    assert words(await alice.submit.submit(media, [await alice.make(media, b"hers")], compare_and_set=True)) == [
+        "APPLIED"
+    ]
+
+
+async def test_a_change_waits_until_a_returned_revocation_is_signed_again(writers: World) -> None:
+    """The new epoch is open before that, and changes are committed between two rounds of signing."""
+    alice, media = forget(writers, revoke)
+    writer, carol = alice.catalog.writer, writers.federation.catalogs["carol"]
+    feed_id = writer.own_member_feed()
+    for entry in carol.writer.entries_beyond(feed_id, writer.reader.head(feed_id)):
+        alice.catalog.receiver.take_returned(entry)
+    writer.member_responses.excused.update(("bob", "carol"))
+    assert open_epochs(writer)
+    bob = writers.add("bob")
+    change = await bob.make(media, b"his")
+    commit = partial(commit_operations, writer, media, [change], actor_domain=bob.domain, now=0, compare_and_set=False)
+    with pytest.raises(Misconfigured):
+        commit()
+    maintenance.maintain(writer, writer.clock.wall())
+    assert commit()[0][0].outcome == submit_pb2.REFUSED

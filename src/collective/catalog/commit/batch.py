@@ -107,6 +107,8 @@ def commit_operations(
         if store.owner != writer.own_domain:
             raise Refused(f"{store.owner} orders the changes of that DataStore")
         writer.check_verified(store_id)
+        if actor_domain != store.owner:
+            writer.check_rights_verified()
         batch = Batch(writer, store, actor_domain, now, compare_and_set, choose_members, reserved)
         if len(staged) > 1:
             batch.look_up(staged)

@@ -161,6 +161,27 @@ def excused(writer: FeedWriter) -> set[str]:
     }
 
 
+def rights_refusal(writer: FeedWriter) -> Misconfigured | None:
+    """Why what other members may do in own DataStores cannot be judged now; None when it can.
+
+    The member feed has the grants and the root feed the removals. Either may lack some while it is unverified, and
+    until the entries that were returned are signed again.
+    """
+    if writer.own_feed_is_unverified():
+        return refusal(writer, writer.own_member_feed() if writer.own_is_admitted() else ALL_FEEDS)
+    if writer.is_unverified(writer.root_feed_id):
+        return refusal(writer, writer.root_feed_id)
+    returned = writer.database.column(
+        "SELECT feed_id FROM feeds f WHERE feed_id IN (?, (SELECT feed_id FROM members WHERE domain = ?))"
+        " AND NOT forked AND EXISTS (SELECT 1 FROM abandoned a WHERE a.feed_id = f.feed_id AND NOT a.replayed)",
+        writer.root_feed_id,
+        writer.own_domain,
+    )
+    if any(map(writer.is_own, returned)):
+        return Misconfigured("changes of rights that this home's database lacked are being signed again", mend(writer))
+    return None
+
+
 def refusal(writer: FeedWriter, feed_id: bytes) -> Misconfigured:
     """Why nothing is signed on an unverified feed, and the remedy."""
     unverified_feeds = writer.unverified_feeds()

@@ -163,6 +163,11 @@ class FeedWriter:
         if self.is_unverified(feed_id):
             raise rollback_check.refusal(self, feed_id)
 
+    def check_rights_verified(self) -> None:
+        """Before another member's change is judged. Raises: Misconfigured while grants or removals may be missing."""
+        if (refusal := rollback_check.rights_refusal(self)) is not None:
+            raise refusal
+
     def own_feed_is_unverified(self) -> bool:
         """Whether the own member feed is unverified or missing; then nothing is stated or granted."""
         unverified_feeds = self.unverified_feeds()

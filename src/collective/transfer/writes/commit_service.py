@@ -191,6 +191,7 @@ class CommitService:
         Raises: NotFound (not a DataStore of ours), Refused, Misconfigured (in recovery mode).
         """
         self.catalog.writer.check_verified(request.store_id)  # first: its definition may be among what was lost
+        self.catalog.writer.check_rights_verified()
         store = self.catalog.reader.store(request.store_id)
         if store.owner != self.catalog.own_domain:
             raise Refused(f"{self.catalog.own_domain} does not own this DataStore", f"send it to {store.owner}")

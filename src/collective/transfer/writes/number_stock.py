@@ -65,7 +65,9 @@ class NumberStock:
         return taken
 
     async def lease(self, member: str, request: submit_pb2.LeaseNumbersRequest) -> submit_pb2.LeaseNumbersReply:
-        """The owner's side: a block of an own DataStore's numbers for another member. Raises: Refused, NotFound."""
+        """The owner's side: a block of an own DataStore's numbers for another member. Raises: Refused, NotFound,
+        Misconfigured (in recovery mode)."""
+        self.catalog.writer.check_rights_verified()
         store = self.catalog.reader.store(request.store_id)
         if store.owner != self.own_address.domain:
             raise Refused(f"{self.own_address.domain} does not own this DataStore", f"ask {store.owner}")

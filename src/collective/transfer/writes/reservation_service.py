@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Mapping, Sequence
 
 from collective.catalog.commit.preconditions import Violation, find_present_obstacle
+from collective.catalog.feeds.rollback_check import rights_refusal
 from collective.core.errors import Refused
 from collective.core.sizes import KIB
 from collective.net.calls import RESERVE_NAME
@@ -39,6 +40,8 @@ class ReservationService:
             raise Refused("names are reserved for creations and links")
         if request.given_up:
             reservations.end(member, operation.id.random)
+            return submit_pb2.ReserveNameReply()
+        if rights_refusal(self._catalog.writer) is not None:
             return submit_pb2.ReserveNameReply()
         # a right on a folder alone is judged by the folder's path, when the change is committed
         actor = operation.actor or f"coord@{member}"
