@@ -11,14 +11,16 @@ from collective.catalog.models import Member
 from collective.catalog.queries.reader import Reader
 
 _KEY = "hosted_bytes"
+_HELD_BACK_KEY = "held_back_bytes"
 STEP = 20  # a member record is written anew when the room on it is wrong by one part in so many …
 LEAST_STEP = 200  # … or this part of all that is offered, if that is more
 
 
 def hosted_here(writer: FeedWriter) -> int:
-    """Bytes on this home's nodes that others' DataStores need. Until the first count each version counts whole."""
+    """Bytes on this home's nodes that others' DataStores need, or may need. Until the first count each version counts
+    whole."""
     stated, counted = writer.reader.hosted_bytes(writer.own_domain, arrived=True), counted_here(writer)
-    return stated if counted is None else min(stated, counted)
+    return (stated if counted is None else min(stated, counted)) + (writer.database.meta(_HELD_BACK_KEY) or 0)
 
 
 def counted_here(writer: FeedWriter) -> int | None:
@@ -26,10 +28,15 @@ def counted_here(writer: FeedWriter) -> int | None:
     return writer.database.meta(_KEY)
 
 
-def note_counted(writer: FeedWriter, found_bytes: int, before: int | None) -> None:
-    """So much was found on the nodes by a count that began when `counted_here` was `before`."""
+def note_counted(writer: FeedWriter, found_bytes: int, before: int | None, held_back_bytes: int = 0) -> None:
+    """So much was found on the nodes by a count that began when `counted_here` was `before`.
+
+    `held_back_bytes`: what is not deleted for want of lists in others' DataStores (retention/needed_chunks). It counts,
+    since an owner could else fill the nodes with copies that it begins and never completes.
+    """
     arrived_bytes = (counted_here(writer) or 0) - (before or 0)
     writer.database.set_meta(_KEY, found_bytes + arrived_bytes)
+    writer.database.set_meta(_HELD_BACK_KEY, held_back_bytes)
 
 
 def note_arrived(writer: FeedWriter, size_bytes: int) -> None:

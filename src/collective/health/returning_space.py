@@ -36,7 +36,16 @@ class ReturningSpace:
         return self._known[1]
 
     def findings(self) -> Iterator[Finding]:
-        """Own DataStores whose earlier contents take nearly as much as a quota allows beside the files."""
+        """Own DataStores whose earlier contents take nearly as much as a quota allows beside the files; and chunks
+        that are held back."""
+        if (held_back := self._look().held_back).size_bytes:
+            yield Finding(
+                "warning",
+                f"{format_size(held_back.size_bytes)} that no known file needs are not deleted: this home lacks the"
+                f" lists of chunks of files that it is said to hold for {', '.join(held_back.owners)}",
+                "leave the coordinator running; if no home has the lists, their owner has to remove the files for good",
+                "space-held-back",
+            )
         earlier: Counter[bytes] = Counter()
         for ending in self._look().endings:
             earlier[ending.store_id] += ending.size_bytes

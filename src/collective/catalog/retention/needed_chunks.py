@@ -8,13 +8,17 @@ Needed is what is listed by
 Not needed is a surplus copy of another member's version (retention/surplus_copies).
 
 They are read in this order, since that is how a content moves from one to the next; what begins to need a chunk
-meanwhile tells the guard (transfer/nodes/chunk_guard). Every page of what this home wrote or says it holds must be
-here.
+meanwhile tells the guard (transfer/nodes/chunk_guard).
+
+Every page of what this home wrote or says it holds must be here. One that is missing in an own DataStore stops the
+search. In another member's it was lost with a database, or that owner made the version up, and nothing here tells
+which: so all that the page may list is held back, and the rest goes (`_Search.hold_back`).
 """
 
 from __future__ import annotations
 
 from collections.abc import Container, Iterator, Set
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -23,11 +27,12 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import PLACED_HERE, STATED_HERE
 from collective.catalog.retention.surplus_copies import Version, is_surplus_here
 from collective.catalog.state.stores import parse_store_public
-from collective.core.errors import NotFound
+from collective.core.errors import Corrupt, NotFound
 from collective.core.layout import ids_in_page
 from collective.wire import feed_pb2, submit_pb2
 
 VERSIONS_AT_ONCE = 512  # some 10 ms between two rests
+CHUNKS_AT_ONCE = 2048  # likewise
 RELEASED_PER_ROUND = 100_000  # whose lists are in memory; the others come when these are done
 
 
@@ -36,6 +41,10 @@ class Chunks(Protocol):
 
     @property
     def total_bytes(self) -> int: ...
+    def __iter__(self) -> Iterator[tuple[bytes, int]]:
+        """Chunks may be removed meanwhile."""
+        ...
+
     def size_of(self, id_: bytes) -> int | None: ...
     def remove(self, id_: bytes) -> None:
         """May be repeated."""
@@ -46,13 +55,16 @@ class Chunks(Protocol):
 class Unneeded:
     """What was found beside the chunks that are left: those of them that a released version lists, and (store, version,
     its pages that nothing else uses) of released versions of which no chunk is left. `surplus`: copies to give up.
-    `hosted_bytes`: what versions of others' DataStores need. `newest`: `newest_contents` when the search began."""
+    `hosted_bytes`: what versions of others' DataStores need. `newest`: `newest_contents` when the search began.
+    `held_back_bytes`: what stays only because lists are missing in DataStores of the members `lacking_lists`."""
 
     listed: set[bytes] = field(default_factory=set)
     done: list[tuple[bytes, bytes, list[bytes]]] = field(default_factory=list)
     surplus: list[Version] = field(default_factory=list)
     hosted_bytes: int = 0
     newest: object = None
+    held_back_bytes: int = 0
+    lacking_lists: set[str] = field(default_factory=set)
 
 
 def newest_contents(writer: FeedWriter) -> object:
@@ -66,7 +78,7 @@ def find_unneeded(
     """Take all that is needed out of `chunks`, then fill `found`. Reads every version, some 10 ms at each step.
 
     `bases`: versions that contents in journals build on. `in_step`: members whose newest statements are here.
-    Raises: NotFound (a page of what this home holds is missing), Corrupt.
+    Raises: NotFound (a page of what this home holds of an own DataStore is missing), Corrupt (it is no list).
     """
     found.newest = newest_contents(writer)
     released: list[tuple[tuple[bytes, bytes], feed_pb2.Layout]] = []
@@ -82,11 +94,20 @@ def find_unneeded(
             yield
         if version_id in search.named:
             continue
-        listed = [id_ for name in layout.pages for id_ in search.ids(name) if chunks.size_of(id_) is not None]
+        listed = search.left_of(layout)
         found.listed.update(listed)
         if not listed:
             unused = [name for name in (*layout.pages, *layout.key_pages) if name in pages]
             found.done.append((store_id, version_id, unused))
+    if search.lacking:
+        yield from search.hold_back(found)
+
+
+def known_lists(writer: FeedWriter, layout: feed_pb2.Layout) -> Iterator[list[bytes]]:
+    """The chunk ids on each of a version's pages that is here and is a list: its owner may name any page."""
+    for page in writer.reader.pages_of(layout):
+        with suppress(Corrupt):
+            yield ids_in_page(page)
 
 
 def _find_released(writer: FeedWriter, found: list[tuple[tuple[bytes, bytes], feed_pb2.Layout]]) -> Iterator[None]:
@@ -119,16 +140,23 @@ def _portions(writer: FeedWriter, condition: str) -> Iterator[list[tuple[Any, ..
 
 class _Search:
     """What is needed, taken out of `chunks`; the names of its pages out of `pages`. `named`: versions that stay though
-    they are released."""
+    they are released. `lacking`: other members' DataStores in which a list of something needed is missing."""
 
     def __init__(self, writer: FeedWriter, chunks: Chunks, pages: set[bytes], named: set[bytes]) -> None:
         self._writer = writer
         self._chunks = chunks
         self._pages = pages
+        self._own = {store.feed_id for store in writer.reader.own_datastores()}
         self.named = named
+        self.lacking: set[bytes] = set()
 
-    def ids(self, page: bytes, *, must_be_here: bool = False) -> list[bytes]:
-        """The chunks that a page lists; none when it is not here. Raises: NotFound."""
+    def left_of(self, layout: feed_pb2.Layout) -> list[bytes]:
+        """Those of its chunks that lie here and were not found to be needed."""
+        lists = known_lists(self._writer, layout)
+        return [id_ for ids in lists for id_ in ids if self._chunks.size_of(id_) is not None]
+
+    def _ids(self, page: bytes, *, must_be_here: bool) -> list[bytes]:
+        """The chunks that a page lists; none when it is not here. Raises: NotFound, Corrupt."""
         found = self._writer.reader.page(page)
         if found is None:
             if must_be_here:
@@ -139,14 +167,21 @@ class _Search:
             return []
         return ids_in_page(found)
 
-    def _keep(self, layout: feed_pb2.Layout, *, must_be_here: bool = False, needs_chunks: bool = True) -> int:
+    def _keep(
+        self, store_id: bytes, layout: feed_pb2.Layout, *, must_be_here: bool = False, needs_chunks: bool = True
+    ) -> int:
         """The bytes of those of its chunks that nothing needed before."""
         if self._pages:
             self._pages.difference_update(layout.pages, layout.key_pages)
         before = self._chunks.total_bytes
         for page in layout.pages if needs_chunks else ():
-            for id_ in self.ids(page, must_be_here=must_be_here):
-                self._chunks.remove(id_)
+            try:
+                for id_ in self._ids(page, must_be_here=must_be_here):
+                    self._chunks.remove(id_)
+            except (NotFound, Corrupt):
+                if store_id in self._own:
+                    raise
+                self.lacking.add(store_id)
         return before - self._chunks.total_bytes
 
     def taken_back(self) -> None:
@@ -156,31 +191,33 @@ class _Search:
         ):
             for layout in parse_store_public(parse_entry(raw).public_part).layouts:
                 if not self._writer.reader.has_version(feed_id, layout.version_id):
-                    self._keep(layout)
+                    self._keep(feed_id, layout)
 
     def queued(self) -> Iterator[None]:
         after = 0
         while rows := self._writer.database.rows(
-            "SELECT number, operation FROM staged WHERE number > ? ORDER BY number LIMIT ?", after, VERSIONS_AT_ONCE
+            "SELECT number, feed_id, operation FROM staged WHERE number > ? ORDER BY number LIMIT ?",
+            after,
+            VERSIONS_AT_ONCE,
         ):
-            for number, raw in rows:
+            for number, store_id, raw in rows:
                 after = number
                 staged = submit_pb2.StagedOperation.FromString(raw)
-                self._keep(staged.layout)
+                self._keep(store_id, staged.layout)
                 for content in (staged.operation.create.content, staged.operation.set_content.content):
                     if content.version_id:
                         self.named.add(content.version_id)
             yield
 
     def versions(self, found: Unneeded, in_step: Container[str]) -> Iterator[None]:
-        own = {store.feed_id for store in self._writer.reader.own_datastores()}
         for version in self.named:
-            for (raw,) in self._writer.database.rows(
+            for store_id, raw in self._writer.database.rows(
                 # by DataStore: no index begins with the version
-                "SELECT layout FROM feeds CROSS JOIN versions USING (feed_id) WHERE version_id = ? AND released",
+                "SELECT feed_id, layout FROM feeds CROSS JOIN versions USING (feed_id)"
+                " WHERE version_id = ? AND released",
                 version,
             ):
-                self._keep(feed_pb2.Layout.FromString(raw))
+                self._keep(store_id, feed_pb2.Layout.FromString(raw))
         for rows in _portions(self._writer, "NOT released"):
             for store_id, version_id, raw, is_here, is_placed, is_held, is_written_here in rows:
                 if not (is_here or is_placed or is_held or self._pages):
@@ -190,9 +227,37 @@ class _Search:
                 if needs_chunks and not is_placed and is_surplus_here(self._writer, place, in_step):
                     found.surplus.append(place)
                     needs_chunks = place[1] in self.named
-                found.hosted_bytes += (place[0] not in own) * self._keep(
+                found.hosted_bytes += (store_id not in self._own) * self._keep(
+                    store_id,
                     feed_pb2.Layout.FromString(raw),
                     must_be_here=bool(is_here or is_written_here),  # also when it is stated as lost: for want of a list
                     needs_chunks=needs_chunks,
                 )
             yield
+
+    def hold_back(self, found: Unneeded) -> Iterator[None]:
+        """Take out what a missing list may name: all but the chunks that are known to be of other owners alone.
+
+        Chunk keys differ by DataStore. Two share chunks only where a folder became a DataStore of the same owner, or a
+        removed member's was adopted: so a removed member's versions do not show whose a chunk is.
+        """
+        owners: dict[bytes, str] = dict(self._writer.database.rows("SELECT feed_id, owner FROM feeds"))
+        found.lacking_lists = {owners[store_id] for store_id in self.lacking & owners.keys()}
+        members = self._writer.reader.active_members()
+        of_others: set[bytes] = set()
+        before = self._chunks.total_bytes
+        for rows in _portions(self._writer, "TRUE"):
+            for store_id, _, raw, *_ in rows:
+                left, owner = self.left_of(feed_pb2.Layout.FromString(raw)), owners.get(store_id)
+                if owner in found.lacking_lists:
+                    for id_ in left:
+                        self._chunks.remove(id_)
+                elif owner in members:
+                    of_others.update(left)
+            yield
+        for number, (id_, _) in enumerate(self._chunks, 1):
+            if id_ not in of_others:
+                self._chunks.remove(id_)
+            if number % CHUNKS_AT_ONCE == 0:
+                yield
+        found.held_back_bytes = before - self._chunks.total_bytes

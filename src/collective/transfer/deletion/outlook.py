@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
 from collective.catalog.retention.running_time import endings_of
 from collective.catalog.retention.unneeded_chunks import leaving
-from collective.transfer.deletion.rounds import Deletion
+from collective.transfer.deletion.rounds import Deletion, HeldBack
 
 
 @dataclass(frozen=True)
@@ -25,13 +25,14 @@ class Outlook:
 
     `endings`: own DataStores' earlier contents, the soonest first. `leaving_bytes`: on this home's nodes, of whatever
     DataStore, needed by nothing any more; the first of them go in `leaving_seconds` of running time. `waits_for`: what
-    holds that up, in sentences; () when nothing does.
+    holds that up, in sentences; () when nothing does. `held_back` stays although the rest goes.
     """
 
     endings: tuple[Ending, ...]
     leaving_bytes: int
     leaving_seconds: float
     waits_for: tuple[str, ...] = ()
+    held_back: HeldBack = field(default_factory=HeldBack)
 
 
 def outlook(deletion: Deletion) -> Outlook:
@@ -52,4 +53,5 @@ def outlook(deletion: Deletion) -> Outlook:
         leaves.size_bytes,
         leaves.running_seconds,
         tuple(waits_for),
+        deletion.held_back,
     )

@@ -49,6 +49,14 @@ NEARLY_FULL = 20  # a node with less than this part of its room free is
 REST_SECONDS = 0.02  # between two portions of some 10 ms: films go first
 
 
+@dataclass(frozen=True)
+class HeldBack:
+    """Encrypted bytes that stay because lists of chunks are missing in DataStores of these owners."""
+
+    size_bytes: int = 0
+    owners: tuple[str, ...] = ()
+
+
 @dataclass
 class Deletion:
     """Both halves. `bases`: versions that contents in mounts' journals build on; None: that is not known of all."""
@@ -61,6 +69,7 @@ class Deletion:
     in_step: Callable[[], Set[str]] = frozenset  # members whose newest entries are here now
     rest_seconds: float = REST_SECONDS
     stopped_by: str = ""  # why the last round did not come to its end
+    held_back: HeldBack = field(default_factory=HeldBack)  # by the last round
     _noted_at: float = math.nan  # monotonic seconds
     _next_at: float = math.inf  # a round that is due before its day
     _last_at: float = -math.inf
@@ -205,7 +214,8 @@ class Deletion:
             steps = find_unneeded(self.catalog.writer, chunks, bases, found, self.in_step())
             while await asyncio.to_thread(next, steps, True) is None:  # noqa: ASYNC110 - each step is work
                 await asyncio.sleep(self.rest_seconds)
-            await self.catalog.change(note_counted, found.hosted_bytes, counted)
+            await self.catalog.change(note_counted, found.hosted_bytes, counted, found.held_back_bytes)
+            self.held_back = HeldBack(found.held_back_bytes, tuple(sorted(found.lacking_lists)))
             own = {store.feed_id for store in self.catalog.reader.own_datastores()}
             for part in by_count(found.surplus, GIVEN_UP_AT_ONCE):  # no home counts on them when they are deleted
                 staying = await self.catalog.change(give_up, part, self.in_step())

@@ -1,0 +1,164 @@
+"""A version whose list of chunks is missing keeps what it may list, and stops no other deletion."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from simulation.disks import Disk
+from support.catalogs import TestFederation, a_layout, put_versions
+
+from collective.catalog import Catalog, datastores, holdings
+from collective.catalog.hosted import hosted_here
+from collective.catalog.retention.running_time import DAY_SECONDS, note_running
+from collective.core.errors import NotFound
+from collective.core.layout import ChunkReference
+from collective.health.finding import Finding
+from collective.health.returning_space import ReturningSpace
+from collective.transfer.deletion.outlook import outlook
+from collective.transfer.deletion.rounds import Deletion
+from collective.transfer.nodes.chunk_guard import ChunkGuard
+from collective.wire import feed_pb2
+
+SIZE_BYTES = 5000
+
+
+class World:
+    """Three homes with a DataStore each, all of which bob hosts. The disk and the deletion are his."""
+
+    def __init__(self, folder: Path) -> None:
+        self.federation = TestFederation(folder)
+        self.alice, self.bob, self.carol = (self.federation.add(name) for name in ("alice", "bob", "carol"))
+        self.stores = {
+            name: datastores.create_datastore(home.writer, b"/" + name.encode(), feed_pb2.MEDIA, 3, {}).feed_id
+            for name, home in self.federation.catalogs.items()
+        }
+        self.federation.sync()
+        self.disk: Any = Disk()
+        self.deletion = Deletion(self.bob, self.disk, ChunkGuard(), frozenset, rest_seconds=0.0)
+
+    def store_of(self, owner: Catalog) -> bytes:
+        return self.stores[owner.own_domain.split(".")[0]]
+
+    def chunk(self) -> bytes:
+        """One more on the disk."""
+        self.disk.chunks[id_ := os.urandom(32)] = SIZE_BYTES
+        return id_
+
+    def file(self, owner: Catalog, chunk: bytes, *, writer: Catalog | None = None) -> feed_pb2.Layout:
+        """Of one chunk, placed on bob, who has no page of it yet unless he is its owner."""
+        members = [(writer or owner).own_domain, self.bob.own_domain]
+        store = self.store_of(owner)
+        (version,) = put_versions(owner, store, 1, members, chunks=[ChunkReference(chunk, SIZE_BYTES)])
+        self.federation.sync()
+        return owner.reader.layout(store, version)
+
+    def send_pages(self, owner: Catalog, layout: feed_pb2.Layout) -> None:
+        holdings.put_pages(self.bob.writer, owner.reader.pages([*layout.pages, *layout.key_pages]))
+
+    def held(self, owner: Catalog, chunk: bytes) -> feed_pb2.Layout:
+        """A file that bob holds."""
+        layout = self.file(owner, chunk)
+        self.send_pages(owner, layout)
+        holdings.hold(self.bob.writer, self.store_of(owner), [layout.version_id])
+        return layout
+
+    def append(self, owner: Catalog, **parts: Any) -> None:
+        owner.writer.append_store(self.store_of(owner), **parts)
+        self.federation.sync()
+
+    def released(self, owner: Catalog, chunk: bytes | None = None) -> bytes:
+        """The chunk of a file that bob held, and that its owner released."""
+        chunk = chunk or self.chunk()
+        self.append(owner, releases=[feed_pb2.Release(version_id=self.held(owner, chunk).version_id)])
+        return chunk
+
+    def findings(self) -> list[Finding]:
+        return list(ReturningSpace(self.bob, lambda: outlook(self.deletion), self.federation.clock).findings())
+
+    async def days_pass(self, days: int) -> None:
+        for _ in range(days):
+            await self.deletion.sweep()
+            note_running(self.bob.writer, DAY_SECONDS)
+
+
+@pytest.fixture
+def world(tmp_path: Path) -> Iterator[World]:
+    made = World(tmp_path)
+    try:
+        yield made
+    finally:
+        made.federation.close()
+
+
+async def test_an_owner_who_names_a_host_as_writer_stops_no_deletion_of_others(world: World) -> None:
+    """The version's pages exist nowhere. The host's own files and a third member's give their space back."""
+    world.append(world.alice, layouts=[a_layout(members=[world.bob.own_domain])])
+    needed = world.chunk()
+    world.held(world.carol, needed)
+    world.released(world.bob)
+    world.released(world.carol)
+    await world.days_pass(2)
+    assert set(world.disk.chunks) == {needed}
+
+
+@pytest.mark.parametrize("is_released", [False, True])
+async def test_nor_one_who_names_a_page_that_is_no_list(world: World, is_released: bool) -> None:
+    needed = world.chunk()
+    layout = a_layout(members=[world.bob.own_domain], pages=world.held(world.alice, needed).key_pages)
+    releases = [feed_pb2.Release(version_id=layout.version_id)] if is_released else []
+    world.append(world.alice, layouts=[layout], releases=releases)
+    world.released(world.bob)
+    await world.days_pass(2)
+    assert set(world.disk.chunks) == {needed}
+
+
+async def test_a_surplus_copy_of_another_member_goes_all_the_same(world: World) -> None:
+    world.append(world.alice, layouts=[a_layout(members=[world.bob.own_domain])])
+    version = world.held(world.carol, world.chunk()).version_id
+    world.append(world.carol, placements=[feed_pb2.Placement(version_id=version, members=[world.carol.own_domain])])
+    world.deletion.in_step = lambda: {world.carol.own_domain}
+    await world.days_pass(8)
+    assert not world.disk.chunks
+
+
+async def test_what_a_lost_list_may_name_stays_until_the_list_is_back(world: World) -> None:
+    """bob did write the files. One's chunk is listed by nothing, the other's by a released version of the same owner,
+    and by one in which carol names it. What stays meanwhile takes room from what he offers to others."""
+    alone, shared, left_over = world.chunk(), world.released(world.alice), world.chunk()
+    world.released(world.carol, shared)
+    lost = [world.file(world.alice, chunk, writer=world.bob) for chunk in (alone, shared)]
+    await world.days_pass(9)
+    assert set(world.disk.chunks) == {alone, shared, left_over}
+    assert hosted_here(world.bob.writer) == 3 * SIZE_BYTES
+    (finding,) = world.findings()
+    assert world.alice.own_domain in finding.message
+
+    for layout in lost:
+        world.send_pages(world.alice, layout)
+    await world.days_pass(8)
+    assert set(world.disk.chunks) == {alone, shared}
+    assert hosted_here(world.bob.writer) == 2 * SIZE_BYTES
+    assert not world.findings()
+
+
+async def test_so_does_what_a_removed_member_released(world: World) -> None:
+    """Whoever adopts its DataStore goes on with the same chunks."""
+    shared = world.released(world.carol)
+    world.alice.writer.publish_root(feed_pb2.RemoveMember(member_domain=world.carol.own_domain))
+    world.federation.pull(world.alice, world.bob)
+    del world.federation.catalogs["carol"]
+    world.carol.close()
+    world.file(world.alice, shared, writer=world.bob)
+    await world.days_pass(9)
+    assert set(world.disk.chunks) == {shared}
+
+
+async def test_a_list_missing_in_an_own_datastore_stops_the_round(world: World) -> None:
+    """Its user can store the file again or remove it."""
+    world.append(world.bob, layouts=[a_layout(members=[world.bob.own_domain])])
+    with pytest.raises(NotFound, match="list of chunks was lost"):
+        await world.deletion.sweep()
