@@ -12,7 +12,7 @@ from __future__ import annotations
 import errno
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
-from typing import Protocol
+from typing import Any, Protocol
 
 from collective.catalog.commit.authorization import WritersRights
 from collective.catalog.commit.conflicts import ConflictResolver, Kept
@@ -109,11 +109,7 @@ def commit_operations(
         writer.check_verified(store_id)
         if actor_domain != store.owner:
             writer.check_rights_verified()
-        batch = Batch(writer, store, actor_domain, now, compare_and_set, choose_members, reserved)
-        if len(staged) > 1:
-            batch.look_up(staged)
-        outcomes = [batch.take(one) for one in staged]
-        return outcomes, batch.append()
+        return Batch(writer, store, actor_domain, now, compare_and_set, choose_members, reserved).commit(staged)
 
 
 def within_rights(
@@ -133,8 +129,6 @@ def within_rights(
 
 def committed_at(writer: FeedWriter, id_: feed_pb2.OperationId) -> feed_pb2.Position | None:
     """The entry that carries an operation already."""
-    if not writer.reader.is_applied(id_):
-        return None
     row = writer.database.row(
         "SELECT f.epoch_number, f.epoch_id, o.seq, coalesce(e.hash, x'') FROM operations o"
         " JOIN feeds f ON f.id = o.feed LEFT JOIN entries e ON e.feed = o.feed AND e.seq = o.seq"
@@ -194,34 +188,43 @@ class Batch:
         self._parts = [_Part()]
         self._pages: dict[bytes, bytes] = {}
         self._absorbed: feed_pb2.Position | None = None
-        self._here: set[bytes] = set()
-        self._fresh: set[bytes] = set()  # ids that no entry has
-        self._fresh_versions: set[bytes] = set()  # the same of versions
-        self._layouts: dict[bytes, feed_pb2.Layout] = {}  # by version, of the changes taken
+        self._here: set[bytes] = set()  # the ids of the changes taken
+        self._applied: set[bytes] = set()  # those that an entry has already
+        self._layouts: dict[bytes, feed_pb2.Layout] = {}  # by version: in an entry, or of a change taken
+        self._released: set[bytes] = set()
         self._had_conflicts = False
 
-    def look_up(self, staged: Sequence[submit_pb2.StagedOperation]) -> None:
-        """Ask for all of these at once what `take` would ask for each: whether its id, the version that it names, and
-        the number of what it makes, are in use."""
-        ids = [one.operation.id.random for one in staged]
-        self._fresh = self._not_found("SELECT random FROM operations WHERE writer = ? AND random", self._domain, ids)
-        versions = [version_id for one in staged if (version_id := _version_named(one.operation))]
-        if versions:
-            known = "SELECT version_id FROM versions WHERE feed_id = ? AND version_id"
-            self._fresh_versions = self._not_found(known, self._store.feed_id, versions)
-        made = {one.operation.create.inode for one in staged}
+    def commit(self, staged: Sequence[submit_pb2.StagedOperation]) -> tuple[list[Outcome], feed_pb2.Position | None]:
+        """As `commit_operations`, inside a change. To be called once."""
+        self._look_up([one.operation for one in staged])
+        outcomes = [self._take(one) for one in staged]
+        return outcomes, self._append()
+
+    def _look_up(self, operations: Sequence[feed_pb2.TreeOperation]) -> None:
+        """Read which of their ids, versions and new inode numbers are in use: one query each, not one for each
+        change."""
+        query = "SELECT random FROM operations WHERE writer = ? AND random"
+        self._applied = {id_ for (id_,) in self._rows_in(query, self._domain, [one.id.random for one in operations])}
+        query = "SELECT version_id, released, layout FROM versions WHERE feed_id = ? AND version_id"
+        versions = [version_id for one in operations if (version_id := _content_of(one).version_id)]
+        for version_id, is_released, layout in self._rows_in(query, self._store.feed_id, versions):
+            self._layouts[version_id] = feed_pb2.Layout.FromString(layout)
+            if is_released:
+                self._released.add(version_id)
+        made = {one.create.inode for one in operations}
         self._tree.look_up([located(self._store, number) for number in made if 0 < number < MAX_NUMBER])
 
-    def _not_found(self, query: str, of: str | bytes, ids: list[bytes]) -> set[bytes]:
-        """Those ids that a query has no row for."""
+    def _rows_in(self, query: str, of: str | bytes, ids: list[bytes]) -> list[tuple[Any, ...]]:
+        """The rows of a query whose last column is one of `ids`."""
+        if not ids:
+            return []
         marks = 1 << (len(ids) - 1).bit_length()  # few forms of the query: SQLite keeps them
         more = ids[:1] * (marks - len(ids))
-        rows = self._writer.database.rows(f"{query} IN ({', '.join('?' * marks)})", of, *ids, *more)
-        return {*ids}.difference(row[0] for row in rows)
+        return self._writer.database.rows(f"{query} IN ({', '.join('?' * marks)})", of, *ids, *more)
 
     # ------------------------------------------------------------ one change
 
-    def take(self, staged: submit_pb2.StagedOperation) -> Outcome:
+    def _take(self, staged: submit_pb2.StagedOperation) -> Outcome:
         """Judge one change and, when it can be applied, take it up."""
         id_ = staged.operation.id
         if id_.writer != self._domain or len(id_.random) != ID_BYTES:
@@ -230,7 +233,7 @@ class Batch:
             return _refused("a number that no inode can have", errno.EINVAL)
         if id_.random in self._here:
             return Outcome(outcome=submit_pb2.APPLIED)
-        position = committed_at(self._writer, id_) if id_.random not in self._fresh else None
+        position = committed_at(self._writer, id_) if id_.random in self._applied else None
         if position is not None:
             self._absorbed = position
             return self._told_before(staged)
@@ -266,7 +269,7 @@ class Batch:
         # the number as its writer sent it: a content that became a file beside another has one of the owner's
         if refusal := self.not_allowed(operation) or self.not_numbered(staged.operation):
             return _refused(refusal, errno.EACCES)
-        if self.names_released(operation):
+        if _content_of(operation).version_id in self._released:  # its chunks may be deleted everywhere
             return _refused("that version was deleted for good", errno.ESTALE)
         layout = self.layout_for(staged, operation)
         if isinstance(layout, str):
@@ -320,11 +323,10 @@ class Batch:
         self, staged: submit_pb2.StagedOperation, operation: feed_pb2.TreeOperation
     ) -> feed_pb2.Layout | str | None:
         """The layout that goes with a change, None when it needs none, or the reason why there is none."""
-        change = operation.WhichOneof("change")
-        content = getattr(operation, change).content if change in ("create", "set_content") else feed_pb2.Content()
+        content = _content_of(operation)
         if not content.version_id:
             return None
-        known = self._known_layout(content.version_id)
+        known = self._layouts.get(content.version_id)
         if known is not None and self._may_refer(known, staged, operation.actor):
             return None if known.size_bytes == content.size_bytes else "the version has another size"
         if not staged.HasField("layout"):
@@ -378,19 +380,9 @@ class Batch:
             return False
         return self._domain in known.members[:1] or self._rights.may_read(actor)
 
-    def names_released(self, operation: feed_pb2.TreeOperation) -> bool:
-        """Whether a change names a released version: its chunks may be deleted everywhere."""
-        version_id = _version_named(operation)
-        if version_id in self._fresh_versions:
-            return False
-        query = "SELECT released FROM versions WHERE feed_id = ? AND version_id = ?"
-        return bool(version_id) and self._writer.database.row(query, self._store.feed_id, version_id) == (1,)
-
     def _known_layout(self, version_id: bytes) -> feed_pb2.Layout | None:
         if (made := self._layouts.get(version_id)) is not None:
             return made
-        if version_id in self._fresh_versions:
-            return None
         try:
             return self._writer.reader.committed_layout(self._store.feed_id, version_id)
         except NotFound:
@@ -410,7 +402,7 @@ class Batch:
             part.layouts.append(layout)
             self._layouts[layout.version_id] = layout
 
-    def append(self) -> feed_pb2.Position | None:
+    def _append(self) -> feed_pb2.Position | None:
         """Append the collected changes; returns the position of the last entry that carries one."""
         position = self._absorbed
         if self._had_conflicts:
@@ -465,9 +457,9 @@ class Batch:
         return self._conflict(staged, row[1], row[0])
 
 
-def _version_named(operation: feed_pb2.TreeOperation) -> bytes:
-    """Of the content that a change brings; b"" for none, or an inline one."""
-    return operation.create.content.version_id or operation.set_content.content.version_id
+def _content_of(operation: feed_pb2.TreeOperation) -> feed_pb2.Content:
+    """What a change brings; empty for one that brings none."""
+    return operation.create.content if operation.HasField("create") else operation.set_content.content
 
 
 def _refused(reason: str, number: int) -> Outcome:

@@ -86,18 +86,17 @@ def _replay_store(writer: FeedWriter, entry: ParsedEntry, public: feed_pb2.Store
             return True  # it never changed anything
     operations = [operation for operation in encrypted.operations if not writer.reader.is_applied(operation.id)]
     leases = [lease for lease in encrypted.leases if not _is_leased(writer, store, lease)]
-    known = partial(writer.database.has, "SELECT 1 FROM versions WHERE feed_id = ? AND version_id = ?", store.feed_id)
+    known = partial(writer.reader.has_version, store.feed_id)
     layouts = {layout.version_id: layout for layout in public.layouts if not known(layout.version_id)}
     placements = [p for p in public.placements if p.version_id in layouts]
     if leases or layouts or placements:
         writer.append_store(store.feed_id, layouts=layouts.values(), placements=placements, leases=leases)
     for domain, group in groupby(operations, lambda operation: operation.id.writer):
-        batch = _Again(writer, store, domain, now, False, writer_and_owner)
-        for operation in group:
-            outcome = batch.take(submit_pb2.StagedOperation(operation=operation))
+        staged = [submit_pb2.StagedOperation(operation=operation) for operation in group]
+        outcomes, _ = _Again(writer, store, domain, now, False, writer_and_owner).commit(staged)
+        for one, outcome in zip(staged, outcomes, strict=True):
             if outcome.outcome not in (submit_pb2.APPLIED, submit_pb2.CONFLICT):
-                _report_refused(writer, store, operation, outcome.reason)
-        batch.append()
+                _report_refused(writer, store, one.operation, outcome.reason)
     return True
 
 
