@@ -48,11 +48,11 @@ class World:
         self.disk.chunks[id_ := os.urandom(32)] = SIZE_BYTES
         return id_
 
-    def file(self, owner: Catalog, chunk: bytes, *, writer: Catalog | None = None) -> feed_pb2.Layout:
-        """Of one chunk, placed on bob, who has no page of it yet unless he is its owner."""
+    def file(self, owner: Catalog, *chunks: bytes, writer: Catalog | None = None) -> feed_pb2.Layout:
+        """Placed on bob, who has no page of it yet unless he is its owner."""
         members = [(writer or owner).own_domain, self.bob.own_domain]
         store = self.store_of(owner)
-        (version,) = put_versions(owner, store, 1, members, chunks=[ChunkReference(chunk, SIZE_BYTES)])
+        (version,) = put_versions(owner, store, 1, members, chunks=[ChunkReference(id_, SIZE_BYTES) for id_ in chunks])
         self.federation.sync()
         return owner.reader.layout(store, version)
 
@@ -126,19 +126,18 @@ async def test_a_surplus_copy_of_another_member_goes_all_the_same(world: World) 
 
 
 async def test_what_a_lost_list_may_name_stays_until_the_list_is_back(world: World) -> None:
-    """bob did write the files. One's chunk is listed by nothing, the other's by a released version of the same owner,
-    and by one in which carol names it. What stays meanwhile takes room from what he offers to others."""
+    """bob did write the file. One of its chunks is listed by nothing, the other by a released version of the same
+    owner, and by one of carol's. What stays meanwhile takes room from what he offers to others."""
     alone, shared, left_over = world.chunk(), world.released(world.alice), world.chunk()
     world.released(world.carol, shared)
-    lost = [world.file(world.alice, chunk, writer=world.bob) for chunk in (alone, shared)]
+    lost = world.file(world.alice, alone, shared, writer=world.bob)
     await world.days_pass(9)
     assert set(world.disk.chunks) == {alone, shared, left_over}
     assert hosted_here(world.bob.writer) == 3 * SIZE_BYTES
     (finding,) = world.findings()
     assert world.alice.own_domain in finding.message
 
-    for layout in lost:
-        world.send_pages(world.alice, layout)
+    world.send_pages(world.alice, lost)
     await world.days_pass(8)
     assert set(world.disk.chunks) == {alone, shared}
     assert hosted_here(world.bob.writer) == 2 * SIZE_BYTES
@@ -152,9 +151,9 @@ async def test_so_does_what_a_removed_member_released(world: World) -> None:
     world.federation.pull(world.alice, world.bob)
     del world.federation.catalogs["carol"]
     world.carol.close()
-    world.file(world.alice, shared, writer=world.bob)
+    world.file(world.alice, shared, alone := world.chunk(), writer=world.bob)
     await world.days_pass(9)
-    assert set(world.disk.chunks) == {shared}
+    assert set(world.disk.chunks) == {shared, alone}
 
 
 async def test_a_list_missing_in_an_own_datastore_stops_the_round(world: World) -> None:
