@@ -24,6 +24,8 @@ from collective.admission import (
 )
 from collective.admission.join_by_code import Offer, judge_offer, question_about, read_reply, request_to_join
 from collective.catalog import datastores, maintenance
+from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
+from collective.catalog.invites import invites_of
 from collective.core.errors import CollectiveError, Conflict, Misconfigured, NotFound, Refused, Unreachable
 from collective.core.observe import SILENT
 from collective.identity import (
@@ -166,6 +168,44 @@ async def test_what_was_promised_is_the_datastore_and_not_its_path(world: World)
     maintenance.maintain(world.alice.writer, world.federation.clock.wall())
     assert [one.subject for one in world.alice.reader.grants(promised.feed_id)] == [f"bob@{FEDERATION}"]
     assert not world.alice.reader.grants(private.feed_id)
+
+
+async def test_an_invite_that_names_only_a_path_means_what_stood_there(world: World) -> None:
+    """As earlier versions made them."""
+    alice = world.alice
+    datastores.rename_datastore(alice.writer, b"/media", b"/before")
+    promised = datastores.create_datastore(alice.writer, b"/media", 0, 0, {})
+    keys = await world.invite(grants=[admission_pb2.InviteGrant(path=b"/media", rights=[feed_pb2.READ])])
+    (found,) = invites_of(alice.reader, ALICE)
+    found.terms.grants[0].ClearField("feed_id")
+    datastores.rename_datastore(alice.writer, b"/media", b"/films")
+    datastores.create_datastore(alice.writer, b"/media", 0, 0, {})
+    await world.join(keys, "bob")
+    found.invite.terms = found.terms.SerializeToString()
+    with alice.database.change():
+        alice.database.execute("UPDATE invites SET invite = ?", found.invite.SerializeToString())
+    maintenance.maintain(alice.writer, world.federation.clock.wall())
+    assert [(one.feed_id, one.path) for one in alice.reader.grants_of(ALICE)] == [(promised.feed_id, b"/films")]
+
+
+async def test_who_joined_while_a_datastore_was_deleted_gets_nothing_when_it_comes_back(world: World) -> None:
+    keys = await world.invite(grants=[admission_pb2.InviteGrant(path=b"/media", rights=[feed_pb2.READ])])
+    delete_datastore(world.alice.writer, b"/media")
+    await world.join(keys, "bob")
+    maintenance.maintain(world.alice.writer, world.federation.clock.wall())
+    bring_datastore_back(world.alice.writer, b"/media")
+    maintenance.maintain(world.alice.writer, world.federation.clock.wall())
+    assert not world.alice.reader.grants_of(ALICE)
+
+
+async def test_a_promised_datastore_is_not_moved_above_another(world: World) -> None:
+    """Until the invite can give nothing any more."""
+    datastores.create_datastore(world.alice.writer, b"/all/diary", 0, 0, {})
+    await world.invite(grants=[admission_pb2.InviteGrant(path=b"/media", rights=[feed_pb2.READ])])
+    with pytest.raises(Conflict, match="rights in /all/diary too"):
+        datastores.rename_datastore(world.alice.writer, b"/media", b"/all")
+    world.federation.clock.advance(3 * DAY)
+    datastores.rename_datastore(world.alice.writer, b"/media", b"/all")
 
 
 async def test_access_can_wait_until_the_inviter_confirms_who_joined(world: World) -> None:

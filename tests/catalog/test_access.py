@@ -380,7 +380,7 @@ def test_a_right_in_a_folder_is_revoked_only_if_it_is_lost_there(federation: Tes
 
 
 def test_a_right_in_a_folder_is_revoked_where_its_datastore_stands_now(federation: TestFederation) -> None:
-    """Also after a rename to a path below the old one, which leaves the grants where they are."""
+    """Also after a rename to a path below the old one."""
     alice, bob = federation.catalogs["alice"], f"bob@{FEDERATION}"
     store = datastores.create_datastore(alice.writer, b"/media", 0, 0, {})
     put(alice, b"/media/inbox/file")

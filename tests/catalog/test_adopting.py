@@ -22,6 +22,7 @@ from collective.catalog.adopted_datastores import adopt_datastore, adoptable_fro
 from collective.catalog.datastores import definition_of
 from collective.catalog.models import DataStore
 from collective.catalog.retention import pins, popular
+from collective.catalog.rights import revoke
 from collective.catalog.state.stores import note_joined
 from collective.core.errors import Conflict, Refused
 from collective.transfer.api.adoption import AdoptionService
@@ -145,6 +146,28 @@ def test_only_who_could_delete_lets_others_forget(world: World, adopter: str) ->
         "SELECT total(released) FROM versions WHERE feed_id = ?", world.old.feed_id
     )
     assert released == (3 if adopter == "bob" else 0)
+
+
+def test_an_adoption_opens_no_datastore_of_the_adopter(world: World) -> None:
+    """carol may read what is adopted, not what bob has below its path. Nothing is begun."""
+    datastores.create_datastore(world.bob.writer, b"/media/diary", 0, 0, {})
+    world.remove_alice()
+    with pytest.raises(Conflict, match="rights in /media/diary too"):
+        world.adopt(world.bob)
+    assert world.adopt(world.bob, b"/films").path == b"/films"
+
+
+def test_what_was_passed_on_ends_with_the_givers_right_after_an_adoption_too(world: World) -> None:
+    """What the owner before gave stays."""
+    for right, name, giver in ((feed_pb2.SHARE, "carol", ALICE), (feed_pb2.READ, "dave", CAROL)):
+        datastores.grant(world.alice.writer, b"/media", [right], f"{name}@{FEDERATION}", granted_by=f"coord@{giver}")
+    world.federation.sync()
+    world.remove_alice()
+    new, now = world.adopt(world.bob), world.federation.clock.wall()
+    assert world.bob.reader.may_read(world.dave.own_domain, new.feed_id, now)
+    revoke(world.bob.writer, b"/media", [feed_pb2.SHARE], f"carol@{FEDERATION}", now=now)
+    world.federation.sync()
+    assert not world.bob.reader.may_read(world.dave.own_domain, new.feed_id, now)
 
 
 async def test_what_has_not_arrived_holds_up_no_other(world: World, monkeypatch: pytest.MonkeyPatch) -> None:

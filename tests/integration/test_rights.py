@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from support.homes import Federation, Home, wait_for
+from support.releases import RELEASES, prefix
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.long]
 
@@ -91,3 +92,38 @@ def test_rights_are_passed_on(three: tuple[Home, Home, Home]) -> None:
     kept = alice.run("datastore", "revoke", "/media", "read", "bob@media.collective")
     assert kept.code == 1
     assert "*@media.collective may READ" in kept.err
+
+
+@pytest.mark.parametrize("release", ["", RELEASES[1]], ids=["today", "released"])
+def test_a_new_datastore_has_no_rights_of_the_one_before_it(
+    federation: Federation, tmp_path: Path, release: str
+) -> None:
+    """After a rename and after a deletion, with a DataStore inside that stays; a friend's older home agrees."""
+    alice = federation.found("alice")
+    alice.start()
+    bob = federation.join("bob", **({"prefix": prefix(release, tmp_path / "release")} if release else {}))
+    bob.start()
+    federation.connected()
+    (tmp_path / "file").write_bytes(b"words")
+    for path in ("/media", "/media/kids", "/photos", "/photos/kids"):
+        alice.ok("datastore", "create", path)
+    for path in ("/media", "/photos"):
+        alice.ok("datastore", "grant", path, "read", "bob@media.collective")
+    renamed = alice.ok("datastore", "rename", "/media", "/films")
+    planned = alice.ok("datastore", "delete", "/photos", "--dry-run")
+    deleted = alice.ok("datastore", "delete", "/photos")
+    for path in ("/media", "/photos"):
+        alice.ok("datastore", "create", path)
+        alice.ok("put", tmp_path / "file", f"{path}/diary")
+    alice.ok("datastore", "create", "/last")
+    alice.ok("datastore", "grant", "/last", "read", "bob@media.collective")
+    for path in ("/films", "/media/kids", "/photos/kids", "/last"):
+        alice.ok("put", tmp_path / "file", f"{path}/shared")
+        wait_for(lambda path=path: bob.run("ls", path).out == "shared\n", f"bob to read {path}")
+    for path in ("/media", "/photos"):
+        assert bob.run("get", f"{path}/diary", tmp_path / "got").code
+        assert bob.ok("datastore", "why", "bob@media.collective", "read", path).out.startswith("no:")
+    assert "bob@media.collective keeps read in /films" in renamed.err
+    assert "bob@media.collective may read" in planned.out
+    assert "the grant of read in /photos to bob@media.collective has ended" in deleted.err
+    assert "bob@media.collective keeps read in /photos/kids" in deleted.err

@@ -84,8 +84,54 @@ async def test_a_datastore_made_in_a_granted_one_names_who_may_read_it_at_once(m
     assert not (await create(members, "alice", b"/private")).notes
 
 
+async def test_a_datastore_made_at_a_granted_path_names_who_may_read_it_at_once(members: World) -> None:
+    await create(members, "alice", b"/media/films")
+    await grant(members, b"/media", feed_pb2.READ)
+    notes = (await create(members, "alice", b"/media")).notes
+    assert notes == ["bob@media.collective may read here at once, by what was granted in /media"]
+
+
+async def test_a_deletion_and_its_undoing_say_what_became_of_grants(members: World) -> None:
+    """The key that former readers have is replaced at once."""
+    alice = members.members["alice"].catalog
+    media = (await create(members, "alice", b"/media")).datastore.feed_id
+    await grant(members, b"/media", feed_pb2.READ)
+    key = alice.reader.store(media).key_name
+
+    async def delete(*, undo: bool) -> str:
+        request = control_pb2.DeleteDataStoreRequest(path=b"/media", undo=undo)
+        return "\n".join((await service(members, "alice").delete_datastore(HERE, request)).notes)
+
+    assert await delete(undo=False) == "the grant of read in /media to bob@media.collective has ended"
+    assert alice.reader.store(media).key_name != key
+    assert (await delete(undo=True)).startswith("its grants ended")
+
+
+async def test_rights_in_a_folder_go_with_it_into_its_datastore(members: World) -> None:
+    """Also those on the folder above it. A folder that is made at the old place has none of its own."""
+    alice = members.members["alice"].catalog
+    media = (await create(members, "alice", b"/media")).datastore.feed_id
+    put(alice, b"/media/family/kids/film")
+    await grant(members, b"/media/family", feed_pb2.DELETE)
+    await grant(members, b"/media/family/kids", feed_pb2.WRITE)
+    request = control_pb2.CreateDataStoreRequest(path=b"/media/family/kids", from_folder=True)
+    kids = (await service(members, "alice").create_datastore(HERE, request)).datastore
+    assert sorted(right for one in kids.grants for right in one.rights) == [feed_pb2.WRITE, feed_pb2.DELETE]
+    assert [(one.path, one.rights) for one in alice.reader.grants(media)] == [(b"/media/family", [feed_pb2.DELETE])]
+
+
+async def test_a_folder_that_becomes_a_datastore_opens_none_inside_it(members: World) -> None:
+    await create(members, "alice", b"/media")
+    put(members.members["alice"].catalog, b"/media/kids/film")
+    await grant(members, b"/media/kids", feed_pb2.WRITE)
+    assert not (await create(members, "alice", b"/media/kids/diary")).notes
+    request = control_pb2.CreateDataStoreRequest(path=b"/media/kids", from_folder=True)
+    with pytest.raises(Conflict, match="rights in /media/kids/diary too"):
+        await service(members, "alice").create_datastore(HERE, request)
+
+
 async def test_a_rename_names_who_gains_rights_by_the_new_path(members: World) -> None:
-    """Not who had them before, and not who has some in a folder inside."""
+    """Apart from those who keep theirs."""
     alice = members.members["alice"]
     await create(members, "alice", b"/media")
     diary = (await create(members, "alice", b"/diary")).datastore.feed_id
@@ -96,10 +142,11 @@ async def test_a_rename_names_who_gains_rights_by_the_new_path(members: World) -
         request = control_pb2.RenameDataStoreRequest(path=path, new_path=new_path)
         return list((await service(members, "alice").rename_datastore(HERE, request)).notes)
 
-    assert await rename(b"/diary", b"/journal") == []
+    assert await rename(b"/diary", b"/journal") == ["bob@media.collective keeps write in /journal/box"]
     await grant(members, b"/media", feed_pb2.READ)
     assert await rename(b"/journal", b"/media/journal") == [
-        "bob@media.collective may read here at once, by what was granted in /media"
+        "bob@media.collective may read here at once, by what was granted in /media",
+        "bob@media.collective keeps write in /media/journal/box",
     ]
     members.flow()
     assert members.members["bob"].catalog.reader.tree.datastore_at(b"/media/journal")[0].readable

@@ -16,13 +16,14 @@ from dataclasses import dataclass, field
 from shlex import quote
 
 from collective.catalog import store_keys
-from collective.catalog.datastores import begin_feed, check_free, definition_of, grant
+from collective.catalog.datastores import begin_feed, check_free, definition_of, grant_again
 from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.grant_paths import check_nothing_opens
 from collective.catalog.holdings import lose
 from collective.catalog.models import DataStore
 from collective.catalog.state.validation import check_datastore_path
 from collective.catalog.tree.operations import ROOT_NUMBER
-from collective.core.address import member_identity, parse_pattern
+from collective.core.address import member_identity, parse_address, parse_pattern
 from collective.core.errors import Conflict, Misconfigured, NotFound, Refused
 from collective.core.sizes import KIB
 from collective.wire import feed_pb2
@@ -35,8 +36,8 @@ def adopt_datastore(writer: FeedWriter, old: DataStore, path: bytes, now: float)
     """Take over a removed member's DataStore, to be shown at `path`; a change at each step. What was interrupted goes
     on when it is begun again. `now` in seconds since 1970.
 
-    Raises: Refused (its owner is a member, no READ), Conflict (adopted already, the path is taken), Misconfigured (not
-    all of it is here yet).
+    Raises: Refused (its owner is a member, no READ), Conflict (adopted already, the path is taken, its rights would
+    count in an own DataStore below the path), Misconfigured (not all of it is here yet).
     """
     with writer.database.change():
         new = _begun(writer, old) or _begin(writer, old, path, now)
@@ -46,8 +47,7 @@ def adopt_datastore(writer: FeedWriter, old: DataStore, path: bytes, now: float)
         definition = definition_of(writer, new.feed_id)
         definition.adopted_whole = True
         writer.publish(definition)
-        for given in writer.reader.grants(old.feed_id):
-            _grant_again(writer, old, new, given, now)
+        grant_again(writer, _lasting_grants(writer, old, now), old.path, writer.reader.store(new.feed_id))
 
 
 def adoptable_from(writer: FeedWriter, owner: str) -> list[DataStore]:
@@ -114,6 +114,8 @@ def _begin(writer: FeedWriter, old: DataStore, path: bytes, now: float) -> DataS
             f"choose another path for it: collective datastore adopt {quote(_text(old.path))} NEW_PATH",
         )
     check_free(writer, path, may_move=True)
+    whole = [one for one in _lasting_grants(writer, old, now) if len(one.path) <= len(old.path)]
+    check_nothing_opens(writer, whole, path, old.feed_id)  # before anything is copied
     definition = definition_of(writer, old.feed_id)
     definition.path, definition.adopts, definition.adopted_whole = path, old.feed_id, False
     removed = writer.reader.removed_members()
@@ -140,17 +142,15 @@ def _check_may_adopt(writer: FeedWriter, old: DataStore, now: float) -> None:
         raise Misconfigured(f"not all of {shown} has arrived here yet", "try again when the other homes are connected")
 
 
-def _grant_again(writer: FeedWriter, old: DataStore, new: DataStore, given: feed_pb2.Grant, now: float) -> None:
-    """What the owner before let others do, they may go on doing."""
-    ended = 0 < given.valid_until_milliseconds <= now * 1000
-    is_own = "*" not in given.subject and parse_pattern(given.subject).matches(writer.own.coordinator_address)
-    if ended or is_own or given.sealed_sub_path:  # … or of a folder that cannot be named here
-        return
-    inside = given.path[len(old.path) :] if given.path.startswith(old.path + b"/") else b""
-    try:
-        grant(writer, new.path + inside, list(given.rights), given.subject, valid_until=given.valid_until_milliseconds)
-    except (NotFound, Refused):  # the folder is gone
-        return
+def _lasting_grants(writer: FeedWriter, old: DataStore, now: float) -> Iterator[feed_pb2.Grant]:
+    """What the owner before let others do, they may go on doing. What a member passed on still depends on its right."""
+    for given in writer.reader.grants(old.feed_id):
+        ended = 0 < given.valid_until_milliseconds <= now * 1000
+        is_own = "*" not in given.subject and parse_pattern(given.subject).matches(writer.own.coordinator_address)
+        if given.granted_by and parse_address(given.granted_by).domain == old.owner:
+            given.granted_by = ""
+        if not (ended or is_own or given.sealed_sub_path):  # … or of a folder that cannot be named here
+            yield given
 
 
 @dataclass

@@ -3,18 +3,24 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from itertools import product
+from dataclasses import replace
 from shlex import quote
 
 from collective.catalog import store_keys
 from collective.catalog.commit.inode_numbers import BLOCK_COUNT, add_numbers
 from collective.catalog.entries.entry import encrypt_sub_path, key_name_of, store_feed_id
 from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.grant_paths import (
+    check_nothing_opens,
+    grants_following,
+    live_datastores,
+    withdraw_orphaned_grants,
+)
 from collective.catalog.holdings import holds_copies
 from collective.catalog.hosted import offered_by
-from collective.catalog.invites import awaiting_confirmation
+from collective.catalog.invites import awaiting_confirmation, is_promised
 from collective.catalog.limits import change_limits
 from collective.catalog.models import DataStore, Member
 from collective.catalog.permissions import path_covers
@@ -80,6 +86,7 @@ def begin_feed(
 
     `more_hosts`: who follows it besides. `first_number`: from which on inodes made here are numbered. Raises: Refused.
     """
+    withdraw_orphaned_grants(writer)
     salt, key = os.urandom(ID_SALT_BYTES), os.urandom(KEY_BYTES)
     feed_id = store_feed_id(writer.own_member_feed(), salt)
     definition.feed_id, definition.id_salt, definition.key_name = feed_id, salt, key_name_of(key)
@@ -107,8 +114,8 @@ def own_datastore_at(writer: FeedWriter, path: bytes) -> DataStore:
 
 
 def rename_datastore(writer: FeedWriter, path: bytes, new_path: bytes, *, may_move: bool = False) -> DataStore:
-    """Let an own DataStore stand at another path, where the same members have the same rights in it. `may_move` as in
-    `create_datastore`.
+    """Let an own DataStore stand at another path, where the same members have the same rights in it; at a
+    deleted one's path they have none. `may_move` as in `create_datastore`.
 
     Raises: NotFound, Refused, Conflict (the path is taken, or the rights would count in another DataStore below it).
     """
@@ -126,40 +133,23 @@ def rename_datastore(writer: FeedWriter, path: bytes, new_path: bytes, *, may_mo
         definition.path = new_path
         if MADE_AT not in definition.metadata:
             definition.metadata[MADE_AT] = _text(path)
-        grants = [
-            _moved(grant, store, new_path, keeps_old=any(path_covers(path, other.path) for other in own))
-            for grant in writer.reader.grants_of(writer.own_domain)
-            if path_covers(grant.path, path) and not path_covers(grant.path, new_path)
-        ]
-        _check_nothing_opens(writer, grants, [other for other in own if path_covers(new_path, other.path)])
-        writer.publish(definition, *grants)
+        moved = replace(store, path=new_path)
+        _check_no_invite_opens(writer, store, new_path)
+        withdraw_orphaned_grants(writer)  # what lies at the new path
+        writer.publish(*grants_following(writer, store, moved), definition)
+        withdraw_orphaned_grants(writer)  # what was above this one alone
         return writer.reader.store(store.feed_id)
 
 
-def _check_nothing_opens(writer: FeedWriter, moved: Sequence[feed_pb2.Grant], below: Sequence[DataStore]) -> None:
-    """A grant counts in all DataStores below its path. Raises: Conflict where that gives anybody more than before."""
-    standing = [grant for grant in writer.reader.grants_of(writer.own_domain) if not grant.sealed_sub_path]
-    for grant, store in product(moved, below):
-        same = [
-            one
-            for one in standing
-            if one.subject == grant.subject
-            and one.valid_until_milliseconds in (0, grant.valid_until_milliseconds)
-            and path_covers(one.path, store.path)
-        ]
-        if not grant.sealed_sub_path and not set(grant.rights) <= {right for one in same for right in one.rights}:
-            raise Conflict(
-                f"{grant.subject} would get rights in {_text(store.path)} too, which lies below {_text(grant.path)}",
-                f"grant them in {_text(store.path)} first if that is meant; else give that DataStore another path",
-            )
-
-
-def _moved(grant: feed_pb2.Grant, store: DataStore, new_path: bytes, *, keeps_old: bool) -> feed_pb2.Grant:
-    """The grant at a DataStore's new path: the same one, unless it also counts for others at the old."""
-    if keeps_old or grant.path != store.path:
-        grant.id = os.urandom(16)
-    grant.path, grant.feed_id = new_path, store.feed_id
-    return grant
+def _check_no_invite_opens(writer: FeedWriter, store: DataStore, new_path: bytes) -> None:
+    """An invite's grants are written where their DataStore stands by then. Raises: Conflict."""
+    below = [one.path for one in live_datastores(writer) if path_covers(new_path, one.path)]
+    opened = [path for path in below if not path_covers(store.path_before, path)]
+    if opened and is_promised(writer, store):
+        raise Conflict(
+            f"who joins with an invite to {_text(store.path)} would get rights in {_text(opened[0])} too",
+            "wait until it is used and confirmed, or revoke it: collective federation invite list",
+        )
 
 
 def check_free(writer: FeedWriter, path: bytes, *, may_move: bool) -> None:
@@ -269,7 +259,7 @@ def grant(
     Raises: Refused, NotFound.
     """
     pattern = parse_pattern(subject)
-    covered = [store for store in writer.reader.own_datastores() if path_covers(path, store.path)]
+    covered = [store for store in live_datastores(writer) if path_covers(path, store.path)]
     if not rights:
         raise Refused("a grant gives at least one right")
     encrypted_folder = b""
@@ -291,9 +281,34 @@ def grant(
     return next(grant for grant in writer.reader.grants(covered[0].feed_id) if grant.id == made.id)
 
 
+def grant_again(writer: FeedWriter, given: Iterable[feed_pb2.Grant], source: bytes, store: DataStore) -> None:
+    """Give a new DataStore the rights of the DataStore or folder at `source`, whose files it took.
+
+    `given`: the grants at, above and below that path, as `Reader.grants` shows them. Raises: as `check_nothing_opens`.
+    """
+    key = _key_of(writer, store)
+    grants = [
+        feed_pb2.Grant(
+            id=os.urandom(16),
+            subject=one.subject,
+            feed_id=store.feed_id,
+            path=store.path,
+            sealed_sub_path=encrypt_sub_path(key, store.feed_id, folder) if folder else b"",
+            rights=one.rights,
+            valid_until_milliseconds=one.valid_until_milliseconds,
+            granted_by=one.granted_by,
+        )
+        for one in given
+        for folder in [one.path[len(source) + 1 :]]
+    ]
+    check_nothing_opens(writer, grants, store.path, store.feed_id)
+    if grants:
+        writer.publish(*grants)
+
+
 def _encrypted_folder(writer: FeedWriter, path: bytes, rights: list[int]) -> tuple[DataStore, bytes]:
     """The DataStore that a folder lies in, and the folder as a grant names it."""
-    inside = [store for store in writer.reader.own_datastores() if path_covers(store.path, path)]
+    inside = [store for store in live_datastores(writer) if path_covers(store.path, path)]
     if not inside:
         raise NotFound(f"there is no DataStore of yours at or below {_text(path)}")
     store = max(inside, key=lambda one: len(one.path))
@@ -304,10 +319,14 @@ def _encrypted_folder(writer: FeedWriter, path: bytes, rights: list[int]) -> tup
         )
     if not writer.reader.tree.resolve(path, writer.own_domain).is_directory:
         raise Refused(f"{_text(path)} is no folder")
+    return store, encrypt_sub_path(_key_of(writer, store), store.feed_id, path[len(store.path) :].strip(b"/"))
+
+
+def _key_of(writer: FeedWriter, store: DataStore) -> bytes:
     key = writer.reader.store_key(store.key_name)
     if key is None:
         raise Misconfigured("the DataStore's key is missing here")
-    return store, encrypt_sub_path(key, store.feed_id, path[len(store.path) :].strip(b"/"))
+    return key
 
 
 def maintain(writer: FeedWriter, now: float) -> bool:

@@ -13,7 +13,9 @@ from hashlib import sha256
 
 from google.protobuf.message import DecodeError
 
+from collective.catalog.entries.entry import parse_entry
 from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.models import DataStore
 from collective.catalog.queries.reader import Reader
 from collective.core.address import member_identity
 from collective.core.errors import NotFound, Refused
@@ -147,21 +149,46 @@ def _without_grants(reader: Reader, inviter: str | None = None) -> list[tuple[In
     return [(found, domain) for found, domain in waiting if found.terms.grants]
 
 
+def is_promised(writer: FeedWriter, store: DataStore) -> bool:
+    """Whether an own invite may still give rights in a DataStore: an open one, or one with a guest who waits."""
+    reader, now_milliseconds = writer.reader, writer.clock.wall() * 1000
+    members = reader.active_members()
+    pending = [found for found, guest in _without_grants(reader, writer.own_domain) if guest in members]
+    pending += [found for found in invites_of(reader, writer.own_domain) if found.state(now_milliseconds) == "open"]
+    return any(_promised_id(writer, found, one) == store.feed_id for found in pending for one in found.terms.grants)
+
+
 def _give(writer: FeedWriter, due: Iterable[tuple[Invitation, str]]) -> list[feed_pb2.Grant]:
+    """A grant in a deleted DataStore is withdrawn at once: it counts as given, and so is not given after an undo."""
     grants = [grant for found, domain in due for grant in _promised(writer, found, domain)]
+    ended = [grant for grant in grants if writer.reader.store(grant.feed_id).is_deleted]
     if grants:
-        writer.publish(*grants)
-    return grants
+        writer.publish(*grants, *(feed_pb2.GrantWithdrawal(grant_id=grant.id) for grant in ended))
+    return [grant for grant in grants if grant not in ended]
+
+
+def _promised_id(writer: FeedWriter, found: Invitation, promised: admission_pb2.InviteGrant) -> bytes:
+    """The DataStore's id. Invites of earlier versions name a path: they mean what stood there when they were made."""
+    if promised.feed_id:
+        return promised.feed_id
+    query = (
+        "SELECT e.entry FROM entries e JOIN feeds f ON f.id = e.feed JOIN invites i ON i.owner = f.owner"
+        " WHERE f.feed_id = ? AND i.id = ? AND e.seq <= i.seq AND instr(e.entry, ?) ORDER BY e.seq DESC"
+    )
+    for raw in writer.database.column(query, writer.own_member_feed(), found.invite.id, promised.path):
+        for operation in feed_pb2.MemberBody.FromString(parse_entry(raw).public_part).operations:
+            if operation.datastore.path == promised.path:
+                return operation.datastore.feed_id
+    return b""
 
 
 def _promised(writer: FeedWriter, found: Invitation, domain: str) -> Iterable[feed_pb2.Grant]:
     """The same ids each time, so that a home that comes back with an old database repeats nothing."""
-    own = [store for store in writer.reader.own_datastores() if not store.is_deleted]
-    by_id, by_path = {store.feed_id: store for store in own}, {store.path: store for store in own}
+    own = {store.feed_id: store for store in writer.reader.own_datastores()}
     for index, promised in enumerate(found.terms.grants):
-        store = by_id.get(promised.feed_id) if promised.feed_id else by_path.get(promised.path)
+        store = own.get(_promised_id(writer, found, promised))
         if store is None:
-            continue  # deleted since
+            continue
         seed = found.invite.id + domain.encode() + index.to_bytes(4, "big")
         yield feed_pb2.Grant(
             id=sha256(seed).digest()[:GRANT_ID_BYTES],

@@ -28,6 +28,11 @@ def path_covers(path: bytes, below: bytes) -> bool:
     return below == path or below.startswith(path.rstrip(b"/") + b"/")
 
 
+def counts_in(grant: feed_pb2.Grant, store_path: bytes, store_id: bytes) -> bool:
+    """Whether a grant is for a DataStore or one of its folders. One on a folder is for no DataStore inside."""
+    return path_covers(grant.path, store_path) and (not grant.sealed_sub_path or grant.feed_id == store_id)
+
+
 def judge(
     grants: Iterable[feed_pb2.Grant],
     *,

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Sequence
 from functools import cache
 
 from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.grant_paths import GrantChange, withdraw_orphaned_grants
 from collective.catalog.invites import GRANT_ID_BYTES, give_promised
 from collective.catalog.permissions import path_covers
 from collective.core.address import FederatedAddress, member_domain, parse_address, parse_pattern
@@ -26,20 +27,17 @@ def revoke(
 ) -> list[feed_pb2.Grant]:
     """Withdraw rights (none named: all) that were granted to exactly this subject at exactly this path; what they were.
 
-    They also go in DataStores that were deleted at or below the path, which would bring them back. `giver` limits it to
-    what that member passed on. Raises: NotFound (nothing like that was granted), Refused (another grant gives the same
-    right: it is named, and nothing is changed).
+    `giver` limits it to what that member passed on. Raises: NotFound (nothing like that was granted), Refused (another
+    grant gives the same right: it is named, and nothing is changed).
     """
     pattern = str(parse_pattern(subject))
     with writer.database.change():
         all_grants = writer.reader.grants_of(writer.own_domain)
-        stores = writer.reader.own_datastores()
-        deleted = {store.path for store in stores if store.is_deleted and path_covers(path, store.path_before)}
         found = [
             grant
             for grant in all_grants
             if grant.subject == pattern
-            and (_shown_path(writer, grant) == path or grant.path in deleted)
+            and _shown_path(writer, grant) == path
             and (not rights or set(rights) & set(grant.rights))
             and (not giver or (grant.granted_by and parse_address(grant.granted_by).domain == giver))
         ]
@@ -48,7 +46,7 @@ def revoke(
                 f"{pattern} was granted nothing like that in {path.decode(errors='replace')}",
                 "`collective datastore show` lists the grants of a DataStore",
             )
-        changes: list[feed_pb2.Grant | feed_pb2.GrantWithdrawal] = []
+        changes: list[GrantChange] = []
         left = [grant for grant in all_grants if grant not in found]
         for grant in found:
             changes.append(feed_pb2.GrantWithdrawal(grant_id=grant.id))
@@ -112,11 +110,10 @@ def check_may_share(
 
 
 def maintain_grants(writer: FeedWriter, now: float) -> bool:
-    """What invites promised is given, what was passed on without right withdrawn; whether there was anything."""
+    """Give what invites promised, withdraw what lost its DataStore or its giver; whether there was anything."""
     if not writer.own_is_admitted() or writer.own_feed_is_unverified():
         return False
-    given = give_promised(writer)
-    return _withdraw_lapsed_shares(writer, now) or given
+    return any([give_promised(writer), withdraw_orphaned_grants(writer), _withdraw_lapsed_shares(writer, now)])
 
 
 def _withdraw_lapsed_shares(writer: FeedWriter, now: float) -> bool:
@@ -124,7 +121,7 @@ def _withdraw_lapsed_shares(writer: FeedWriter, now: float) -> bool:
 
     Where a giver's own right had an end, what was passed on gets the same one instead: this clock may be wrong.
     """
-    changes: list[feed_pb2.Grant | feed_pb2.GrantWithdrawal] = []
+    changes: list[GrantChange] = []
     grants = writer.reader.grants_of(writer.own_domain)
     ends = {grant.valid_until_milliseconds for grant in grants} - {0}
     lapsed = cache(lambda at: _lapsed_shares(writer, grants, at))

@@ -12,7 +12,7 @@ from collective.catalog.retention.overflow import OVERFLOW
 from collective.cli.arguments import current_folder, current_home, plain_path, shown_name
 from collective.cli.calls import call, commit, list_datastores, own_domain, own_path, place_of
 from collective.cli.datastore_limits import limit_lines, limit_options, limits_as_dict, limits_typed
-from collective.cli.datastore_rights import access_lines, grant, grant_dict, revoke, why
+from collective.cli.datastore_rights import access_lines, grant, grant_dict, grant_line, revoke, why
 from collective.cli.legacy_addresses import full_address
 from collective.cli.printing import confirmed, json_option, note, print_json, print_result, say, wants_json
 from collective.core.errors import Conflict, NotFound, Refused
@@ -126,7 +126,7 @@ def show(path: str) -> None:
 @yes_option
 @json_option
 def rename(path: str, new_path: str, yes: bool) -> None:
-    """Move your DataStore from PATH to NEW_PATH, for all members. Rights stay as they are."""
+    """Move your DataStore from PATH to NEW_PATH, for all members. Its grants move with it."""
     home = current_home()
     request = control_pb2.RenameDataStoreRequest(
         path=own_path(home, path, "rename it"), new_path=plain_path(new_path), may_move_others=yes
@@ -213,7 +213,9 @@ def adopt(path: str, new_path: str | None) -> None:
     request = control_pb2.AdoptDataStoreRequest(
         path=plain, owner=owner, new_path=plain_path(new_path) if new_path else b""
     )
-    info = call(home, request, control_pb2.DataStoreReply, ADOPT_SECONDS).datastore
+    reply = call(home, request, control_pb2.DataStoreReply, ADOPT_SECONDS)
+    note(*reply.notes)
+    info = reply.datastore
     if wants_json():
         print_json({"path": info.path.decode(errors="replace"), "owner": info.owner, "files": info.file_count})
         return
@@ -232,12 +234,12 @@ def delete(path: str, recursive: bool, dry_run: bool, undo: bool) -> None:
     """Delete your DataStore at PATH, for all members.
 
     Its files are kept as other removed files are, for 30 days or as `datastore set --keep` said: --undo brings the
-    DataStore back, and then `collective trash restore PATH` its files.
+    DataStore back, and then `collective trash restore PATH` its files. Its grants end, and do not come back.
     """
     home = current_folder()
     plain = own_path(home, path, "delete it or bring it back")
     if undo:
-        call(home, control_pb2.DeleteDataStoreRequest(path=plain, undo=True), control_pb2.DataStoreReply)
+        note(*call(home, control_pb2.DeleteDataStoreRequest(path=plain, undo=True), control_pb2.DataStoreReply).notes)
         say(f"{path} is there again. Its files: collective trash restore {quote(path)}")
         return
     info, owner = _own_datastore(home, plain)  # before anything is removed
@@ -252,10 +254,13 @@ def delete(path: str, recursive: bool, dry_run: bool, undo: bool) -> None:
         raise Refused(f"{shown} is append-only: it can be deleted when its files can", "see: collective datastore show")
     if dry_run:
         say(f"Would delete {shown} of {info.owner}: {holds}")
+        for one in info.grants:
+            if one.path.startswith(plain):  # those above it stay
+                say(f"  would end: {grant_line(one)} in {shown_name(one.path)}")
         return
     for file in inside:
         commit(home, is_large=True, remove_path=control_pb2.RemovePath(path=file.path, owner=owner, recursive=True))
-    call(home, control_pb2.DeleteDataStoreRequest(path=plain), control_pb2.DataStoreReply)
+    note(*call(home, control_pb2.DeleteDataStoreRequest(path=plain), control_pb2.DataStoreReply).notes)
     say(f"Deleted {shown}: {holds}")
     if inside:
         note(f"its files are kept for {info.limits.keep_seconds // 86_400} days; --undo brings {shown} back")

@@ -21,7 +21,7 @@ from collective.catalog.entries.chain_rules import Feed, FeedState
 from collective.catalog.entries.entry import decrypt_sub_path, parse_entry
 from collective.catalog.limits import limits_of
 from collective.catalog.models import DataStore, Member
-from collective.catalog.permissions import Verdict, judge, path_covers
+from collective.catalog.permissions import Verdict, counts_in, judge
 from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.queries.root_feed import RootFeed, read_root_feed
 from collective.catalog.tree.namespace import free_prefix
@@ -237,7 +237,7 @@ class Reader:
         A grant on a folder inside shows that folder's path where this home can open it.
         """
         store = self.store(store_id)
-        counting = [grant for grant in self.grants_of(store.owner) if path_covers(grant.path, store.path)]
+        counting = [grant for grant in self.grants_of(store.owner) if counts_in(grant, store.path, store_id)]
         for grant in counting:
             folder = self.decrypt_sub_path(store_id, grant.sealed_sub_path) if grant.sealed_sub_path else None
             if folder is not None:

@@ -27,7 +27,10 @@ class AdoptionService:
     async def adopt(self, caller: Caller, request: control_pb2.AdoptDataStoreRequest) -> control_pb2.DataStoreReply:
         """Make a removed member's DataStore one of this home's. Raises: NotFound, Refused, Conflict, Misconfigured."""
         old = self.control.datastore_named(request.path, request.owner)
-        return control_pb2.DataStoreReply(datastore=await self._adopt(old, request.new_path or old.path), created=True)
+        before = self.control.standing_grants()
+        new = await self._adopt(old, request.new_path or old.path)
+        info = await asyncio.to_thread(self.control.info, new)
+        return control_pb2.DataStoreReply(datastore=info, created=True, notes=self.control.grant_notes(before, new))
 
     async def tick(self) -> None:
         """Adopt what those members left whom this one succeeds, once they are removed."""
@@ -42,7 +45,7 @@ class AdoptionService:
                         self.catalog.observer.warning("adoption.refused", path=path, reason=error.message)
                     self._refused[old.feed_id] = error.message
 
-    async def _adopt(self, old: DataStore, path: bytes) -> control_pb2.DataStoreInfo:
+    async def _adopt(self, old: DataStore, path: bytes) -> DataStore:
         async with self._gate:
             before = self.catalog.reader.change_counter()
             try:
@@ -58,4 +61,4 @@ class AdoptionService:
             if store.adopts == old.feed_id and store.owner == self.catalog.own_domain
         )
         self.catalog.observer.info("datastore.adopted", path=new.path.decode(errors="replace"), owner=old.owner)
-        return await asyncio.to_thread(self.control.info, new)
+        return new

@@ -14,6 +14,8 @@ from collective.catalog import Catalog, DataStore, datastores, maintenance
 from collective.catalog.datastores import moved_aside
 from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
 from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.grant_paths import live_datastores
+from collective.catalog.invites import is_promised
 from collective.catalog.limits import limits_message
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.reader import Reader
@@ -24,6 +26,8 @@ from collective.net.methods import Caller
 from collective.transfer.api.listing import list_tree
 from collective.transfer.writes.folder_to_datastore import FolderToDataStore
 from collective.wire import control_pb2, feed_pb2
+
+StandingGrants = dict[tuple[bytes, bytes], feed_pb2.Grant]  # by the ids of DataStore and grant
 
 
 @dataclass(frozen=True)
@@ -65,13 +69,14 @@ class ControlService:
                 may_move=request.may_move_others,
             )
 
+        before = self.standing_grants()
         if request.from_folder and standing is None:
             made = await self.folders.make(request, limits, self.catalog.clock.wall())
         else:
             made = await self.catalog.change(create)
         info = await asyncio.to_thread(self.info, made)
         if standing is None:
-            notes += self._rights_at_once(info)
+            notes += self.grant_notes(before, made)
         return control_pb2.DataStoreReply(datastore=info, created=standing is None, notes=notes)
 
     async def list_datastores(
@@ -96,16 +101,27 @@ class ControlService:
             notes.extend(self._moved_aside(request.new_path))
             return datastores.rename_datastore(writer, request.path, request.new_path, may_move=request.may_move_others)
 
-        info = await asyncio.to_thread(self.info, await self.catalog.change(rename))
-        notes += self._rights_at_once(info, beyond=request.path)
-        return control_pb2.DataStoreReply(datastore=info, notes=notes)
+        before = self.standing_grants()
+        store = await self.catalog.change(rename)
+        notes += self.grant_notes(before, store)
+        return control_pb2.DataStoreReply(datastore=await asyncio.to_thread(self.info, store), notes=notes)
 
     async def delete_datastore(
         self, caller: Caller, request: control_pb2.DeleteDataStoreRequest
     ) -> control_pb2.DataStoreReply:
-        change = bring_datastore_back if request.undo else delete_datastore
-        store = await self.catalog.change(change, request.path)
-        return control_pb2.DataStoreReply(datastore=await asyncio.to_thread(self.info, store))
+        def change(writer: FeedWriter) -> DataStore:
+            store = (bring_datastore_back if request.undo else delete_datastore)(writer, request.path)
+            maintenance.maintain(writer, self.catalog.clock.wall())  # a new key, as after a revocation
+            return store
+
+        before = self.standing_grants()
+        store = await self.catalog.change(change)
+        notes = self.grant_notes(before, store)
+        if request.undo:
+            notes.append("its grants ended when it was deleted; `collective datastore grant` gives rights anew")
+        elif is_promised(self.catalog.writer, store):
+            notes.append("an invite names it: who joins while it is deleted gets no rights in it")
+        return control_pb2.DataStoreReply(datastore=await asyncio.to_thread(self.info, store), notes=notes)
 
     async def grant_rights(
         self, caller: Caller, request: control_pb2.GrantRightsRequest
@@ -179,16 +195,31 @@ class ControlService:
             for owner, old, new in moved_aside(self.catalog.writer, path)
         ]
 
-    def _rights_at_once(self, info: control_pb2.DataStoreInfo, beyond: bytes = b"") -> list[str]:
-        """What members may do in a DataStore by its path alone, `beyond` what they could at that path."""
-        return [
-            f"{grant.subject} may {rights_text(grant)} here at once, by what was granted in {shown(grant.path)}"
-            for grant in info.grants
+    def standing_grants(self) -> StandingGrants:
+        """Those that count in this home's DataStores now."""
+        return {
+            (store.feed_id, grant.id): grant
+            for store in live_datastores(self.catalog.writer)
+            for grant in self.catalog.reader.grants(store.feed_id)
             if not self._has_ended(grant)
-            and grant.path != info.path
-            and path_covers(grant.path, info.path)  # not what is granted on a folder inside
-            and not (beyond and path_covers(grant.path, beyond))
+        }
+
+    def grant_notes(self, before: StandingGrants, store: DataStore) -> list[str]:
+        """What became of grants when a DataStore was made, moved or deleted, and who gains rights in it by its path."""
+        after = self.standing_grants()
+        old, new = ({grant.id: grant for grant in grants.values()} for grants in (before, after))
+        notes = [
+            f"the grant of {rights_text(grant)} in {shown(grant.path)} to {grant.subject} has ended"
+            for grant in old.values()
+            if grant.id not in new
         ]
+        for (store_id, id_), grant in after.items():
+            who, what, where = grant.subject, rights_text(grant), shown(grant.path)
+            if old.get(id_) != grant:
+                notes.append(f"{who} keeps {what} in {where}")
+            elif store_id == store.feed_id and (store_id, id_) not in before:
+                notes.append(f"{who} may {what} here at once, by what was granted in {where}")
+        return list(dict.fromkeys(notes))
 
     def _has_ended(self, grant: feed_pb2.Grant) -> bool:
         return 0 < grant.valid_until_milliseconds <= self.catalog.clock.wall() * 1000

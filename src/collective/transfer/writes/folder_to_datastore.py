@@ -14,11 +14,11 @@ from __future__ import annotations
 import asyncio
 import os
 from collections.abc import Iterator
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 
 from collective.catalog import Catalog, DataStore, Node, VersionReference, maintenance
-from collective.catalog.datastores import create_datastore, grant
+from collective.catalog.datastores import create_datastore, grant_again
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import put_pages
 from collective.catalog.permissions import path_covers
@@ -120,9 +120,6 @@ class _Splitting:
         with self._writer.database.change():
             old, folder = _folder_at(self._writer, self._request.path)
             found = list(_below(self._writer.reader.tree, folder))
-            grants = [
-                one for one in self._writer.reader.grants(old.feed_id) if path_covers(self._request.path, one.path)
-            ]
             new = create_datastore(
                 self._writer,
                 self._request.path,
@@ -134,18 +131,18 @@ class _Splitting:
             )
             self._fill(new, old, folder, found)
             self._remove(old, folder, found)
-            for one in grants:
-                with suppress(NotFound, Refused):  # the folder that it was for is gone
-                    grant(
-                        self._writer,
-                        one.path,
-                        list(one.rights),
-                        one.subject,
-                        valid_until=one.valid_until_milliseconds,
-                        granted_by=one.granted_by,
-                    )
+            self._move_grants(old, new)
             maintenance.maintain(self._writer, self._now)  # readers get the key with it
             return self._writer.reader.store(new.feed_id)
+
+    def _move_grants(self, old: DataStore, new: DataStore) -> None:
+        """Those on the folder and below it move; those on a folder above count in both DataStores."""
+        on_folders = [one for one in self._writer.reader.grants(old.feed_id) if not path_covers(one.path, old.path)]
+        inside = [one for one in on_folders if path_covers(new.path, one.path)]
+        above = [one for one in on_folders if one not in inside and path_covers(one.path, new.path)]
+        grant_again(self._writer, inside + above, new.path, new)
+        if inside:
+            self._writer.publish(*(feed_pb2.GrantWithdrawal(grant_id=one.id) for one in inside))
 
     def _plan(self, store: DataStore) -> Planner:
         id_ = feed_pb2.OperationId(writer=self._writer.own_domain, random=os.urandom(VERSION_ID_BYTES))

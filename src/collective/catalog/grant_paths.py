@@ -1,0 +1,107 @@
+"""Keeps grants at the paths of their DataStores.
+
+Homes of every version judge a grant by its path alone, so one that is left behind counts for whatever stands there
+next. The owner therefore moves and withdraws grants with ordinary operations, in the transaction that moves or deletes
+their DataStore. DataStores below the old path keep their rights, by grants of their own.
+"""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterator, Sequence
+from itertools import product
+
+from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.invites import GRANT_ID_BYTES
+from collective.catalog.models import DataStore
+from collective.catalog.permissions import counts_in, path_covers
+from collective.core.errors import Conflict
+from collective.wire import feed_pb2
+
+GrantChange = feed_pb2.Grant | feed_pb2.GrantWithdrawal
+
+
+def live_datastores(writer: FeedWriter) -> list[DataStore]:
+    """This home's own that are not deleted."""
+    return [store for store in writer.reader.own_datastores() if not store.is_deleted]
+
+
+def grants_following(writer: FeedWriter, store: DataStore, moved: DataStore) -> list[GrantChange]:
+    """What to publish when `store` becomes `moved`: the same rights at the new path, or none if it is deleted.
+
+    Raises: as `check_nothing_opens`.
+    """
+    others = [one for one in live_datastores(writer) if one.feed_id != store.feed_id]
+    changes: list[GrantChange] = []
+    following = []
+    for grant in writer.reader.grants_of(writer.own_domain):
+        if not counts_in(grant, store.path, store.feed_id):
+            continue
+        if grant.path == store.path:
+            changes += _copies_below(grant, others)
+            if moved.is_deleted:
+                changes.append(feed_pb2.GrantWithdrawal(grant_id=grant.id))
+            else:  # under its id, so that a withdrawal that returns after a loss still finds it
+                following.append(_copy_for(grant, moved, grant.id))
+        elif not (moved.is_deleted or store.is_deleted or path_covers(grant.path, moved.path)):
+            following.append(_copy_for(grant, moved))
+    check_nothing_opens(writer, following, moved.path, store.feed_id)
+    return [*changes, *following]
+
+
+def withdraw_orphaned_grants(writer: FeedWriter) -> bool:
+    """Withdraw grants whose DataStore is not at their path, and those above no DataStore; whether there were any.
+
+    Earlier versions left such grants behind, and one can return after a loss. They are not moved to their DataStore:
+    the right may have been revoked there.
+    """
+    live = live_datastores(writer)
+    paths = {store.feed_id: store.path for store in live}
+    changes: list[GrantChange] = []
+    for grant in writer.reader.grants_of(writer.own_domain):
+        has_left = bool(grant.feed_id) and paths.get(grant.feed_id) != grant.path
+        if has_left or not any(counts_in(grant, store.path, store.feed_id) for store in live):
+            changes += [*_copies_below(grant, live), feed_pb2.GrantWithdrawal(grant_id=grant.id)]
+    if changes:
+        writer.publish(*changes)
+    return bool(changes)
+
+
+def check_nothing_opens(writer: FeedWriter, arriving: Sequence[feed_pb2.Grant], path: bytes, store_id: bytes) -> None:
+    """Grants that come to `path` with a DataStore count in all others below it.
+
+    Raises: Conflict where that gives anybody more than before.
+    """
+    below = [one for one in live_datastores(writer) if one.feed_id != store_id and path_covers(path, one.path)]
+    standing = writer.reader.grants_of(writer.own_domain)
+    for grant, store in product(arriving, below):
+        held = {
+            right
+            for one in standing
+            if one.subject == grant.subject
+            and one.valid_until_milliseconds in (0, grant.valid_until_milliseconds)
+            and not one.sealed_sub_path
+            and path_covers(one.path, store.path)
+            for right in one.rights
+        }
+        if not grant.sealed_sub_path and not set(grant.rights) <= held:
+            inner, outer = store.path.decode(errors="replace"), path.decode(errors="replace")
+            raise Conflict(
+                f"{grant.subject} would get rights in {inner} too, which lies below {outer}",
+                f"grant them in {inner} first if that is meant; else give that DataStore another path",
+            )
+
+
+def _copies_below(grant: feed_pb2.Grant, stores: Sequence[DataStore]) -> Iterator[feed_pb2.Grant]:
+    """The grant for each outermost DataStore below its path."""
+    below = [store for store in stores if store.path != grant.path and counts_in(grant, store.path, store.feed_id)]
+    for store in below:
+        if not any(outer is not store and path_covers(outer.path, store.path) for outer in below):
+            yield _copy_for(grant, store)
+
+
+def _copy_for(grant: feed_pb2.Grant, store: DataStore, id_: bytes = b"") -> feed_pb2.Grant:
+    copy = feed_pb2.Grant()
+    copy.CopyFrom(grant)
+    copy.id, copy.path, copy.feed_id = id_ or os.urandom(GRANT_ID_BYTES), store.path, store.feed_id
+    return copy
