@@ -9,7 +9,7 @@ from support.catalogs import FEDERATION, TestFederation, operation_id, put, tree
 
 from collective.catalog import Inline, datastores, maintenance
 from collective.catalog.permissions import judge
-from collective.catalog.rights import revoke
+from collective.catalog.rights import check_may_share, revoke
 from collective.core.address import FederatedAddress
 from collective.core.errors import Conflict, Refused
 from collective.wire import feed_pb2
@@ -399,3 +399,28 @@ def test_a_right_is_passed_on_in_a_datastore_that_is_younger_than_one_inside_it(
     passed_on = datastores.grant(alice.writer, b"/media", [feed_pb2.READ], f"carol@{FEDERATION}", granted_by=giver)
     maintenance.maintain(alice.writer, federation.clock.wall())
     assert passed_on in alice.reader.grants(store.feed_id)
+
+
+@pytest.mark.parametrize("right", [feed_pb2.READ, feed_pb2.WRITE])
+def test_a_grant_on_a_folder_with_a_datastore_in_it_is_refused(federation: TestFederation, right: int) -> None:
+    """It would give nothing in the folder itself. A path that only leads to DataStores can be granted."""
+    alice, bob = federation.catalogs["alice"], f"bob@{FEDERATION}"
+    datastores.create_datastore(alice.writer, b"/media", 0, 0, {})
+    put(alice, b"/media/family/list")
+    for path in (b"/media/family/kids", b"/media/shows/old"):
+        datastores.create_datastore(alice.writer, path, 0, 0, {})
+    with pytest.raises(Refused, match="with the DataStore /media/family/kids in it") as refused:
+        datastores.grant(alice.writer, b"/media/family", [right], bob)
+    assert refused.value.hint.endswith("collective datastore create /media/family --from-folder")
+    datastores.grant(alice.writer, b"/media/shows", [right], bob)
+    assert [grant.path for grant in alice.reader.grants_of(alice.own_domain)] == [b"/media/shows"]
+
+
+def test_nothing_is_passed_on_at_a_folder_that_leads_to_datastores(federation: TestFederation) -> None:
+    """Such a grant names no DataStore, so its giver's right could not be checked later."""
+    alice, bob = federation.catalogs["alice"], FederatedAddress("coord", federation.add("bob").own_domain)
+    for path in (b"/media", b"/media/shows/old"):
+        datastores.create_datastore(alice.writer, path, 0, 0, {})
+    datastores.grant(alice.writer, b"/media", [feed_pb2.READ, feed_pb2.SHARE], f"bob@{FEDERATION}")
+    with pytest.raises(Refused, match="folder with DataStores"):
+        check_may_share(alice.writer, b"/media/shows", [feed_pb2.READ], f"alice@{FEDERATION}", bob, 0)

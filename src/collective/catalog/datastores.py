@@ -256,7 +256,7 @@ def grant(
 
     READ is given per DataStore, the others on folders too (named encrypted). `valid_until` in milliseconds, 0: no end.
 
-    Raises: Refused, NotFound.
+    Raises: Refused (also for a folder with a DataStore in it), NotFound.
     """
     pattern = parse_pattern(subject)
     covered = [store for store in live_datastores(writer) if path_covers(path, store.path)]
@@ -266,6 +266,12 @@ def grant(
     if not covered:
         store, encrypted_folder = _encrypted_folder(writer, path, rights)
         covered, path = [store], store.path
+    elif (node := writer.reader.tree.find(path, writer.own_domain)) and node.store_id and node.number != ROOT_NUMBER:
+        raise Refused(
+            f"{_text(path)} is a folder with the DataStore {_text(covered[0].path)} in it: no grant counts in both",
+            f"grant in {_text(covered[0].path)} alone, or first make the folder a DataStore:"
+            f" collective datastore create {quote(_text(path))} --from-folder",
+        )
     made = feed_pb2.Grant(
         id=os.urandom(16),
         subject=str(pattern),

@@ -97,6 +97,8 @@ def check_may_share(
     store, inside = writer.reader.tree.datastore_at(path, writer.own_domain)
     if not writer.reader.may(giver, feed_pb2.SHARE, store.feed_id, inside, now=now).allowed:
         raise Refused("you may not pass on rights there", "its owner can grant SHARE")
+    if inside and any(path_covers(path, one.path) for one in writer.reader.own_datastores()):
+        raise Refused("rights are not passed on at a folder with DataStores in it", "name each of those DataStores")
     if "*" in subject:
         raise Refused("shared rights go to single members, not to patterns", "name the member: bob@media.collective")
     for right in rights:
