@@ -72,6 +72,15 @@ async def test_a_machine_is_said_to_have_the_rights_of_its_member(members: World
     assert (await grants.explain(HERE, request)).allowed == allowed
 
 
+@pytest.mark.parametrize("address", [b"/media@alice.media.collective/", b"/media@Alice.Media.Collective", b"//media"])
+async def test_requests_about_rights_read_an_address_as_commands_do(members: World, address: bytes) -> None:
+    await create(members, "alice", b"/media")
+    commands = service(members, "alice")
+    grants = GrantService(commands.catalog, commands, cast(Any, None), commands.own_address)
+    request = control_pb2.GrantRightsRequest(path=address, rights=[feed_pb2.READ], subject="bob@media.collective")
+    assert (await grants.grant(HERE, request)).grant.path == b"/media"
+
+
 async def test_a_datastore_made_in_a_granted_one_names_who_may_read_it_at_once(members: World) -> None:
     """And nobody else; nor when settings are changed later."""
     assert not (await create(members, "alice", b"/media")).notes

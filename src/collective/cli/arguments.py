@@ -6,14 +6,12 @@ import os
 import sys
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
-from shlex import quote
 from typing import TYPE_CHECKING, Any
 
 import click
 
 from collective.cli.printing import note
-from collective.core.address import parse_address
-from collective.core.errors import Refused
+from collective.core.address import path_and_owner
 from collective.core.pasted import as_typed
 from collective.core.printable import printable
 from collective.core.sizes import format_size
@@ -68,37 +66,6 @@ def current_home(config_file: Path | None = None) -> Home:
 def plain_path(text: str) -> bytes:
     """The path as typed, where it cannot be followed by an owner."""
     return path_and_owner(text, set())[0]
-
-
-def path_and_owner(text: str, known_domains: set[str]) -> tuple[bytes, str]:
-    """(path, owner's domain or "") of an address as typed.
-
-    A suffix `@…` is a domain only when the member list knows it: `/media/logo@2x.png` is a name. Paths are bytes.
-    """
-    if not text.startswith("/") and as_typed(text).startswith("/"):
-        text = as_typed(text)
-    raw = text.encode(errors="surrogateescape")
-    if not raw.startswith(b"/"):
-        whole = quote(f"/{text}") if text and not text.startswith((".", "~")) else "/media/movies/film.mkv"
-        raise Refused(f"{text!r} is not a path in the library", f"write it from the top: {whole}")
-    path, separator, suffix = raw.rstrip(b"/").rpartition(b"@")
-    if separator:
-        domain = as_typed(suffix.decode(errors="replace")).lower()
-        if domain in known_domains:
-            return parse_address(b"%s@%s" % (path, domain.encode())).resource, domain
-    return _clean(raw, text), ""
-
-
-def _clean(raw: bytes, text: str) -> bytes:
-    parts = [part for part in raw.split(b"/") if part]
-    for part in parts:
-        if part in (b".", b".."):
-            raise Refused(f"{text!r} has a '.' or '..' in it", "write the path without them")
-        if len(part) > 255:
-            raise Refused(f"a name in {text[:40]!r}… is {len(part)} bytes long", "names hold up to 255 bytes")
-        if b"\0" in part:
-            raise Refused("a name holds a NUL byte")
-    return b"/" + b"/".join(parts)
 
 
 def shown_name(name: bytes, owner: str = "") -> str:

@@ -8,9 +8,8 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from collective.cli.arguments import path_and_owner
 from collective.cli.printing import note
-from collective.core.address import member_domain, member_identity
+from collective.core.address import member_domain, member_identity, path_and_owner
 from collective.core.errors import Refused
 from collective.daemon.commands.control import LARGE_CHANGE_SECONDS, by_path, call_home, new_commit
 from collective.daemon.coordinator_calls import CALL_TIMEOUT_SECONDS, Reply

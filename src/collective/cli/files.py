@@ -10,9 +10,10 @@ from pathlib import Path
 
 import click
 
-from collective.cli.arguments import NamedPath, current_home, path_and_owner, shown_name
+from collective.cli.arguments import NamedPath, current_home, shown_name
 from collective.cli.printing import json_option, note, print_error, print_json, say, wants_json
 from collective.cli.times import at_option, note_what_is_gone
+from collective.core.address import path_and_owner
 from collective.core.errors import CollectiveError, Refused, Unreachable
 from collective.core.printable import printable
 from collective.core.sizes import format_count, format_size

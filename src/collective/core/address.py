@@ -16,6 +16,7 @@ import re
 import unicodedata
 from dataclasses import dataclass
 from functools import lru_cache
+from shlex import quote
 
 from collective.core.errors import Refused
 from collective.core.pasted import as_typed, letter_named
@@ -166,6 +167,39 @@ def parse_address(text: str | bytes) -> FederatedAddress:
         raise Refused(f"{shown}: the part before the @ holds letters, digits and hyphens only") from None
     _check_label(local_part, "the part before the @", text)
     return FederatedAddress(local_part, domain)
+
+
+def path_and_owner(text: str, known_domains: set[str]) -> tuple[bytes, str]:
+    """(path, owner's domain or "") of an address as typed.
+
+    A suffix `@…` is a domain only when the member list knows it: `/media/logo@2x.png` is a name. Paths are bytes.
+    """
+    if not text.startswith("/") and as_typed(text).startswith("/"):
+        text = as_typed(text)
+    raw = text.encode(errors="surrogateescape")
+    if not raw.startswith(b"/"):
+        whole = quote(f"/{text}") if text and not text.startswith((".", "~")) else "/media/movies/film.mkv"
+        raise Refused(f"{text!r} is not a path in the library", f"write it from the top: {whole}")
+    path, separator, suffix = raw.rstrip(b"/").rpartition(b"@")
+    if separator:
+        domain = as_typed(suffix.decode(errors="replace")).lower()
+        if domain in known_domains:
+            return parse_address(b"%s@%s" % (path, domain.encode())).resource, domain
+    return _clean_path(raw, text), ""
+
+
+def _clean_path(raw: bytes, text: str) -> bytes:
+    parts = [part for part in raw.split(b"/") if part]
+    for part in parts:
+        if part in (b".", b".."):
+            raise Refused(f"{text!r} has a '.' or '..' in it", "write the path without them")
+        if len(part) > MAX_NAME_BYTES:
+            raise Refused(
+                f"a name in {text[:40]!r}… is {len(part)} bytes long", f"names hold up to {MAX_NAME_BYTES} bytes"
+            )
+        if b"\0" in part:
+            raise Refused("a name holds a NUL byte")
+    return b"/" + b"/".join(parts)
 
 
 def member_identity(domain: str) -> str:

@@ -10,7 +10,7 @@ from collective.catalog import Catalog, maintenance
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.queries.reader import Reader
 from collective.catalog.rights import check_may_share, revoke
-from collective.core.address import FederatedAddress, member_domain, member_identity, parse_address
+from collective.core.address import FederatedAddress, member_domain, member_identity, parse_address, path_and_owner
 from collective.core.errors import NotFound, Refused
 from collective.net.calls import SHARE_RIGHTS, UNSHARE_RIGHTS
 from collective.net.methods import Caller
@@ -95,13 +95,14 @@ class GrantService:
     def _place(self, address: bytes) -> tuple[str, bytes]:
         """(owner, the path at the owner's home) of a path, which `@` and its owner's domain may follow. A path above
         several DataStores is this home's to grant."""
-        path, _, suffix = address.rpartition(b"@")
-        if path and any(member.domain.encode() == suffix for member in self.catalog.reader.members()):
-            return suffix.decode(), path
+        domains = {member.domain for member in self.catalog.reader.members()}
+        path, owner = path_and_owner(address.decode(errors="surrogateescape"), domains)
+        if owner:
+            return owner, path
         try:
-            store, inside = self.catalog.reader.tree.datastore_at(address)
+            store, inside = self.catalog.reader.tree.datastore_at(path)
         except NotFound:
-            return self.own_address.domain, address
+            return self.own_address.domain, path
         return store.owner, b"/".join(filter(None, [store.path, inside]))
 
 
