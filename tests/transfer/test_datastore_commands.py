@@ -137,6 +137,12 @@ async def test_a_folder_that_becomes_a_datastore_opens_none_inside_it(members: W
     request = control_pb2.CreateDataStoreRequest(path=b"/media/kids", from_folder=True)
     with pytest.raises(Conflict, match="rights in /media/kids/diary too"):
         await service(members, "alice").create_datastore(HERE, request)
+    await grant(members, b"/media/kids/diary", feed_pb2.WRITE)
+    await service(members, "alice").create_datastore(HERE, request)
+    await grant(members, b"/media/kids", feed_pb2.READ)
+    members.flow()
+    for path in (b"/media/kids/film", b"/media/kids/diary"):
+        assert members.members["bob"].catalog.reader.tree.resolve(path).readable
 
 
 async def test_a_rename_names_who_gains_rights_by_the_new_path(members: World) -> None:
