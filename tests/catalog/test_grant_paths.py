@@ -1,4 +1,4 @@
-"""A grant follows its DataStore through a rename and ends with it; nothing stays behind for the next one."""
+"""A grant follows its DataStore through a rename and a deletion; nothing stays behind for the next one."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ from support.catalogs import FEDERATION, TestFederation, put
 
 from collective.catalog import Catalog, datastores, maintenance
 from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
+from collective.catalog.grant_paths import live_datastores
 from collective.catalog.rights import revoke
 from collective.wire import feed_pb2
 
@@ -26,9 +27,11 @@ def create(alice: Catalog, *paths: bytes) -> None:
 
 
 def readable(alice: Catalog, name: str = "bob") -> set[bytes]:
-    """Paths of the DataStores that a member may read, deleted ones too."""
+    """Paths of the DataStores that a member may read."""
     reader, now = alice.reader, alice.clock.wall()
-    return {one.path for one in reader.datastores() if reader.may_read(f"{name}.{FEDERATION}", one.feed_id, now)}
+    return {
+        one.path for one in live_datastores(alice.writer) if reader.may_read(f"{name}.{FEDERATION}", one.feed_id, now)
+    }
 
 
 def move_as_earlier_versions(alice: Catalog, path: bytes, new_path: bytes) -> None:
@@ -58,13 +61,25 @@ def test_a_rename_leaves_no_right_at_the_old_path(
     assert readable(alice) == kept
 
 
-def test_a_deletion_ends_the_grants_but_for_datastores_inside(alice: Catalog) -> None:
+def test_a_deletion_takes_the_grants_along_and_an_undo_brings_them_back(alice: Catalog) -> None:
     create(alice, b"/media", b"/media/kids", b"/media/kids/small")
     datastores.grant(alice.writer, b"/media", [feed_pb2.READ], f"*@{FEDERATION}")
     delete_datastore(alice.writer, b"/media")
-    assert [grant.path for grant in alice.reader.grants_of(alice.own_domain)] == [b"/media/kids"]
-    bring_datastore_back(alice.writer, b"/media")
+    create(alice, b"/media")
     assert readable(alice) == {b"/media/kids", b"/media/kids/small"}
+    datastores.rename_datastore(alice.writer, b"/media", b"/diary")
+    bring_datastore_back(alice.writer, b"/media")
+    assert readable(alice) == {b"/media", b"/media/kids", b"/media/kids/small"}
+
+
+def test_after_an_undo_a_revocation_above_counts(alice: Catalog) -> None:
+    create(alice, b"/shared/a", b"/shared/b")
+    datastores.grant(alice.writer, b"/shared", [feed_pb2.READ], BOB)
+    delete_datastore(alice.writer, b"/shared/a")
+    bring_datastore_back(alice.writer, b"/shared/a")
+    assert readable(alice) == {b"/shared/a", b"/shared/b"}
+    revoke(alice.writer, b"/shared", [], BOB, now=alice.clock.wall())
+    assert not readable(alice)
 
 
 def test_a_grant_above_several_lasts_while_one_is_below_it(alice: Catalog) -> None:

@@ -7,7 +7,7 @@ import stat
 import pytest
 from support.catalogs import TestFederation, commit_path, operation_id, plan_path, put, tree_of
 
-from collective.catalog import Catalog, datastores
+from collective.catalog import Catalog, datastores, rights
 from collective.catalog.commit import outbox
 from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
 from collective.catalog.models import Inline
@@ -288,7 +288,6 @@ def test_a_deleted_datastore_is_gone_and_can_come_back(federation: TestFederatio
     assert store in alice.reader.feeds_for(bob.own_domain, federation.clock.wall())
     bring_datastore_back(alice.writer, b"/photos")
     bring_back(alice, b"/photos")
-    datastores.grant(alice.writer, b"/photos", [feed_pb2.READ], "bob@media.collective")
     federation.sync()
     assert bob.reader.tree.content(bob.reader.tree.resolve(b"/photos/2026/summer/two.jpg")) == Inline(b"two")
     remove(alice, b"/photos/2026")
@@ -344,13 +343,15 @@ def test_a_datastore_that_is_only_named_like_deleted_ones_is_not_deleted(federat
 
 
 @pytest.mark.parametrize("granted", [b"/shared", b"/shared/a"])
-def test_a_right_does_not_come_back_with_a_deleted_datastore(federation: TestFederation, granted: bytes) -> None:
+def test_a_right_that_was_revoked_does_not_come_back_with_a_deleted_datastore(
+    federation: TestFederation, granted: bytes
+) -> None:
     alice, bob, now = federation.catalogs["alice"], federation.add("bob"), federation.clock.wall()
     store = datastores.create_datastore(alice.writer, b"/shared/a", 0, 0, {})
     datastores.grant(alice.writer, granted, [feed_pb2.READ], "bob@media.collective")
     assert alice.reader.may_read(bob.own_domain, store.feed_id, now)
     delete_datastore(alice.writer, b"/shared/a")
-    assert not alice.reader.may_read(bob.own_domain, store.feed_id, now)
+    rights.revoke(alice.writer, granted, [], "bob@media.collective", now=now)
     bring_datastore_back(alice.writer, b"/shared/a")
     assert not alice.reader.may_read(bob.own_domain, store.feed_id, now)
 

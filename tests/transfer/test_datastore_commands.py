@@ -101,19 +101,15 @@ async def test_a_datastore_made_at_a_granted_path_names_who_may_read_it_at_once(
 
 
 async def test_a_deletion_and_its_undoing_say_what_became_of_grants(members: World) -> None:
-    """The key that former readers have is replaced at once."""
-    alice = members.members["alice"].catalog
-    media = (await create(members, "alice", b"/media")).datastore.feed_id
+    await create(members, "alice", b"/media")
     await grant(members, b"/media", feed_pb2.READ)
-    key = alice.reader.store(media).key_name
 
     async def delete(*, undo: bool) -> str:
         request = control_pb2.DeleteDataStoreRequest(path=b"/media", undo=undo)
         return "\n".join((await service(members, "alice").delete_datastore(HERE, request)).notes)
 
     assert await delete(undo=False) == "the grant of read in /media to bob@media.collective has ended"
-    assert alice.reader.store(media).key_name != key
-    assert (await delete(undo=True)).startswith("its grants ended")
+    assert await delete(undo=True) == "bob@media.collective keeps read in /media"
 
 
 async def test_rights_in_a_folder_go_with_it_into_its_datastore(members: World) -> None:

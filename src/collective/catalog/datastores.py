@@ -114,8 +114,8 @@ def own_datastore_at(writer: FeedWriter, path: bytes) -> DataStore:
 
 
 def rename_datastore(writer: FeedWriter, path: bytes, new_path: bytes, *, may_move: bool = False) -> DataStore:
-    """Let an own DataStore stand at another path, where the same members have the same rights in it; at a
-    deleted one's path they have none. `may_move` as in `create_datastore`.
+    """Let an own DataStore stand at another path, where the same members have the same rights in it. `may_move` as in
+    `create_datastore`.
 
     Raises: NotFound, Refused, Conflict (the path is taken, or the rights would count in another DataStore below it).
     """

@@ -1,7 +1,7 @@
 """Deletes a DataStore: no home shows it any more, and its contents are kept as long as those of removed files.
 
 It moves to a path that no tree shows: `/.deleted/ID/media`. Its hosts go on following its feed, and so learn which
-contents they may delete. Until then the deletion can be undone. Its grants end with it, and do not come back.
+contents they may delete. Until then the deletion can be undone. Its grants move there with it, and come back.
 """
 
 from __future__ import annotations

@@ -1,8 +1,8 @@
 """Keeps grants at the paths of their DataStores.
 
 Homes of every version judge a grant by its path alone, so one that is left behind counts for whatever stands there
-next. The owner therefore moves and withdraws grants with ordinary operations, in the transaction that moves or deletes
-their DataStore. DataStores below the old path keep their rights, by grants of their own.
+next. The owner therefore moves grants with ordinary operations, in the transaction that moves their DataStore; a
+deletion is a move to a hidden path. DataStores below the old path keep their rights, by grants of their own.
 """
 
 from __future__ import annotations
@@ -27,23 +27,24 @@ def live_datastores(writer: FeedWriter) -> list[DataStore]:
 
 
 def grants_following(writer: FeedWriter, store: DataStore, moved: DataStore) -> list[GrantChange]:
-    """What to publish when `store` becomes `moved`: the same rights at the new path, or none if it is deleted.
+    """What to publish when `store` becomes `moved`: the same rights at the new path.
 
     Raises: as `check_nothing_opens`.
     """
     others = [one for one in live_datastores(writer) if one.feed_id != store.feed_id]
     changes: list[GrantChange] = []
     following = []
-    for grant in writer.reader.grants_of(writer.own_domain):
+    standing = writer.reader.grants_of(writer.own_domain)
+    above = [_terms(one) for one in standing if one.path != moved.path and path_covers(one.path, moved.path)]
+    for grant in standing:
         if not counts_in(grant, store.path, store.feed_id):
             continue
-        if grant.path == store.path:
+        if store.is_deleted and grant.path == store.path and _terms(grant) in above:
+            changes.append(feed_pb2.GrantWithdrawal(grant_id=grant.id))  # it would outlast a revocation above
+        elif grant.path == store.path:
             changes += _copies_below(grant, others)
-            if moved.is_deleted:
-                changes.append(feed_pb2.GrantWithdrawal(grant_id=grant.id))
-            else:  # under its id, so that a withdrawal that returns after a loss still finds it
-                following.append(_copy_for(grant, moved, grant.id))
-        elif not (moved.is_deleted or store.is_deleted or path_covers(grant.path, moved.path)):
+            following.append(_copy_for(grant, moved, grant.id))  # a withdrawal that returns after a loss finds it
+        elif not path_covers(grant.path, moved.path):
             following.append(_copy_for(grant, moved))
     check_nothing_opens(writer, following, moved.path, store.feed_id)
     return [*changes, *following]
@@ -55,13 +56,13 @@ def withdraw_orphaned_grants(writer: FeedWriter) -> bool:
     Earlier versions left such grants behind, and one can return after a loss. They are not moved to their DataStore:
     the right may have been revoked there.
     """
-    live = live_datastores(writer)
-    paths = {store.feed_id: store.path for store in live}
+    own = writer.reader.own_datastores()
+    paths = {store.feed_id: store.path for store in own}
     changes: list[GrantChange] = []
     for grant in writer.reader.grants_of(writer.own_domain):
         has_left = bool(grant.feed_id) and paths.get(grant.feed_id) != grant.path
-        if has_left or not any(counts_in(grant, store.path, store.feed_id) for store in live):
-            changes += [*_copies_below(grant, live), feed_pb2.GrantWithdrawal(grant_id=grant.id)]
+        if has_left or not any(counts_in(grant, store.path, store.feed_id) for store in own):
+            changes += [*_copies_below(grant, own), feed_pb2.GrantWithdrawal(grant_id=grant.id)]
     if changes:
         writer.publish(*changes)
     return bool(changes)
@@ -90,6 +91,10 @@ def check_nothing_opens(writer: FeedWriter, arriving: Sequence[feed_pb2.Grant], 
                 f"{grant.subject} would get rights in {inner} too, which lies below {outer}",
                 f"grant them in {inner} first if that is meant; else give that DataStore another path",
             )
+
+
+def _terms(grant: feed_pb2.Grant) -> tuple[object, ...]:
+    return grant.subject, set(grant.rights), grant.valid_until_milliseconds, grant.granted_by, grant.sealed_sub_path
 
 
 def _copies_below(grant: feed_pb2.Grant, stores: Sequence[DataStore]) -> Iterator[feed_pb2.Grant]:

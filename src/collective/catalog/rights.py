@@ -27,17 +27,20 @@ def revoke(
 ) -> list[feed_pb2.Grant]:
     """Withdraw rights (none named: all) that were granted to exactly this subject at exactly this path; what they were.
 
-    `giver` limits it to what that member passed on. Raises: NotFound (nothing like that was granted), Refused (another
-    grant gives the same right: it is named, and nothing is changed).
+    They also go in DataStores that were deleted at or below the path, which would bring them back. `giver` limits it to
+    what that member passed on. Raises: NotFound (nothing like that was granted), Refused (another grant gives the same
+    right: it is named, and nothing is changed).
     """
     pattern = str(parse_pattern(subject))
     with writer.database.change():
         all_grants = writer.reader.grants_of(writer.own_domain)
+        stores = writer.reader.own_datastores()
+        deleted = {store.path for store in stores if store.is_deleted and path_covers(path, store.path_before)}
         found = [
             grant
             for grant in all_grants
             if grant.subject == pattern
-            and _shown_path(writer, grant) == path
+            and (_shown_path(writer, grant) == path or grant.path in deleted)
             and (not rights or set(rights) & set(grant.rights))
             and (not giver or (grant.granted_by and parse_address(grant.granted_by).domain == giver))
         ]

@@ -234,7 +234,7 @@ def delete(path: str, recursive: bool, dry_run: bool, undo: bool) -> None:
     """Delete your DataStore at PATH, for all members.
 
     Its files are kept as other removed files are, for 30 days or as `datastore set --keep` said: --undo brings the
-    DataStore back, and then `collective trash restore PATH` its files. Its grants end, and do not come back.
+    DataStore back with its grants, and then `collective trash restore PATH` its files.
     """
     home = current_folder()
     plain = own_path(home, path, "delete it or bring it back")

@@ -109,17 +109,10 @@ class ControlService:
     async def delete_datastore(
         self, caller: Caller, request: control_pb2.DeleteDataStoreRequest
     ) -> control_pb2.DataStoreReply:
-        def change(writer: FeedWriter) -> DataStore:
-            store = (bring_datastore_back if request.undo else delete_datastore)(writer, request.path)
-            maintenance.maintain(writer, self.catalog.clock.wall())  # a new key, as after a revocation
-            return store
-
         before = self.standing_grants()
-        store = await self.catalog.change(change)
+        store = await self.catalog.change(bring_datastore_back if request.undo else delete_datastore, request.path)
         notes = self.grant_notes(before, store)
-        if request.undo:
-            notes.append("its grants ended when it was deleted; `collective datastore grant` gives rights anew")
-        elif is_promised(self.catalog.writer, store):
+        if not request.undo and is_promised(self.catalog.writer, store):
             notes.append("an invite names it: who joins while it is deleted gets no rights in it")
         return control_pb2.DataStoreReply(datastore=await asyncio.to_thread(self.info, store), notes=notes)
 
