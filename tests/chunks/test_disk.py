@@ -123,9 +123,9 @@ def test_open_descriptors_are_bounded_and_one_in_use_stays_open(tmp_path: Path) 
         path.write_bytes(bytes([number]))
     files = Descriptors(3)
     before = len(os.listdir("/proc/self/fd"))
-    with files.reading(b"0", 1, lambda: paths[0]) as held:
+    with files.reading(b"0", 1, paths[0]) as held:
         for number, path in enumerate(paths):
-            with files.reading(str(number).encode(), 1, lambda path=path: path) as file:
+            with files.reading(str(number).encode(), 1, path) as file:
                 assert os.pread(file.descriptor, 1, 0) == bytes([number])
         assert len(files) == 3
         assert held.dropped
@@ -144,7 +144,7 @@ def test_a_deleted_file_is_not_read_for_ever(tmp_path: Path, monkeypatch: pytest
     files = Descriptors(3)
     for seconds, expectation in ((600.0, nullcontext()), (0.0, pytest.raises(FileNotFoundError))):
         monkeypatch.setattr(chunk_file, "OPEN_SECONDS", seconds)
-        with expectation, files.reading(b"0", 1, lambda: tmp_path / "chunk"):
+        with expectation, files.reading(b"0", 1, tmp_path / "chunk"):
             (tmp_path / "chunk").unlink(missing_ok=True)
     assert len(files) == 0
 

@@ -224,10 +224,10 @@ async def test_small_records_go_on_while_a_large_one_is_written(place: Place, mo
     gate = threading.Event()
     real = Segment.write_at
 
-    def write_at(self: Segment, position: int, parts: list[bytes]) -> None:
+    def write_at(self: Segment, position: int, parts: list[bytes]) -> int:
         if sum(map(len, parts)) > 256 * KIB:
             assert gate.wait(10)
-        real(self, position, parts)
+        return real(self, position, parts)
 
     monkeypatch.setattr(Segment, "write_at", write_at)
     journal = await place.open()
@@ -253,10 +253,10 @@ async def test_large_data_is_synced_though_a_sync_came_while_it_was_written(
     real = Segment.write_at
     synced: list[int] = []
 
-    def write_at(self: Segment, position: int, parts: list[bytes]) -> None:
+    def write_at(self: Segment, position: int, parts: list[bytes]) -> int:
         if sum(map(len, parts)) > 256 * KIB:
             assert gate.wait(10)
-        real(self, position, parts)
+        return real(self, position, parts)
 
     monkeypatch.setattr(Segment, "write_at", write_at)
     monkeypatch.setattr(os, "fdatasync", synced.append)
@@ -342,10 +342,10 @@ async def test_on_a_full_disk_settled_segments_make_room_for_saying_so(
     before = journal_numbers(place.path)
     write = Segment.write_at
 
-    def full(segment: Segment, position: int, parts: object) -> None:
+    def full(segment: Segment, position: int, parts: object) -> int:
         if journal_numbers(place.path) == before:
             raise Full("the disk is full")
-        write(segment, position, parts)
+        return write(segment, position, parts)
 
     monkeypatch.setattr(Segment, "write_at", full)
     await journal.sync()
@@ -504,11 +504,11 @@ async def test_data_on_its_way_while_a_sync_fails_is_refused_before_the_journal_
     journal = await place.open()
     write_at, begun, go_on = Segment.write_at, threading.Event(), threading.Event()
 
-    def slow(segment: Segment, position: int, parts: Sequence[Buffer]) -> None:
+    def slow(segment: Segment, position: int, parts: Sequence[Buffer]) -> int:
         if threading.current_thread() is not threading.main_thread():
             begun.set()
             assert go_on.wait(20)
-        write_at(segment, position, parts)
+        return write_at(segment, position, parts)
 
     monkeypatch.setattr(Segment, "write_at", slow)
     writing = asyncio.create_task(journal.append_write(INO, 0, b"L" * MIB, 1))

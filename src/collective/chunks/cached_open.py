@@ -9,7 +9,6 @@ from __future__ import annotations
 import ctypes
 import errno
 import os
-from pathlib import Path
 
 _OPENAT2 = 437  # the number of the system call on all architectures that Python has wheels for
 _AT_FDCWD = -100
@@ -26,7 +25,7 @@ class _How(ctypes.Structure):
 _HOW = _How(os.O_RDONLY | os.O_CLOEXEC, 0, _RESOLVE_CACHED)
 
 
-def open_cached(path: Path) -> int | None:
+def open_cached(path: str) -> int | None:
     """A descriptor for reading; None when the disk has to be asked, also whether the file is there."""
     global _is_known
     if not _is_known:

@@ -20,7 +20,6 @@ import threading
 import time
 from collections import OrderedDict
 from collections.abc import Callable, Iterator
-from pathlib import Path
 
 from collective.chunks.cached_open import open_cached
 from collective.chunks.encryption import HASH_BYTES, hash_segments, range_of, verify_hashes
@@ -131,7 +130,7 @@ def room_for(size_bytes: int) -> int:
 class OpenFile:
     """A file with its users; closed when `dropped` by the cache of descriptors and unused. Reading is thread-safe."""
 
-    def __init__(self, path: Path, size_bytes: int, descriptor: int | None = None) -> None:
+    def __init__(self, path: str, size_bytes: int, descriptor: int | None = None) -> None:
         """`descriptor`: of the file, where it is open already. Raises: OSError."""
         self._path = path
         self.size_bytes = size_bytes  # encrypted, without the trailer
@@ -284,10 +283,10 @@ class Descriptors:
         return len(self._files)
 
     @contextlib.contextmanager
-    def reading(self, id_: bytes, size_bytes: int, path: Callable[[], Path]) -> Iterator[OpenFile]:
-        """The open file of a chunk, for as long as the block lasts; `path` tells where it is. Raises: OSError."""
+    def reading(self, id_: bytes, size_bytes: int, path: str) -> Iterator[OpenFile]:
+        """The open file of a chunk, for as long as the block lasts. Raises: OSError."""
         with self._lock:
-            file = self._take(id_) or OpenFile(path(), size_bytes)
+            file = self._take(id_) or OpenFile(path, size_bytes)
             self._keep(id_, file)
         try:
             yield file
@@ -295,18 +294,17 @@ class Descriptors:
             self._leave(file)
 
     def read_at_once(
-        self, id_: bytes, size_bytes: int, path: Callable[[], Path], out: memoryview, offset: int, *, hashes: bool
+        self, id_: bytes, size_bytes: int, path: str, out: memoryview, offset: int, *, hashes: bool
     ) -> OpenFile | None:
         """Fill `out` from the file of a chunk, and return the file, with its hash list known if `hashes` are wanted.
         None when the disk needs longer than a `BriefWait`. Raises: BrokenFileError."""
         with self._lock:
             file = self._take(id_)
             if file is None:
-                place = path()
-                opened = open_cached(place)
+                opened = open_cached(path)
                 if opened is None:
                     return None
-                file = OpenFile(place, size_bytes, opened)
+                file = OpenFile(path, size_bytes, opened)
             self._keep(id_, file)
 
         def is_there() -> bool:  # both are asked for, so that the disk reads them at the same time

@@ -46,9 +46,9 @@ def file_system_name(path: Path) -> bytes:
     return f"{BOOT_ID.read_text().strip()} {path.stat().st_dev}".encode()
 
 
-def chunk_file(directory: Path, id_: bytes, size_bytes: int) -> Path:
-    """Where a disk keeps a chunk of this encrypted size."""
-    return directory.joinpath("chunks", f"{id_[0]:02x}", f"{id_.hex()}-{size_bytes}")
+def chunk_file(directory: Path, id_: bytes, size_bytes: int) -> str:
+    """Where a disk keeps a chunk of this encrypted size. Making a `Path` costs more than opening the file."""
+    return f"{directory}/chunks/{id_[0]:02x}/{id_.hex()}-{size_bytes}"
 
 
 class Disk:
@@ -141,7 +141,7 @@ class Disk:
     # ------------------------------------------------------------ chunk files
 
     def chunk_path(self, id_: bytes, size_bytes: int) -> Path:
-        return chunk_file(self.directory, id_, size_bytes)
+        return Path(chunk_file(self.directory, id_, size_bytes))
 
     def load(self, folder: int) -> Iterator[tuple[bytes, int]]:
         """(id, encrypted size) of every chunk in one of the 256 folders, by names alone. Raises: OSError."""
@@ -167,13 +167,13 @@ class Disk:
 
     def reading(self, id_: bytes, size_bytes: int) -> contextlib.AbstractContextManager[OpenFile]:
         """Raises: OSError."""
-        return self._files.reading(id_, size_bytes, lambda: self.chunk_path(id_, size_bytes))
+        return self._files.reading(id_, size_bytes, chunk_file(self.directory, id_, size_bytes))
 
     def read_at_once(
         self, id_: bytes, size_bytes: int, out: memoryview, offset: int, *, hashes: bool
     ) -> OpenFile | None:
         """Raises: BrokenFileError."""
-        path = partial(self.chunk_path, id_, size_bytes)
+        path = chunk_file(self.directory, id_, size_bytes)
         return self._files.read_at_once(id_, size_bytes, path, out, offset, hashes=hashes)
 
     def take_out(self, id_: bytes, size_bytes: int) -> Callable[[], None]:

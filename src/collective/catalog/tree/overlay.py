@@ -286,10 +286,8 @@ class StoreState:
         self._overlay = overlay
         self._store = store
         self._writer = writer
+        self._prefix = store.inode_prefix << NUMBER_BITS  # with a number, an ino
         self.touched: list[Override] = []
-
-    def _ino(self, number: int) -> int:
-        return self._store.inode_prefix << NUMBER_BITS | number
 
     def _touch(self, override: Override) -> None:
         if override not in self.touched:  # a handful at most
@@ -301,7 +299,7 @@ class StoreState:
     def _node(self, number: int) -> Node | None:
         if not 0 < number < MAX_NUMBER:
             return None
-        ino = self._ino(number)
+        ino = self._prefix | number
         override = self._overlay.nodes.get(ino)
         if override is not None:
             return override.node or self._overlay.standing_again(ino)
@@ -317,7 +315,7 @@ class StoreState:
     def target(self, parent: int, name: bytes) -> int | None:
         if not 0 < parent < MAX_NUMBER:
             return None
-        ino = self._ino(parent)
+        ino = self._prefix | parent
         override = self._overlay.name_override(ino, name)
         if override is not None:
             return override.child & (MAX_NUMBER - 1) or None
@@ -331,11 +329,11 @@ class StoreState:
         return node.number if node.store_id == self._store.feed_id else None
 
     def parent_of(self, directory: int) -> int | None:
-        place = self._overlay.place_of(self._ino(directory))
+        place = self._overlay.place_of(self._prefix | directory)
         return place[0] & (MAX_NUMBER - 1) if place is not None else None
 
     def has_names(self, directory: int) -> bool:
-        ino, after = self._ino(directory), b""
+        ino, after = self._prefix | directory, b""
         while page := self._overlay.list(ino, after, 64):
             if any(node.store_id == self._store.feed_id for _, node in page):
                 return True
@@ -346,7 +344,7 @@ class StoreState:
 
     def _override(self, number: int) -> NodeOverride:
         """Of an inode that is there."""
-        ino = self._ino(number)
+        ino = self._prefix | number
         override = self._overlay.nodes.get(ino)
         if override is None:
             override = self._overlay.nodes[ino] = NodeOverride(ino=ino, node=self._node(number))
@@ -356,7 +354,7 @@ class StoreState:
         return override
 
     def insert(self, number: int, attributes: Attributes) -> None:
-        ino = self._ino(number)
+        ino = self._prefix | number
         override = self._overlay.nodes.get(ino)
         if override is None:
             override = self._overlay.nodes[ino] = NodeOverride(ino=ino)
@@ -402,7 +400,7 @@ class StoreState:
         )
 
     def remove(self, number: int, parent: int, name: bytes) -> None:
-        ino = self._ino(number)
+        ino = self._prefix | number
         kept = self._overlay.kept.get(ino)
         if kept is not None:
             kept.node = self._overlay.get(ino)
@@ -410,15 +408,15 @@ class StoreState:
             kept.xattrs = dict(self._overlay.xattrs(ino))
         override = self._override(number)
         override.node = override.content = None
-        override.place = (self._ino(parent), name)
+        override.place = (self._prefix | parent, name)
         self._overlay.places.pop(ino, None)
         for change in self._overlay.overridden_xattrs.get(ino, {}).values():
             change.value = None
             self._touch(change)
 
     def add_name(self, parent: int, name: bytes, number: int) -> None:
-        self._name(parent, name).child = self._ino(number)
-        self._overlay.places[self._ino(number)] = (self._ino(parent), name)
+        self._name(parent, name).child = self._prefix | number
+        self._overlay.places[self._prefix | number] = (self._prefix | parent, name)
 
     def drop_name(self, parent: int, name: bytes) -> None:
         override = self._name(parent, name)
@@ -427,7 +425,7 @@ class StoreState:
         override.child = 0
 
     def _name(self, parent: int, name: bytes) -> NameOverride:
-        ino = self._ino(parent)
+        ino = self._prefix | parent
         names = self._overlay.names.get(ino)
         if names is None:
             names = self._overlay.names[ino] = Names()
@@ -439,7 +437,7 @@ class StoreState:
         return override
 
     def set_xattr(self, number: int, name: bytes, value: bytes | None) -> None:
-        ino = self._ino(number)
+        ino = self._prefix | number
         xattrs = self._overlay.overridden_xattrs.setdefault(ino, {})
         override = xattrs.setdefault(name, XattrOverride(ino=ino, name=name))
         override.value = value

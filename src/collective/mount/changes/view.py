@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import errno
 import stat
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from math import inf
 from typing import Protocol
 
@@ -52,7 +52,8 @@ class DirtyContents(Protocol):
 
     def __len__(self) -> int: ...
     def __iter__(self) -> Iterator[DirtyContent]: ...
-    def get(self, ino: int) -> DirtyContent | None: ...
+    @property
+    def get(self) -> Callable[[int], DirtyContent | None]: ...
 
 
 class LeasedNames:

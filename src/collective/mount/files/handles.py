@@ -28,6 +28,7 @@ class OpenInode:
     `dropped_reads` how many of these had been asked for when it was last made to drop its pages. No such page lies
     behind `cached_end`."""
 
+    ino: int
     node: Node
     key: Hashable = None
     inline: bytes = b""
@@ -37,10 +38,6 @@ class OpenInode:
     cached_reads: int = 0
     dropped_reads: int = 0
     cached_end: int = 0
-
-    @property
-    def ino(self) -> int:
-        return self.node.ino
 
 
 @dataclass(eq=False, slots=True)

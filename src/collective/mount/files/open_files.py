@@ -125,7 +125,7 @@ class OpenFiles:
             raise OSError(errno.EISDIR, "a directory")
         opened = self._open.get(node.ino)
         if opened is None:
-            opened = self._open[node.ino] = OpenInode(node)
+            opened = self._open[node.ino] = OpenInode(node.ino, node)
         if self.keeps(opened) and not self.is_locked(node.ino):
             self.renew(opened)  # the kernel drops its pages when it hears of another content
         if not self.keeps(opened):

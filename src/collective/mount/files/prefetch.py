@@ -62,7 +62,8 @@ class _Order(NamedTuple):
         return (entry[1].ino, b"") if self.by_ino else (0, entry[0])
 
     def follows(self, entry: Entry, before: Entry) -> bool:
-        return self.key(entry) < self.key(before) if self.backwards else self.key(entry) > self.key(before)
+        later, earlier = (before, entry) if self.backwards else (entry, before)
+        return later[1].ino > earlier[1].ino if self.by_ino else later[0] > earlier[0]
 
 
 BY_NAME = _Order(by_ino=False, backwards=False, least_steps=1)

@@ -167,10 +167,7 @@ class Journal:
     def settle(self, seqs: Iterable[int]) -> None:
         """These records no longer count, and are not recovered once the next record is written. Unknown ones are
         ignored."""
-        gone = [seq for seq in seqs if seq in self._live]
-        self._unrecorded.extend(gone)
-        for seq in gone:
-            self._live.drop(seq)
+        self._unrecorded += self._live.drop(seqs)
         self._drop_settled()
 
     def disown(self, seqs: Iterable[int]) -> None:

@@ -51,21 +51,25 @@ class LiveRecords:
 
     def put(self, seq: int, number: int, data_number: int = 0, position: int = 0, size_bytes: int = 0) -> None:
         """The record stands in segment `number`, its data in `data_number` (0: the same); also of one that moved."""
-        self.drop(seq)
-        self._places[seq] = place = Place(number, data_number or number, position, size_bytes)
-        self._count(place, 1)
+        if seq in self._places:
+            self.drop((seq,))
+        self._places[seq] = Place(number, data_number or number, position, size_bytes)
+        self.size_bytes += size_bytes + RECORD_BYTES
+        self._segments[number].live += 1
+        if data_number not in (0, number):
+            self._segments[data_number].live += 1
 
-    def drop(self, seq: int) -> None:
-        """It counts no more. Unknown ones are passed over."""
-        place = self._places.pop(seq, None)
-        if place is not None:
-            self._count(place, -1)
-
-    def _count(self, place: Place, step: int) -> None:
-        self.size_bytes += step * (place.size_bytes + RECORD_BYTES)
-        self._segments[place.number].live += step
-        if place.data_number != place.number:
-            self._segments[place.data_number].live += step
+    def drop(self, seqs: Iterable[int]) -> list[int]:
+        """They count no more. Returns those that did."""
+        gone = []
+        for seq in seqs:
+            if (place := self._places.pop(seq, None)) is not None:
+                gone.append(seq)
+                self.size_bytes -= place.size_bytes + RECORD_BYTES
+                self._segments[place.number].live -= 1
+                if place.data_number != place.number:
+                    self._segments[place.data_number].live -= 1
+        return gone
 
     def disown(self, seqs: Iterable[int]) -> None:
         """These are never to be recovered, so never written again."""

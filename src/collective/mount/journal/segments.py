@@ -89,17 +89,16 @@ class Segment:
         """Write the parts at the end, whole or not at all; where they begin. Raises: Full, Unreachable."""
         begin = self.end
         try:
-            self.write_at(begin, parts)
+            self.end += self.write_at(begin, parts)
         except CollectiveError:
             with suppress(OSError):  # recovery would stop at the part that was written, and set later segments aside
                 os.ftruncate(self.descriptor, begin)
             raise
-        self.end = begin + sum(map(len, parts))  # type: ignore[arg-type]
         self.writes += 1
         return begin
 
-    def write_at(self, position: int, parts: Sequence[Buffer]) -> None:
-        """Raises: Full, Unreachable."""
+    def write_at(self, position: int, parts: Sequence[Buffer]) -> int:
+        """How many bytes they have. Raises: Full, Unreachable."""
         total = sum(map(len, parts))  # type: ignore[arg-type]
         try:
             done = os.pwritev(self.descriptor, parts, position)
@@ -109,6 +108,7 @@ class Segment:
                     done += os.pwrite(self.descriptor, rest[done:], position + done)
         except OSError as error:
             raise disk_failure(error, "the mount's journal cannot be written") from error
+        return total
 
     def read_into(self, position: int, view: memoryview) -> None:
         """Fill the view. Raises: Corrupt when the segment ends before, Unreachable."""

@@ -50,7 +50,7 @@ class JournalRoom:
         self._settings = settings
         self.total_bytes = total_bytes
         self._set_down_bytes = 0
-        self._limit = settings.bound_bytes
+        self._set_limit(settings.bound_bytes)
         self._until_look = 0
         self.node_reserve_bytes = 0
         """What nodes on the same disk leave free: they could not store what the journal took of that."""
@@ -80,14 +80,14 @@ class JournalRoom:
         on the disk of a node each byte must be stored once more before the journal lets it go."""
         free, reserve = self._settings.disk(self._folder)
         on_disk = self.total_bytes + free - max(reserve, self.node_reserve_bytes)
-        self._limit = max(0, min(self._settings.bound_bytes, on_disk // 2))
+        self._set_limit(max(0, min(self._settings.bound_bytes, on_disk // 2)))
         self._until_look = CHECK_EVERY_BYTES
         return self.total_bytes + size_bytes <= self._limit
 
-    @property
-    def segment_bytes(self) -> int:
+    def _set_limit(self, size_bytes: int) -> None:
+        self._limit = size_bytes
+        self.segment_bytes = min(self._settings.segment_bytes, max(LEAST_SEGMENT_BYTES, size_bytes // SEGMENTS))
         """After how much a new segment begins: the disk gets whole ones back, so they are small where it has little."""
-        return min(self._settings.segment_bytes, max(LEAST_SEGMENT_BYTES, self._limit // SEGMENTS))
 
     @property
     def half_full(self) -> bool:

@@ -42,14 +42,11 @@ class Content:
     source: Source | None = None
     blocks: Blocks | None = None
     outage: Outage = field(default_factory=Outage)
+    key: Hashable = field(init=False)
+    size_bytes: int = field(init=False)
 
-    @property
-    def key(self) -> Hashable:
-        return content_key(self.reference)
-
-    @property
-    def size_bytes(self) -> int:
-        return self.reference.size_bytes
+    def __post_init__(self) -> None:
+        self.key, self.size_bytes = content_key(self.reference), self.reference.size_bytes
 
     @property
     def idle(self) -> bool:

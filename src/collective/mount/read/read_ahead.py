@@ -21,6 +21,7 @@ a run is fetched in one span of segments.
 from __future__ import annotations
 
 from dataclasses import dataclass
+from operator import attrgetter
 
 from collective.core.layout import SEGMENT_BYTES
 from collective.core.sizes import KIB, MIB
@@ -32,6 +33,7 @@ REQUEST_BYTES = 256 * KIB  # of the kernel's read-ahead
 INDEX_BYTES = 4 * MIB  # of a film of three hours
 MAXIMUM_STREAMS = 8  # readers distinguished in one content
 IDLE_SECONDS = 20.0  # a paced player comes back within a few seconds; afterwards the reader has stopped
+_BY_PROOF = attrgetter("proven", "seen")
 
 
 @dataclass(frozen=True, slots=True)
@@ -138,9 +140,11 @@ class ReadAhead:
         best, best_distance = None, REACH_BYTES + 1
         for stream in self._streams:
             distance = abs(offset - stream.frontier)
+            if distance > REACH_FACTOR * stream.proven:
+                continue
             if stream.frontier - stream.proven <= offset < stream.frontier < end:
                 distance = 0
-            if distance < best_distance and distance <= REACH_FACTOR * stream.proven:
+            if distance < best_distance:
                 best, best_distance = stream, distance
         return best
 
@@ -154,15 +158,8 @@ class ReadAhead:
 
     def _least_proven(self, now: float) -> Stream:
         """The one that goes: an idle one if there is any."""
-        least, is_least_idle = self._streams[0], now - self._streams[0].seen > IDLE_SECONDS
-        for stream in self._streams:
-            is_idle = now - stream.seen > IDLE_SECONDS
-            if is_idle != is_least_idle:
-                if is_idle:
-                    least, is_least_idle = stream, True
-            elif stream.proven < least.proven or (stream.proven == least.proven and stream.seen < least.seen):
-                least = stream
-        return least
+        idle = [stream for stream in self._streams if now - stream.seen > IDLE_SECONDS]
+        return min(idle or self._streams, key=_BY_PROOF)
 
     def _next(self, stream: Stream, step_bytes: int) -> Span | None:
         limit = stream.frontier + stream.window if stream.proven >= RUN_BYTES else stream.first_end

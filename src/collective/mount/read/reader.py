@@ -9,7 +9,7 @@ returned by `read` is valid until the caller's next `await`; a slot is pinned fo
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from types import TracebackType
@@ -117,7 +117,7 @@ class ContentReader:
         if content.source is not None or self._fetches.is_shut:
             self.close(content)
         elif content in self._opening or not self._opened_at_once(content):
-            self._start(self._fetch_beginning(content))
+            self._start(self._prefetch(content, self._read_beginning))
         elif (arriving := self._begin_beginning(content)) is not None:
             arriving.add_done_callback(partial(self._beginning_ended, content))
         else:
@@ -127,17 +127,21 @@ class ContentReader:
         if not self._fetches.is_shut:
             self.close(content)
 
-    async def _fetch_beginning(self, content: Content) -> None:
+    async def _prefetch(self, content: Content, fetch: Callable[[Content, Source], Awaitable[None]]) -> None:
+        """Open an acquired content, fetch from it, and close it."""
         try:
-            await self._source(content)
-            if (arriving := self._begin_beginning(content)) is not None:
-                await arriving
-        except CollectiveError:
+            source, _ = await self._source(content)
+            await fetch(content, source)
+        except CollectiveError:  # who opens it gets the error
             pass
-        except Exception as failure:
+        except Exception as failure:  # nobody waits for it: no reason to end the mount
             unexpected(self._observer, "fetching a beginning", failure)
         finally:
             self.close(content)
+
+    async def _read_beginning(self, content: Content, source: Source) -> None:
+        if (arriving := self._begin_beginning(content)) is not None:
+            await arriving
 
     def is_nearly_played(self, content: Content) -> bool:
         """Whether somebody reads the last quarter in order; said once."""
@@ -152,21 +156,7 @@ class ContentReader:
         if self._settings.cache_folder is None:
             self.fetch_beginning(reference)
         elif not self._fetches.is_shut:
-            self._start(self._fetch_edge(self._contents.acquire(reference)))
-
-    async def _fetch_edge(self, content: Content) -> None:
-        try:
-            source, _ = await self._source(content)
-            out = memoryview(fresh_buffer(RUN_BYTES))
-            for start in range(0, min(EDGE_BYTES, content.size_bytes), RUN_BYTES):
-                size = min(RUN_BYTES, content.size_bytes - start)
-                await source.fill(0, start // SEGMENT_BYTES, -(-size // SEGMENT_BYTES), out[:size])
-        except CollectiveError:  # who opens it gets the error
-            pass
-        except Exception as failure:  # nobody waits for it: no reason to end the mount
-            unexpected(self._observer, "fetching a beginning", failure)
-        finally:
-            self.close(content)
+            self._start(self._prefetch(self._contents.acquire(reference), _read_edge))
 
     def _begin_beginning(self, content: Content) -> asyncio.Future[bool] | None:
         """Fetch the first bytes of a content that is open, unless they are here."""
@@ -367,3 +357,11 @@ class ContentReader:
             await source.close()
         except Exception as failure:
             unexpected(self._observer, "closing a source", failure)
+
+
+async def _read_edge(content: Content, source: Source) -> None:
+    """Read the first bytes and drop them: the disk cache keeps what passes it."""
+    out = memoryview(fresh_buffer(RUN_BYTES))
+    for start in range(0, min(EDGE_BYTES, content.size_bytes), RUN_BYTES):
+        size = min(RUN_BYTES, content.size_bytes - start)
+        await source.fill(0, start // SEGMENT_BYTES, -(-size // SEGMENT_BYTES), out[:size])

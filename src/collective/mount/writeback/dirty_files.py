@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -30,6 +30,7 @@ Base = Inline | VersionReference
 IN_FIRST_WRITE = -1
 """For a base record's seq: there is none, a file that had nothing says so in its first write."""
 _NEVER = 1 << 62
+_NOTHING = Inline(b"")
 
 
 def base_size(base: Base) -> int:
@@ -166,7 +167,7 @@ class DirtyFile:
     def is_blank(self) -> bool:
         """Whether it has no base, and nothing in the journal."""
         touched = self.base_seq or self.records or self.size_bytes or self.upto or self.provisional
-        return not touched and self.base == Inline(b"")  # an empty version is not nothing: it is expected by its id
+        return not touched and self.base == _NOTHING  # an empty version is not nothing: it is expected by its id
 
     # ------------------------------------------------------------ changes
 
@@ -430,16 +431,14 @@ class DirtyTable:
         self.need = need
         self._files: OrderedDict[int, DirtyFile] = OrderedDict()
         self._by_number: dict[tuple[bytes, int], DirtyFile] = {}
+        self.get: Callable[[int], DirtyFile | None] = self._files.get
+        """By ino. None: the catalogue has the file's present state."""
 
     def __len__(self) -> int:
         return len(self._files)
 
     def __iter__(self) -> Iterator[DirtyFile]:
         return iter(list(self._files.values()))
-
-    def get(self, ino: int) -> DirtyFile | None:
-        """None: the catalogue has the file's present state."""
-        return self._files.get(ino)
 
     def find(self, store_id: bytes, number: int) -> DirtyFile | None:
         """As `get`, by the number within the DataStore."""
@@ -455,7 +454,8 @@ class DirtyTable:
         """The changed file of this ino; created when there is none."""
         file = self._files.get(ino)
         if file is None:
-            file = DirtyFile(ino, store_id, base, base_size(base), mtime_ns, base_size(base))
+            size_bytes = base_size(base)
+            file = DirtyFile(ino, store_id, base, size_bytes, mtime_ns, size_bytes)
             self.add(file)
         return file
 

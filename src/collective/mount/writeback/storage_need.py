@@ -116,7 +116,7 @@ class ChangedChunks:
         self._count()
 
     def _count(self) -> None:
-        if self._need is not None:
+        if self._need is not None and (self._counted or self._size_bytes > INLINE_LIMIT_BYTES or self._sending_bytes):
             needed = self.changed_bytes + self._sending_bytes
             if needed > self._counted:
                 self._need.reserved.take(self._ino, needed - self._counted)
