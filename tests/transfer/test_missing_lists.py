@@ -12,6 +12,7 @@ from simulation.disks import Disk
 from support.catalogs import TestFederation, a_layout, put_versions
 
 from collective.catalog import Catalog, datastores, holdings
+from collective.catalog.holdings import versions_with_chunks
 from collective.catalog.hosted import hosted_here
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
 from collective.core.errors import NotFound
@@ -114,6 +115,7 @@ async def test_nor_one_who_names_a_page_that_is_no_list(world: World, is_release
     world.released(world.bob)
     await world.days_pass(2)
     assert set(world.disk.chunks) == {needed}
+    assert versions_with_chunks(world.bob.writer, [needed])[needed], "nor the repair of a broken chunk"
 
 
 async def test_a_surplus_copy_of_another_member_goes_all_the_same(world: World) -> None:

@@ -106,12 +106,16 @@ def encode_page(chunks: Sequence[ChunkReference]) -> bytes:
     return bytes([_PAGE_FORMAT]) + b"".join(rows)
 
 
+def is_chunk_list(page: bytes) -> bool:
+    """Whether it has the form of a public page."""
+    count, rest = divmod(len(page) - 1, _PAGE_ROW.size)
+    return not rest and count <= CHUNKS_PER_PAGE and page[0] == _PAGE_FORMAT
+
+
 def decode_page(page: bytes) -> tuple[ChunkReference, ...]:
     """The chunks of a public page. Raises: Corrupt."""
-    if len(page) < 1 or page[0] != _PAGE_FORMAT or (len(page) - 1) % _PAGE_ROW.size:
-        raise Corrupt("a page of chunk ids has an unknown form")
-    if (len(page) - 1) // _PAGE_ROW.size > CHUNKS_PER_PAGE:
-        raise Corrupt("a page of chunk ids is too long")
+    if not is_chunk_list(page):
+        raise Corrupt("a page of chunk ids has an unknown form, or is too long")
     return tuple(
         ChunkReference(None if id_ == _HOLE_ID else id_, size_bytes)
         for id_, size_bytes in _PAGE_ROW.iter_unpack(page[1:])
@@ -120,8 +124,8 @@ def decode_page(page: bytes) -> tuple[ChunkReference, ...]:
 
 def ids_in_page(page: bytes) -> list[bytes]:
     """The ids of its chunks, without holes; a quarter of the time of `decode_page`. Raises: Corrupt."""
-    if len(page) < 1 or page[0] != _PAGE_FORMAT or (len(page) - 1) % _PAGE_ROW.size:
-        raise Corrupt("a page of chunk ids has an unknown form")
+    if not is_chunk_list(page):
+        raise Corrupt("a page of chunk ids has an unknown form, or is too long")
     return [id_ for id_, _ in _PAGE_ROW.iter_unpack(memoryview(page)[1:]) if id_ != _HOLE_ID]
 
 

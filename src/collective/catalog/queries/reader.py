@@ -28,7 +28,7 @@ from collective.catalog.tree.namespace import free_prefix
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import FederatedAddress, parse_address
 from collective.core.errors import Corrupt, NotFound
-from collective.core.layout import AES_GCM
+from collective.core.layout import AES_GCM, is_chunk_list
 from collective.identity.certificates import OID_FEDERATION_DOMAIN, read_text_extension
 from collective.wire import feed_pb2, submit_pb2
 
@@ -490,8 +490,9 @@ class Reader:
         return self.database.value("SELECT page FROM pages WHERE name = ?", name)
 
     def pages_of(self, layout: feed_pb2.Layout) -> Iterator[bytes]:
-        """The pages that list a version's chunks, in order, as far as they are here."""
-        return (page for name in layout.pages if (page := self.page(name)) is not None)
+        """The pages that list a version's chunks, in order, as far as they are here. Its owner may have named any
+        page: one that is no list counts as missing."""
+        return (page for name in layout.pages if (page := self.page(name)) and is_chunk_list(page))
 
     def pages(self, names: Sequence[bytes]) -> dict[bytes, bytes]:
         """Pages by their names, as far as they are here."""

@@ -18,7 +18,6 @@ which: so all that the page may list is held back, and the rest goes (`_Search.h
 from __future__ import annotations
 
 from collections.abc import Container, Iterator, Set
-from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
@@ -103,13 +102,6 @@ def find_unneeded(
         yield from search.hold_back(found)
 
 
-def known_lists(writer: FeedWriter, layout: feed_pb2.Layout) -> Iterator[list[bytes]]:
-    """The chunk ids on each of a version's pages that is here and is a list: its owner may name any page."""
-    for page in writer.reader.pages_of(layout):
-        with suppress(Corrupt):
-            yield ids_in_page(page)
-
-
 def _find_released(writer: FeedWriter, found: list[tuple[tuple[bytes, bytes], feed_pb2.Layout]]) -> Iterator[None]:
     """Released versions whose lists are still here: something of them may be on a node."""
     for rows in _portions(writer, "released"):
@@ -152,7 +144,7 @@ class _Search:
 
     def left_of(self, layout: feed_pb2.Layout) -> list[bytes]:
         """Those of its chunks that lie here and were not found to be needed."""
-        lists = known_lists(self._writer, layout)
+        lists = map(ids_in_page, self._writer.reader.pages_of(layout))
         return [id_ for ids in lists for id_ in ids if self._chunks.size_of(id_) is not None]
 
     def _ids(self, page: bytes, *, must_be_here: bool) -> list[bytes]:

@@ -12,8 +12,9 @@ from dataclasses import dataclass
 from itertools import islice
 
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.retention.needed_chunks import Chunks, Unneeded, known_lists, newest_contents
+from collective.catalog.retention.needed_chunks import Chunks, Unneeded, newest_contents
 from collective.catalog.retention.running_time import DAY_SECONDS, running_seconds
+from collective.core.layout import ids_in_page
 
 LISTED_SECONDS = DAY_SECONDS  # a net against our own mistakes, unless space is short
 UNLISTED_SECONDS = 7 * DAY_SECONDS  # an upload that was begun and is still to be committed
@@ -113,7 +114,7 @@ def note_done(writer: FeedWriter, found: Unneeded, is_kept: Callable[[bytes], bo
     """
 
     def may_be_used(store_id: bytes, version_id: bytes) -> bool:
-        lists = known_lists(writer, writer.reader.committed_layout(store_id, version_id))
+        lists = map(ids_in_page, writer.reader.pages_of(writer.reader.committed_layout(store_id, version_id)))
         return any(any(map(is_kept, ids)) if ids else newest_contents(writer) != found.newest for ids in lists)
 
     for start in range(0, len(found.done), VERSIONS_PER_SLICE):
@@ -143,8 +144,8 @@ def chunks_of(writer: FeedWriter, versions: Iterable[tuple[bytes, bytes]]) -> se
 
 
 def _ids(writer: FeedWriter, store_id: bytes, version_id: bytes) -> Iterator[bytes]:
-    for ids in known_lists(writer, writer.reader.committed_layout(store_id, version_id)):
-        yield from ids
+    for page in writer.reader.pages_of(writer.reader.committed_layout(store_id, version_id)):
+        yield from ids_in_page(page)
 
 
 def note_long_uploads(writer: FeedWriter, ends_milliseconds: Iterable[int], now_wall: float) -> None:
