@@ -151,6 +151,23 @@ def test_a_machine_that_may_be_off_looks_calm() -> None:
     assert tones == ["bad", "quiet"]
 
 
+def test_another_note_about_a_silent_member_does_not_make_it_look_calm() -> None:
+    """Its disks were full before it went; nobody said that it may be off."""
+    away = peer("carol", connected=False, state="dead")
+    down = finding("warning", "a", "b", "member-down") | {"subject": away["member"]}
+    full = finding("note", "a", "b", "member-full") | {"subject": away["member"]}
+    row = make_view(report(peers=[away], findings=[down], notes=[full]), access(), {}, NOW).homes[1]
+    assert (row.tone, row.state) == ("bad", "does not answer")
+
+
+def test_a_disk_is_nearly_full_when_status_says_so() -> None:
+    """Also when it has no inodes left, however little of its space is used."""
+    disk = node("node-01", used_bytes=1000)
+    full = finding("warning", "a", "b", "disk-full") | {"subject": disk["address"]}
+    (row,) = make_view(report(nodes=[disk], findings=[full]), access(), {}, NOW).disks
+    assert (row.tone, row.state) == ("warn", "nearly full")
+
+
 def test_transfers_say_how_long() -> None:
     """From what arrived since somebody looks; nothing is made up before."""
     speeds = Speeds()

@@ -17,7 +17,6 @@ from collective.web.sources import Report
 SHOWN_CHARACTERS = 160  # of a name or message; what is longer has its middle left out
 MOST_MARKS = 3  # on one letter: more would cover the lines above and below
 _SPANS = ((86400.0, "day"), (3600.0, "hour"), (60.0, "minute"), (1.0, "second"))
-NEARLY_FULL = 0.95
 HOLDERS_SHOWN = 4
 WHAT_HELPS = "The reason stands below, with what helps."
 TONES = {"error": "bad", "warning": "warn"}
@@ -99,7 +98,9 @@ def make_view(report: Report, access: Mapping[str, Any], speeds: Mapping[str, fl
     seconds since 1970."""
     own = report["address"].partition("@")[2]
     tone, answer, detail = _answer(report)
-    expected = {note.get("subject") for note in report.get("notes", ())}  # machines that are off and may be
+    # machines that are off and may be
+    expected = {note["subject"] for note in report["notes"] if note["kind"] in ("member-down", "node-down")}
+    full = {finding["subject"] for finding in report["findings"] if finding["kind"] == "disk-full"}
     stored = {row["member"]: row["used_bytes"] for row in report.get("pledges", {}).get("members", ())}
     return View(
         tone=tone,
@@ -115,7 +116,7 @@ def make_view(report: Report, access: Mapping[str, Any], speeds: Mapping[str, fl
             Row(_member(own), state="this home", facts=_pledge(report)),
             *(_home(row, expected, stored.get(row["member"].replace(".", "@", 1), 0)) for row in report["peers"]),
         ),
-        disks=tuple(_disk(row, expected) for row in report["nodes"]),
+        disks=tuple(_disk(row, expected, full) for row in report["nodes"]),
         mounts=tuple(_mount(row) for row in access["mounts"]),
         invites=tuple(_invite(row, now) for row in access["invites"]),
         grants=tuple(_grant(row, now) for row in access["grants"]),
@@ -245,7 +246,7 @@ def _transfers(report: Report, access: Mapping[str, Any], own: str, speeds: Mapp
         yield Row(name, tone, state, facts=tuple(facts), share=share, bar=f"{percent}\u00a0% of what belongs there")
 
 
-def _home(row: Mapping[str, Any], expected: Set[object], stored_bytes: int) -> Row:
+def _home(row: Mapping[str, Any], expected: Set[str], stored_bytes: int) -> Row:
     """`stored_bytes`: what it holds of this home's files."""
     name, heard = _member(row["member"]), row.get("heard_seconds_ago")
     if row["state"] == "invited":
@@ -271,7 +272,7 @@ def _pledge(report: Report) -> tuple[str, ...]:
     return (f"holds {size(given)} for the others, of {size(pledged)} that it offers",) if pledged else ()
 
 
-def _disk(row: Mapping[str, Any], expected: Set[object]) -> Row:
+def _disk(row: Mapping[str, Any], expected: Set[str], full: Set[str]) -> Row:
     name = plain(row["address"].partition("@")[0], 60)
     if not row["answers"]:
         return Row(name, "quiet", "off") if row["address"] in expected else Row(name, "bad", "does not answer")
@@ -280,9 +281,9 @@ def _disk(row: Mapping[str, Any], expected: Set[object]) -> Row:
     facts = [f"{size(used)} of {size(capacity)} used", plain(row["storage_path"])]
     if row["quarantined"]:
         facts.insert(0, f"{count(row['quarantined'], 'broken chunk')} set aside")
-    full = share >= NEARLY_FULL
-    tone = "warn" if full or row["quarantined"] else "good"
-    state = "nearly full" if full else f"{size(row['free_bytes'])} free"
+    is_full = row["address"] in full
+    tone = "warn" if is_full or row["quarantined"] else "good"
+    state = "nearly full" if is_full else f"{size(row['free_bytes'])} free"
     return Row(name, tone, state, facts=tuple(facts), share=share, bar=f"{int(100 * share)}\u00a0% used")
 
 
