@@ -27,10 +27,12 @@ def store(path: str, owner: str = "alice", **more: Any) -> dict[str, Any]:
         "size_bytes": 3 * TB,
         "below_target": 0,
         "healthy": True,
+        "being_checked": 0,
         "below_target_now": 0,
         "unreadable_now": 0,
         "available": True,
         "availability_30_days": 0.99987,
+        "watched_seconds": 30 * 86400,
         "survives": "any one home except its owner's",
         "files_by_copies": {"2": 1234},
         "copies_by_member": {f"{name}.media.collective": 600 for name in ("alice", "bob", "carol")},
@@ -82,6 +84,7 @@ def report(**more: Any) -> dict[str, Any]:
         "health": "HEALTH_OK",
         "available": True,
         "healthy": True,
+        "copies_being_checked": 0,
         "findings": [],
         "notes": [],
         "address": "coord@alice.media.collective",
@@ -167,7 +170,7 @@ class Served:
         async def look_at_access() -> dict[str, Any]:
             return self.access
 
-        return Sources(look, lambda: "", lambda: self.token, look_at_access, lambda: NOW)
+        return Sources(look, lambda: "", lambda: self.token, look_at_access, lambda: NOW, dict, tuple, dict)
 
     @asynccontextmanager
     async def open(self) -> AsyncIterator[str]:

@@ -58,7 +58,7 @@ class World:
             ("bob.media.collective", PathView(Path("forwarded", "forwarded/calls"), False, None, 0, 0.0)),
         ]
         return Sources(
-            self.report, lambda: self.not_ready, lambda: TOKEN, self.report, lambda: 0.0, paths=lambda: paths
+            self.report, lambda: self.not_ready, lambda: TOKEN, self.report, lambda: 0.0, dict, lambda: paths, dict
         )
 
 

@@ -30,9 +30,9 @@ class Sources:
     token: Callable[[], str]
     access: Callable[[], Awaitable[Report]]
     now: Callable[[], float]  # seconds since 1970
-    answer_times: Callable[[], Mapping[tuple[str, str], PathTimes]] = dict  # by member and kind of path
-    paths: Callable[[], Iterable[tuple[str, PathView]]] = tuple  # to each member's coordinator
-    calls: Callable[[], Mapping[tuple[str, str], int]] = dict  # answered, by method and result
+    answer_times: Callable[[], Mapping[tuple[str, str], PathTimes]]  # by member and kind of path
+    paths: Callable[[], Iterable[tuple[str, PathView]]]  # to each member's coordinator
+    calls: Callable[[], Mapping[tuple[str, str], int]]  # answered, by method and result
 
 
 class SharedReport:

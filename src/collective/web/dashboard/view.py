@@ -101,7 +101,7 @@ def make_view(report: Report, access: Mapping[str, Any], speeds: Mapping[str, fl
     # machines that are off and may be
     expected = {note["subject"] for note in report["notes"] if note["kind"] in ("member-down", "node-down")}
     full = {finding["subject"] for finding in report["findings"] if finding["kind"] == "disk-full"}
-    stored = {row["member"]: row["used_bytes"] for row in report.get("pledges", {}).get("members", ())}
+    stored = {row["member"]: row["used_bytes"] for row in report["pledges"]["members"]}
     return View(
         tone=tone,
         answer=answer,
@@ -109,7 +109,7 @@ def make_view(report: Report, access: Mapping[str, Any], speeds: Mapping[str, fl
         home=_member(own),
         federation=plain(report["federation"], 60),
         problems=tuple(_finding(row) for row in report["findings"]),
-        notes=tuple(_finding(row) for row in report.get("notes", ())),
+        notes=tuple(_finding(row) for row in report["notes"]),
         stores=tuple(_store(row, own, now) for row in report["datastores"]),
         transfers=tuple(_transfers(report, access, own, speeds)),
         homes=(
@@ -130,10 +130,10 @@ def _answer(report: Report) -> tuple[str, str, str]:
     """(tone, the answer in a sentence, what it rests on)."""
     findings = report["findings"]
     stores = [store for store in report["datastores"] if store["readable"]]
-    unreadable = sum(store.get("unreadable_now") or 0 for store in stores)
-    below = sum(store.get("below_target") or 0 for store in stores)
-    lost = any(finding.get("kind") == "files-lost" for finding in findings)
-    asleep = {note.get("kind") for note in report.get("notes", ())} & {"unreadable"}
+    unreadable = sum(store["unreadable_now"] or 0 for store in stores)
+    below = sum(store["below_target"] for store in stores)
+    lost = any(finding["kind"] == "files-lost" for finding in findings)
+    asleep = {note["kind"] for note in report["notes"]} & {"unreadable"}
     if unreadable and asleep and not findings:
         return (
             "quiet",
@@ -142,16 +142,16 @@ def _answer(report: Report) -> tuple[str, str, str]:
         )
     if lost:
         return "bad", "Some files cannot be read whole.", WHAT_HELPS
-    if unreadable or report.get("available") is False:
+    if unreadable or report["available"] is False:
         what = count(unreadable, "file") if unreadable else "Some files"
         return "bad", f"{what} can be read again when a home or disk answers that is off now.", WHAT_HELPS
-    if any(finding.get("kind") == "node-down" for finding in findings):
+    if any(finding["kind"] == "node-down" for finding in findings):
         return "bad", "A storage node does not answer. What lies on it alone cannot be read now.", WHAT_HELPS
     if any(finding["severity"] == "error" for finding in findings):
         return "bad", "Your files can be read, but something is broken.", WHAT_HELPS
-    if stores and any(store.get("unreadable_now", 0) is None for store in stores):
+    if stores and any(store["unreadable_now"] is None for store in stores):
         return "quiet", "The state is not known yet.", "This home is connecting to its disks and to the other homes."
-    if checking := report.get("copies_being_checked"):
+    if checking := report["copies_being_checked"]:
         what = count(checking, "copy", "copies")
         return "quiet", "Your copies are being checked.", f"{what} still to be compared with the disks of this home."
     if below:
@@ -164,7 +164,7 @@ def _answer(report: Report) -> tuple[str, str, str]:
         return "warn", "Your files are safe. Something needs attention.", WHAT_HELPS
     files = sum(store["files"] for store in stores)
     held = f"All {count(files, 'file')} can be read, and every copy is in its place." if files else "No files yet."
-    if any(note.get("kind") == "recovery" for note in report.get("notes", ())):
+    if any(note["kind"] == "recovery" for note in report["notes"]):
         return "good", "Everything works, and all copies are there.", f"{held} One thing is left to prepare, see below."
     return "good", "Everything is safe.", held
 
@@ -194,29 +194,29 @@ def _store(row: Mapping[str, Any], own: str, now: float) -> Row:
     if not row["readable"]:
         return Row(name, "quiet", "no access", tag, ("You may not read here, or the key is on its way.",))
     facts = [f"{count(row['files'], 'file')}, {size(row['size_bytes'])}"]
-    below, unreadable = row.get("below_target") or 0, row.get("unreadable_now") or 0
+    below, unreadable = row["below_target"], row["unreadable_now"] or 0
     wanted = row["replicas"]
     if unreadable:
         tone, state = "bad", f"{count(unreadable, 'file')} out of reach"
-    elif checking := row.get("being_checked"):
+    elif checking := row["being_checked"]:
         tone, state = "quiet", f"{count(checking, 'copy', 'copies')} being checked"
     elif below:
         tone, state = "warn", f"{count(below, 'file')} below {count(wanted, 'copy', 'copies')}"
-    elif row.get("below_target_now"):
+    elif row["below_target_now"]:
         tone, state = "warn", f"{count(row['below_target_now'], 'file')} with a copy out of reach"
     else:
         tone, state = "good", f"{count(wanted, 'copy', 'copies')} of everything" if row["files"] else "empty"
-    if holders := sorted(row.get("copies_by_member", {}).items(), key=lambda held: -held[1]):
+    if holders := sorted(row["copies_by_member"].items(), key=lambda held: -held[1]):
         names = ", ".join(_member(domain) for domain, _ in holders[:HOLDERS_SHOWN])
         more = len(holders) - HOLDERS_SHOWN
         facts.append(f"at {names}{f' and {more} more' if more > 0 else ''}")
     if row["strategy"] == "backup":
-        backup_at = row.get("backup_at")
+        backup_at = row["backup_at"]
         facts.append(f"last backup {age(now - backup_at)}" if backup_at else "no complete backup yet")
-    if row.get("survives"):
+    if row["survives"]:
         facts.append(f"survives the loss of {plain(row['survives'])}")
-    if (available := row.get("availability_30_days")) is not None:
-        facts.append(f"readable {_percent(available)} of {format_watched(row.get('watched_seconds'))}")
+    if (available := row["availability_30_days"]) is not None:
+        facts.append(f"readable {_percent(available)} of {format_watched(row['watched_seconds'])}")
     return Row(name, tone, state, tag, tuple(facts))
 
 
@@ -226,7 +226,7 @@ def _percent(share: float) -> str:
 
 
 def _transfers(report: Report, access: Mapping[str, Any], own: str, speeds: Mapping[str, float]) -> Iterator[Row]:
-    reasons = {row["member"]: row.get("reason", "") for row in report.get("transfers", ())}
+    reasons = {row["member"]: row["reason"] for row in report["transfers"]}
     for row in access["copies"]:
         if not row["missing"]:
             continue
@@ -248,7 +248,7 @@ def _transfers(report: Report, access: Mapping[str, Any], own: str, speeds: Mapp
 
 def _home(row: Mapping[str, Any], expected: Set[str], stored_bytes: int) -> Row:
     """`stored_bytes`: what it holds of this home's files."""
-    name, heard = _member(row["member"]), row.get("heard_seconds_ago")
+    name, heard = _member(row["member"]), row["heard_seconds_ago"]
     if row["state"] == "invited":
         return Row(name, "quiet", "invited", facts=("has not joined yet",))
     if row["state"] == "left":
@@ -258,7 +258,7 @@ def _home(row: Mapping[str, Any], expected: Set[str], stored_bytes: int) -> Row:
         if row["member"] in expected:
             return Row(name, "quiet", "off", facts=(silent,))
         return Row(name, "bad" if row["state"] == "dead" else "warn", "does not answer", facts=(silent,))
-    facts = [f"{path['type']}, {path['median_ms']:.0f}\u00a0ms" for path in row.get("paths", ())[:1]]
+    facts = [f"{path['type']}, {path['median_ms']:.0f}\u00a0ms" for path in row["paths"][:1]]
     if stored_bytes:
         facts.append(f"holds {size(stored_bytes)} for you")
     if row["entries_behind"]:
@@ -267,8 +267,7 @@ def _home(row: Mapping[str, Any], expected: Set[str], stored_bytes: int) -> Row:
 
 
 def _pledge(report: Report) -> tuple[str, ...]:
-    pledges = report.get("pledges", {})
-    given, pledged = pledges.get("given_bytes", 0), pledges.get("pledged_bytes", 0)
+    given, pledged = report["pledges"]["given_bytes"], report["pledges"]["pledged_bytes"]
     return (f"holds {size(given)} for the others, of {size(pledged)} that it offers",) if pledged else ()
 
 
