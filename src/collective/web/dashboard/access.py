@@ -1,10 +1,12 @@
 """Admits visitors to the dashboard: first by the link that `collective dashboard` prints, then by a cookie. Programs
-bring the link's token in a header."""
+bring the link's token in a header.
+
+`token` is the present one, "" while there is none. A new token ends all visits with the one before.
+"""
 
 from __future__ import annotations
 
 import hmac
-from collections.abc import Callable
 from hashlib import sha256
 
 from aiohttp import web
@@ -12,28 +14,19 @@ from aiohttp import web
 COOKIE_SECONDS = 365 * 86400
 
 
-class Access:
-    """`token` gives the present one, "" while there is none. A new token ends all visits with the one before."""
+def brings_cookie(request: web.Request, token: str) -> bool:
+    """Whether a visitor has opened the link with this token before."""
+    brought = request.cookies.get(_cookie_name(token), "")
+    return bool(token) and _same(brought, _cookie_value(token))
 
-    def __init__(self, token: Callable[[], str]) -> None:
-        self._token = token
 
-    def is_allowed(self, request: web.Request) -> bool:
-        """Whether the visitor brings the cookie."""
-        token = self._token()
-        brought = request.cookies.get(_cookie_name(token), "")
-        return bool(token) and _same(brought, _cookie_value(token))
-
-    def greet(self, request: web.Request) -> web.Response | None:
-        """Give a visitor with the right link the cookie, and redirect to the address without the token."""
-        token = self._token()
-        if not token or not _same(request.query.get("token", ""), token):
-            return None
-        answer = web.Response(status=303, headers={"Location": "/"})
-        answer.set_cookie(
-            _cookie_name(token), _cookie_value(token), max_age=COOKIE_SECONDS, httponly=True, samesite="Lax"
-        )
-        return answer
+def greet(request: web.Request, token: str) -> web.Response | None:
+    """Give a visitor with the right link the cookie, and redirect to the address without the token."""
+    if not token or not _same(request.query.get("token", ""), token):
+        return None
+    answer = web.Response(status=303, headers={"Location": "/"})
+    answer.set_cookie(_cookie_name(token), _cookie_value(token), max_age=COOKIE_SECONDS, httponly=True, samesite="Lax")
+    return answer
 
 
 def brings_token(request: web.Request, token: str) -> bool:

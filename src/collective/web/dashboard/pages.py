@@ -11,7 +11,7 @@ from jinja2 import DictLoader, Environment, StrictUndefined
 from markupsafe import Markup
 
 from collective.core.errors import CollectiveError
-from collective.web.dashboard.access import Access
+from collective.web.dashboard.access import brings_cookie, greet
 from collective.web.dashboard.speeds import Speeds
 from collective.web.dashboard.view import View, make_view
 from collective.web.sources import Sources
@@ -34,7 +34,6 @@ class Dashboard:
 
     def __init__(self, sources: Sources) -> None:
         self._sources = sources
-        self._access = Access(sources.token)
         self._speeds = Speeds()
         self._closing = asyncio.Event()
         self._watchers = 0
@@ -46,10 +45,10 @@ class Dashboard:
 
     async def page(self, request: web.Request) -> web.Response:
         """The whole page, which needs no script to be read."""
-        if "token" in request.query and (welcome := self._access.greet(request)) is not None:
+        if (welcome := greet(request, self._sources.token())) is not None:
             welcome.headers.update(HEADERS)
             return welcome
-        if not self._access.is_allowed(request):
+        if not brings_cookie(request, self._sources.token()):
             return self._html(self._templates.get_template("stranger.html").render(), 401)
         view = await self._look()
         return self._html(self._templates.get_template("page.html").render(view=view, sections=self._sections(view)))
@@ -63,7 +62,7 @@ class Dashboard:
 
     async def events(self, request: web.Request) -> web.StreamResponse:
         """Server-sent events: every few seconds the sections that changed."""
-        if not self._access.is_allowed(request):
+        if not brings_cookie(request, self._sources.token()):
             return web.Response(status=401, text="open the link that `collective dashboard` prints\n", headers=HEADERS)
         if self._watchers >= MOST_WATCHERS:
             return web.Response(status=503, text="too many pages are open\n", headers=HEADERS)
@@ -72,7 +71,7 @@ class Dashboard:
         try:
             await stream.prepare(request)
             shown: dict[str, str] = {}
-            while self._access.is_allowed(request):  # a new token ends visits that are under way
+            while brings_cookie(request, self._sources.token()):  # a new token ends visits that are under way
                 try:
                     sections = {name: str(html) for name, html in self._sections(await self._look()).items()}
                 except CollectiveError:  # the database is busy or the disk full; the page says how old it is
