@@ -102,7 +102,7 @@ def service_of(catalog: Catalog) -> ControlService:
 
 def told(catalog: Catalog) -> dict[str, object]:
     """What the commands `datastore list` and `status` print."""
-    status = status_service(catalog).document([], {}, connections=True)
+    status = status_service(catalog).document([], {})
     json.dumps(status)
     service = service_of(catalog)
     listed = {}

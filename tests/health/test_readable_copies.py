@@ -117,7 +117,7 @@ def test_files_that_cannot_be_read_are_an_error_where_another_member_has_the_sam
     federation.sync()
     holdings.hold(carol.writer, store_id, versions)
     federation.sync()
-    report: Any = status_service(alice).document([], peers(bob=State.ALIVE, carol=State.DEAD), connections=False)
+    report: Any = status_service(alice).document([], peers(bob=State.ALIVE, carol=State.DEAD))
     assert [store["path"] for store in report["datastores"]] == ["/media", "/media"]
     assert "unreadable" in [finding["kind"] for finding in report["findings"]]
     assert report["health"] == "HEALTH_ERR"

@@ -6,6 +6,7 @@ import asyncio
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
+from typing import Any
 
 from collective.catalog import Catalog, DataStore
 from collective.catalog.key_backups import homes_with_backup
@@ -109,19 +110,23 @@ class StatusService:
 
     async def status(self, caller: Caller, request: control_pb2.StatusRequest) -> control_pb2.StatusReply:
         """The report as one JSON document."""
-        return control_pb2.StatusReply(json=json.dumps(await self.look(connections=request.connections)))
+        report = await self.look()
+        if request.connections:
+            report["connections"] = [
+                {"peer": peer["member"], "endpoint": peer["endpoint"], "connected": peer["connected"]}
+                for peer in report["peers"]
+            ]
+        return control_pb2.StatusReply(json=json.dumps(report))
 
-    async def look(self, *, connections: bool = True, fresh: bool = True) -> dict[str, object]:
+    async def look(self, *, fresh: bool = True) -> dict[str, Any]:
         """Everything as plain values, `fresh`: after asking the nodes."""
         if fresh:
             await self.nodes.refresh()
         nodes, peers = self.nodes.all(), dict(sorted(self.peers().items()))
         # in a thread: the first time all files are counted, seconds where there are millions
-        return await asyncio.to_thread(self.document, nodes, peers, connections=connections)
+        return await asyncio.to_thread(self.document, nodes, peers)
 
-    def document(
-        self, nodes: Sequence[NodeRecord], peers: Mapping[str, PeerState], *, connections: bool
-    ) -> dict[str, object]:
+    def document(self, nodes: Sequence[NodeRecord], peers: Mapping[str, PeerState]) -> dict[str, Any]:
         """The report as plain values; sizes in bytes, times in seconds."""
         reader, writer, now = self.catalog.reader, self.catalog.writer, self.catalog.clock.wall()
         self.history.key_backups = homes_with_backup(writer, self.history.key_backups)
@@ -144,7 +149,7 @@ class StatusService:
             found, self._asleep(nodes), {one.path: one.copies.away for one in own_stores}
         )
         ends = self.credentials.ends()
-        document: dict[str, object] = {
+        return {
             "health": verdict(findings),
             "available": _all(counted.available for counted in stores),
             "healthy": not unchecked and all(not counted.copies.below_target for counted in stores),
@@ -171,12 +176,6 @@ class StatusService:
             "pending": changes.pending(),
             "conflicts": changes.conflicts(),
         }
-        if connections:
-            document["connections"] = [
-                {"peer": domain, "endpoint": state.endpoint, "connected": state.connected}
-                for domain, state in peers.items()
-            ]
-        return document
 
     def _count(self, reach: Reach | None, unchecked: Mapping[bytes, int]) -> list[_Counted]:
         """Every DataStore that is not deleted."""

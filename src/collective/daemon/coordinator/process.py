@@ -191,7 +191,7 @@ def _network_jobs(parts: CoordinatorServices, settings: CoordinatorSettings, her
 def _library_jobs(parts: CoordinatorServices, maintenance: Maintenance) -> Jobs:
     """The jobs that keep the library whole and watch over it. Figures are the seconds between two rounds."""
     context, catalog, storage = parts.context, parts.context.catalog, parts.storage
-    look = partial(parts.status.look, connections=False, fresh=False)
+    look = partial(parts.status.look, fresh=False)
     health = HealthWatch(look, context.history, context.home.save_health, parts.alerts, context.clock, context.observer)
     return {
         "loop watch": parts.watch.run,
