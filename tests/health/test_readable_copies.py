@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
@@ -14,7 +15,8 @@ from support.reports import status_service
 from collective.catalog import Catalog, DataStore, datastores, holdings
 from collective.cli.status import _describe_copies
 from collective.gossip import State
-from collective.health.store_safety import StoreCopies, copy_findings, count_copies, reach_of
+from collective.health.history import HealthHistory
+from collective.health.store_safety import StoreSafety, assess, copy_findings, reach_of
 from collective.transfer.feeds.gossip_view import PeerState
 from collective.transfer.nodes.directory import NodeRecord
 from collective.wire import feed_pb2
@@ -48,14 +50,15 @@ def peers(**states: State) -> dict[str, PeerState]:
     return {f"{name}.media.collective": PeerState(state, "", 0.0, 0, 0, "") for name, state in states.items()}
 
 
-def counted(alice: Catalog, nodes: list[NodeRecord], **states: State) -> StoreCopies:
-    store = store_of(alice)
-    return count_copies(
-        alice.writer, store, alice.file_counts.of(store.feed_id), reach_of(ALICE, nodes, peers(**states))
-    )
+def counted(alice: Catalog, nodes: list[NodeRecord], **states: State) -> StoreSafety:
+    return assess(alice, store_of(alice), reach_of(ALICE, nodes, peers(**states)), HealthHistory())
 
 
-def line(copies: StoreCopies) -> str:
+def figures(safety: StoreSafety) -> tuple[object, ...]:
+    return safety.below_target, safety.below_target_now, safety.unreadable_now, safety.away
+
+
+def line(copies: StoreSafety) -> str:
     """What `status` prints of them."""
     document: dict[str, Any] = {"replicas": 2, **vars(copies)}
     return _describe_copies(document)
@@ -63,20 +66,20 @@ def line(copies: StoreCopies) -> str:
 
 def test_copies_of_a_home_that_is_dead_exist_and_cannot_be_read(alice: Catalog) -> None:
     everybody = counted(alice, [ANSWERS], bob=State.ALIVE, carol=State.ALIVE)
-    assert everybody == StoreCopies(0, 0, 0)
+    assert figures(everybody) == (0, 0, 0, ())
     assert line(everybody) == "all copies there"
-    assert list(copy_findings(store_of(alice), everybody, {}, 3)) == []
+    assert list(copy_findings(everybody, {}, 3, set())) == []
 
     without_bob = counted(alice, [ANSWERS], bob=State.DEAD, carol=State.ALIVE)
-    assert without_bob == StoreCopies(0, 12, 0, (BOB,))
+    assert figures(without_bob) == (0, 12, 0, (BOB,))
     assert line(without_bob) == "all copies made, 12 files with fewer than 2 that can be read now"
-    (finding,) = copy_findings(store_of(alice), without_bob, {}, 3)
+    (finding,) = copy_findings(without_bob, {}, 3, set())
     assert (finding.severity, BOB in finding.mend) == ("warning", True)
 
     alone = counted(alice, [ANSWERS], bob=State.DEAD, carol=State.LEFT)
-    assert alone == StoreCopies(0, 12, 2, (BOB, CAROL))
+    assert figures(alone) == (0, 12, 2, (BOB, CAROL))
     assert line(alone) == "all copies made, 2 files that cannot be read now"
-    (finding,) = copy_findings(store_of(alice), alone, {}, 3)
+    (finding,) = copy_findings(alone, {}, 3, set())
     message = f"/media: 2 files can be read again when {BOB} or {CAROL} answers"
     assert (finding.severity, finding.message) == ("error", message)
 
@@ -84,25 +87,26 @@ def test_copies_of_a_home_that_is_dead_exist_and_cannot_be_read(alice: Catalog) 
 def test_own_nodes_count_as_they_answer(alice: Catalog) -> None:
     """With one of two silent nobody knows which files are left: none is called unreadable, none has its copies."""
     one_of_two = counted(alice, [ANSWERS, SILENT_NODE], bob=State.DEAD, carol=State.ALIVE)
-    assert one_of_two == StoreCopies(0, 12, 0, (ALICE, BOB))
+    assert figures(one_of_two) == (0, 12, 0, (ALICE, BOB))
     none = counted(alice, [SILENT_NODE], bob=State.DEAD, carol=State.ALIVE)
-    assert none == StoreCopies(0, 12, 10, (ALICE, BOB))
+    assert figures(none) == (0, 12, 10, (ALICE, BOB))
 
 
 def test_while_nobody_looks_nothing_is_said_of_now(alice: Catalog) -> None:
     """`status` without a running coordinator: copies are counted as ever."""
     nobody = counted(alice, [], bob=State.DEAD)
-    assert nobody == StoreCopies(0, None, None)
+    assert figures(nobody) == (0, None, None, ())
     assert line(nobody) == "all copies there"
-    assert list(copy_findings(store_of(alice), nobody, {}, 3)) == []
+    assert list(copy_findings(nobody, {}, 3, set())) == []
 
 
 def test_with_too_few_homes_the_remedy_is_another_one_or_fewer_copies(alice: Catalog) -> None:
     """Waiting for copies that nobody can hold would last for ever."""
-    (finding,) = copy_findings(store_of(alice), StoreCopies(12, 12, 0), {}, 1)
+    lacking = replace(counted(alice, []), below_target=12, below_target_now=12, unreadable_now=0)
+    (finding,) = copy_findings(lacking, {}, 1, set())
     assert "only this home" in finding.mend
     assert "collective datastore set /media --replicas 1 " in finding.mend
-    (finding,) = copy_findings(store_of(alice), StoreCopies(12, 12, 0), {}, 2)
+    (finding,) = copy_findings(lacking, {}, 2, set())
     assert "copies are being made" in finding.mend
 
 

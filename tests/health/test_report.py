@@ -23,7 +23,7 @@ from collective.health import Finding
 from collective.health.component_findings import slow_findings
 from collective.health.finding import exit_code, summary
 from collective.health.history import DAY_SECONDS, HealthHistory
-from collective.health.store_safety import BACKUP_WITHIN, StoreSafety, assess, safety_findings
+from collective.health.store_safety import BACKUP_WITHIN, StoreSafety, assess, backup_findings
 from collective.transfer.feeds.gossip_view import PeerState
 from collective.transfer.peers.answer_times import AnswerTimes
 from collective.wire import feed_pb2
@@ -34,7 +34,7 @@ SOURCE = Path(__file__).resolve().parents[2] / "src" / "collective"
 
 def assessed(alice: Catalog, store_id: bytes, long_silent: Iterable[str]) -> StoreSafety:
     history = HealthHistory(silent_seconds=dict.fromkeys(long_silent, DAY_SECONDS))
-    return assess(alice.writer, alice.reader.store(store_id), alice.file_counts.of(store_id, with_times=True), history)
+    return assess(alice, alice.reader.store(store_id), None, history)
 
 
 @pytest.fixture
@@ -72,7 +72,7 @@ def test_a_backup_is_as_old_as_its_newest_change_with_all_copies(federation: Tes
     alice, bob, _ = federation.catalogs.values()
     store_id = backup(alice, strategy)
     now = federation.clock.wall()
-    (missing,) = safety_findings(alice.reader.store(store_id), assessed(alice, store_id, ()), now)
+    (missing,) = backup_findings(assessed(alice, store_id, ()), now)
     assert "does not exist" in missing.message
     versions = put_versions(alice, store_id, 1, [ALICE, BOB])
     federation.sync()
@@ -81,9 +81,8 @@ def test_a_backup_is_as_old_as_its_newest_change_with_all_copies(federation: Tes
     federation.sync()
     safety = assessed(alice, store_id, ())
     assert safety.backup_at is not None
-    store = alice.reader.store(store_id)
-    assert not list(safety_findings(store, safety, safety.backup_at + 2 * DAY_SECONDS))
-    (old,) = safety_findings(store, safety, safety.backup_at + 3 * DAY_SECONDS)
+    assert not list(backup_findings(safety, safety.backup_at + 2 * DAY_SECONDS))
+    (old,) = backup_findings(safety, safety.backup_at + 3 * DAY_SECONDS)
     assert (old.kind, old.subject) == ("backup-old", "/backups")
 
 

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence, Set
 from dataclasses import dataclass, field
 from typing import Any
 
-from collective.catalog import Catalog, DataStore
+from collective.catalog import Catalog
 from collective.catalog.key_backups import homes_with_backup
 from collective.catalog.proofs import failed_members
 from collective.catalog.queries.copy_totals import copy_totals
@@ -38,17 +38,7 @@ from collective.health.pending_changes import ChangesReport, UnsentJournal
 from collective.health.pledges import pledges_document
 from collective.health.returning_space import ReturningSpace
 from collective.health.rollback_status import returned_rights_findings, unverified_document, unverified_findings
-from collective.health.store_safety import (
-    Reach,
-    StoreCopies,
-    StoreSafety,
-    assess,
-    copy_findings,
-    count_copies,
-    holds_backups,
-    reach_of,
-    safety_findings,
-)
+from collective.health.store_safety import StoreSafety, assess, backup_findings, copy_findings, reach_of
 from collective.identity import Credentials, PeerIdentity
 from collective.net.methods import Caller
 from collective.transfer.feeds.gossip_view import PeerState
@@ -57,30 +47,6 @@ from collective.transfer.peers.answer_times import PathTimes
 from collective.transfer.replicas.chunk_repair import ChunkRepair
 from collective.transfer.replicas.sender import ReplicaSender
 from collective.wire import control_pb2, feed_pb2, lane_pb2
-
-
-@dataclass(frozen=True)
-class _Counted:
-    """A DataStore with what its list of files says."""
-
-    store: DataStore
-    copies: StoreCopies
-    safety: StoreSafety
-    files: int
-    size_bytes: int
-    being_checked: int  # copies of this home that were not compared with its disks since the start
-    moved: Elsewhere  # to other homes
-
-    @property
-    def path(self) -> str:
-        return self.store.path.decode(errors="replace")
-
-    @property
-    def available(self) -> bool | None:
-        """Whether all of its files can be read now; None when it is not known."""
-        if not self.files:
-            return True
-        return None if self.copies.unreadable_now is None else self.copies.unreadable_now == 0
 
 
 @dataclass(frozen=True)
@@ -132,9 +98,9 @@ class StatusService:
         self.history.key_backups = homes_with_backup(writer, self.history.key_backups)
         changes = ChangesReport(self.catalog, self.journals())
         invited = {member.domain for member in reader.members() if member.card is None}
-        unchecked = self.chunk_repair.unchecked()
-        stores = self._count(reach_of(reader.own_domain, nodes, peers), unchecked)
-        own_stores = [counted for counted in stores if counted.store.owner == reader.own_domain]
+        unchecked, moved = self.chunk_repair.unchecked(), elsewhere(writer)
+        stores = self._assess(nodes, peers)
+        own_stores = [safety for safety in stores if safety.store.owner == reader.own_domain]
         found = [  # the gravest first
             *unverified_findings(writer),
             *returned_rights_findings(reader, now),
@@ -145,14 +111,12 @@ class StatusService:
             *changes.findings(now),
             *self._own_findings(),
         ]
-        findings, notes = without_expected(
-            found, self._asleep(nodes), {one.path: one.copies.away for one in own_stores}
-        )
+        findings, notes = without_expected(found, self._asleep(nodes), {one.path: one.away for one in own_stores})
         ends = self.credentials.ends()
         return {
             "health": verdict(findings),
-            "available": _all(counted.available for counted in stores),
-            "healthy": not unchecked and all(not counted.copies.below_target for counted in stores),
+            "available": _all(safety.available for safety in stores),
+            "healthy": not unchecked and all(not safety.below_target for safety in stores),
             "copies_being_checked": sum(unchecked.values()),
             "findings": [vars(finding) for finding in findings],
             "notes": [vars(note) for note in notes],
@@ -164,7 +128,7 @@ class StatusService:
             "loop": holds_document(self.loop()),
             "http": self.http_address(),
             "peers": [self._peer(domain, state, invited) for domain, state in peers.items()],
-            "datastores": [self._store(counted) for counted in stores],
+            "datastores": [self._store(safety, unchecked, moved) for safety in stores],
             "pledges": pledges_document(writer, self.pledge()),
             "returning_space": self.returning.document(),
             "transfers": self._transfers(),
@@ -177,20 +141,11 @@ class StatusService:
             "conflicts": changes.conflicts(),
         }
 
-    def _count(self, reach: Reach | None, unchecked: Mapping[bytes, int]) -> list[_Counted]:
+    def _assess(self, nodes: Sequence[NodeRecord], peers: Mapping[str, PeerState]) -> list[StoreSafety]:
         """Every DataStore that is not deleted."""
-        stores, left = self.catalog.reader.datastores(), elsewhere(self.catalog.writer)
+        stores, reach = self.catalog.reader.datastores(), reach_of(self.catalog.own_domain, nodes, peers)
         self.catalog.file_counts.forget(store.feed_id for store in stores)
-        found = []
-        for store in stores:
-            if store.is_deleted:
-                continue
-            counts = self.catalog.file_counts.of(store.feed_id, with_times=holds_backups(store))
-            copies = count_copies(self.catalog.writer, store, counts, reach)
-            safety = assess(self.catalog.writer, store, counts, self.history)
-            being_checked, moved = unchecked.get(store.feed_id, 0), left.get(store.feed_id, Elsewhere(0, 0))
-            found.append(_Counted(store, copies, safety, counts.files, counts.size_bytes, being_checked, moved))
-        return found
+        return [assess(self.catalog, store, reach, self.history) for store in stores if not store.is_deleted]
 
     def _asleep(self, nodes: Sequence[NodeRecord]) -> frozenset[str]:
         """The machines that may be off at times, and this home itself while only such nodes of it are off."""
@@ -261,30 +216,34 @@ class StatusService:
             if copies.missing and domain != reader.own_domain
         ]
 
-    def _store(self, counted: _Counted) -> dict[str, object]:
-        store, copies, safety = counted.store, counted.copies, counted.safety
+    def _store(
+        self, safety: StoreSafety, unchecked: Mapping[bytes, int], moved_out: Mapping[bytes, Elsewhere]
+    ) -> dict[str, object]:
+        """`unchecked`: copies of this home that were not compared with its disks since the start."""
+        store = safety.store
+        being_checked, moved = unchecked.get(store.feed_id, 0), moved_out.get(store.feed_id, Elsewhere(0, 0))
         return {
             "id": store.feed_id.hex(),
-            "path": counted.path,
+            "path": safety.path,
             "owner": store.owner,
             "strategy": feed_pb2.Strategy.Name(feed_pb2.Strategy.ValueType(store.strategy)).lower(),
             "replicas": store.replicas,
             "readable": store.readable,
-            "files": counted.files,
-            "size_bytes": counted.size_bytes,
-            "below_target": copies.below_target,
-            "healthy": copies.below_target == 0 and not counted.being_checked,
-            "being_checked": counted.being_checked,
-            "below_target_now": copies.below_target_now,
-            "unreadable_now": copies.unreadable_now,
-            "available": counted.available,
+            "files": safety.files,
+            "size_bytes": safety.size_bytes,
+            "below_target": safety.below_target,
+            "healthy": safety.below_target == 0 and not being_checked,
+            "being_checked": being_checked,
+            "below_target_now": safety.below_target_now,
+            "unreadable_now": safety.unreadable_now,
+            "available": safety.available,
             "availability_30_days": self.history.availability(store.feed_id.hex()),
             "watched_seconds": self.history.watched_seconds(store.feed_id.hex()),
             "survives": safety.survives,
             "files_by_copies": {str(copies): files for copies, files in sorted(safety.files_by_copies.items())},
             "copies_by_member": safety.copies_by_member,
-            "moved_files": counted.moved.files,
-            "moved_bytes": counted.moved.size_bytes,
+            "moved_files": moved.files,
+            "moved_bytes": moved.size_bytes,
             "opened_by_member": self.access.by_member(store.feed_id),
             "backup_at": safety.backup_at,
             "backup_within_seconds": safety.backup_within_seconds,
@@ -292,13 +251,13 @@ class StatusService:
 
     # ------------------------------------------------------------ findings
 
-    def _store_findings(self, own_stores: Iterable[_Counted], peers: Mapping[str, PeerState]) -> Iterable[Finding]:
+    def _store_findings(self, own_stores: Iterable[StoreSafety], peers: Mapping[str, PeerState]) -> Iterable[Finding]:
         is_refused = bool(who_replaced(self.own.member_domain, peers))  # then it is not the others who are away
         silent = set() if is_refused else {domain for domain, state in peers.items() if not state.connected}
-        homes = sum(not member.removed for member in self.catalog.reader.members())
-        for counted in own_stores:
-            yield from copy_findings(counted.store, counted.copies, dict(self.copies.reasons), homes, silent)
-            yield from safety_findings(counted.store, counted.safety, self.catalog.clock.wall())
+        homes = len(self.catalog.reader.active_members())
+        for safety in own_stores:
+            yield from copy_findings(safety, dict(self.copies.reasons), homes, silent)
+            yield from backup_findings(safety, self.catalog.clock.wall())
         yield from lost_file_findings(self.catalog.writer, self.chunk_repair.reasons)
 
     def _node_findings(self, nodes: Sequence[NodeRecord]) -> Iterable[Finding]:

@@ -7,9 +7,7 @@ import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
 
-from collective.catalog import DataStore
-from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.file_counts import StoreCounts
+from collective.catalog import Catalog, DataStore
 from collective.catalog.key_backups import key_backup
 from collective.catalog.proofs import failed_members
 from collective.catalog.queries.copy_totals import copy_totals
@@ -33,17 +31,6 @@ class Reach:
     perhaps: frozenset[str]
 
 
-@dataclass(frozen=True)
-class StoreCopies:
-    """How many files have fewer copies than asked for, in all and at homes that answer now, and how many have none
-    there. None where it is not known: no home answers."""
-
-    below_target: int
-    below_target_now: int | None
-    unreadable_now: int | None
-    away: tuple[str, ...] = ()  # members that hold some and do not answer
-
-
 def reach_of(own_domain: str, nodes: Sequence[NodeRecord], peers: Mapping[str, PeerState]) -> Reach | None:
     """None when there is no node and no peer answers, as while no coordinator runs."""
     answering = [node.status is not None for node in nodes]
@@ -54,40 +41,94 @@ def reach_of(own_domain: str, nodes: Sequence[NodeRecord], peers: Mapping[str, P
     return Reach(others | own if all(answering) and nodes else others, others | own if any(answering) else others)
 
 
-def counted_members(writer: FeedWriter) -> set[str]:
-    """Whose copies count: not those of removed members, and of members that could not show what they hold."""
-    return {member.domain for member in writer.reader.members() if not member.removed} - failed_members(writer)
+@dataclass(frozen=True)
+class StoreSafety:
+    """A DataStore with what its list of files says of their copies. Copies do not count at removed members, and at
+    members that could not show what they hold."""
+
+    store: DataStore
+    files: int
+    size_bytes: int
+    below_target: int  # files with fewer copies than asked for
+    below_target_now: int | None  # the same at homes that answer now; None when it is not known: no home answers
+    unreadable_now: int | None  # files without a copy there
+    away: tuple[str, ...]  # members that hold some and do not answer
+    files_by_copies: Mapping[int, int]  # without the copies at members that were silent for long
+    copies_by_member: Mapping[str, int]  # versions, old ones included
+    backup_at: float | None  # seconds since 1970; None: no backup
+    owner_returns: bool  # the owner's keys are backed up at other homes
+
+    @property
+    def path(self) -> str:
+        return self.store.path.decode(errors="replace")
+
+    @property
+    def available(self) -> bool | None:
+        """Whether all of its files can be read now; None when it is not known."""
+        if not self.files:
+            return True
+        return None if self.unreadable_now is None else self.unreadable_now == 0
+
+    @property
+    def survives(self) -> str:
+        """The loss of what; "" while nothing is stored in chunks."""
+        if not self.files_by_copies:
+            return ""
+        least = min(self.files_by_copies)
+        if least <= 1:
+            few = self.files_by_copies.get(0, 0) + self.files_by_copies.get(1, 0)
+            return f"no home ({_files_have(few)} no second copy)"
+        homes = "any one home" if least == 2 else f"any {least - 1} homes"
+        return homes if self.owner_returns else f"{homes} except its owner's"
+
+    @property
+    def backup_within_seconds(self) -> float | None:
+        """How old its owner allows the newest whole backup to be."""
+        try:
+            return parse_duration(self.store.metadata.get(BACKUP_WITHIN, ""))
+        except CollectiveError:  # not set, or its owner wrote something that is no duration
+            return None
 
 
-def copies_by_member(writer: FeedWriter, store: DataStore) -> dict[str, int]:
-    """How many versions, old ones included, each member holds whose copies count."""
-    there = counted_members(writer)
-    copies = copy_totals(writer.reader, "domain", store_id=store.feed_id)
-    return {domain: each.held for domain, each in copies.items() if each.held and domain in there}
-
-
-def count_copies(writer: FeedWriter, store: DataStore, counts: StoreCounts, reach: Reach | None) -> StoreCopies:
-    """`counts`: of that DataStore."""
-    below = counts.versions_with_fewer(store.replicas, counted_members(writer))
-    if reach is None:
-        return StoreCopies(below, None, None)
-    away = tuple(domain for domain in copies_by_member(writer, store) if domain not in reach.surely)
-    below_now = counts.versions_with_fewer(store.replicas, reach.surely) if away else below
-    unreadable = counts.versions_with_fewer(1, reach.perhaps) if below_now else 0
-    return StoreCopies(below, below_now, unreadable, away)
+def assess(catalog: Catalog, store: DataStore, reach: Reach | None, history: HealthHistory) -> StoreSafety:
+    """The first time it counts all files of the DataStore: not for event loops."""
+    reader = catalog.reader
+    holds_backups = store.strategy == feed_pb2.BACKUP or bool(store.metadata.get(BACKUP_WITHIN))
+    counts = catalog.file_counts.of(store.feed_id, with_times=holds_backups)
+    members = reader.active_members().keys() - failed_members(catalog.writer)
+    totals = copy_totals(reader, "domain", store_id=store.feed_id)
+    held = {domain: copies.held for domain, copies in totals.items() if copies.held and domain in members}
+    below = counts.versions_with_fewer(store.replicas, members)
+    away: tuple[str, ...] = ()
+    below_now = unreadable = None
+    if reach is not None:
+        away = tuple(domain for domain in held if domain not in reach.surely)
+        below_now = counts.versions_with_fewer(store.replicas, reach.surely) if away else below
+        unreadable = counts.versions_with_fewer(1, reach.perhaps) if below_now else 0
+    heard_lately = members - set(history.long_silent())
+    is_own = store.owner == reader.own_domain
+    return StoreSafety(
+        store=store,
+        files=counts.files,
+        size_bytes=counts.size_bytes,
+        below_target=below,
+        below_target_now=below_now,
+        unreadable_now=unreadable,
+        away=away,
+        files_by_copies=counts.files_by_copies(heard_lately),
+        copies_by_member=held,
+        backup_at=counts.newest_complete(store.replicas, heard_lately) if holds_backups else None,
+        owner_returns=bool(history.key_backups) if is_own else key_backup(reader, store.owner) is not None,
+    )
 
 
 def copy_findings(
-    store: DataStore,
-    copies: StoreCopies,
-    reasons: Mapping[str, str],
-    homes: int,
-    silent_members: Set[str] = frozenset(),
+    safety: StoreSafety, reasons: Mapping[str, str], homes: int, silent_members: Set[str]
 ) -> Iterable[Finding]:
     """Of an own DataStore. `reasons`: why copies could not be made, by member; `homes`: how many there are;
     `silent_members`: who does not answer, and so may be gone for good."""
-    path = store.path.decode(errors="replace")
-    if copies.below_target:
+    store, path = safety.store, safety.path
+    if safety.below_target:
         mend = "; ".join(f"{member}: {reason}" for member, reason in sorted(reasons.items()))
         if lost := reasons.keys() & silent_members:
             mend += f"; if a home is gone for good: collective federation remove {min(lost)}, and others get its copies"
@@ -97,20 +138,20 @@ def copy_findings(
             mend = f"{there}: collective federation invite create brings another, or {fewer} asks for less"
         yield Finding(
             "warning",
-            f"{path}: {files_have(copies.below_target)} fewer than {store.replicas} copies",
+            f"{path}: {_files_have(safety.below_target)} fewer than {store.replicas} copies",
             mend or "copies are being made; add a member with room if this stays",
             "copies-missing",
             path,
         )
-    silent = ["each storage node of this home" if domain == store.owner else domain for domain in copies.away]
-    if copies.away and copies.unreadable_now:
-        waiting = f"{format_count(copies.unreadable_now, 'file')} can be read again when {' or '.join(silent)} answers"
+    silent = ["each storage node of this home" if domain == store.owner else domain for domain in safety.away]
+    if safety.away and safety.unreadable_now:
+        waiting = f"{format_count(safety.unreadable_now, 'file')} can be read again when {' or '.join(silent)} answers"
         mend = "what lies there alone is not lost: start that machine, or wait for it"
         yield Finding("error", f"{path}: {waiting}", mend, "unreadable", path)
-    elif copies.away and (copies.below_target_now or 0) > copies.below_target:
+    elif safety.away and (safety.below_target_now or 0) > safety.below_target:
         yield Finding(
             "warning",
-            f"{path}: {files_have(copies.below_target_now or 0)} fewer than {store.replicas} copies"
+            f"{path}: {_files_have(safety.below_target_now or 0)} fewer than {store.replicas} copies"
             " that can be read now",
             f"the files can be read; their other copies are back when {' or '.join(silent)} answers",
             "copies-away",
@@ -118,75 +159,21 @@ def copy_findings(
         )
 
 
-def files_have(count: int) -> str:
+def _files_have(count: int) -> str:
     """`1 file has`, `2 files have`."""
     return f"{format_count(count, 'file')} {'has' if count == 1 else 'have'}"
 
 
-@dataclass(frozen=True)
-class StoreSafety:
-    """`files_by_copies`: copies at homes that count -> files. `backup_at`: seconds since 1970; None: no backup.
-    `owner_returns`: the owner's keys are backed up at other homes."""
-
-    files_by_copies: Mapping[int, int]
-    copies_by_member: Mapping[str, int]
-    backup_at: float | None = None
-    backup_within_seconds: float | None = None
-    owner_returns: bool = False
-
-    @property
-    def least_copies(self) -> int | None:
-        """Of the file that has fewest; None without files in chunks."""
-        return min(self.files_by_copies) if self.files_by_copies else None
-
-    @property
-    def survives(self) -> str:
-        """The loss of what; "" while nothing is stored."""
-        least = self.least_copies
-        if least is None:
-            return ""
-        if least <= 1:
-            few = self.files_by_copies.get(0, 0) + self.files_by_copies.get(1, 0)
-            return f"no home ({files_have(few)} no second copy)"
-        homes = "any one home" if least == 2 else f"any {least - 1} homes"
-        return homes if self.owner_returns else f"{homes} except its owner's"
-
-
-def holds_backups(store: DataStore) -> bool:
-    """Whether it is of interest when its newest file was changed: by its strategy, or since its owner asks for it."""
-    return store.strategy == feed_pb2.BACKUP or bool(store.metadata.get(BACKUP_WITHIN))
-
-
-def assess(writer: FeedWriter, store: DataStore, counted: StoreCounts, history: HealthHistory) -> StoreSafety:
-    """`counted`: of that DataStore, with times. Copies at members that were silent for long do not count."""
-    members = counted_members(writer) - set(history.long_silent())
-    counts = counted.files_by_copies(members)
-    where = copies_by_member(writer, store)
-    returns = (
-        bool(history.key_backups)
-        if store.owner == writer.own_domain
-        else (key_backup(writer.reader, store.owner) is not None)
-    )
-    if not holds_backups(store):
-        return StoreSafety(counts, where, owner_returns=returns)
-    try:
-        within = parse_duration(store.metadata.get(BACKUP_WITHIN, ""))
-    except CollectiveError:  # not set, or its owner wrote something that is no duration
-        within = None
-    return StoreSafety(counts, where, counted.newest_complete(store.replicas, members), within, returns)
-
-
-def safety_findings(store: DataStore, safety: StoreSafety, now: float) -> Iterator[Finding]:
+def backup_findings(safety: StoreSafety, now: float) -> Iterator[Finding]:
     """A backup that is older than its owner wants. `now` in seconds since 1970."""
     within = safety.backup_within_seconds
     if within is None or (safety.backup_at is not None and now - safety.backup_at <= within):
         return
-    path = store.path.decode(errors="replace")
     age = f"is {format_span(now - safety.backup_at)} old" if safety.backup_at is not None else "does not exist"
     yield Finding(
         "warning",
-        f"{path}: the newest backup with all its copies {age}; you want one every {format_span(within)}",
+        f"{safety.path}: the newest backup with all its copies {age}; you want one every {format_span(within)}",
         "start the backup program and look at what it says; collective status shows whether copies are missing",
         "backup-old",
-        path,
+        safety.path,
     )
