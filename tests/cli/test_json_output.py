@@ -13,6 +13,7 @@ from click.testing import CliRunner
 from collective.cli import versions
 from collective.cli.main import collective
 from collective.cli.printing import json_option, print_result
+from collective.transfer.replicas.chunk_repair import ChunkRepair
 
 
 def printed(home: Path, *words: object) -> Any:
@@ -50,3 +51,11 @@ def test_the_option_of_a_group_counts_for_its_commands() -> None:
     group.add_command(json_option(click.Command("inner", callback=lambda: print_result({}, ["text"]))))
     assert CliRunner().invoke(group, ["--json", "inner"]).stdout == "{}\n"
     assert CliRunner().invoke(group, ["inner"]).stdout == "text\n"
+
+
+def test_the_verdict_of_a_home_that_left_has_its_reasons(home: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Copies are not checked while no coordinator runs, so they are neither a finding nor a reason for a warning."""
+    monkeypatch.setattr(ChunkRepair, "unchecked", lambda self: {b"store": 2})
+    (home / "left").touch()
+    report = printed(home, "status")
+    assert (report["health"], report["findings"]) == ("HEALTH_OK", [])

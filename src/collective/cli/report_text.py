@@ -28,13 +28,13 @@ def ask_report(home: HomeFolder, *, connections: bool = False) -> dict[str, Any]
 
     reply, is_running = run(ask())
     document = {**json.loads(reply.json), "running": is_running, "left": home.has_left(), "mounts": home.read_mounts()}
-    if not is_running and not document["left"]:
-        stopped = Finding("warning", "the coordinator is not running", home.start_line, "coordinator-stopped")
-        findings = [stopped, *map(Finding.read, document["findings"])]
-        document["health"], document["findings"] = verdict(findings), [vars(finding) for finding in findings]
     if not is_running:  # then no node does either, and nothing is checked
+        findings = [Finding.read(one) for one in document["findings"] if one["kind"] != CHECKING]
+        if not document["left"]:
+            stopped = Finding("warning", "the coordinator is not running", home.start_line, "coordinator-stopped")
+            findings.insert(0, stopped)
+        document["health"], document["findings"] = verdict(findings), [vars(finding) for finding in findings]
         document["notes"] = [one for one in document["notes"] if one["kind"] != "no-storage"]
-        document["findings"] = [one for one in document["findings"] if one["kind"] != CHECKING]
     return _complete(document)
 
 
