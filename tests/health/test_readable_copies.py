@@ -61,7 +61,7 @@ def figures(safety: StoreSafety) -> tuple[object, ...]:
 def line(copies: StoreSafety) -> str:
     """What `status` prints of them."""
     document: dict[str, Any] = {"replicas": 2, **vars(copies)}
-    return _describe_copies(document)
+    return _describe_copies(document, is_running=True)
 
 
 def test_copies_of_a_home_that_is_dead_exist_and_cannot_be_read(alice: Catalog) -> None:

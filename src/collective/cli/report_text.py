@@ -58,6 +58,19 @@ def finding_lines(document: dict[str, Any]) -> Iterator[str]:
             yield f"    {finding['mend']}"
 
 
+def holders_line(store: dict[str, Any]) -> str:
+    """Who holds how many versions of a DataStore, those with the most first."""
+    held = sorted(store["copies_by_member"].items(), key=lambda one: (-one[1], one[0]))
+    holders = ", ".join(f"{member} {count}" for member, count in held)
+    return f"versions held, old ones included: {holders}" if held else "no copies"
+
+
+def transfer_line(row: dict[str, Any]) -> str:
+    """The copies that a member still has to get."""
+    reason = f": {row['reason']}" if row["reason"] else ""
+    return f"to {row['member']}  {format_count(row['files'], 'file')}, {format_size(row['left_bytes'])}{reason}"
+
+
 def moved_line(store: dict[str, Any]) -> str:
     """What `--overflow` did."""
     return f"moved to other homes: {format_count(store['moved_files'], 'file')}, {format_size(store['moved_bytes'])}"

@@ -14,9 +14,11 @@ from collective.cli.report_text import (
     ask_report,
     describe_peer,
     finding_lines,
+    holders_line,
     pledge_lines,
     returning_lines,
     safety_lines,
+    transfer_line,
 )
 from collective.core.address import member_identity
 from collective.core.errors import CollectiveError
@@ -50,8 +52,7 @@ def status(show_connections: bool) -> None:
     say_lines(finding_lines(document))
     state = "" if document["running"] else "  (left the federation)" if document["left"] else "  (not running)"
     say(f"{document['address']} of {document['federation']}{state}")
-    for node in document["nodes"]:
-        say(_node_line(node))
+    say_lines(map(_node_line, document["nodes"]), "  ")
     for peer in document["peers"]:
         is_unknown = document.get("doubt") and peer["state"] == "invited"
         state = "not known until the database is recovered" if is_unknown else describe_peer(peer)
@@ -66,14 +67,10 @@ def status(show_connections: bool) -> None:
     say_lines(pledge_lines(document.get("pledges")))
     say_lines(returning_lines(document.get("returning_space")))
     for store in document["datastores"]:
-        say(_store_line(store, document["running"]))
+        say(f"  {_store_line(store, document['running'])}")
         say_lines(safety_lines(store), "    ")
     for mount in document["mounts"]:
-        waiting = (
-            f"{format_count(mount['pending'], 'change')} on the way" if mount["pending"] else "everything handed over"
-        )
-        trouble = f": {mount['trouble']}" if mount.get("trouble") else ""  # a mount of an older version says nothing
-        say(f"  mount {mount['directory']}  {waiting}{trouble}")
+        say(f"  {_mount_line(mount)}")
         if mount.get("reads"):
             say(f"    {_cache_line(mount, document['address'].partition('@')[2])}")
         for member, path in mount.get("paths", {}).items() if show_connections else ():
@@ -85,6 +82,12 @@ def status(show_connections: bool) -> None:
         say(f"  pending {row['owner']}  {changes} {row['state']}{reason}  ({row['mend']})")
     for row in document["conflicts"][:CONFLICTS_SHOWN]:
         say(f"  conflict {row['wanted']}  kept as {row['kept']}  ({row['reason']})")
+
+
+def _mount_line(mount: dict[str, Any]) -> str:
+    waiting = f"{format_count(mount['pending'], 'change')} on the way" if mount["pending"] else "everything handed over"
+    trouble = f": {mount['trouble']}" if mount.get("trouble") else ""  # a mount of an older version says nothing
+    return f"mount {mount['directory']}  {waiting}{trouble}"
 
 
 def _cache_line(mount: dict[str, Any], own_domain: str) -> str:
@@ -108,25 +111,27 @@ def _authority_line(document: dict[str, Any]) -> str:
 
 def _node_line(node: dict[str, Any]) -> str:
     if not node["answers"]:
-        return f"  node {node['address']}  does not answer"
+        return f"node {node['address']}  does not answer"
     pledge = node["pledged_bytes"]
     pledged = f" ({format_size(pledge)} offered, the disk is smaller)" if pledge > node["capacity_bytes"] else ""
+    broken = f", {node['quarantined']} broken" if node["quarantined"] else ""
     return (
-        f"  node {node['address']}  {format_size(node['used_bytes'])} used of {format_size(node['capacity_bytes'])}"
-        f"{pledged}, {node['chunks']} chunks, served {format_size(node['served_bytes'])}"
+        f"node {node['address']}  {format_size(node['used_bytes'])} used of {format_size(node['capacity_bytes'])}"
+        f"{pledged}, {format_size(node['free_bytes'])} free, {node['chunks']} chunks{broken},"
+        f" served {format_size(node['served_bytes'])}"
     )
 
 
 def _store_line(store: dict[str, Any], is_running: bool) -> str:
     if not store["readable"]:
-        return f"  {store['path']}@{store['owner']}  not readable from here (no READ grant, or its key is on the way)"
+        return f"{store['path']}@{store['owner']}  not readable from here (no READ grant, or its key is on the way)"
     return (
-        f"  {store['path']}@{store['owner']}  {format_count(store['files'], 'file')},"
+        f"{store['path']}@{store['owner']}  {format_count(store['files'], 'file')},"
         f" {format_size(store['size_bytes'])}, {_describe_copies(store, is_running)}"
     )
 
 
-def _describe_copies(store: dict[str, Any], is_running: bool = True) -> str:
+def _describe_copies(store: dict[str, Any], is_running: bool) -> str:
     """Those that exist, and what can be read of them now; a coordinator of an older version says nothing of that."""
     below, now, unreadable = (store.get(key) or 0 for key in ("below_target", "below_target_now", "unreadable_now"))
     unchecked = store.get("being_checked") or 0
@@ -177,8 +182,8 @@ def check(verbose: bool) -> None:
         for title, lines in (
             ("Processes", _processes(report)),
             ("Members", [_member(peer) for peer in report["peers"]]),
-            ("DataStores", [line for store in report["datastores"] for line in _store(store)]),
-            ("On their way", [_transfer(row) for row in report["transfers"]]),
+            ("DataStores", [line for store in report["datastores"] for line in _store(store, report["running"])]),
+            ("On their way", [transfer_line(row) for row in report["transfers"]]),
         ):
             if lines:
                 say("")
@@ -191,19 +196,8 @@ def _processes(report: dict[str, Any]) -> list[str]:
     pages = ""
     if report["http"]:
         pages = f", metrics at http://{reached_from_here(*parse_host_port(report['http']))}/metrics"
-    lines = [f"{report['address']}  {'running' if report['running'] else 'not running'}{pages}"]
-    for node in report["nodes"]:
-        if not node["answers"]:
-            lines.append(f"{node['address']}  does not answer")
-            continue
-        broken = f", {node['quarantined']} broken" if node["quarantined"] else ""
-        lines.append(
-            f"{node['address']}  {node['chunks']} chunks{broken}, {format_size(node['used_bytes'])} used,"
-            f" {format_size(node['free_bytes'])} free"
-        )
-    for mount in report["mounts"]:
-        lines.append(f"mount {mount['directory']}  {format_count(mount['pending'], 'change')} on the way")
-    return lines
+    coordinator = f"{report['address']}  {'running' if report['running'] else 'not running'}{pages}"
+    return [coordinator, *map(_node_line, report["nodes"]), *map(_mount_line, report["mounts"])]
 
 
 def _member(peer: dict[str, Any]) -> str:
@@ -213,23 +207,16 @@ def _member(peer: dict[str, Any]) -> str:
     return f"{peer['member']}  {peer['state']}{'  ' if paths else ''}{paths}"
 
 
-def _store(store: dict[str, Any]) -> list[str]:
-    name = f"{store['path']}@{store['owner']}"
+def _store(store: dict[str, Any], is_running: bool) -> list[str]:
+    lines = [_store_line(store, is_running)]
     if not store["readable"]:
-        return [f"{name}  not readable from here"]
-    lines = [f"{name}  {format_count(store['files'], 'file')}, {format_size(store['size_bytes'])}"]
+        return lines
     if store["files_by_copies"]:
         spread = ", ".join(f"{files} with {copies}" for copies, files in store["files_by_copies"].items())
         lines.append(f"  copies wanted {store['replicas']}; files by copies: {spread}")
     if store["copies_by_member"]:
-        holders = ", ".join(f"{member} {count}" for member, count in store["copies_by_member"].items())
-        lines.append(f"  versions held, old ones included: {holders}")
+        lines.append(f"  {holders_line(store)}")
     if store["opened_by_member"]:
         readers = ", ".join(f"{member} {count}" for member, count in store["opened_by_member"].items())
         lines.append(f"  files opened since the start: {readers}")
     return [*lines, *(f"  {line}" for line in safety_lines(store))]
-
-
-def _transfer(row: dict[str, Any]) -> str:
-    reason = f": {row['reason']}" if row["reason"] else ""
-    return f"{format_count(row['files'], 'file')} ({format_size(row['left_bytes'])}) to {row['member']}{reason}"

@@ -10,9 +10,16 @@ import click
 from collective.cli.arguments import current_folder, shown_name
 from collective.cli.calls import call, list_datastores, revoke_machine
 from collective.cli.printing import json_option, print_json, print_result, say, say_lines, wants_json
-from collective.cli.report_text import ask_report, moved_line, pledge_lines, returning_lines
+from collective.cli.report_text import (
+    ask_report,
+    holders_line,
+    moved_line,
+    pledge_lines,
+    returning_lines,
+    transfer_line,
+)
 from collective.core.errors import NotFound, Refused
-from collective.core.sizes import format_count, format_size
+from collective.core.sizes import format_size
 from collective.wire import control_pb2
 
 
@@ -77,9 +84,7 @@ def show() -> None:
         return
     say_lines([*_node_lines(report), *pledge_lines(report.get("pledges")), *_store_lines(report)])
     for row in report["transfers"]:
-        reason = f": {row['reason']}" if row["reason"] else ""
-        files = format_count(row["files"], "file")
-        say(f"  on their way to {row['member']}  {files}, {format_size(row['left_bytes'])}{reason}")
+        say(f"  on their way {transfer_line(row)}")
 
 
 def _node_lines(report: dict[str, Any]) -> Iterator[str]:
@@ -102,9 +107,7 @@ def _node_lines(report: dict[str, Any]) -> Iterator[str]:
 
 def _store_lines(report: dict[str, Any]) -> Iterator[str]:
     for store in report["datastores"]:
-        held = sorted(store["copies_by_member"].items(), key=lambda one: (-one[1], one[0]))
-        holders = ", ".join(f"{member} {count}" for member, count in held)
-        yield f"  {store['path']}@{store['owner']}  {f'versions held: {holders}' if held else 'no copies'}"
+        yield f"  {store['path']}@{store['owner']}  {holders_line(store)}"
         if store.get("moved_files"):
             yield f"    {moved_line(store)}"
 
