@@ -27,8 +27,8 @@ def test_what_doctor_finds(federation: Federation) -> None:
     wait_for(lambda: all(peer["connected"] for peer in bob.status()["peers"]), "bob to reach the others")
     wait_for(lambda: checks(alice, "ports")[0]["state"] == "ok", "alice to be reached")
     wait_for(lambda: {check["state"] for check in checks(bob, "ports")} == {"ok"}, "others to keep lines to bob")
-    over_lines = checks(bob, "ports")
-    assert "over a line that this home keeps to it, not at 127.0.0.1:1: nothing listens" in over_lines[0]["message"]
+    said = checks(bob, "ports")[0]["message"]
+    assert "over a reverse connection that this home keeps to it, not at 127.0.0.1:1: nothing listens" in said
     for subject in ("certificates", "disk", "coordinator"):
         assert {check["state"] for check in checks(alice, subject)} == {"ok"}
     bob.stop()

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from collections.abc import Iterable, Iterator
 from dataclasses import asdict
 from typing import Any
@@ -10,12 +9,12 @@ from typing import Any
 import click
 
 from collective.cli.arguments import LET_SOMEBODY_IN, NOBODY_REACHED, current_home
+from collective.cli.calls import call, read_status
 from collective.cli.printing import json_option, print_json, say, wants_json
 from collective.core.errors import CollectiveError
-from collective.daemon.commands.control import open_control
 from collective.daemon.home import Home
 from collective.daemon.machine_checks import Check, check_machine
-from collective.daemon.runtime import SystemClock, run
+from collective.daemon.runtime import SystemClock
 from collective.wire import control_pb2
 
 CLOCK_SECONDS = 5.0  # between homes; at 5 minutes no home can join
@@ -31,7 +30,7 @@ def doctor() -> None:
     """
     home = current_home()
     home.check()
-    checks = run(_look(home))
+    checks = _look(home)
     if wants_json():
         print_json({"checks": [asdict(check) for check in checks]})
     else:
@@ -44,17 +43,15 @@ def doctor() -> None:
         raise SystemExit(1)
 
 
-async def _look(home: Home) -> list[Check]:
+def _look(home: Home) -> list[Check]:
     clock = SystemClock()
     try:
-        async with open_control(home, clock, need_running=True) as control:
-            status = await control.call(control_pb2.StatusRequest(), control_pb2.StatusReply)
-            reach = await control.call(control_pb2.CheckReachRequest(), control_pb2.CheckReachReply)
+        document = read_status(home, need_running=True)
+        reach = call(home, control_pb2.CheckReachRequest(), control_pb2.CheckReachReply, need_running=True)
     except CollectiveError as error:
         stopped = Check("coordinator", "error", error.message, error.hint)
         began_once = any(home.path.glob("*.disk"))  # what its node remembers of its disk
         return [stopped, *check_machine(home, [home.storage_path()] if began_once else [], clock.wall())]
-    document: dict[str, Any] = json.loads(status.json)
     disks = [node["storage_path"] for node in document["nodes"] if node["answers"] and _is_here(node)]
     return [
         Check("coordinator", "ok", f"{document['address']} is running"),
@@ -101,7 +98,7 @@ def _ports(reach: control_pb2.CheckReachReply, *, any_peers: bool) -> Iterator[C
             continue
         if answer.over_line:
             failed = [f"{place.endpoint.grpc}: {place.calls_reason or place.data_reason}" for place in answer.places]
-            message = f"{answer.member} reaches this home over a line that this home keeps to it"
+            message = f"{answer.member} reaches this home over a reverse connection that this home keeps to it"
             yield Check("ports", "ok", message + (f", not at {'; '.join(failed)}" if failed else ""))
             continue
         for place in answer.places:
