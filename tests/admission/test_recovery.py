@@ -18,7 +18,7 @@ from collective.catalog.enrolments import find_enrolment
 from collective.catalog.key_backups import homes_with_backup, key_backup, recovery_notices
 from collective.core.errors import Conflict, Corrupt, NotFound, Refused
 from collective.core.observe import SILENT
-from collective.identity import MemberAuthority, save_certificate, save_private_key
+from collective.identity import MemberAuthority
 from collective.identity.invite_code import invite_keys, parse_invite_code
 from collective.identity.recovery_words import new_recovery_words, recovery_key
 from collective.net.methods import Caller
@@ -42,10 +42,6 @@ class World:
         self.identity = self.folder / "alice-identity"
         key, request = MemberAuthority.create_request(ALICE)
         self.ca = self.root.sign_member(ALICE, request, now)
-        self.identity.mkdir(mode=0o700)
-        save_private_key(self.identity / "member-ca.key", key)
-        save_certificate(self.identity / "member-ca.crt", self.ca)
-        save_certificate(self.identity / "root-ca.crt", self.root.certificate)
         furnish(self.identity, MemberAuthority(self.ca, key, self.root.certificate), now)
         self.words = recovery_key(new_recovery_words())
 

@@ -16,8 +16,6 @@ from collective.core.errors import Conflict
 from collective.identity import (
     MemberAuthority,
     RootAuthority,
-    ensure_private_directory,
-    save_certificate,
     save_private_key,
 )
 from collective.wire import feed_pb2
@@ -59,14 +57,13 @@ def found_federation(
     endpoints: Iterable[feed_pb2.Endpoint],
     now: float,
     open_catalog: OpenCatalog,
-    root_directory: Path | None = None,
-    datastores: Iterable[tuple[bytes, int, int]] = (),
-) -> HomeKeys:
+    root_directory: Path | None,
+    datastores: Iterable[tuple[bytes, int, int]],
+) -> None:
     """Make root, first member and `datastores` (path, strategy, copies) in the identity `directory`. `now` in seconds.
 
     `root_directory` names a folder with an existing root-ca.crt and .key to found upon. Raises: Misconfigured.
     """
-    ensure_private_directory(directory)
     if root_directory is None:
         root = RootAuthority.create(federation_domain, now)
     else:
@@ -74,14 +71,9 @@ def found_federation(
     ca_key, request = MemberAuthority.create_request(member_domain)
     ca = root.sign_member(member_domain, request, now)
     furnish(directory, MemberAuthority(ca, ca_key, root.certificate), now)
-    save_certificate(directory / "root-ca.crt", root.certificate)
     save_private_key(directory / "root-ca.key", root.key)
-    save_certificate(directory / "member-ca.crt", ca)
-    save_private_key(directory / "member-ca.key", ca_key)
-    home_keys = open_home_keys(directory)
-    with closing(open_catalog(home_keys, root.certificate)) as catalog:
+    with closing(open_catalog(open_home_keys(directory), root.certificate)) as catalog:
         catalog.writer.publish_root(admit(member_domain, ca))
         begin_member_feed(catalog, endpoints)
         for path, strategy, replicas in datastores:
             create_datastore(catalog.writer, path, strategy, replicas, {})
-    return home_keys

@@ -19,7 +19,6 @@ from collective.admission.offline_join import parse_form
 from collective.core.errors import Corrupt, Misconfigured
 from collective.identity import (
     MemberAuthority,
-    ensure_private_directory,
     load_certificate,
     root_hash,
     save_certificate,
@@ -96,16 +95,12 @@ def furnish_again(
         raise Corrupt("the certificate of the member's CA is not one of this federation") from error
     if root_hash(root) != keys.root_hash or member_ca.public_key() != ca_key.public_key():
         raise Corrupt("the home that answers belongs to another federation than the key backup")
-    ensure_private_directory(directory)
-    save_certificate(directory / FIRST_ROOT, root)
-    save_certificate(directory / CURRENT_ROOT, current_root)
-    save_certificate(directory / "member-ca.crt", member_ca)
-    save_private_key(directory / "member-ca.key", ca_key)
-    if keys.root_key:
-        save_private_key(directory / "root-ca.key", Ed25519PrivateKey.from_private_bytes(keys.root_key))
     secrets = MemberSecrets(
         Ed25519PrivateKey.from_private_bytes(keys.signing_key),
         X25519PrivateKey.from_private_bytes(keys.card_key),
         keys.chunk_secret,
     )
     furnish(directory, MemberAuthority(member_ca, ca_key, root), now, secrets)
+    save_certificate(directory / CURRENT_ROOT, current_root)
+    if keys.root_key:
+        save_private_key(directory / "root-ca.key", Ed25519PrivateKey.from_private_bytes(keys.root_key))

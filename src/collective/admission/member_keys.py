@@ -26,6 +26,7 @@ from collective.identity import (
     save_private_key,
     write_private,
 )
+from collective.identity.keys import FIRST_ROOT
 
 SECRET_BYTES = 32
 COMPONENTS = (
@@ -55,14 +56,17 @@ class MemberSecrets:
 
 
 def furnish(directory: Path, authority: MemberAuthority, now: float, secrets: MemberSecrets | None = None) -> None:
-    """Issue everything one home needs into `directory` (made 0700), with fresh secrets unless a lost home's are given.
-    The files of the root and the member CA are the caller's to write.
+    """Write the identity of a member's home into `directory` (made 0700): the authorities, and all that is issued from
+    them, with fresh secrets unless a lost home's are given. The root's key is the caller's to write.
 
     Raises: Misconfigured when the home is furnished already.
     """
     ensure_private_directory(directory)
     if (directory / "coord.crt").exists():
         raise Misconfigured(f"{directory.parent} is the home of a member already", "choose another --home")
+    save_certificate(directory / FIRST_ROOT, authority.root_certificate)
+    save_certificate(directory / "member-ca.crt", authority.certificate)
+    save_private_key(directory / "member-ca.key", authority.key)
     for name, kind, capabilities in COMPONENTS:
         key = generate_leaf_key()
         certificate = authority.issue(kind, name, key.public_key(), now, capabilities=capabilities)

@@ -23,7 +23,7 @@ from google.protobuf.message import DecodeError
 
 from collective.admission.admitting_home import AdmittingHome
 from collective.admission.bootstrap import OpenCatalog, admit, begin_member_feed, name_is_taken
-from collective.admission.member_keys import HomeKeys, furnish, open_home_keys
+from collective.admission.member_keys import furnish, open_home_keys
 from collective.catalog import Catalog
 from collective.core.address import member_identity, named_member, validate_label
 from collective.core.errors import Corrupt, Misconfigured, Refused
@@ -34,7 +34,6 @@ from collective.identity import (
     check_member_domain,
     ensure_private_directory,
     load_private_key,
-    save_certificate,
     save_private_key,
 )
 from collective.net.methods import Caller
@@ -166,11 +165,10 @@ def join_with_bundle(
     endpoints: Iterable[feed_pb2.Endpoint],
     now: float,
     open_catalog: OpenCatalog,
-) -> tuple[HomeKeys, admission_pb2.Bundle]:
+) -> admission_pb2.Bundle:
     """Become the member that a bundle admits. Raises: Corrupt, Refused, Misconfigured."""
     bundle = parse_form(admission_pb2.Bundle(), bundle_bytes, "bundle")
     root, ca = _certificates(bundle)
-    ensure_private_directory(directory)
     key_path = directory / "member-ca.key"
     if not (bundle.member_ca_key or key_path.exists()):
         raise Refused(
@@ -183,19 +181,14 @@ def join_with_bundle(
             "the bundle is for another home: its member CA is not for the key that lies here",
             "use the bundle that answers this home's own request",
         )
-    if not key_path.exists():
-        save_private_key(key_path, key)
-    save_certificate(directory / "root-ca.crt", root)
-    save_certificate(directory / "member-ca.crt", ca)
     furnish(directory, MemberAuthority(ca, key, root), now)
-    home_keys = open_home_keys(directory)
-    with closing(open_catalog(home_keys, root)) as catalog:
+    with closing(open_catalog(open_home_keys(directory), root)) as catalog:
         for entry in bundle.root_entries:
             catalog.receiver.receive(entry)
         if bundle.member_domain not in catalog.reader.active_members():
             raise Corrupt("the bundle's root feed does not admit the member it is for")
         begin_member_feed(catalog, endpoints)
-    return home_keys, bundle
+    return bundle
 
 
 def read_csr(asked: admission_pb2.JoinRequest) -> x509.CertificateSigningRequest:

@@ -60,7 +60,7 @@ def admitted_home(
     """
     with home.being_made() as made_home:
         opener = made_home.catalog_opener(clock)
-        _, bundle = join_with_bundle(made_home.identity, raw, endpoints or [], clock.wall(), opener)
+        bundle = join_with_bundle(made_home.identity, raw, endpoints or [], clock.wall(), opener)
         peers = {bundle.issuer_domain: list(bundle.issuer_endpoints)}
         for domain, places in (met or {}).items():
             peers.setdefault(domain, []).extend(places)
