@@ -8,14 +8,17 @@ from pathlib import Path
 import pytest
 from support.catalogs import TestFederation
 
-from collective.admission import Goodbye, LeaveService
+from collective.admission import LeaveService
 from collective.core.errors import Unreachable
 from collective.net.methods import Caller
 from collective.wire import control_pb2
 
+Goodbye = tuple[list[str], list[str]]
 
-async def at_once(seconds: float) -> None:
-    """Time passes."""
+
+@pytest.fixture(autouse=True)
+def no_waiting(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("collective.admission.leave.LOOK_SECONDS", 0)
 
 
 def service(
@@ -23,7 +26,7 @@ def service(
 ) -> LeaveService:
     catalog = TestFederation(folder).add("alice")
     steps = [lambda step=step: log.append(step) for step in ("noted", "taken back", "stopped")]
-    return LeaveService(catalog, steps[0], steps[1], say_goodbye, steps[2], unsent, at_once)
+    return LeaveService(catalog, steps[0], steps[1], say_goodbye, steps[2], unsent)
 
 
 async def test_nothing_is_noted_when_gossip_does_not_run(tmp_path: Path) -> None:
@@ -43,7 +46,7 @@ async def test_it_is_noted_before_anybody_is_told(tmp_path: Path) -> None:
 
     async def say_goodbye() -> Goodbye:
         log.append("told")
-        return Goodbye(["bob.media.collective"], [])
+        return ["bob.media.collective"], []
 
     reply = await service(tmp_path, log, say_goodbye).leave(Caller(None), control_pb2.LeaveRequest(really=True))
     assert reply.left
@@ -57,7 +60,7 @@ async def test_what_mounts_are_sending_arrives_first(tmp_path: Path, left: int) 
 
     async def say_goodbye() -> Goodbye:
         assert not counted
-        return Goodbye([], [])
+        return [], []
 
     leaving = service(tmp_path, [], say_goodbye, lambda: counted.pop(0) if counted else left)
     reply = await leaving.leave(Caller(None), control_pb2.LeaveRequest(really=True))

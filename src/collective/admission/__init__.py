@@ -12,7 +12,7 @@ from collective.admission.deputies import DeputyService
 from collective.admission.enrolment import EnrolmentService
 from collective.admission.invite_commands import InviteCommands
 from collective.admission.invite_service import InviteService
-from collective.admission.leave import Goodbye, LeaveService
+from collective.admission.leave import LeaveService
 from collective.admission.member_keys import HomeKeys, open_home_keys
 from collective.admission.offline_join import OfflineJoinService, join_with_bundle, make_join_request
 from collective.admission.recovery import RecoveryService
@@ -23,7 +23,6 @@ __all__ = [
     "AdmittingHome",
     "DeputyService",
     "EnrolmentService",
-    "Goodbye",
     "HomeKeys",
     "InviteCommands",
     "InviteService",

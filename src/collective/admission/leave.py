@@ -29,25 +29,17 @@ LOOKS = 24  # then it leaves all the same; what was not sent is kept here, and l
 
 
 @dataclass(frozen=True)
-class Goodbye:
-    """Which members were notified, and which could not be; others will inform these."""
-
-    notified: list[str]
-    not_reached: list[str]
-
-
-@dataclass(frozen=True)
 class LeaveService:
-    """Answers `Control/Leave`. `note_left` makes it last, `take_back` forgets that, `say_goodbye` tells the others,
-    `stop` ends the process. `unsent` counts the changes made in mounts that the library does not have yet."""
+    """Answers `Control/Leave`. `note_left` makes it last, `take_back` forgets that, `stop` ends the process.
+    `say_goodbye` tells the others, and returns who was notified and who could not be. `unsent` counts the changes made
+    in mounts that the library does not have yet."""
 
     catalog: Catalog
     note_left: Callable[[], None]
     take_back: Callable[[], None]
-    say_goodbye: Callable[[], Awaitable[Goodbye]]
+    say_goodbye: Callable[[], Awaitable[tuple[list[str], list[str]]]]
     stop: Callable[[], None]
-    unsent: Callable[[], int] = lambda: 0
-    sleep: Callable[[float], Awaitable[None]] = asyncio.sleep
+    unsent: Callable[[], int]
 
     async def leave(self, caller: Caller, request: control_pb2.LeaveRequest) -> control_pb2.LeaveReply:
         """Say what leaving means; with `really`, leave. Raises: Unreachable while gossip does not run; nothing
@@ -58,13 +50,13 @@ class LeaveService:
         if request.really:
             self.note_left()
             try:
-                goodbye = await self.say_goodbye()
+                notified, not_reached = await self.say_goodbye()
             except CollectiveError:
                 self.take_back()
                 raise
             reply.left = True
-            reply.told.extend(goodbye.notified)
-            reply.not_told.extend(goodbye.not_reached)
+            reply.told.extend(notified)
+            reply.not_told.extend(not_reached)
             self.stop()
         return reply
 
@@ -75,7 +67,7 @@ class LeaveService:
             quiet = 0 if self.unsent() or any(self._waiting()) else quiet + 1
             if quiet == QUIET_LOOKS:
                 return
-            await self.sleep(LOOK_SECONDS)
+            await asyncio.sleep(LOOK_SECONDS)
 
     def _waiting(self) -> Iterator[Pending]:
         """Changes for other members that were not refused."""

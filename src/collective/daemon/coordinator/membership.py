@@ -9,7 +9,6 @@ from collective.admission import (
     AdmittingHome,
     DeputyService,
     EnrolmentService,
-    Goodbye,
     InviteCommands,
     InviteService,
     LeaveService,
@@ -49,7 +48,6 @@ class Membership:
     ) -> None:
         self._context = context
         self._taker = taker
-        self._gossip = gossip
         catalog = context.catalog
         home = AdmittingHome(
             identity_directory=context.home.identity,
@@ -75,7 +73,7 @@ class Membership:
             catalog,
             context.home.note_left,
             context.home.come_back,
-            self._say_goodbye,
+            gossip.leave,
             stop,
             lambda: count_unsent(context.home.mounts),
         )
@@ -131,6 +129,3 @@ class Membership:
         except (CollectiveError, TimeoutError):
             return False
         return True
-
-    async def _say_goodbye(self) -> Goodbye:
-        return Goodbye(*await self._gossip.leave())
