@@ -7,13 +7,16 @@ import json
 import re
 from collections.abc import Iterable, Iterator
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import click
 import pytest
 from support.catalogs import TestFederation, put_versions
+from support.reports import status_service
 
 from collective.catalog import Catalog, datastores, holdings
+from collective.catalog.commit import outbox
 from collective.cli.main import collective
 from collective.cli.printing import say
 from collective.cli.report_text import _complete, finding_lines, safety_lines
@@ -265,3 +268,10 @@ def test_who_admits_members_is_not_its_own_deputy() -> None:
     ends = {"member-ca": 2e9, "root-ca": 2e9}
     line = _authority_line({"admits_members": BOB, "deputies": [BOB, CAROL], "certificates": ends})
     assert "bob@media.collective admits members (deputies: carol@media.collective)" in line
+
+
+def test_one_change_that_waits_is_one(federation: TestFederation, monkeypatch: pytest.MonkeyPatch) -> None:
+    waiting = SimpleNamespace(owner=BOB, state="waiting", since_milliseconds=0, reason="")
+    monkeypatch.setattr(outbox, "pending", lambda writer: [waiting])
+    report = status_service(next(iter(federation.catalogs.values()))).document([], {})
+    assert f"1 change waits for {BOB}" in [finding["message"] for finding in report["findings"]]

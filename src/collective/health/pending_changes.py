@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Any, Protocol
 
 from collective.catalog import Catalog
@@ -36,15 +37,16 @@ class UnsentJournal(Protocol):
 
 @dataclass(frozen=True)
 class ChangesReport:
-    """Made anew for each report. `journals`: those that hold something for the library."""
+    """Made anew for each report, which reads the database once. `journals`: those that hold something for the
+    library."""
 
     catalog: Catalog
-    journals: Sequence[UnsentJournal] = ()
+    journals: Sequence[UnsentJournal]
 
     def pending(self) -> list[dict[str, Any]]:
         """Changes of this home that are not settled, by their DataStore's owner and state; then what is held up in the
         journals of mounts."""
-        return [*self._staged(), *map(self._in_journal, self._held_up())]
+        return [*self._queued, *map(self._in_journal, self._held_up())]
 
     def _held_up(self) -> list[UnsentJournal]:
         return [journal for journal in self.journals if journal.reason]
@@ -61,7 +63,8 @@ class ChangesReport:
             "size_bytes": journal.size_bytes,
         }
 
-    def _staged(self) -> list[dict[str, Any]]:
+    @cached_property
+    def _queued(self) -> list[dict[str, Any]]:
         """A row for each owner and state, with the time of its oldest change and the reason of its newest."""
         rows: dict[tuple[str, str], dict[str, Any]] = {}
         for change in outbox.pending(self.catalog.writer):
@@ -79,6 +82,7 @@ class ChangesReport:
             rows[key]["reason"] = change.reason or rows[key]["reason"]
         return [rows[key] for key in sorted(rows)]
 
+    @cached_property
     def conflicts(self) -> list[dict[str, Any]]:
         """What was kept under another name in own DataStores, newest first."""
         return [
@@ -97,7 +101,7 @@ class ChangesReport:
         """`now` in seconds since 1970."""
         for journal in self._held_up():
             yield _journal_finding(journal)
-        for row in self._staged():
+        for row in self._queued:
             if row["state"] == "refused":
                 yield Finding(
                     "warning",
@@ -109,7 +113,7 @@ class ChangesReport:
                 )
             elif now * 1000 - row["since_milliseconds"] > WAITING_SECONDS * 1000:
                 yield self._waiting_finding(row["owner"], row["changes"])
-        fresh = [row for row in self.conflicts() if now * 1000 - row["at_milliseconds"] < CONFLICT_SECONDS * 1000]
+        fresh = [row for row in self.conflicts if now * 1000 - row["at_milliseconds"] < CONFLICT_SECONDS * 1000]
         if fresh:
             kept = fresh[0]["kept"]
             yield Finding(
@@ -125,7 +129,8 @@ class ChangesReport:
         if owner == self.catalog.own_domain:
             what, then = "until the database is recovered", "they are signed then"
         mend = f"{then}; collective pending lists them"
-        return Finding("warning", f"{changes} changes wait {what}", mend, "changes-waiting", owner)
+        waiting = format_count(changes, "change waits", "changes wait")
+        return Finding("warning", f"{waiting} {what}", mend, "changes-waiting", owner)
 
     def _shown(self, store_id: bytes, path: bytes) -> str:
         top = self.catalog.reader.store(store_id).path

@@ -138,7 +138,7 @@ class StatusService:
             "deputies": sorted(reader.root_state().deputies),
             "recovery": keys_document(writer, self.history.key_backups, self.words_checked()),
             "pending": changes.pending(),
-            "conflicts": changes.conflicts(),
+            "conflicts": changes.conflicts,
         }
 
     def _assess(self, nodes: Sequence[NodeRecord], peers: Mapping[str, PeerState]) -> list[StoreSafety]:
