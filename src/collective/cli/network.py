@@ -36,27 +36,30 @@ def ping(member: str, count: int) -> None:
     A star marks the path that this home uses.
     """
     home = current_home()
-    whom = full_address(home, member)
-    times, address = [], ""
+    domain = _domain_of(home, member)
+    times = []
     for _ in range(count):
         began = time.monotonic()
         try:
-            address = run(ping_member(home, whom, SystemClock()))
+            address = run(ping_member(home, domain, SystemClock()))
         except Unreachable:
             if not wants_json():
-                say_lines(path_lines(run(_paths_to(home, whom))))  # and why each fails
+                say_lines(path_lines(run(ask_paths(home)).get(domain, [])))  # and why each fails
             raise
         times.append((time.monotonic() - began) * 1000)
         if not wants_json():
             say(f"{address} answered in {times[-1]:.1f} ms (with connecting)")
-    paths = run(_paths_to(home, address))
+    paths = run(ask_paths(home)).get(domain, [])
     print_result({"member": member, "milliseconds": times, "paths": paths}, path_lines(paths))
 
 
-async def _paths_to(home: Home, address: str) -> Paths:
-    paths_by_member = await ask_paths(home)
-    names = {address} if "@" not in address else {parse_address(address).domain, member_domain(address)}
-    return next((paths_by_member[name] for name in names if name in paths_by_member), [])
+def _domain_of(home: Home, typed: str) -> str:
+    """The domain that a member's name, domain or identity stands for, or the address of one of its machines."""
+    member = full_address(home, typed)
+    if "@" not in member:
+        return member
+    domain = parse_address(member).domain
+    return domain if domain in known_domains(home) else member_domain(member)
 
 
 @click.group()
@@ -92,7 +95,9 @@ def network(
     if not 0 < seconds <= LONGEST_SECONDS:
         raise Misconfigured(f"{duration} is no duration of up to 1h")
     home = current_home()
-    domain = _domain_of(home, full_address(home, member))
+    domain = _domain_of(home, member)
+    if domain not in known_domains(home):
+        raise NotFound(f"{member} is no member", "see `federation members`")
     events = run(_watch(home, domain, kinds, seconds))
     reached = any(path["in_use"] and not path["reason"] for path in events[-1]["paths"])
     if wants_json():
@@ -102,16 +107,6 @@ def network(
             f"{domain} could not be reached without {' and '.join(kinds)}",
             "name another of its addresses there with --endpoint, or use a VPN in both homes",
         )
-
-
-def _domain_of(home: Home, member: str) -> str:
-    known = known_domains(home)
-    domain = member if "@" not in member else parse_address(member).domain
-    if domain not in known and "@" in member:
-        domain = member_domain(member)
-    if domain not in known:
-        raise NotFound(f"{member} is no member", "see `federation members`")
-    return domain
 
 
 async def _watch(home: Home, domain: str, kinds: list[str], seconds: float) -> list[dict[str, Any]]:

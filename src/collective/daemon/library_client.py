@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from collective.catalog import Reader, VersionReference
-from collective.core.address import FederatedAddress, member_domain, member_identity, parse_address
+from collective.core.address import FederatedAddress, member_identity
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.observe import SILENT, Observer
@@ -200,13 +200,9 @@ def known_domains(home: Home) -> set[str]:
     return {row.domain for row in read_members(home)}
 
 
-async def ping_member(home: Home, member: str, clock: Clock) -> str:
+async def ping_member(home: Home, domain: str, clock: Clock) -> str:
     """Reach another member's coordinator once; its address. Raises: Unreachable, Refused."""
     async with open_read_side(home, clock) as side:
-        known = {row.domain for row in read_members(home)}
-        domain = member if "@" not in member else parse_address(member).domain
-        if "@" in member and domain not in known:
-            domain = member_domain(member)
         if not side.book.endpoints(domain):
             raise Unreachable(f"the address of {domain} is not known", "is it a member? see `federation members`")
         request = control_pb2.PingRequest(payload=b"ping")
