@@ -76,7 +76,7 @@ def setup() -> None:
     home.note_words_checked(SystemClock().wall())
     say("Done. After a loss a friend types `collective recovery allow NAME`, and you `collective recover`.")
     with closing(_reader(home)) as reader:
-        is_alone = all(one.removed or one.domain == reader.own_domain for one in reader.members())
+        is_alone = reader.active_members().keys() <= {reader.own_domain}
     if is_alone:
         note("no other home keeps your keys yet: until a friend joins, keep a copy of this home's whole folder")
 

@@ -56,9 +56,7 @@ def _copies(domain: str, copies: CopyTotals, own_domain: str, sent: SentBytes) -
 def _grants(reader: Reader, now: float) -> Iterator[dict[str, object]]:
     """In this home's own DataStores, those that have not ended."""
     seen: set[bytes] = set()
-    for store in reader.datastores():
-        if store.owner != reader.own_domain:
-            continue
+    for store in reader.own_datastores():
         for grant in reader.grants(store.feed_id):
             until = grant.valid_until_milliseconds / 1000 or None
             if grant.id in seen or (until is not None and until < now):

@@ -127,7 +127,7 @@ def drain_notes(nodes: Sequence[NodeRecord], draining: Container[str]) -> Iterab
 
 def storage_note(reader: Reader, nodes: Sequence[NodeRecord], starting_log: str) -> Iterable[Finding]:
     """For a home that has DataStores and was started without storage, perhaps by mistake."""
-    if not nodes and not starting_log and any(one.owner == reader.own_domain for one in reader.datastores()):
+    if not nodes and not starting_log and reader.own_datastores():
         yield Finding(
             "note",
             "this home has no storage node: nothing can be stored in its DataStores",
@@ -152,9 +152,8 @@ def overflow_notes(reader: Reader, stuck: Mapping[bytes, int]) -> Iterable[Findi
 
 def earlier_version_notes(reader: Reader) -> Iterable[Finding]:
     """For a machine without AES instructions: members whose version keeps it from the quicker encryption."""
-    for member in reader.members():
-        is_there = not member.removed and member.card is not None
-        if is_there and member.domain != reader.own_domain and member.chunk_format < CHACHA20_POLY1305:
+    for member in reader.active_members().values():
+        if member.card is not None and member.domain != reader.own_domain and member.chunk_format < CHACHA20_POLY1305:
             yield Finding(
                 "note",
                 f"the version at {member.domain} does not know the encryption that is four times as fast on this"

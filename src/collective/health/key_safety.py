@@ -25,10 +25,10 @@ def keys_document(writer: FeedWriter, homes: Collection[str], words_checked: flo
 def key_notes(writer: FeedWriter, homes: Collection[str]) -> Iterator[Finding]:
     """While a lost home could not be recovered from the others. A database that is being recovered does not know."""
     own = writer.own_domain
-    if writer.unverified_feeds() or not any(store.owner == own for store in writer.reader.datastores()):
+    if writer.unverified_feeds() or not writer.reader.own_datastores():
         return
     if key_backup(writer.reader, own) is None:
-        has_friends = any(not member.removed and member.domain != own for member in writer.reader.members())
+        has_friends = bool(writer.reader.active_members().keys() - {own})
         yield Finding(
             "note",
             "no DataStore survives the loss of its owner's home: its keys lie there alone",
@@ -67,7 +67,7 @@ def key_findings(reader: Reader, words_checked: float | None, now: float) -> Ite
 
 def stolen_homes(writer: FeedWriter) -> Iterator[Finding]:
     """Members that are to be removed, since somebody else may have their keys."""
-    there = {member.domain for member in writer.reader.members() if not member.removed}
+    there = writer.reader.active_members().keys()
     signs = writer.writes("root", "")
     for one in recovery_notices(writer.reader):
         old, new = member_identity(one.asked), one.notice.successor
