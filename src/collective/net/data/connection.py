@@ -36,12 +36,11 @@ from collective.net.data.frames import (
     FrameHeader,
     FrameKind,
     FrameReader,
-    pack_header,
 )
 from collective.net.data.limits import ConnectionLimits
 from collective.net.data.requests import AskingHalf, DataReply, ShortAnswer, ShortCall, remote_error
 from collective.net.data.responses import AnsweringHalf, DataCaller, DataHandler, error_head
-from collective.net.data.send_queue import Outbox, OutgoingFrame, as_views
+from collective.net.data.send_queue import Outbox, as_views
 from collective.net.data.silence import LineWatch, report_of
 from collective.net.decoding import decoded
 from collective.net.methods import answered_by_release
@@ -89,9 +88,9 @@ class DataConnection(asyncio.BufferedProtocol):
         self._reader = FrameReader(self)
         self._outbox = Outbox()
         self._memory = memory
-        self._asking = AskingHalf(self._send, self._outbox, self._who, self._failure)
+        self._asking = AskingHalf(self._outbox, self._who, self._failure)
         self._answers = sorted([PING_CONNECTION, *handlers])
-        self._answering = AnsweringHalf(handlers, self._send, self._outbox, memory, observer)
+        self._answering = AnsweringHalf(handlers, self._outbox, memory, observer)
         self._made = False
         self._transport: asyncio.Transport | None = None  # from the handshake until it has ended
         self._hello: asyncio.Future[None] = self._loop.create_future()
@@ -100,8 +99,7 @@ class DataConnection(asyncio.BufferedProtocol):
         self._reason: CollectiveError | None = None
         self._chain: tuple[x509.Certificate, Sequence[x509.Certificate]] | None = None
         self._caller: DataCaller | None = None
-        self.heard_at = self._last_written = self._loop.time()  # when bytes came, or went, last
-        self._seen_slices = 0
+        self.heard_at = self._loop.time()  # when bytes came last
         self._timer: asyncio.TimerHandle | None = None
         self.on_silence: Callable[[], object] = self.let_leave
         self._watch = LineWatch(
@@ -211,7 +209,7 @@ class DataConnection(asyncio.BufferedProtocol):
         if self._transport is None or self._transport.is_closing():
             self._fail(reason)
             return
-        self._send(FrameKind.ERROR, 0, 0, error_head(reason), [])
+        self._outbox.send(FrameKind.ERROR, 0, 0, error_head(reason), [])
         self._fail(reason)
         self._transport.close()
         self._restart_timer(GOODBYE_SECONDS, self._transport.abort)
@@ -284,7 +282,7 @@ class DataConnection(asyncio.BufferedProtocol):
             software="collective",
             methods=self._answers,
         )
-        self._send(FrameKind.HELLO, 0, 0, hello.SerializeToString(), [])
+        self._outbox.send(FrameKind.HELLO, 0, 0, hello.SerializeToString(), [])
 
     def get_buffer(self, sizehint: int) -> memoryview:
         return self._reader.get_buffer(short=self._asking.last_was_short)
@@ -369,10 +367,8 @@ class DataConnection(asyncio.BufferedProtocol):
         if self._reason is not None:
             return
         now = self._loop.time()
-        if self._outbox.written_slices != self._seen_slices or not self._outbox.backlog_bytes:
-            self._seen_slices, self._last_written = self._outbox.written_slices, now
         silent_seconds = now - self.heard_at
-        stalled = now - self._last_written > self._limits.stall_seconds
+        stalled = self._outbox.stalled_seconds(now) > self._limits.stall_seconds
         reads = self._transport is not None and self._transport.is_reading()  # else it waits for memory
         if stalled or (self._reader.in_frame and reads and silent_seconds > self._limits.stall_seconds):
             self._observer.warning("lane.stalled", peer=self._who(), backlog_bytes=self._outbox.backlog_bytes)
@@ -447,18 +443,6 @@ class DataConnection(asyncio.BufferedProtocol):
         self._methods = frozenset(hello.methods)
         self._hello.set_result(None)
         self._restart_timer(0.0, self._check)
-
-    def _send(
-        self,
-        kind: FrameKind,
-        method: int,
-        call_id: int,
-        head: bytes,
-        views: list[memoryview],
-        sent: Callable[[], None] | None = None,
-    ) -> OutgoingFrame:
-        header = pack_header(kind, DATA_PROTOCOL.newest, method, call_id, len(head), sum(map(len, views)))
-        return self._outbox.put(OutgoingFrame(header + head, views, sent))
 
     def _who(self) -> str:
         return str(self._caller.peer.address) if self._caller is not None else "the peer"

@@ -54,20 +54,6 @@ class Asker(Protocol):
     def was_closed_by_peer(self) -> bool: ...
 
 
-class Send(Protocol):
-    """Puts a frame into the connection's outbox; `sent` is called when the last byte of it was written."""
-
-    def __call__(
-        self,
-        kind: FrameKind,
-        method: int,
-        call_id: int,
-        head: bytes,
-        views: list[memoryview],
-        sent: Callable[[], None] | None = None,
-    ) -> OutgoingFrame: ...
-
-
 @dataclass(frozen=True)
 class DataReply:
     """The answer's head and body; the body is the caller's own memory when it gave some."""
@@ -155,10 +141,7 @@ class ShortCall:
 class AskingHalf:
     """Calls by id. `failure` makes the error of a connection that has ended, None while it is open."""
 
-    def __init__(
-        self, send: Send, outbox: Outbox, who: Callable[[], str], failure: Callable[[], CollectiveError | None]
-    ) -> None:
-        self._send = send
+    def __init__(self, outbox: Outbox, who: Callable[[], str], failure: Callable[[], CollectiveError | None]) -> None:
         self._outbox = outbox
         self._who = who
         self._failure = failure
@@ -203,7 +186,7 @@ class AskingHalf:
         call_id = self._next_id()
         call = self._asked[call_id] = _Call(self._loop.create_future(), into, size, stays=stays)
         self.last_was_short = False
-        frame = self._send(FrameKind.REQUEST, method, call_id, head, views)
+        frame = self._outbox.send(FrameKind.REQUEST, method, call_id, head, views)
         timer = self._loop.call_at(deadline, lambda: call.fail(self._late(timeout_seconds)))
         try:
             return await call.future
@@ -226,7 +209,7 @@ class AskingHalf:
             front = pack_header(FrameKind.REQUEST, DATA_PROTOCOL.newest, method, call_id, len(head), len(body))
             self._outbox.write_at_once(memoryview(front + head + body))
         else:
-            call.frame = self._send(FrameKind.REQUEST, method, call_id, head, as_views(body))
+            call.frame = self._outbox.send(FrameKind.REQUEST, method, call_id, head, as_views(body))
         return call
 
     def give_up_short(self, call: ShortCall) -> None:
@@ -239,7 +222,7 @@ class AskingHalf:
         """Ask for a sign of life. Any answer is one, also from a home that does not know this call."""
         if not self._ping_id:
             self._ping_id = self._next_id()
-            self._send(FrameKind.REQUEST, PING_CONNECTION, self._ping_id, b"", [])
+            self._outbox.send(FrameKind.REQUEST, PING_CONNECTION, self._ping_id, b"", [])
 
     def let_leave(self) -> None:
         """The connection is silent: end the calls that do not stay."""
@@ -252,7 +235,7 @@ class AskingHalf:
             self._window.leave(call.size_bytes)
             return
         self._given_up[call_id] = call
-        self._send(FrameKind.CANCEL, 0, call_id, b"", [])
+        self._outbox.send(FrameKind.CANCEL, 0, call_id, b"", [])
 
     def _next_id(self) -> int:
         while True:

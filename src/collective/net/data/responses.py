@@ -27,7 +27,7 @@ from collective.identity import PeerIdentity
 from collective.net.calls import PING_CONNECTION
 from collective.net.data.flow_control import CALLS_IN_FLIGHT, REQUEST_BYTES_IN_FLIGHT
 from collective.net.data.frames import MAX_BODY_BYTES, MAX_HEAD_BYTES, FrameHeader, FrameKind, pack_header
-from collective.net.data.requests import SHORT_ANSWER_BYTES, Asker, Send
+from collective.net.data.requests import SHORT_ANSWER_BYTES, Asker
 from collective.net.data.send_queue import Outbox, as_views
 from collective.net.request_memory import ConnectionShare
 from collective.net.versions import DATA_PROTOCOL
@@ -86,15 +86,9 @@ class AnsweringHalf:
     """The peer's calls by id, counted against the data connection's window."""
 
     def __init__(
-        self,
-        handlers: Mapping[int, DataHandler],
-        send: Send,
-        outbox: Outbox,
-        memory: BufferPool,
-        observer: Observer,
+        self, handlers: Mapping[int, DataHandler], outbox: Outbox, memory: BufferPool, observer: Observer
     ) -> None:
         self._handlers = handlers
-        self._send = send
         self._outbox = outbox
         self._memory = memory
         self._observer = observer
@@ -280,7 +274,9 @@ class AnsweringHalf:
         """`buffer`: memory of the answer that is free once it is written. (That of a handler that failed may still be
         written to by a thread of its.)"""
         if not self._closed:
-            self._send(kind, header.method, header.call_id, head, views, lambda: self._dismiss(header.call_id, buffer))
+            self._outbox.send(
+                kind, header.method, header.call_id, head, views, lambda: self._dismiss(header.call_id, buffer)
+            )
 
     def _dismiss(self, call_id: int, buffer: mmap.mmap | None) -> None:
         """The answer is written: the call is over."""

@@ -13,6 +13,8 @@ from collections.abc import Callable, Sequence
 from typing_extensions import Buffer
 
 from collective.core.sizes import KIB
+from collective.net.data.frames import FrameKind, pack_header
+from collective.net.versions import DATA_PROTOCOL
 
 SLICE_BYTES = 64 * KIB  # at once: the reader decrypts one while the next is encrypted (1 MiB: +20 % over 256 KiB)
 JOINED_BYTES = 16 * KIB  # up to one TLS record a frame is written in one piece
@@ -60,7 +62,8 @@ class Outbox:
         self._write: Callable[[memoryview], None] | None = None
         self._paused = False
         self.backlog_bytes = 0  # of frames not written whole
-        self.written_slices = 0  # grows with every write: progress
+        self._has_moved = True  # since `stalled_seconds` was asked: a write reads no clock
+        self._moved_at = 0.0
 
     def attach(self, write: Callable[[memoryview], None]) -> None:
         """From now on there is a transport."""
@@ -81,8 +84,27 @@ class Outbox:
     def write_at_once(self, frame: memoryview) -> None:
         """Write a whole frame past the queue, which `is_free`; its memory is not needed any longer than this."""
         assert self._write is not None
-        self.written_slices += 1
+        self._has_moved = True
         self._write(frame)
+
+    def stalled_seconds(self, now: float) -> float:
+        """For how long frames have waited and nothing was written; as exact as it is asked often."""
+        if self._has_moved or not self.backlog_bytes:
+            self._has_moved, self._moved_at = False, now
+        return now - self._moved_at
+
+    def send(
+        self,
+        kind: FrameKind,
+        method: int,
+        call_id: int,
+        head: bytes,
+        views: list[memoryview],
+        sent: Callable[[], None] | None = None,
+    ) -> OutgoingFrame:
+        """Make a frame and `put` it; `sent` is called when its last byte was written."""
+        header = pack_header(kind, DATA_PROTOCOL.newest, method, call_id, len(head), sum(map(len, views)))
+        return self.put(OutgoingFrame(header + head, views, sent))
 
     def put(self, frame: OutgoingFrame) -> OutgoingFrame:
         """Queue a frame and write what can be written now."""
@@ -112,7 +134,7 @@ class Outbox:
     def _pump(self) -> None:
         while self._frames and not self._paused and self._write is not None:
             frame = self._frames[0]
-            self.written_slices += 1
+            self._has_moved = True
             self._write(frame.next_slice())
             if not frame.views and self._frames:
                 self._frames.popleft()
