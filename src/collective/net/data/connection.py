@@ -14,7 +14,6 @@ Frames are not interleaved: a small call waits behind a large body, 67 ms for 8 
 from __future__ import annotations
 
 import asyncio
-import ssl
 from collections.abc import Callable, Mapping, Sequence
 from typing import cast
 
@@ -63,16 +62,15 @@ class DataConnection(asyncio.BufferedProtocol):
         handlers: Mapping[int, DataHandler],
         limits: ConnectionLimits,
         observer: Observer,
-        on_closed: Callable[[DataConnection], None],
+        on_closed: Callable[[DataConnection], object],
         *,
         memory: BufferPool,
         expected: FederatedAddress | None = None,
-        others: Callable[[ssl.SSLObject], Callable[[asyncio.Transport], None] | None] = lambda tls: None,
         notices_silence: bool = False,
         admit: Callable[[DataConnection, PeerIdentity], ConnectionShare | None] = lambda connection, peer: None,
     ) -> None:
-        """`expected`: the component that was dialled; None where the connection was accepted. `others`: who takes over
-        a connection with another protocol. `notices_silence`: see `silence`. `admit` lets a trusted peer in, and says
+        """`expected`: the component that was dialled; None where the connection was accepted.
+        `notices_silence`: see `silence`. `admit` lets a trusted peer in, and says
         what its requests may take (None: all that the window allows), or raises."""
         self._trust = trust
         self._clock = clock
@@ -83,7 +81,6 @@ class DataConnection(asyncio.BufferedProtocol):
         self._limits = limits
         self._observer = observer
         self._on_closed = on_closed
-        self._others = others
         self._loop = asyncio.get_running_loop()
         self._reader = FrameReader(self)
         self._outbox = Outbox()
@@ -91,7 +88,6 @@ class DataConnection(asyncio.BufferedProtocol):
         self._asking = AskingHalf(self._outbox, self._who, self._failure)
         self._answers = sorted([PING_CONNECTION, *handlers])
         self._answering = AnsweringHalf(handlers, self._outbox, memory, observer)
-        self._made = False
         self._transport: asyncio.Transport | None = None  # from the handshake until it has ended
         self._hello: asyncio.Future[None] = self._loop.create_future()
         self._hello.add_done_callback(lambda future: future.cancelled() or future.exception())
@@ -116,11 +112,6 @@ class DataConnection(asyncio.BufferedProtocol):
         if self._caller is None:
             raise Unreachable("the connection is not open")
         return self._caller.peer
-
-    @property
-    def is_made(self) -> bool:
-        """Whether the TLS handshake is complete."""
-        return self._made
 
     @property
     def is_closed(self) -> bool:
@@ -246,7 +237,6 @@ class DataConnection(asyncio.BufferedProtocol):
     # ------------------------------------------------------------ the transport's side
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
-        self._made = True
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
         self._watch.connection = self._transport.get_extra_info("socket")
@@ -255,12 +245,7 @@ class DataConnection(asyncio.BufferedProtocol):
         self._outbox.attach(self._transport.write)
         self._restart_timer(self._limits.greeting_seconds, self._greeting_late)
         try:
-            tls = cast(ssl.SSLObject, transport.get_extra_info("ssl_object"))
-            if (take_over := self._others(tls)) is not None:
-                self.connection_lost(None)
-                take_over(cast(asyncio.Transport, transport))
-                return
-            self._chain = peer_chain(tls)
+            self._chain = peer_chain(transport.get_extra_info("ssl_object"))
             if self._chain is None:
                 raise Refused("no certificate was shown")
             self._trust.subscribe(self._trust_changed)
@@ -272,9 +257,6 @@ class DataConnection(asyncio.BufferedProtocol):
         except CollectiveError as error:
             self._observer.warning("lane.refused", reason=error.message)
             self.refuse(error)
-            return
-        if self._reason is not None:
-            self.refuse(self._reason)  # its hello was heard before we could answer, and was wrong
             return
         hello = lane_pb2.LaneHello(
             version=DATA_PROTOCOL.newest,

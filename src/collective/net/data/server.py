@@ -9,8 +9,8 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
-from collections import Counter
 from collections.abc import Awaitable, Callable, Mapping
+from typing import cast
 
 from collective.core.buffers import BufferPool
 from collective.core.clock import Clock
@@ -59,15 +59,14 @@ class DataServer:
         self._limits = limits
         self._observer = RareEvents(observer, clock)
         self._acceptor = Acceptor(self._greet, limits.greeting_seconds, clock, observer)
-        self._open: dict[DataConnection, str] = {}  # -> the member that was let in, "" before
-        self._of_member: Counter[str] = Counter()
+        self._open: dict[DataConnection, str] = {}  # -> the member that was let in, "" when it was refused
         self._requests = RequestMemory()
         self._memory = BufferPool(SPARE_BYTES)
 
     @property
     def connection_count(self) -> int:
         """Connections now, those in the middle of their handshake included."""
-        return self._of_member.total() + self._acceptor.greeting_count
+        return len(self._open) + self._acceptor.greeting_count
 
     async def start(self, host: str, port: int) -> int:
         """Listen, at a further port if called again; the port bound. Raises: Misconfigured (in use, not ours)."""
@@ -94,25 +93,9 @@ class DataServer:
             return
         if self._chain_pem is not self._credentials.chain_pem:  # renewed
             self._context, self._chain_pem = self._tls(self._credentials), self._credentials.chain_pem
-        connection = DataConnection(
-            self._trust,
-            self._clock,
-            self._handlers,
-            self._limits,
-            self._observer,
-            self._left,
-            memory=self._memory,
-            others=self._others,
-            admit=self._admit,
+        transport, _ = await asyncio.get_running_loop().connect_accepted_socket(
+            lambda: _Handshake(self._hand_over), arrived, ssl=self._context, ssl_shutdown_timeout=SHUTDOWN_SECONDS
         )
-        self._open[connection] = ""
-        try:
-            transport, _ = await asyncio.get_running_loop().connect_accepted_socket(
-                lambda: connection, arrived, ssl=self._context, ssl_shutdown_timeout=SHUTDOWN_SECONDS
-            )
-        finally:
-            if not connection.is_made:
-                connection.connection_lost(None)
         if self._calls is not None and _is_grpc(transport.get_extra_info("ssl_object")):
             await self._calls(transport, address)
 
@@ -122,28 +105,48 @@ class DataServer:
             context.set_alpn_protocols([GRPC])
         return context
 
-    def _others(self, tls: ssl.SSLObject) -> Callable[[asyncio.Transport], None] | None:
-        """Who takes over a connection that is no data connection: `_greet` passes calls on, guests are answered."""
+    def _hand_over(self, transport: asyncio.Transport) -> None:
+        """The handshake shows what a connection is: gRPC, a caller without a certificate, or a data connection."""
+        tls = transport.get_extra_info("ssl_object")
         if self._calls is not None and _is_grpc(tls):
-            return lambda transport: transport.pause_reading()
-        return self._guests.take if self._guests is not None and tls.getpeercert(binary_form=True) is None else None
+            transport.pause_reading()  # `_greet` passes it on
+        elif self._guests is not None and tls.getpeercert(binary_form=True) is None:
+            self._guests.take(transport)
+        else:
+            connection = DataConnection(
+                self._trust,
+                self._clock,
+                self._handlers,
+                self._limits,
+                self._observer,
+                self._open.pop,
+                memory=self._memory,
+                admit=self._admit,
+            )
+            self._open[connection] = ""
+            transport.set_protocol(connection)
+            connection.connection_made(transport)
 
     def _admit(self, connection: DataConnection, peer: PeerIdentity) -> ConnectionShare | None:
         """Count a connection whose peer is known. Raises: Full."""
         member = peer.member_domain
-        if self._of_member[member] >= self._limits.max_connections_per_member:
+        members = [other for other in self._open.values() if other]
+        if members.count(member) >= self._limits.max_connections_per_member:
             raise Full(f"{member} has too many connections here", "close some")
-        if self._of_member.total() >= self._limits.max_connections:
+        if len(members) >= self._limits.max_connections:
             raise Full("this home has too many connections", "try again later")
         self._open[connection] = member
-        self._of_member[member] += 1
         return self._requests.share(member) if member != self._trust.own_domain else None
 
-    def _left(self, connection: DataConnection) -> None:
-        if member := self._open.pop(connection, ""):
-            self._of_member[member] -= 1
-            if not self._of_member[member]:
-                del self._of_member[member]
+
+class _Handshake(asyncio.Protocol):
+    """A connection's protocol until TLS is set up. `done` is called before any byte is passed on."""
+
+    def __init__(self, done: Callable[[asyncio.Transport], None]) -> None:
+        self._done = done
+
+    def connection_made(self, transport: asyncio.BaseTransport) -> None:
+        self._done(cast(asyncio.Transport, transport))
 
 
 def _is_grpc(tls: ssl.SSLObject) -> bool:
