@@ -27,7 +27,6 @@ from collective.core.errors import CollectiveError, Corrupt, Refused, Unreachabl
 from collective.core.observe import Observer
 from collective.core.sizes import KIB
 from collective.identity import PeerIdentity, TrustStore
-from collective.net.calls import PING_CONNECTION
 from collective.net.data.frames import (
     MAX_BODY_BYTES,
     MAX_HEAD_BYTES,
@@ -76,8 +75,6 @@ class DataConnection(asyncio.BufferedProtocol):
         self._clock = clock
         self._expected = expected
         self._admit = admit
-        self._share: ConnectionShare | None = None
-        self._granted = False  # memory for the body that waits
         self._limits = limits
         self._observer = observer
         self._on_closed = on_closed
@@ -86,7 +83,6 @@ class DataConnection(asyncio.BufferedProtocol):
         self._outbox = Outbox()
         self._memory = memory
         self._asking = AskingHalf(self._outbox, self._who, self._failure)
-        self._answers = sorted([PING_CONNECTION, *handlers])
         self._answering = AnsweringHalf(handlers, self._outbox, memory, observer)
         self._transport: asyncio.Transport | None = None  # from the handshake until it has ended
         self._hello: asyncio.Future[None] = self._loop.create_future()
@@ -252,7 +248,7 @@ class DataConnection(asyncio.BufferedProtocol):
             peer = self._trust.verify(*self._chain, now=self._clock.wall())
             if self._expected is not None and peer.address != self._expected:
                 raise Refused(f"{peer_place(transport)} is {peer.address}, not {self._expected}")
-            self._share = self._answering.share = self._admit(self, peer)
+            self._answering.share = self._admit(self, peer)
             self._caller = DataCaller(peer, self, self._answering.memory, peer_place(transport))
         except CollectiveError as error:
             self._observer.warning("lane.refused", reason=error.message)
@@ -262,7 +258,7 @@ class DataConnection(asyncio.BufferedProtocol):
             version=DATA_PROTOCOL.newest,
             oldest_version=DATA_PROTOCOL.oldest,
             software="collective",
-            methods=self._answers,
+            methods=self._answering.methods,
         )
         self._outbox.send(FrameKind.HELLO, 0, 0, hello.SerializeToString(), [])
 
@@ -295,8 +291,6 @@ class DataConnection(asyncio.BufferedProtocol):
         self._fail(Unreachable(f"the connection to {self._who()} was lost"))
         self._transport = None  # with what TLS reads into: 256 KiB
         self._reader.let_go()
-        if self._share is not None:
-            self._share.close()
         self._outbox.detach()
         self._answering.close()
         if self._timer is not None:
@@ -372,18 +366,14 @@ class DataConnection(asyncio.BufferedProtocol):
             return self._asking.body_destination(header)
         if header.kind != FrameKind.REQUEST:
             raise Corrupt("a body where none belongs")
-        if self._share is not None and not self._granted and not self._share.try_take(header.body_bytes):
+        destination = self._answering.body_destination(header, self._go_on)
+        if destination is None:
             assert self._transport is not None
             self._transport.pause_reading()
-            self._share.take_later(header.body_bytes, self._go_on)
-            return None
-        self._granted = False
-        self._answering.admit(header)
-        return Destination(memoryview(bytearray(header.body_bytes)))
+        return destination
 
     def _go_on(self) -> None:
         """There is memory for the body that waits."""
-        self._granted = True
         self.heard_at = self._loop.time()
         self._loop.call_soon(self._read_on)
 
@@ -403,8 +393,6 @@ class DataConnection(asyncio.BufferedProtocol):
         elif not self._hello.done() or self._caller is None:
             raise Corrupt("the peer did not greet first")
         elif kind == FrameKind.REQUEST:
-            if not header.body_bytes:
-                self._answering.admit(header)
             self._answering.serve(self._caller, header, head, memoryview(b"") if body is None else body)
         elif kind == FrameKind.CANCEL:
             self._answering.cancel(header.call_id)

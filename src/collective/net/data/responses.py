@@ -26,7 +26,7 @@ from collective.core.sizes import MIB
 from collective.identity import PeerIdentity
 from collective.net.calls import PING_CONNECTION
 from collective.net.data.flow_control import CALLS_IN_FLIGHT, REQUEST_BYTES_IN_FLIGHT
-from collective.net.data.frames import MAX_BODY_BYTES, MAX_HEAD_BYTES, FrameHeader, FrameKind, pack_header
+from collective.net.data.frames import MAX_BODY_BYTES, MAX_HEAD_BYTES, Destination, FrameHeader, FrameKind, pack_header
 from collective.net.data.requests import SHORT_ANSWER_BYTES, Asker
 from collective.net.data.send_queue import Outbox, as_views
 from collective.net.request_memory import ConnectionShare
@@ -101,12 +101,31 @@ class AnsweringHalf:
         self.share: ConnectionShare | None = None
         """What the bodies of questions were taken from; they are given back with the answers. None: the peer is of the
         own member, or was called from here."""
+        self._is_granted = False  # memory of the share, for the body that waits
 
     @property
     def is_idle(self) -> bool:
         return not self._questions
 
-    def admit(self, header: FrameHeader) -> None:
+    @property
+    def methods(self) -> list[int]:
+        """Those that are answered."""
+        return sorted([PING_CONNECTION, *self._handlers])
+
+    def body_destination(self, header: FrameHeader, granted: Callable[[], None]) -> Destination | None:
+        """Admit a question with a body. None: the share has no room; ask again when `granted` is called."""
+        if self.share is not None and not self._is_granted and not self.share.try_take(header.body_bytes):
+            self.share.take_later(header.body_bytes, partial(self._grant, granted))
+            return None
+        self._is_granted = False
+        self._admit(header)
+        return Destination(memoryview(bytearray(header.body_bytes)))
+
+    def _grant(self, granted: Callable[[], None]) -> None:
+        self._is_granted = True
+        granted()
+
+    def _admit(self, header: FrameHeader) -> None:
         """Count a question in before its body takes memory. Raises: Corrupt when the peer oversteps the window."""
         if not header.call_id or header.call_id in self._questions:
             raise Corrupt("a call id is used twice")
@@ -118,7 +137,9 @@ class AnsweringHalf:
         self._question_bytes += header.body_bytes
 
     def serve(self, caller: DataCaller, header: FrameHeader, head: bytes, body: memoryview) -> None:
-        """Start the handler of an admitted question that is here whole."""
+        """Start the handler of a question that is here whole. Raises: as `_admit`."""
+        if not header.body_bytes:
+            self._admit(header)
         handler = self._handlers.get(header.method)
         if isinstance(handler, QuickHandler) and self._outbox.is_free:
             self._serve_at_once(handler, caller, header, head, body)
@@ -210,8 +231,10 @@ class AnsweringHalf:
         return memoryview(buffer)[:size_bytes]
 
     def close(self) -> None:
-        """Cancel every handler."""
+        """Cancel every handler, and give back what the questions took."""
         self._closed = True
+        if self.share is not None:
+            self.share.close()
         for task in self._tasks:
             task.cancel()
 
