@@ -18,7 +18,7 @@ from typing import Any, cast
 from cryptography import x509
 
 from collective.core.errors import CollectiveError, Refused, Unreachable
-from collective.identity import Credentials
+from collective.identity import Credentials, TrustStore
 from collective.net.endpoints import join_host_port
 from collective.net.processor import lacks_aes
 
@@ -30,6 +30,8 @@ PROBES = 3
 OP_PRIORITIZE_CHACHA = 1 << 21  # of OpenSSL, without a name in Python: a client that has ChaCha20 first gets it
 NOT_YET_VALID, HAS_EXPIRED = 9, 10  # X509_V_ERR_CERT_… of OpenSSL
 SILENT_HINT = "check that its machine is on and online, and that its coordinator runs"
+
+Chain = tuple[x509.Certificate, Sequence[x509.Certificate]]  # a leaf, and the intermediates that came with it
 
 
 def server_context(credentials: Credentials) -> ssl.SSLContext:
@@ -98,7 +100,7 @@ def load_chain(context: ssl.SSLContext, credentials: Credentials) -> None:
         context.load_cert_chain(f"/proc/self/fd/{descriptor}")
 
 
-def peer_chain(ssl_object: ssl.SSLObject) -> tuple[x509.Certificate, Sequence[x509.Certificate]] | None:
+def peer_chain(ssl_object: ssl.SSLObject) -> Chain | None:
     """The peer's leaf and the intermediates it sent, or None when it showed no certificate. Raises: Refused."""
     if ssl_object.getpeercert(binary_form=True) is None:
         return None
@@ -113,6 +115,30 @@ def peer_chain(ssl_object: ssl.SSLObject) -> tuple[x509.Certificate, Sequence[x5
     except ValueError as error:
         raise Refused(f"a certificate cannot be read: {error}") from error
     return leaf, intermediates
+
+
+class TrustWatch:
+    """Calls `changed` on the running event loop after each change of a trust store, which may come from any thread."""
+
+    def __init__(self, trust: TrustStore, changed: Callable[[], None]) -> None:
+        self._trust = trust
+        self._changed = changed
+        self._loop: asyncio.AbstractEventLoop | None = None
+
+    def start(self) -> None:
+        """Doing so twice is fine, as with `stop`."""
+        if self._loop is None:
+            self._loop = asyncio.get_running_loop()
+            self._trust.subscribe(self._pass_on)
+
+    def stop(self) -> None:
+        self._trust.unsubscribe(self._pass_on)
+        self._loop = None
+
+    def _pass_on(self) -> None:
+        loop = self._loop
+        if loop is not None and not loop.is_closed():
+            loop.call_soon_threadsafe(self._changed)
 
 
 def limit_rate(connection: socket.socket, bytes_per_second: int) -> None:

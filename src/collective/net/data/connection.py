@@ -17,7 +17,6 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from typing import cast
 
-from cryptography import x509
 from typing_extensions import Buffer
 
 from collective.core.address import FederatedAddress
@@ -43,7 +42,7 @@ from collective.net.data.silence import LineWatch, report_of
 from collective.net.decoding import decoded
 from collective.net.methods import answered_by_release
 from collective.net.request_memory import ConnectionShare
-from collective.net.tls import keep_socket_alive, limit_rate, peer_chain, peer_place
+from collective.net.tls import Chain, TrustWatch, keep_socket_alive, limit_rate, peer_chain, peer_place
 from collective.net.versions import DATA_PROTOCOL
 from collective.wire import lane_pb2
 
@@ -89,7 +88,8 @@ class DataConnection(asyncio.BufferedProtocol):
         self._hello.add_done_callback(lambda future: future.cancelled() or future.exception())
         self._methods: frozenset[int] = frozenset()  # that the other side answers
         self._reason: CollectiveError | None = None
-        self._chain: tuple[x509.Certificate, Sequence[x509.Certificate]] | None = None
+        self._chain: Chain | None = None
+        self._trust_watch = TrustWatch(trust, self._rejudge)
         self._caller: DataCaller | None = None
         self.heard_at = self._loop.time()  # when bytes came last
         self._timer: asyncio.TimerHandle | None = None
@@ -244,7 +244,7 @@ class DataConnection(asyncio.BufferedProtocol):
             self._chain = peer_chain(transport.get_extra_info("ssl_object"))
             if self._chain is None:
                 raise Refused("no certificate was shown")
-            self._trust.subscribe(self._trust_changed)
+            self._trust_watch.start()
             peer = self._trust.verify(*self._chain, now=self._clock.wall())
             if self._expected is not None and peer.address != self._expected:
                 raise Refused(f"{peer_place(transport)} is {peer.address}, not {self._expected}")
@@ -296,7 +296,7 @@ class DataConnection(asyncio.BufferedProtocol):
         if self._timer is not None:
             self._timer.cancel()
         self._watch.stop()
-        self._trust.unsubscribe(self._trust_changed)
+        self._trust_watch.stop()
         self._closed.set()
         self._on_closed(self)
 
@@ -313,11 +313,6 @@ class DataConnection(asyncio.BufferedProtocol):
         return None if self._reason is None else self._reason.bare()
 
     # ------------------------------------------------------------ trust and time
-
-    def _trust_changed(self) -> None:
-        """Called in any thread."""
-        if not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(self._rejudge)
 
     def _rejudge(self) -> None:
         """Close the connection when the peer is no longer trusted."""

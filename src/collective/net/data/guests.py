@@ -18,8 +18,6 @@ from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
 
-from cryptography import x509
-
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, Unreachable
 from collective.core.observe import Observer
@@ -27,7 +25,7 @@ from collective.core.rare_events import RareEvents
 from collective.core.tasks import Tasks
 from collective.net.acceptor import network_of
 from collective.net.racing import first_to_succeed, open_socket
-from collective.net.tls import handshake_error, peer_chain
+from collective.net.tls import Chain, handshake_error, peer_chain
 
 MAX_QUESTION_BYTES = 16 << 10
 MAX_ANSWER_BYTES = 16 << 20
@@ -40,7 +38,6 @@ QUESTIONS_PER_MINUTE = 30  # of one address
 MAX_COUNTED_ADDRESSES = 4096
 LENGTH = struct.Struct(">I")
 
-Chain = tuple[x509.Certificate, Sequence[x509.Certificate]]
 Answer = TypeVar("Answer")
 
 

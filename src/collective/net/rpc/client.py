@@ -25,7 +25,7 @@ from collective.net.racing import first_to_succeed
 from collective.net.rpc.calls import OPTIONS, ConnectionFailed, NoAnswer, call_stream, call_unary, settled
 from collective.net.rpc.late_grpc import grpc
 from collective.net.rpc.quiet_threads import quiet_threads
-from collective.net.tls import SILENT_HINT
+from collective.net.tls import SILENT_HINT, TrustWatch
 
 Reply = TypeVar("Reply", bound=Message)
 IDLE_SECONDS = 60.0  # gRPC keeps threads that wake up several times a second while there is a channel
@@ -68,7 +68,7 @@ class Channels:
         self._connector = connector or Connector()
         self._open: dict[tuple[str, str], _Link] = {}
         self._closing = Tasks()
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._trust_watch = TrustWatch(trust, self._close_removed)
 
     async def unary(
         self,
@@ -120,8 +120,7 @@ class Channels:
 
     async def close(self) -> None:
         """Close all channels; calls under way fail with Unreachable."""
-        self._trust.unsubscribe(self._trust_changed)
-        self._loop = None
+        self._trust_watch.stop()
         for key in list(self._open):
             self._close(self._open.pop(key))
         await self._closing.ended()
@@ -151,9 +150,7 @@ class Channels:
 
     def _link(self, peer: FederatedAddress, place: str) -> _Link:
         self._trust.check_may_call(peer.domain)
-        if self._loop is None:
-            self._loop = asyncio.get_running_loop()
-            self._trust.subscribe(self._trust_changed)
+        self._trust_watch.start()
         key = (str(peer), place)
         link = self._open.get(key)
         if link is None or link.chain_pem is not self._credentials.chain_pem:
@@ -177,11 +174,6 @@ class Channels:
         if not link.is_closed:
             link.is_closed = True
             self._closing.start(link.channel.close())
-
-    def _trust_changed(self) -> None:
-        loop = self._loop
-        if loop is not None and not loop.is_closed():
-            loop.call_soon_threadsafe(self._close_removed)
 
     def _close_removed(self) -> None:
         for key in list(self._open):

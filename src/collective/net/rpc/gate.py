@@ -16,12 +16,10 @@ import secrets
 import socket
 import tempfile
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
 from typing import cast
-
-from cryptography import x509
 
 from collective.core.clock import Clock
 from collective.core.errors import Full, Misconfigured, Refused, Unreachable
@@ -31,7 +29,7 @@ from collective.core.sizes import KIB, MIB
 from collective.identity import TrustStore
 from collective.net.request_memory import ConnectionShare, RequestMemory
 from collective.net.rpc.http2_frames import DATA, HEADERS, RESET, Frame, FrameFinder, ends_stream
-from collective.net.tls import peer_chain
+from collective.net.tls import Chain, TrustWatch, peer_chain
 
 CONNECTIONS = 512
 CONNECTIONS_OF_MEMBER = 128  # a home has a few tens of processes
@@ -45,8 +43,7 @@ BACKLOG_PAUSE_SECONDS = 0.01
 class GateCaller:
     """What is known of the other end of a connection: its certificates, to be judged at every call, and its address."""
 
-    leaf: x509.Certificate
-    intermediates: Sequence[x509.Certificate]
+    chain: Chain
     address: str
 
 
@@ -62,11 +59,10 @@ class Gate:
         self._of_member: Counter[str] = Counter()
         # The library copies a message twice before a handler has it, so this is a third of what it may cost.
         self._requests = RequestMemory(own_bytes=4 * MIB, member_bytes=56 * MIB, shared_bytes=80 * MIB)
-        self._loop: asyncio.AbstractEventLoop | None = None
+        self._trust_watch = TrustWatch(trust, self._judge_all)
 
     async def open(self, serve: Callable[[str], Awaitable[None]]) -> None:
         """`serve` has the server listen at an address of the gRPC library's. Raises: Misconfigured."""
-        self._loop = asyncio.get_running_loop()
         try:
             with tempfile.TemporaryDirectory(prefix="collective-") as folder:
                 path = Path(folder) / "calls"
@@ -74,11 +70,11 @@ class Gate:
                 self._inner = os.open(path, os.O_PATH | os.O_CLOEXEC)
         except OSError as error:
             raise Misconfigured(f"no temporary folder for a socket: {error}", "name one: TMPDIR=DIR") from error
-        self._trust.subscribe(self._trust_changed)
+        self._trust_watch.start()
 
     async def close(self) -> None:
         """Cut all connections. Doing so twice is fine."""
-        self._trust.unsubscribe(self._trust_changed)
+        self._trust_watch.stop()
         tunnels = list(self._tunnels.values())
         for tunnel in tunnels:
             tunnel.cut()
@@ -111,7 +107,7 @@ class Gate:
         outer = _End()
         transport.set_protocol(outer)
         outer.connection_made(transport)
-        caller = GateCaller(*chain, address.removeprefix("::ffff:"))
+        caller = GateCaller(chain, address.removeprefix("::ffff:"))
         name = f"collective-{secrets.token_hex(16)}"
         loop = asyncio.get_running_loop()
         inside = socket.socket(socket.AF_UNIX)
@@ -156,9 +152,8 @@ class Gate:
 
     def _trusted(self, tunnel: _Tunnel) -> str:
         """The domain of the member at the other end, "" when it is not let in."""
-        leaf, intermediates = tunnel.caller.leaf, tunnel.caller.intermediates
         try:
-            return self._trust.verify(leaf, intermediates, now=self._clock.wall()).member_domain
+            return self._trust.verify(*tunnel.caller.chain, now=self._clock.wall()).member_domain
         except Refused:
             return ""
 
@@ -170,10 +165,6 @@ class Gate:
         tunnel = self._tunnels.pop(name, None)
         if tunnel is not None and tunnel.member:
             self._of_member[tunnel.member] -= 1
-
-    def _trust_changed(self) -> None:
-        if self._loop is not None and not self._loop.is_closed():
-            self._loop.call_soon_threadsafe(self._judge_all)
 
     def _judge_all(self) -> None:
         for tunnel in list(self._tunnels.values()):

@@ -179,7 +179,7 @@ class RpcServer:
         found = self._gate.caller(context.peer())
         if found is None:
             raise Refused("the caller has left")
-        identity = self._trust.verify(found.leaf, found.intermediates, now=self._clock.wall())
+        identity = self._trust.verify(*found.chain, now=self._clock.wall())
         check_caller(identity, self._trust.own_domain, callers)
         return Caller(identity, found.address)
 
