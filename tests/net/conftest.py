@@ -180,11 +180,10 @@ class ConnectionPark:
         credentials: Credentials | None = None,
         expected: FederatedAddress | None = None,
         handlers: Mapping[int, DataHandler] | None = None,
-        limits: ConnectionLimits = LIMITS,
         timeout_seconds: float = 5.0,
     ) -> DataConnection:
         credentials = credentials or self.federation.credentials("bob", CLIENT)
-        dial = Dialer(credentials, self.client_trust, Paths(self.clock), self.clock, timeout_seconds, limits)
+        dial = Dialer(credentials, self.client_trust, Paths(self.clock), self.clock, timeout_seconds)
         connection = await dial(expected or self.federation.address("alice", NODE), f"127.0.0.1:{port}", handlers)
         self._closers.insert(0, connection.close)
         return connection

@@ -8,12 +8,12 @@ from random import Random
 import pytest
 from simulation.loop import VirtualLoop
 
-from collective.net.data.silence import LineReport, LineWatch, Silence, Step, report_of
+from collective.net.data.silence import Silence, SilenceWatch, Step, TcpReport, report_of
 
-SENDING = LineReport(under_way=True, taken_bytes=1)
+SENDING = TcpReport(under_way=True, taken_bytes=1)
 
 
-def steps(silence: Silence, now: float, until: float, received_at: float, line: LineReport) -> list[tuple[float, Step]]:
+def steps(silence: Silence, now: float, until: float, received_at: float, line: TcpReport) -> list[tuple[float, Step]]:
     """What it does as its own timer says, but wait."""
     done = []
     wait = silence.begin(now)
@@ -28,12 +28,12 @@ def steps(silence: Silence, now: float, until: float, received_at: float, line: 
 
 def test_a_line_that_is_cut_is_asked_left_and_given_up() -> None:
     expected = [(0.5, Step.PING), (1.0, Step.LEAVE), (3.5, Step.END)]
-    assert steps(Silence(), 0.0, 60.0, -1.0, LineReport()) == expected
+    assert steps(Silence(), 0.0, 60.0, -1.0, TcpReport()) == expected
     assert steps(Silence(), 0.0, 60.0, -1.0, SENDING)[-1] == (4.0, Step.END), "a thin line that takes nothing more"
 
 
 def test_bytes_that_were_taken_before_a_call_do_not_delay_its_failover() -> None:
-    earlier = LineReport(under_way=True, taken_bytes=1, taken_seconds=0.6)
+    earlier = TcpReport(under_way=True, taken_bytes=1, taken_seconds=0.6)
     assert steps(Silence(), 0.0, 60.0, -1.0, earlier)[:2] == [(0.5, Step.PING), (1.0, Step.LEAVE)]
 
 
@@ -52,7 +52,7 @@ def test_an_idle_connection_that_is_probed_is_pinged_once(answers: bool) -> None
 
     async def probe() -> tuple[int, bool, int]:
         idle, lost = Idle(), []
-        watch = LineWatch(idle, lambda: idle.heard_at, lambda: None, lost.append, active=True)
+        watch = SilenceWatch(idle, lambda: idle.heard_at, lambda: None, lost.append, active=True)
         watch.probe()
         watch.probe()
         await asyncio.sleep(0.1)
@@ -72,7 +72,7 @@ def test_a_thin_line_that_takes_a_large_body_is_no_silent_one() -> None:
     wait = silence.begin(now)
     for taken in range(1, 200):
         now += wait
-        step, wait = silence.look(now, -1.0, LineReport(under_way=True, taken_bytes=taken * 1000))
+        step, wait = silence.look(now, -1.0, TcpReport(under_way=True, taken_bytes=taken * 1000))
         assert step is Step.WAIT
 
 
@@ -87,7 +87,7 @@ def test_whatever_comes_and_goes() -> None:
             now += wait
             if now < ends_at and random.random() < 0.4:
                 received_at = now - random.uniform(0.0, wait)
-            step, wait = silence.look(now, received_at, LineReport())
+            step, wait = silence.look(now, received_at, TcpReport())
             if step is Step.END:
                 break
             assert wait > 0
@@ -109,7 +109,7 @@ def test_two_percent_loss_for_ten_minutes_ends_no_line() -> None:
                 stall, wait = stall + wait, wait * 2
             speaks_at = now + stall
             while look_at < speaks_at:
-                step, seconds = silence.look(look_at, max(received_at, min(now, look_at)), LineReport())
+                step, seconds = silence.look(look_at, max(received_at, min(now, look_at)), TcpReport())
                 assert step is not Step.END
                 left += step is Step.LEAVE
                 look_at += seconds
@@ -124,4 +124,4 @@ def test_a_connection_that_ended_as_it_was_made_says_nothing() -> None:
         def getsockopt(self, *asked: object) -> bytes:
             raise ValueError("negative file descriptor")
 
-    assert report_of(Closed()) == LineReport()
+    assert report_of(Closed()) == TcpReport()

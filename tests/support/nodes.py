@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from dataclasses import dataclass, field
+from collections.abc import Mapping
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 from collective.catalog import VersionReference, key_name_of
@@ -25,6 +26,7 @@ from collective.identity import (
 )
 from collective.net.data.connection import DataConnection
 from collective.net.data.dial import Dialer
+from collective.net.data.responses import DataHandler
 from collective.net.data.server import DataServer
 from collective.net.paths.table import Paths
 from collective.transfer.content.download import Fetcher
@@ -94,6 +96,10 @@ class RunningNode:
         )
         self.server = DataServer(credentials, self.parts.trust, node_handlers(self.service), clock=CLOCK)
         self.port = await self.server.start("127.0.0.1", 0)
+
+    def answer_with(self, handlers: Mapping[int, DataHandler]) -> None:
+        """In place of its own, on connections that are opened from now on."""
+        self.server._side = replace(self.server._side, handlers={**node_handlers(self.service), **handlers})
 
     @property
     def location(self) -> control_pb2.NodeLocation:

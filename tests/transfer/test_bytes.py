@@ -122,7 +122,7 @@ async def test_a_silent_holder_is_overtaken(world: World) -> None:
         raise AssertionError
 
     silent = {lane_pb2.LANE_READ: never, lane_pb2.LANE_OPEN_READ: never}
-    alice.server._handlers = {**node_handlers(alice.service), **silent}  # type: ignore[dict-item]
+    alice.answer_with(silent)
     fetcher = world.fetcher()
     async with asyncio.timeout(20):
         assert await world.read_all(fetcher) == content
@@ -481,7 +481,7 @@ async def test_a_holder_whose_answers_cannot_be_decoded_is_replaced_by_the_next(
     async def garble(*asked: object) -> tuple[bytes, tuple[()]]:
         return b"\xff\xff\xff", ()
 
-    alice.server._handlers = dict.fromkeys(alice.server._handlers, garble)
+    alice.answer_with(dict.fromkeys(node_handlers(alice.service), garble))
     fetcher = world.fetcher()
     assert await world.read_all(fetcher) == content
     await fetcher.close()

@@ -15,7 +15,6 @@ from collective.core.layout import SEGMENT_BYTES
 from collective.net.data.responses import DataCaller
 from collective.transfer.content import holder, short_reads
 from collective.transfer.content.download import VersionSource
-from collective.transfer.nodes.service import node_handlers
 from collective.wire import lane_pb2
 
 
@@ -47,7 +46,7 @@ async def test_bytes_from_every_place(world: World, *, is_old_node: bool) -> Non
     content = random.Random(1).randbytes(2 * CHUNK + 2 * SEGMENT_BYTES + 4711)
     await world.put(node, content)
     if is_old_node:
-        node.server._handlers = {**node_handlers(node.service), lane_pb2.LANE_READ: node.service.read}  # type: ignore[dict-item]
+        node.answer_with({lane_pb2.LANE_READ: node.service.read})
     source = await warmed(world, content)
     for start, size in [(0, 1), (5, 2), (15, 1), (16, 2), (17, 1), (32, 1), (33, 2), (34, 1), (5, 1)]:
         place = start * SEGMENT_BYTES

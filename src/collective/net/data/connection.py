@@ -15,11 +15,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import cast
 
 from typing_extensions import Buffer
 
-from collective.core.address import FederatedAddress
 from collective.core.buffers import BufferPool
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, Refused, Unreachable
@@ -38,7 +38,7 @@ from collective.net.data.limits import ConnectionLimits
 from collective.net.data.requests import AskingHalf, DataReply, ShortAnswer, ShortCall, remote_error
 from collective.net.data.responses import AnsweringHalf, DataCaller, DataHandler, error_head
 from collective.net.data.send_queue import Outbox, as_views
-from collective.net.data.silence import LineWatch, report_of
+from collective.net.data.silence import SilenceWatch, report_of
 from collective.net.decoding import decoded
 from collective.net.methods import answered_by_release
 from collective.net.request_memory import ConnectionShare
@@ -50,55 +50,62 @@ WRITE_BUFFER_BYTES = 512 * KIB  # encrypted and not yet taken by the kernel
 GOODBYE_SECONDS = 1.0  # for a peer to take in why it is cut
 
 
-class DataConnection(asyncio.BufferedProtocol):
-    """One open data connection, made by a `Dialer` or a `DataServer`. `closed` is set when it has ended."""
+@dataclass(frozen=True)
+class Side:
+    """What a connection is given by the `Dialer` or `DataServer` that makes it.
 
-    def __init__(
-        self,
-        trust: TrustStore,
-        clock: Clock,
-        handlers: Mapping[int, DataHandler],
-        limits: ConnectionLimits,
-        observer: Observer,
-        on_closed: Callable[[DataConnection], object],
-        *,
-        memory: BufferPool,
-        expected: FederatedAddress | None = None,
-        notices_silence: bool = False,
-        admit: Callable[[DataConnection, PeerIdentity], ConnectionShare | None] = lambda connection, peer: None,
-    ) -> None:
-        """`expected`: the component that was dialled; None where the connection was accepted.
-        `notices_silence`: see `silence`. `admit` lets a trusted peer in, and says
-        what its requests may take (None: all that the window allows), or raises."""
-        self._trust = trust
-        self._clock = clock
-        self._expected = expected
-        self._admit = admit
-        self._limits = limits
-        self._observer = observer
-        self._on_closed = on_closed
+    `memory`: for answers. `admit` lets in a peer whose certificate is trusted, and says what its requests may take
+    (None: all that the window allows), or raises. `ended` is called once for each connection that came about.
+    """
+
+    trust: TrustStore
+    clock: Clock
+    limits: ConnectionLimits
+    observer: Observer
+    handlers: Mapping[int, DataHandler]
+    memory: BufferPool
+    admit: Callable[[DataConnection, DataCaller], ConnectionShare | None]
+    ended: Callable[[DataConnection], object]
+
+
+class DataConnection(asyncio.BufferedProtocol):
+    """Greets, judges the peer and ends; in between it passes frames to and from its two halves.
+
+    transport --> FrameReader --replies---> AskingHalf ------requests--> Outbox --> transport
+                              --requests--> AnsweringHalf ---replies--->
+    """
+
+    def __init__(self, side: Side, *, notices_silence: bool = False) -> None:
+        """`notices_silence`: see `net/data/silence`."""
+        self._side = side
         self._loop = asyncio.get_running_loop()
+
+        self.closed = asyncio.Event()
+        """Set when it has ended."""
+        self.was_closed_by_peer = False
+        """Whether the other side ended a connection that was open, and so knows that it has ended."""
+        self.heard_at = self._loop.time()
+        """When bytes came last, by the event loop's clock."""
+        self.on_silence: Callable[[], object] = self.let_leave
+
         self._reader = FrameReader(self)
         self._outbox = Outbox()
-        self._memory = memory
-        self._asking = AskingHalf(self._outbox, self._who, self._failure)
-        self._answering = AnsweringHalf(handlers, self._outbox, memory, observer)
+        self._asking = AskingHalf(self._outbox, self._who)
+        self._answering = AnsweringHalf(side.handlers, self._outbox, side.memory, side.observer)
+        self._silence = SilenceWatch(
+            self._asking, lambda: self.heard_at, lambda: self.on_silence(), self.abort, active=notices_silence
+        )
+        self._trust_watch = TrustWatch(side.trust, self._rejudge)
+
+        # What becomes known, in this order.
         self._transport: asyncio.Transport | None = None  # from the handshake until it has ended
+        self._timer: asyncio.TimerHandle | None = None  # for the greeting, then for `_check`, then for the goodbye
+        self._chain: Chain | None = None
+        self._caller: DataCaller | None = None  # the peer, once it is let in
         self._hello: asyncio.Future[None] = self._loop.create_future()
         self._hello.add_done_callback(lambda future: future.cancelled() or future.exception())
         self._methods: frozenset[int] = frozenset()  # that the other side answers
-        self._reason: CollectiveError | None = None
-        self._chain: Chain | None = None
-        self._trust_watch = TrustWatch(trust, self._rejudge)
-        self._caller: DataCaller | None = None
-        self.heard_at = self._loop.time()  # when bytes came last
-        self._timer: asyncio.TimerHandle | None = None
-        self.on_silence: Callable[[], object] = self.let_leave
-        self._watch = LineWatch(
-            self._asking, lambda: self.heard_at, lambda: self.on_silence(), self.abort, active=notices_silence
-        )
-        self._closed_by_peer = False
-        self._closed = asyncio.Event()
+        self._reason: CollectiveError | None = None  # why it has ended
 
     # ------------------------------------------------------------ for those who ask
 
@@ -117,22 +124,12 @@ class DataConnection(asyncio.BufferedProtocol):
     @property
     def is_silent(self) -> bool:
         """Whether a call waits and nothing arrives: other connections may do better."""
-        return self._watch.is_silent
+        return self._silence.is_silent
 
     @property
     def round_trip_seconds(self) -> float | None:
         """As measured by the kernel, None where it does not measure."""
-        return report_of(self._watch.connection).round_trip_seconds
-
-    @property
-    def closed(self) -> asyncio.Event:
-        """Set when it has ended."""
-        return self._closed
-
-    @property
-    def was_closed_by_peer(self) -> bool:
-        """Whether the other side ended a connection that was open, and so knows that it has ended."""
-        return self._closed_by_peer
+        return report_of(self._silence.socket).round_trip_seconds
 
     async def call(
         self,
@@ -150,12 +147,12 @@ class DataConnection(asyncio.BufferedProtocol):
         views = as_views(body)
         if len(head) > MAX_HEAD_BYTES or sum(map(len, views)) > MAX_BODY_BYTES:
             raise ValueError(f"a call of {len(head)} + {sum(map(len, views))} bytes is over the connection's limits")
-        self._watch.begin()
+        self._silence.begin()
         return await self._asking.call(method, head, views, into, timeout_seconds, stays=stays)
 
     def begin_short(self, method: int, head: bytes, body: bytes, answer: ShortAnswer) -> ShortCall | None:
         """Begin a call without a task or timeout; `answer` takes up to SHORT_ANSWER_BYTES. None: not possible now."""
-        self._watch.begin()
+        self._silence.begin()
         return self._asking.begin_short(method, head, body, answer)
 
     def let_leave(self) -> None:
@@ -165,7 +162,7 @@ class DataConnection(asyncio.BufferedProtocol):
     def probe(self) -> None:
         """Find out whether it still carries data, before a call has to wait for that."""
         if self._reason is None:
-            self._watch.probe()
+            self._silence.probe()
 
     def give_up_short(self, call: ShortCall) -> None:
         """The answer is no longer wanted; `answer` is not called. May be called after the answer arrived."""
@@ -175,14 +172,14 @@ class DataConnection(asyncio.BufferedProtocol):
         """Close the connection and wait until its handlers have ended. Pending calls fail with Unreachable at once."""
         reason = Unreachable(f"the connection to {self._who()} was closed")
         self._fail(reason)
-        if self._transport is not None and not self._closed.is_set():
+        if self._transport is not None and not self.closed.is_set():
             self._transport.close()
             try:
                 async with asyncio.timeout(GOODBYE_SECONDS):
-                    await self._closed.wait()
+                    await self.closed.wait()
             except TimeoutError:
                 self.abort(reason)
-                await self._closed.wait()
+                await self.closed.wait()
         await self._answering.ended()
 
     def abort(self, reason: CollectiveError) -> None:
@@ -203,7 +200,7 @@ class DataConnection(asyncio.BufferedProtocol):
 
     async def ended(self) -> None:
         """Wait until the connection and its handlers have ended."""
-        await self._closed.wait()
+        await self.closed.wait()
         await self._answering.ended()
 
     async def greeted(self) -> None:
@@ -217,8 +214,8 @@ class DataConnection(asyncio.BufferedProtocol):
         await asyncio.shield(self._hello)
         if not self._methods:
             knows_ping = await asyncio.shield(self._asking.knows_ping)
-            if (failure := self._failure()) is not None:
-                raise failure
+            if self._reason is not None:
+                raise self._reason.bare()
             self._methods = answered_by_release(self.peer.kind, knows_ping=knows_ping)
 
     def answers(self, method: int) -> bool:
@@ -227,31 +224,30 @@ class DataConnection(asyncio.BufferedProtocol):
 
     def limit_rate(self, bytes_per_second: int) -> None:
         """Send no faster than this from now on."""
-        if self._watch.connection is not None:
-            limit_rate(self._watch.connection, bytes_per_second)
+        if self._silence.socket is not None:
+            limit_rate(self._silence.socket, bytes_per_second)
 
     # ------------------------------------------------------------ the transport's side
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
-        self._watch.connection = self._transport.get_extra_info("socket")
-        if self._watch.connection is not None:
-            keep_socket_alive(self._watch.connection)
+        self._silence.socket = self._transport.get_extra_info("socket")
+        if self._silence.socket is not None:
+            keep_socket_alive(self._silence.socket)
         self._outbox.attach(self._transport.write)
-        self._restart_timer(self._limits.greeting_seconds, self._greeting_late)
+        self._restart_timer(self._side.limits.greeting_seconds, self._greeting_late)
         try:
             self._chain = peer_chain(transport.get_extra_info("ssl_object"))
             if self._chain is None:
                 raise Refused("no certificate was shown")
             self._trust_watch.start()
-            peer = self._trust.verify(*self._chain, now=self._clock.wall())
-            if self._expected is not None and peer.address != self._expected:
-                raise Refused(f"{peer_place(transport)} is {peer.address}, not {self._expected}")
-            self._answering.share = self._admit(self, peer)
-            self._caller = DataCaller(peer, self, self._answering.memory, peer_place(transport))
+            peer = self._side.trust.verify(*self._chain, now=self._side.clock.wall())
+            caller = DataCaller(peer, self, self._answering.memory, peer_place(transport))
+            self._answering.share = self._side.admit(self, caller)
+            self._caller = caller
         except CollectiveError as error:
-            self._observer.warning("lane.refused", reason=error.message)
+            self._side.observer.warning("lane.refused", reason=error.message)
             self.refuse(error)
             return
         hello = lane_pb2.LaneHello(
@@ -268,15 +264,12 @@ class DataConnection(asyncio.BufferedProtocol):
     def buffer_updated(self, nbytes: int) -> None:
         self.heard_at = self._loop.time()
         if self._reason is not None:
-            return  # ending: whatever still comes falls
+            return  # ending: whatever still comes is discarded
         try:
             self._reader.buffer_updated(nbytes)
         except CollectiveError as error:
-            self._observer.warning("lane.broken", peer=self._who(), reason=error.message)
+            self._side.observer.warning("lane.broken", peer=self._who(), reason=error.message)
             self.refuse(error)
-
-    def eof_received(self) -> bool:
-        return False
 
     def pause_writing(self) -> None:
         self._outbox.pause()
@@ -287,7 +280,7 @@ class DataConnection(asyncio.BufferedProtocol):
     def connection_lost(self, exc: Exception | None) -> None:
         # a timeout of TCP or a broken record also comes here, as another error
         was_open = self._reason is None and self._hello.done()
-        self._closed_by_peer = was_open and (exc is None or isinstance(exc, ConnectionError))
+        self.was_closed_by_peer = was_open and (exc is None or isinstance(exc, ConnectionError))
         self._fail(Unreachable(f"the connection to {self._who()} was lost"))
         self._transport = None  # with what TLS reads into: 256 KiB
         self._reader.let_go()
@@ -295,10 +288,10 @@ class DataConnection(asyncio.BufferedProtocol):
         self._answering.close()
         if self._timer is not None:
             self._timer.cancel()
-        self._watch.stop()
+        self._silence.stop()
         self._trust_watch.stop()
-        self._closed.set()
-        self._on_closed(self)
+        self.closed.set()
+        self._side.ended(self)
 
     def _fail(self, reason: CollectiveError) -> None:
         """Mark the connection as ended; all pending calls fail at once."""
@@ -307,10 +300,7 @@ class DataConnection(asyncio.BufferedProtocol):
         self._reason = reason
         if not self._hello.done():
             self._hello.set_exception(reason.bare())
-        self._asking.fail_all(reason.bare)
-
-    def _failure(self) -> CollectiveError | None:
-        return None if self._reason is None else self._reason.bare()
+        self._asking.fail_all(reason)
 
     # ------------------------------------------------------------ trust and time
 
@@ -319,9 +309,9 @@ class DataConnection(asyncio.BufferedProtocol):
         if self._chain is None or self._reason is not None:
             return
         try:
-            self._trust.verify(*self._chain, now=self._clock.wall())
+            self._side.trust.verify(*self._chain, now=self._side.clock.wall())
         except CollectiveError as error:
-            self._observer.warning("lane.cut", peer=self._who(), reason=error.message)
+            self._side.observer.warning("lane.cut", peer=self._who(), reason=error.message)
             self.refuse(error)
 
     def _restart_timer(self, seconds: float, action: Callable[[], None]) -> None:
@@ -337,21 +327,21 @@ class DataConnection(asyncio.BufferedProtocol):
         self._rejudge()
         if self._reason is not None:
             return
-        now = self._loop.time()
+        now, limits = self._loop.time(), self._side.limits
         silent_seconds = now - self.heard_at
-        stalled = self._outbox.stalled_seconds(now) > self._limits.stall_seconds
+        stalled = self._outbox.stalled_seconds(now) > limits.stall_seconds
         reads = self._transport is not None and self._transport.is_reading()  # else it waits for memory
-        if stalled or (self._reader.in_frame and reads and silent_seconds > self._limits.stall_seconds):
-            self._observer.warning("lane.stalled", peer=self._who(), backlog_bytes=self._outbox.backlog_bytes)
+        if stalled or (self._reader.in_frame and reads and silent_seconds > limits.stall_seconds):
+            self._side.observer.warning("lane.stalled", peer=self._who(), backlog_bytes=self._outbox.backlog_bytes)
             self.abort(Unreachable(f"{self._who()} does not take or send bytes any more"))
             return
         idle = self._asking.is_idle and self._answering.is_idle
         if idle:
-            self._memory.rest()
-        if self._expected is None and idle and silent_seconds > self._limits.idle_seconds:
+            self._side.memory.rest()
+        if idle and silent_seconds > limits.idle_seconds:
             self.refuse(Unreachable("closed after a long time without calls"))
             return
-        self._restart_timer(min(self._limits.stall_seconds, self._limits.idle_seconds) / 4, self._check)
+        self._restart_timer(min(limits.stall_seconds, limits.idle_seconds) / 4, self._check)
 
     # ------------------------------------------------------------ frames
 
@@ -401,7 +391,7 @@ class DataConnection(asyncio.BufferedProtocol):
         try:
             DATA_PROTOCOL.check(hello.version, hello.oldest_version)
         except Refused as refusal:
-            self._observer.warning("lane.refused", reason=refusal.message)
+            self._side.observer.warning("lane.refused", reason=refusal.message)
             self.refuse(refusal)
             return
         self._reader.open_wide()

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import ssl
 from collections.abc import Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache
 
 from collective.core.address import FederatedAddress
@@ -14,9 +15,9 @@ from collective.core.clock import Clock
 from collective.core.errors import Refused, Unreachable
 from collective.core.observe import SILENT
 from collective.identity import Credentials, TrustStore
-from collective.net.data.connection import DataConnection
-from collective.net.data.limits import DEFAULT_LIMITS, SHUTDOWN_SECONDS, SPARE_BYTES, ConnectionLimits
-from collective.net.data.responses import DataHandler
+from collective.net.data.connection import DataConnection, Side
+from collective.net.data.limits import DEFAULT_LIMITS, SHUTDOWN_SECONDS, SPARE_BYTES
+from collective.net.data.responses import DataCaller, DataHandler
 from collective.net.endpoints import parse_host_port
 from collective.net.paths.connector import indirect_kind
 from collective.net.paths.table import Paths
@@ -24,9 +25,10 @@ from collective.net.tls import client_context, handshake_error
 
 CONNECT_SECONDS = 5.0
 # For indirect paths, where a home may have to dial its reverse connection anew first; and for dials after which nothing
-# else is tried, which have to work on a line so full that a round trip takes two seconds.
+# else is tried, which have to work on a link so full that a round trip takes two seconds.
 PATIENT_SECONDS = 9.0
-THIS_MACHINE = frozenset({"127.0.0.1", "::1"})  # no line there that could be cut
+THIS_MACHINE = frozenset({"127.0.0.1", "::1"})  # no link there that could be cut
+LIMITS = replace(DEFAULT_LIMITS, idle_seconds=math.inf)  # it is for the server to close what is idle
 CONTEXTS_KEPT = 4  # a process dials as one component, and with another certificate after a renewal
 
 
@@ -39,7 +41,6 @@ class Dialer:
     paths: Paths
     clock: Clock
     timeout_seconds: float = CONNECT_SECONDS
-    limits: ConnectionLimits = DEFAULT_LIMITS
 
     async def __call__(
         self, address: FederatedAddress, place: str, handlers: Mapping[int, DataHandler] | None = None
@@ -52,7 +53,8 @@ class Dialer:
         is_patient = is_indirect or self.paths.is_last_resort(address)
         seconds = max(self.timeout_seconds, PATIENT_SECONDS) if is_patient else self.timeout_seconds
         host = place if indirect_kind(place) else parse_host_port(place)[0]
-        connection = self._new(address, place, handlers or {}, notices_silence=is_indirect or host not in THIS_MACHINE)
+        side = self._side(address, place, handlers or {})
+        connection = DataConnection(side, notices_silence=is_indirect or host not in THIS_MACHINE)
         try:
             async with asyncio.timeout(seconds):
                 opened = await self.paths.connector.open(address, place)
@@ -76,11 +78,13 @@ class Dialer:
         ways.answered(place, connection.round_trip_seconds)
         return connection
 
-    def _new(
-        self, address: FederatedAddress, place: str, handlers: Mapping[int, DataHandler], *, notices_silence: bool
-    ) -> DataConnection:
-        """A connection before its handshake."""
+    def _side(self, address: FederatedAddress, place: str, handlers: Mapping[int, DataHandler]) -> Side:
+        """For one connection."""
         memory = BufferPool(SPARE_BYTES)
+
+        def admit(connection: DataConnection, caller: DataCaller) -> None:
+            if caller.peer.address != address:
+                raise Refused(f"{caller.seen_address} is {caller.peer.address}, not {address}")
 
         def ended(connection: DataConnection) -> None:
             memory.clear()
@@ -89,17 +93,7 @@ class Dialer:
             elif connection.was_closed_by_peer and address.local_part == "coord":  # as when that process ends
                 self.paths.lost(address.domain)
 
-        return DataConnection(
-            self.trust,
-            self.clock,
-            handlers,
-            self.limits,
-            SILENT,
-            ended,
-            memory=memory,
-            expected=address,
-            notices_silence=notices_silence,
-        )
+        return Side(self.trust, self.clock, LIMITS, SILENT, handlers, memory, admit, ended)
 
 
 @lru_cache(CONTEXTS_KEPT)

@@ -139,12 +139,12 @@ class ShortCall:
 
 
 class AskingHalf:
-    """Calls by id. `failure` makes the error of a connection that has ended, None while it is open."""
+    """Calls by id. `who` names the peer in errors."""
 
-    def __init__(self, outbox: Outbox, who: Callable[[], str], failure: Callable[[], CollectiveError | None]) -> None:
+    def __init__(self, outbox: Outbox, who: Callable[[], str]) -> None:
         self._outbox = outbox
         self._who = who
-        self._failure = failure
+        self._failure: CollectiveError | None = None  # once the connection has ended
         self._loop = asyncio.get_running_loop()
         self._ids = itertools.count(1)
         self._window = Window(CALLS_IN_FLIGHT - 1)  # and a ping
@@ -180,9 +180,9 @@ class AskingHalf:
                     await self._window.enter(size)
             except TimeoutError:
                 raise self._late(timeout_seconds) from None
-        if (failure := self._failure()) is not None:
+        if self._failure is not None:
             self._window.leave(size)
-            raise failure
+            raise self._failure.bare()
         call_id = self._next_id()
         call = self._asked[call_id] = _Call(self._loop.create_future(), into, size, stays=stays)
         self.last_was_short = False
@@ -198,7 +198,7 @@ class AskingHalf:
 
     def begin_short(self, method: int, head: bytes, body: bytes, answer: ShortAnswer) -> ShortCall | None:
         """See DataConnection.begin_short."""
-        if self._failure() is not None or not self._window.try_enter(len(body)):
+        if self._failure is not None or not self._window.try_enter(len(body)):
             return None
         if not self._short_memory:  # one for all: bodies arrive one after the other
             self._short_memory = memoryview(bytearray(SHORT_ANSWER_BYTES))
@@ -231,7 +231,7 @@ class AskingHalf:
 
     def _give_up(self, call_id: int, call: _Call | ShortCall, frame: OutgoingFrame | None) -> None:
         """`frame`: what asks, if it may not be written yet."""
-        if (frame is not None and self._outbox.give_up(frame)) or self._failure() is not None:
+        if (frame is not None and self._outbox.give_up(frame)) or self._failure is not None:
             self._window.leave(call.size_bytes)
             return
         self._given_up[call_id] = call
@@ -274,10 +274,11 @@ class AskingHalf:
         else:
             call.finish(head, memoryview(b"") if body is None else body)
 
-    def fail_all(self, error: Callable[[], CollectiveError]) -> None:
+    def fail_all(self, reason: CollectiveError) -> None:
         """The connection has ended: all calls fail, also those that wait for the window."""
+        self._failure = reason
         for call in (*self._asked.values(), *self._given_up.values()):
-            call.fail(error())
+            call.fail(reason.bare())
             call.let_go()
         self._given_up.clear()
         self._window.open_wide()

@@ -17,13 +17,13 @@ from collective.core.clock import Clock
 from collective.core.errors import Full, Unreachable
 from collective.core.observe import SILENT, Observer
 from collective.core.rare_events import RareEvents
-from collective.identity import Credentials, PeerIdentity, TrustStore
+from collective.identity import Credentials, TrustStore
 from collective.net.acceptor import Acceptor
 from collective.net.data.arrivals import Arrivals
-from collective.net.data.connection import DataConnection
+from collective.net.data.connection import DataConnection, Side
 from collective.net.data.guests import GuestService
 from collective.net.data.limits import DEFAULT_LIMITS, SHUTDOWN_SECONDS, SPARE_BYTES, ConnectionLimits
-from collective.net.data.responses import DataHandler
+from collective.net.data.responses import DataCaller, DataHandler
 from collective.net.request_memory import ConnectionShare, RequestMemory
 from collective.net.tls import server_context
 
@@ -53,15 +53,11 @@ class DataServer:
         self._credentials = credentials
         self._guests = guests
         self._context, self._chain_pem = self._tls(credentials), credentials.chain_pem
-        self._trust = trust
-        self._handlers = handlers
-        self._clock = clock
-        self._limits = limits
-        self._observer = RareEvents(observer, clock)
         self._acceptor = Acceptor(self._greet, limits.greeting_seconds, clock, observer)
         self._open: dict[DataConnection, str] = {}  # -> the member that was let in, "" when it was refused
         self._requests = RequestMemory()
-        self._memory = BufferPool(SPARE_BYTES)
+        events, memory = RareEvents(observer, clock), BufferPool(SPARE_BYTES)
+        self._side = Side(trust, clock, limits, events, handlers, memory, self._admit, self._open.pop)
 
     @property
     def connection_count(self) -> int:
@@ -113,30 +109,21 @@ class DataServer:
         elif self._guests is not None and tls.getpeercert(binary_form=True) is None:
             self._guests.take(transport)
         else:
-            connection = DataConnection(
-                self._trust,
-                self._clock,
-                self._handlers,
-                self._limits,
-                self._observer,
-                self._open.pop,
-                memory=self._memory,
-                admit=self._admit,
-            )
+            connection = DataConnection(self._side)
             self._open[connection] = ""
             transport.set_protocol(connection)
             connection.connection_made(transport)
 
-    def _admit(self, connection: DataConnection, peer: PeerIdentity) -> ConnectionShare | None:
+    def _admit(self, connection: DataConnection, caller: DataCaller) -> ConnectionShare | None:
         """Count a connection whose peer is known. Raises: Full."""
-        member = peer.member_domain
+        member, limits = caller.peer.member_domain, self._side.limits
         members = [other for other in self._open.values() if other]
-        if members.count(member) >= self._limits.max_connections_per_member:
+        if members.count(member) >= limits.max_connections_per_member:
             raise Full(f"{member} has too many connections here", "close some")
-        if len(members) >= self._limits.max_connections:
+        if len(members) >= limits.max_connections:
             raise Full("this home has too many connections", "try again later")
         self._open[connection] = member
-        return self._requests.share(member) if member != self._trust.own_domain else None
+        return self._requests.share(member) if member != self._side.trust.own_domain else None
 
 
 class _Handshake(asyncio.Protocol):

@@ -5,7 +5,7 @@
        +---------- anything came -------+------------------------------+
 
 Once it is silent, callers may repeat their call elsewhere. As long as the other side acknowledges bytes that this side
-sends, the connection carries: on a slow line a ping would wait behind them. A router that forgot the connection answers
+sends, the connection carries: on a slow link a ping would wait behind them. A router that forgot the connection answers
 the ping with a reset.
 """
 
@@ -41,7 +41,7 @@ class Step(Enum):
 
 
 @dataclass(frozen=True, slots=True)
-class LineReport:
+class TcpReport:
     """What the kernel knows. `under_way`: bytes of ours wait for the other side's kernel; `taken_bytes`: so far, the
     last of them `taken_seconds` ago or earlier."""
 
@@ -51,10 +51,10 @@ class LineReport:
     taken_seconds: float = 0.0
 
 
-NOTHING_KNOWN = LineReport()
+NOTHING_KNOWN = TcpReport()
 
 
-def report_of(connection: Any) -> LineReport:
+def report_of(connection: Any) -> TcpReport:
     """Of a TCP socket; nothing known where the kernel does not say."""
     try:
         tcp_info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)
@@ -64,7 +64,7 @@ def report_of(connection: Any) -> LineReport:
         (taken,) = struct.unpack_from("=Q", tcp_info, _ACKNOWLEDGED)
     except (OSError, ValueError, AttributeError, struct.error):  # uvloop's socket of a closed connection: ValueError
         return NOTHING_KNOWN
-    return LineReport(bool(unacked or not_sent), taken, round_trip / 1e6 if round_trip else None, last_ack / 1e3)
+    return TcpReport(bool(unacked or not_sent), taken, round_trip / 1e6 if round_trip else None, last_ack / 1e3)
 
 
 class Silence:
@@ -87,11 +87,11 @@ class Silence:
         self._since, self._pinged_at, self.is_silent = now, None, False
         return PING_SECONDS
 
-    def look(self, now: float, received_at: float, line: LineReport) -> tuple[Step, float]:
+    def look(self, now: float, received_at: float, tcp: TcpReport) -> tuple[Step, float]:
         """What to do, and in how many seconds to look again. `received_at`: when bytes came last."""
-        moved = line.under_way and line.taken_bytes != self._taken_bytes
-        self._taken_bytes = line.taken_bytes
-        alive_at = max(received_at, now - line.taken_seconds) if moved else received_at
+        moved = tcp.under_way and tcp.taken_bytes != self._taken_bytes
+        self._taken_bytes = tcp.taken_bytes
+        alive_at = max(received_at, now - tcp.taken_seconds) if moved else received_at
         if alive_at > self._since:
             self._since, self._pinged_at, self.is_silent = alive_at, None, False
         if self._pinged_at is None:
@@ -117,7 +117,7 @@ class Waiting(Protocol):
     def ping(self) -> None: ...
 
 
-class LineWatch:
+class SilenceWatch:
     """Keeps the time for one connection's `Silence`, only while a call or a probe waits. It calls `silent` when
     the connection falls silent, and `lost` to end it."""
 
@@ -139,7 +139,7 @@ class LineWatch:
         self._silence = Silence()
         self._timer: asyncio.TimerHandle | None = None
         self._is_probing = False
-        self.connection: Any = None  # the TCP socket, once there is one
+        self.socket: Any = None  # the TCP socket, once there is one
 
     @property
     def is_silent(self) -> bool:
@@ -163,14 +163,14 @@ class LineWatch:
         """The connection has ended."""
         if self._timer is not None:
             self._timer.cancel()
-        self.connection = None
+        self.socket = None
 
     def _look(self) -> None:
         self._timer = None
         if self._waiting.is_idle and not self._is_probing:
             self._silence.is_silent = False
             return
-        step, wait = self._silence.look(self._loop.time(), self._received_at(), report_of(self.connection))
+        step, wait = self._silence.look(self._loop.time(), self._received_at(), report_of(self.socket))
         self._is_probing = self._is_probing and self._silence.awaits_ping_answer
         if step is Step.END:
             self._lost(Unreachable("nothing came any more"))
