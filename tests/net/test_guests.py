@@ -8,6 +8,7 @@ import ssl
 import struct
 
 import pytest
+from support.clocks import ManualClock
 
 from collective.core.errors import Unreachable
 from collective.net.data import guests
@@ -24,7 +25,7 @@ async def served(park, recorder):
         heard.append(question)
         return question[::-1]
 
-    _, port = await park.serve({}, guests=GuestService(answer, park.clock, recorder))
+    _, port = await park.serve({}, guests=GuestService(answer, ManualClock(), recorder))  # no minute ends
     return port, heard
 
 
