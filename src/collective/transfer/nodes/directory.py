@@ -11,7 +11,7 @@ import contextlib
 import itertools
 import math
 import struct
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
 
@@ -99,6 +99,7 @@ class NodeDirectory:
         """Addresses of nodes that are being emptied, and why one is not. They take nothing new."""
         self.awaited: Sequence[feed_pb2.NodeCard] = ()
         """This home's nodes as its member record lists them: some may not have registered since the start."""
+        self._in_use: list[DataConnection] = []  # once for each call under way
         self._registered = asyncio.Event()
         self._refreshed = -math.inf
         self._refreshing: asyncio.Task[None] | None = None
@@ -134,7 +135,8 @@ class NodeDirectory:
             self._nodes[str(address)] = record
             self._observer.info("nodes.registered", node=str(address), capacity_bytes=request.capacity)
         elif record.places != places:
-            record.connection = record.status = None  # it is dialled anew where it is now
+            before, record.connection, record.status = record.connection, None, None  # dialled anew where it is now
+            self._close_if_left(record, before)
         record.capacity_bytes, record.labels = request.capacity, dict(request.labels)
         record.endpoints, record.places = endpoints, places
         record.reads_many_layouts = request.reads_many_layouts
@@ -341,7 +343,8 @@ class NodeDirectory:
 
     async def push(self, node: NodeRecord, request: lane_pb2.PushRequest) -> lane_pb2.PushReply:
         """Have a node send chunks to another node. Its connection stays: `Unreachable` is mostly about the other."""
-        return await PUSH.ask(await self._connection(node), request, PUSH_TIMEOUT_SECONDS)
+        async with self._connected(node) as connection:
+            return await PUSH.ask(connection, request, PUSH_TIMEOUT_SECONDS)
 
     async def chunks_after(self, node: NodeRecord, after: bytes) -> list[tuple[bytes, int]]:
         """The next chunks on a node past an id: (id, encrypted size), in order; [] at the end.
@@ -349,7 +352,8 @@ class NodeDirectory:
         Raises: Unreachable, Refused (it is of a version that cannot tell).
         """
         request = lane_pb2.ChunksRequest(after=after, limit=CHUNKS_PER_CALL).SerializeToString()
-        reply = await (await self._connection(node)).call(CHUNKS.number, request, timeout_seconds=CALL_TIMEOUT_SECONDS)
+        async with self._connected(node) as connection:
+            reply = await connection.call(CHUNKS.number, request, timeout_seconds=CALL_TIMEOUT_SECONDS)
         return list(CHUNK_ROW.iter_unpack(reply.body))
 
     async def delete_chunks(self, node: NodeRecord, chunk_ids: Sequence[bytes]) -> int:
@@ -362,12 +366,11 @@ class NodeDirectory:
     ) -> None:
         """Put an encrypted chunk on a node; it is durable there when this returns. Raises: Corrupt (not the id's),
         Full."""
-        connection = await self._connection(node)
-        shown = await PRESENT.ask(
-            connection, lane_pb2.PresentRequest(signed_ticket=signed_ticket), CALL_TIMEOUT_SECONDS
-        )
-        request = lane_pb2.WriteRequest(handle=shown.handle, chunk_id=chunk_id)
-        await WRITE.ask(connection, request, timeout_seconds, encrypted)
+        async with self._connected(node) as connection:
+            ticket = lane_pb2.PresentRequest(signed_ticket=signed_ticket)
+            shown = await PRESENT.ask(connection, ticket, CALL_TIMEOUT_SECONDS)
+            request = lane_pb2.WriteRequest(handle=shown.handle, chunk_id=chunk_id)
+            await WRITE.ask(connection, request, timeout_seconds, encrypted)
 
     async def call(
         self,
@@ -376,20 +379,33 @@ class NodeDirectory:
         request: _Request,
         timeout_seconds: float = CALL_TIMEOUT_SECONDS,
     ) -> _Reply:
-        """One call on the node's data connection."""
-        connection = await self._connection(node)
-        try:
-            return await method.ask(connection, request, timeout_seconds)
-        except Unreachable:
-            node.connection = None
-            raise
+        """One call on the node's data connection. After `Unreachable` the node counts as away, and is dialled anew."""
+        async with self._connected(node) as connection:
+            try:
+                return await method.ask(connection, request, timeout_seconds)
+            except Unreachable:
+                if node.connection is connection:
+                    node.connection = None
+                raise
 
-    async def _connection(self, node: NodeRecord) -> DataConnection:
+    @contextlib.asynccontextmanager
+    async def _connected(self, node: NodeRecord) -> AsyncIterator[DataConnection]:
+        """The node's connection, which stays open for the block also when it is replaced meanwhile."""
         async with node.gate:
-            if node.connection is not None and not node.connection.is_closed:
-                return node.connection
-            node.connection = await dial_first(self._dial, node.address, node.places)
-            return node.connection
+            if node.connection is None or node.connection.is_closed:
+                node.connection = await dial_first(self._dial, node.address, node.places)
+            connection = node.connection
+        self._in_use.append(connection)
+        try:
+            yield connection
+        finally:
+            self._in_use.remove(connection)
+            self._close_if_left(node, connection)
+
+    def _close_if_left(self, node: NodeRecord, connection: DataConnection | None) -> None:
+        """The node would keep it for a quarter of an hour, and count it against this member's limit."""
+        if connection is not None and connection is not node.connection and connection not in self._in_use:
+            connection.abort(Unreachable(f"{node.address} is dialled anew"))
 
     async def close(self) -> None:
         if self._refreshing is not None:
