@@ -12,7 +12,6 @@ from __future__ import annotations
 import asyncio
 import secrets
 import socket
-from collections import Counter
 from typing import Self
 
 from collective.core.errors import Full, Unreachable
@@ -32,14 +31,13 @@ class Arrivals:
     """The connections that requests here expect, by member. Belongs to one event loop."""
 
     def __init__(self) -> None:
-        self._expected: dict[bytes, asyncio.Future[socket.socket]] = {}
-        self._of_member: Counter[str] = Counter()
+        self._expected: dict[bytes, Arrival] = {}  # by token
 
     def expect(self, member: str) -> Arrival:
         """Expect a connection that this member will open, or have opened. Raises: Full."""
-        if self._of_member[member] >= EXPECTED_AT_ONCE:
+        if sum(arrival.member == member for arrival in self._expected.values()) >= EXPECTED_AT_ONCE:
             raise Full(f"too many connections are under way for {member}", "try again in some seconds")
-        return Arrival(member, self._expected, self._of_member)
+        return Arrival(member, self._expected)
 
     async def claim(self, arrived: socket.socket) -> bool:
         """Give a fresh connection to the request that expects it, or close it; False when it is an ordinary one.
@@ -52,44 +50,39 @@ class Arrivals:
             if not part:
                 break
             received += part
-        waiting = self._expected.pop(received.removeprefix(MARK), None)
-        if waiting is None or waiting.done() or not received.startswith(MARK):
+        arrival = self._expected.get(received.removeprefix(MARK))
+        if arrival is None or arrival.opened.done() or not received.startswith(MARK):
             arrived.close()
         else:
-            waiting.set_result(arrived)
+            arrival.opened.set_result(arrived)
         return True
 
 
 class Arrival:
     """One expected connection. A context manager: nothing is expected after it has ended."""
 
-    def __init__(
-        self, member: str, expected: dict[bytes, asyncio.Future[socket.socket]], counted: Counter[str]
-    ) -> None:
+    def __init__(self, member: str, expected: dict[bytes, Arrival]) -> None:
+        self.member = member
         self.token = secrets.token_bytes(TOKEN_BYTES)
-        self._member, self._expected, self._counted = member, expected, counted
+        self.opened: asyncio.Future[socket.socket] = asyncio.get_running_loop().create_future()
+        self._expected = expected
         self._taken = False
-        self._socket: asyncio.Future[socket.socket] = asyncio.get_running_loop().create_future()
 
     def __enter__(self) -> Self:
-        self._expected[self.token] = self._socket
-        self._counted[self._member] += 1
+        self._expected[self.token] = self
         return self
 
     def __exit__(self, *_: object) -> None:
-        self._expected.pop(self.token, None)
-        self._counted[self._member] -= 1
-        if self._counted[self._member] <= 0:
-            del self._counted[self._member]
-        if not self._socket.cancel() and not self._taken and not self._socket.cancelled():
-            self._socket.result().close()  # it came when no call waited any more
+        del self._expected[self.token]
+        if not self.opened.cancel() and not self._taken:
+            self.opened.result().close()  # it came when no call waited any more
 
     async def connection(self) -> socket.socket:
         """Wait for the connection. Raises: Unreachable."""
         try:
             async with asyncio.timeout(ARRIVAL_SECONDS):
-                opened = await asyncio.shield(self._socket)
+                opened = await asyncio.shield(self.opened)
         except TimeoutError:
-            raise Unreachable(f"{self._member} was asked to connect, and did not") from None
+            raise Unreachable(f"{self.member} was asked to connect, and did not") from None
         self._taken = True
         return opened

@@ -15,7 +15,6 @@ import os
 import secrets
 import socket
 import tempfile
-from collections import Counter
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 from pathlib import Path
@@ -56,7 +55,6 @@ class Gate:
         self._events = RareEvents(observer, clock)
         self._inner = -1  # refers to the server's socket
         self._tunnels: dict[str, _Tunnel] = {}  # by the name that the server knows the connection by
-        self._of_member: Counter[str] = Counter()
         # The library copies a message twice before a handler has it, so this is a third of what it may cost.
         self._requests = RequestMemory(own_bytes=4 * MIB, member_bytes=56 * MIB, shared_bytes=80 * MIB)
         self._trust_watch = TrustWatch(trust, self._judge_all)
@@ -120,7 +118,7 @@ class Gate:
                     break
                 except BlockingIOError:  # more are waiting than the server takes at once
                     await asyncio.sleep(BACKLOG_PAUSE_SECONDS)
-            tunnel = _Tunnel(caller, outer, self._events, lambda: self._left(name))
+            tunnel = _Tunnel(caller, outer, self._events, lambda: self._tunnels.pop(name))
             self._tunnels[name] = tunnel
             try:
                 await loop.create_connection(lambda: tunnel.inner, sock=inside)
@@ -143,11 +141,11 @@ class Gate:
             asyncio.get_running_loop().call_later(REFUSED_SECONDS, self._cut_stranger, tunnel)
             return
         if not tunnel.member:
-            if self._of_member[member] >= CONNECTIONS_OF_MEMBER or self._of_member.total() >= CONNECTIONS:
+            members = [other.member for other in self._tunnels.values() if other.member]
+            if members.count(member) >= CONNECTIONS_OF_MEMBER or len(members) >= CONNECTIONS:
                 raise Full(f"{member} has too many connections here")
             tunnel.member = member
             tunnel.share = self._requests.share(member)
-            self._of_member[member] += 1
         tunnel.let_in()
 
     def _trusted(self, tunnel: _Tunnel) -> str:
@@ -160,11 +158,6 @@ class Gate:
     def _cut_stranger(self, tunnel: _Tunnel) -> None:
         if not self._trusted(tunnel):  # its member may have been taken in meanwhile
             tunnel.cut()
-
-    def _left(self, name: str) -> None:
-        tunnel = self._tunnels.pop(name, None)
-        if tunnel is not None and tunnel.member:
-            self._of_member[tunnel.member] -= 1
 
     def _judge_all(self) -> None:
         for tunnel in list(self._tunnels.values()):
@@ -222,7 +215,7 @@ class _End(asyncio.Protocol):
 class _Tunnel:
     """A caller's connection, joined to the server. `member` "": it is not trusted."""
 
-    def __init__(self, caller: GateCaller, outer: _End, events: RareEvents, left: Callable[[], None]) -> None:
+    def __init__(self, caller: GateCaller, outer: _End, events: RareEvents, left: Callable[[], object]) -> None:
         self.caller = caller
         self.member = ""
         self.share: ConnectionShare | None = None
