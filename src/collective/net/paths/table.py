@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from random import Random
 
-from collective.core.address import FederatedAddress
+from collective.core.address import FederatedAddress, parse_address
 from collective.core.clock import Clock
 from collective.net.paths.choice import Path, PathChoice, PathRules, PathView
 from collective.net.paths.connector import LOCAL_PROXY, Connector, indirect_kind
@@ -62,6 +62,10 @@ class Paths:
         if key not in self._ways:
             self._ways[key] = Ways(self, peer, PathChoice(self.random, self.rules))
         return self._ways[key]
+
+    def to_address(self, address: str) -> Ways:
+        """As `to`. A known address is not parsed: that takes longer than all else that a read needs of the pool."""
+        return self._ways.get(address) or self.to(parse_address(address))
 
     def is_last_resort(self, peer: FederatedAddress) -> bool:
         """Whether nothing else is tried when no data connection to the component opens. A node has its coordinator to

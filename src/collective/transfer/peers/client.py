@@ -208,7 +208,7 @@ class PeerCalls:
         elif answered and not is_helped and everywhere:
             addresses = [_elsewhere(lane, host_of(answered).strip("[]")) for lane in addresses]
         if is_coordinator:
-            if used := self.paths.to(parse_address(node.address)).in_use:
+            if used := self.paths.to_address(node.address).in_use:
                 addresses.append(used)  # it may be the port for gRPC, where the router forwards that one alone
             addresses += [end.lane for end in self.book.endpoints(domain) if is_indirect(end)]
         return control_pb2.NodeLocation(address=node.address, lane_addresses=dict.fromkeys(addresses))

@@ -15,13 +15,13 @@ from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
-from collective.core.address import FederatedAddress, parse_address
+from collective.core.address import FederatedAddress
 from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.tasks import Tasks, end_all
 from collective.net.data.connection import DataConnection
-from collective.net.paths.table import Paths, Ways, host_of
+from collective.net.paths.table import Paths, host_of
 from collective.net.racing import first_to_succeed
 from collective.transfer.peers.dialing import Dial
 from collective.wire import control_pb2
@@ -66,7 +66,6 @@ class ConnectionPool:
         self._gates: dict[Key, asyncio.Lock] = {}
         # (node, place) -> until, why
         self._failed = BoundedMap[tuple[str, str], tuple[float, CollectiveError]](FAILURES_KEPT)
-        self._known_ways: dict[str, Ways] = {}  # reading an address takes longer than all else that a read needs here
         self._improving: dict[str, asyncio.Task[None]] = {}  # by node: dials a better path
         self._opening: dict[Key, asyncio.Task[DataConnection | CollectiveError]] = {}  # in the background
         self._tasks = Tasks()  # that overtake or close data connections
@@ -75,7 +74,7 @@ class ConnectionPool:
         """A data connection to the node; `turn` picks which of the few. Raises: Unreachable, Refused."""
         key = (node.address, turn % CONNECTIONS_PER_NODE)
         pooled = self._current.get(key)
-        if pooled is not None and self._ways(node.address).is_blocked(pooled.place):
+        if pooled is not None and self._paths.to_address(node.address).is_blocked(pooled.place):
             pooled.connection.abort(Unreachable("this path is out of use for a test"))
         if pooled is not None and pooled.carries:
             self._improve(key, pooled)
@@ -93,7 +92,7 @@ class ConnectionPool:
                 return spare.connection if spare is not None else await self._beside(key, node, pooled)
             if spare is not None:
                 del self._spares[key]
-                self._ways(node.address).answered(spare.place)
+                self._paths.to_address(node.address).answered(spare.place)
             pooled = spare or await self._dial_first(node)
             self._replace(key, pooled)  # a better path may have put one there meanwhile
             return pooled.connection
@@ -123,7 +122,7 @@ class ConnectionPool:
         while dialling goes on in the background. Raises: as `get`."""
         key = (address, turn % CONNECTIONS_PER_NODE)
         pooled = self._current.get(key)
-        if pooled is not None and pooled.carries and not self._ways(address).is_blocked(pooled.place):
+        if pooled is not None and pooled.carries and not self._paths.to_address(address).is_blocked(pooled.place):
             self._improve(key, pooled)
             return pooled.connection
         opening = self._opening.get(key)
@@ -145,7 +144,7 @@ class ConnectionPool:
 
     def is_last_resort(self, address: str) -> bool:
         """See `Paths`."""
-        return self._paths.is_last_resort(self._ways(address).peer)
+        return self._paths.is_last_resort(self._paths.to_address(address).peer)
 
     def forgive(self, address: str) -> None:
         """The component was heard: places that rest may answer now."""
@@ -166,7 +165,7 @@ class ConnectionPool:
     async def _dial_first(self, node: control_pb2.NodeLocation, silent: str = "") -> _Pooled:
         """At whichever place answers first, one apart. The place that is `silent` comes after other lines: a router
         may have forgotten that connection alone. Raises: Unreachable, Refused."""
-        ways = self._ways(node.address)
+        ways = self._paths.to_address(node.address)
         address, places = ways.peer, ways.order(node.lane_addresses[:PLACES_PER_NODE])
         if silent and not ways.is_indirect(silent):  # each line before the second port of any
             hosts = [host_of(place) for place in (silent, *places)]
@@ -187,12 +186,15 @@ class ConnectionPool:
 
     def _why_not(self, address: str, places: Sequence[str]) -> CollectiveError | None:
         """Why the first of these places failed last, direct ones first: that no other home could help says little."""
-        noted = (self._failed.get((address, place)) for place in sorted(places, key=self._ways(address).is_indirect))
+        noted = (
+            self._failed.get((address, place))
+            for place in sorted(places, key=self._paths.to_address(address).is_indirect)
+        )
         return next((reason.bare() for _, reason in filter(None, noted)), None)
 
     async def _beside(self, key: Key, node: control_pb2.NodeLocation, pooled: _Pooled) -> DataConnection:
         """Another data connection while `pooled` is silent; that one when it speaks first, or no other opens."""
-        self._probe_home(self._ways(node.address).peer.domain)
+        self._probe_home(self._paths.to_address(node.address).peer.domain)
         dialling = asyncio.create_task(self._dial_first(node, silent=pooled.place))
         try:
             while not dialling.done() and pooled.connection.is_silent and not pooled.connection.is_closed:
@@ -211,13 +213,8 @@ class ConnectionPool:
     def _probe_home(self, domain: str) -> None:
         """A home's connections share its line: else a read waits for its coordinator's silence, then its node's."""
         for (address, _), pooled in self._current.items():
-            if self._ways(address).peer.domain == domain:
+            if self._paths.to_address(address).peer.domain == domain:
                 pooled.connection.probe()
-
-    def _ways(self, node: str) -> Ways:
-        if node not in self._known_ways:
-            self._known_ways[node] = self._paths.to(parse_address(node))
-        return self._known_ways[node]
 
     def rests(self, address: str, place: str) -> CollectiveError | None:
         """Why a place is not dialled now."""
@@ -231,13 +228,13 @@ class ConnectionPool:
         except CollectiveError as error:
             now = self._clock.monotonic()
             rest = (now - began) * REST_AFTER_FAILED_DIAL
-            if self._ways(key[0]).is_indirect(place):
+            if self._paths.to_address(key[0]).is_indirect(place):
                 rest = min(rest, INDIRECT_REST_SECONDS)
             self._failed[key] = (now + rest, error)
             raise
         self._failed.pop(key, None)
         now = self._clock.monotonic()
-        renew_at = now + RENEW_PROXIED_SECONDS if self._ways(key[0]).is_local_proxy(place) else math.inf
+        renew_at = now + RENEW_PROXIED_SECONDS if self._paths.to_address(key[0]).is_local_proxy(place) else math.inf
         return _Pooled(connection, place, now - began, renew_at)
 
     # ------------------------------------------------------------ back to an earlier path
@@ -245,7 +242,7 @@ class ConnectionPool:
     def _improve(self, key: Key, pooled: _Pooled) -> None:
         """While data flow: try the earlier paths that are due, and move to the one that is in use by now."""
         node = key[0]
-        ways = self._ways(node)
+        ways = self._paths.to_address(node)
         if (spare := self._spares.pop(key, None)) is not None:
             if ways.faltered(pooled.place) and spare.carries:
                 ways.answered(spare.place)
@@ -269,7 +266,7 @@ class ConnectionPool:
 
     async def _try(self, key: Key, place: str) -> None:
         """Dial an earlier path, and use the connection if the path has answered often enough."""
-        ways = self._ways(key[0])
+        ways = self._paths.to_address(key[0])
         try:
             pooled = await self._dial_noting(ways.peer, place)
         except CollectiveError:
@@ -283,7 +280,7 @@ class ConnectionPool:
     async def _move(self, key: Key, old: _Pooled, place: str) -> None:
         """Replace a connection with one at that place; when that fails the old one stays in use. At the same place it
         is a renewal: the coordinator behind the local proxy takes the best path that works by now."""
-        ways = self._ways(key[0])
+        ways = self._paths.to_address(key[0])
         try:
             new = await self._dial_noting(ways.peer, place)
         except CollectiveError:
