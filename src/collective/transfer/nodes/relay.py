@@ -23,7 +23,6 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, NotFound, Refused, Unreachable
 from collective.core.layout import ChunkReference, encrypted_size
 from collective.net.calls import PRESENT, PRESENT_PAGE, READ
-from collective.net.data.requests import DataReply
 from collective.net.data.responses import DataCaller, DataHandler
 from collective.net.methods import Caller
 from collective.transfer.nodes.directory import NodeDirectory
@@ -72,9 +71,8 @@ class RelayService:
         # before the gate: a connection that takes nothing holds up itself alone
         buffer = await caller.memory(_answer_bytes(request, length))
         async with self._gates[caller.peer.member_domain]:
-            reply = await self._from_nodes(request, size, length, buffer)
-        answer = lane_pb2.ReadReply.FromString(reply.head)
-        return answer.SerializeToString(), (reply.body,)
+            answer, found = await self._from_nodes(request, size, length, buffer)
+        return answer.SerializeToString(), (found,)
 
     async def read_segments(
         self, caller: Caller, request: control_pb2.ReadSegmentsRequest
@@ -96,13 +94,8 @@ class RelayService:
                     segment_count=min(PART_SEGMENTS, count - start),
                     with_hashes=request.with_hashes and not start,
                 )
-                _, length = segment_run(size, part.first_segment, part.segment_count)
-                buffer = memoryview(bytearray(_answer_bytes(part, length)))
-                reply = await self._from_nodes(part, size, length, buffer)
-                hash_bytes = lane_pb2.ReadReply.FromString(reply.head).hash_bytes
-                yield control_pb2.ReadSegmentsReply(
-                    hashes=bytes(reply.body[:hash_bytes]), sealed=bytes(reply.body[hash_bytes:])
-                )
+                hashes, encrypted = await self._copy_from_nodes(part, size)
+                yield control_pb2.ReadSegmentsReply(hashes=hashes, sealed=encrypted)
 
     async def read_chunks(self, member: str, wanted: Sequence[tuple[ChunkReference, int]]) -> list[tuple[bytes, bytes]]:
         """The hash lists of chunks and their first encrypted segments, so many of each, for a member that may read
@@ -124,18 +117,25 @@ class RelayService:
     async def _beginning_from_nodes(self, chunk: ChunkReference, segments: int) -> tuple[bytes, bytes]:
         assert chunk.id is not None
         size = encrypted_size(chunk.size_bytes)
-        count, length = segment_run(size, 0, segments)
+        count, _ = segment_run(size, 0, segments)
         request = lane_pb2.ReadRequest(chunk_id=chunk.id, segment_count=count, with_hashes=True)
         try:
-            reply = await self._from_nodes(request, size, length, memoryview(bytearray(_answer_bytes(request, length))))
+            return await self._copy_from_nodes(request, size)
         except CollectiveError:
             return b"", b""
-        hash_bytes = lane_pb2.ReadReply.FromString(reply.head).hash_bytes
-        return bytes(reply.body[:hash_bytes]), bytes(reply.body[hash_bytes:])
 
-    async def _from_nodes(self, request: lane_pb2.ReadRequest, size: int, length: int, buffer: memoryview) -> DataReply:
-        """Ask own nodes in turn until one has it; into the buffer. Raises: NotFound (none has), Unreachable (one does
-        not answer)."""
+    async def _copy_from_nodes(self, request: lane_pb2.ReadRequest, size: int) -> tuple[bytes, bytes]:
+        """The hash list, if it is asked for, and the encrypted segments. Raises as `_from_nodes`."""
+        _, length = segment_run(size, request.first_segment, request.segment_count)
+        buffer = memoryview(bytearray(_answer_bytes(request, length)))
+        answer, body = await self._from_nodes(request, size, length, buffer)
+        return bytes(body[: answer.hash_bytes]), bytes(body[answer.hash_bytes :])
+
+    async def _from_nodes(
+        self, request: lane_pb2.ReadRequest, size: int, length: int, buffer: memoryview
+    ) -> tuple[lane_pb2.ReadReply, memoryview]:
+        """Ask own nodes in turn until one has it; the reply, and its body in the buffer. Raises: NotFound (none has),
+        Unreachable (one does not answer)."""
         asked = lane_pb2.ReadRequest()
         asked.CopyFrom(request)
         asked.handle = 0
@@ -156,7 +156,7 @@ class RelayService:
             if answer.sealed_size_bytes != size or len(reply.body) - answer.hash_bytes != length:
                 continue  # another chunk under the same id cannot be; a node that says so has none for us
             self.relayed_bytes += length
-            return reply
+            return answer, reply.body
         if isinstance(reasons[0], NotFound) and self.awaits_node():
             raise Unreachable("a storage node of this home has not started yet")
         raise reasons.pop()  # a variable that refers to it would keep this frame, and so the buffer
