@@ -18,7 +18,7 @@ from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.feeds.gossip_driver import GossipDriver
 from collective.transfer.feeds.page_recovery import PageRecovery
-from collective.transfer.nodes.absent_nodes import nodes_on_record
+from collective.transfer.nodes.absent_nodes import unregistered_nodes
 from collective.transfer.nodes.relay import RelayService
 from collective.transfer.nodes.ticket_sessions import NodePolicy
 from collective.transfer.peers.connection_pool import ConnectionPool
@@ -108,8 +108,7 @@ class Storage:
         await self.examiner.close()
 
     def _awaits_node(self) -> bool:
-        registered = {str(node.address) for node in self._context.nodes.all()}
-        return bool(nodes_on_record(self._context.catalog.reader) - registered)
+        return bool(unregistered_nodes(self._context.catalog.reader, self._context.nodes))
 
     def _need_room(self, needed_bytes: int) -> None:
         self.deletion.need_room()

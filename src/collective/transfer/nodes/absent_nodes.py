@@ -14,6 +14,11 @@ def nodes_on_record(reader: Reader) -> set[str]:
     return {card.address for card in reader.own_member_record().nodes}
 
 
+def unregistered_nodes(reader: Reader, nodes: NodeDirectory) -> set[str]:
+    """The addresses of nodes on the member record that have not registered since the coordinator started."""
+    return nodes_on_record(reader) - {str(node.address) for node in nodes.all()}
+
+
 def absent_nodes(reader: Reader, nodes: Iterable[NodeRecord]) -> list[str]:
     """The addresses of nodes on the member record that have not registered, or do not answer."""
     return sorted(nodes_on_record(reader) - {str(node.address) for node in nodes if node.status is not None})
@@ -28,8 +33,6 @@ async def holding_lately(
     Raises: Unreachable also then.
     """
     found = await nodes.holding(store_id, chunks)
-    if any(id_ not in found for id_, _ in chunks):
-        unknown = nodes_on_record(reader) - {str(node.address) for node in nodes.all()}
-        if unknown:
-            raise Unreachable(f"{min(unknown)} has not registered since the coordinator started")
+    if any(id_ not in found for id_, _ in chunks) and (unknown := unregistered_nodes(reader, nodes)):
+        raise Unreachable(f"{min(unknown)} has not registered since the coordinator started")
     return found

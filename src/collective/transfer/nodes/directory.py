@@ -271,18 +271,17 @@ class NodeDirectory:
     def locations_to_read(self) -> list[control_pb2.NodeLocation]:
         """Also of nodes that have not registered since the start: a reader waits for them, and does not take for lost
         what the others do not have."""
-        found = self.locations()
-        for card in self.awaited:
-            if card.address not in self._nodes and card.address not in self.withdrawn:
-                places = [endpoint.lane for endpoint in card.endpoints]
-                found.append(control_pb2.NodeLocation(address=card.address, lane_addresses=places))
-        return found
+        return self.locations() + [
+            control_pb2.NodeLocation(address=node.address, lane_addresses=[end.lane for end in node.endpoints])
+            for node in self._still_awaited()
+        ]
 
     def all_read_many_layouts(self) -> bool:
         """Whether every node of this home knows tickets for several layouts."""
-        known = {*self._nodes, *self.withdrawn}
-        is_complete = all(card.address in known for card in self.awaited)
-        return is_complete and all(node.reads_many_layouts for node in self._nodes.values())
+        return not self._still_awaited() and all(node.reads_many_layouts for node in self._nodes.values())
+
+    def _still_awaited(self) -> list[feed_pb2.NodeCard]:
+        return [node for node in self.awaited if node.address not in self._nodes and node.address not in self.withdrawn]
 
     def cards(self) -> list[feed_pb2.NodeCard]:
         """The nodes as this home's member record lists them."""
