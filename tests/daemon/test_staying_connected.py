@@ -39,7 +39,7 @@ async def test_a_home_is_back_when_its_disk_is(nodes: tuple[str, ...], monkeypat
     side = SimpleNamespace(
         fetcher=SimpleNamespace(absences=absences, connections=SimpleNamespace(get=dial)),
         coordinators=SimpleNamespace(call=ping, located=lambda domain, node: node),
-        book=SimpleNamespace(domains=lambda own: [BOB], endpoints=lambda domain: []),
+        book=SimpleNamespace(domains=lambda: [BOB], endpoints=lambda domain: []),
         credentials=SimpleNamespace(identity=SimpleNamespace(member_domain="alice.media.collective")),
     )
     monkeypatch.setattr("collective.daemon.library_client.asyncio.sleep", sleep)

@@ -132,7 +132,7 @@ async def test_what_was_found_is_in_everybodys_book(alice: Alice) -> None:
     alice.at = {NEAR}
     await alice.call()
     assert places(alice.book.endpoints(BOB)) == [("lan", NEAR)]
-    assert alice.book.domains(f"alice.{FEDERATION}") == [BOB]
+    assert alice.book.domains() == [BOB]
     alice.book.learn(BOB, [Endpoint(type="direct", grpc=TOLD)])
     await alice.call()
     assert places(alice.book.endpoints(BOB)) == [("lan", NEAR), ("direct", TOLD)], "what answers comes first"

@@ -120,7 +120,7 @@ async def stay_connected(side: ReadSide) -> None:
                 absences.answered(domain)
 
     while True:
-        members = side.book.domains(side.credentials.identity.member_domain)
+        members = side.book.domains()
         await asyncio.gather(*map(greet, members[:MOST_KEPT_CONNECTIONS]))
         await asyncio.sleep(KEEP_CONNECTED_SECONDS)
 

@@ -105,7 +105,7 @@ class CoordinatorServices:
         commands = self.adoption.control
         grants = GrantService(catalog, commands, context.coordinators, address)
         reach = self._reach()
-        path_report = PathReportService(context.coordinators, context.dial, lambda: context.book.domains(own))
+        path_report = PathReportService(context.coordinators, context.dial, context.book.domains)
         handlers: dict[str, Handler] = {
             "PeerConnect": federation.peer_connect,
             "Gossip": for_member(self.gossip.handle),

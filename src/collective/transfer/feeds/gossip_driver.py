@@ -241,7 +241,7 @@ class GossipDriver:
     def _member_list(self) -> set[str]:
         """The members, and homes known from earlier: a home that lost its database knows no others."""
         parts = self._parts
-        earlier = parts.coordinators.book.domains(parts.own.domain)
+        earlier = parts.coordinators.book.domains()
         known = {*self._view.member_list, *parts.bootstrap, *earlier} - self._view.removed
         return known if parts.only is None else known & (parts.only | self._engine.membership.peers.keys())
 

@@ -66,7 +66,7 @@ class RollbackRecovery:
         feeds = self.catalog.writer
         # the excused when no other member is left to ask
         awaited = rollback_check.awaited(feeds) or rollback_check.not_responded(feeds)
-        asked = awaited if admitted and awaited else self.coordinators.book.domains(self.catalog.own_domain)
+        asked = awaited if admitted and awaited else self.coordinators.book.domains()
         due = [domain for domain in asked if self._not_before.get(domain, 0.0) <= now]
         await asyncio.gather(*(self._ask(domain, now) for domain in due))
 

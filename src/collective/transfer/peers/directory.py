@@ -141,10 +141,10 @@ class PeerDirectory:
         own = self._catalog.own_domain
         return [member.domain for member in self._catalog.members() if member.domain != own and not member.removed]
 
-    def domains(self, own_domain: str) -> list[str]:
+    def domains(self) -> list[str]:
         """Every other member that is not removed and that we know where to dial, or received the address of."""
         known = {member.domain: member.removed for member in self._catalog.members()}
-        names = {*known, *self._published, *self._unpublished} - {own_domain}
+        names = {*known, *self._published, *self._unpublished} - {self._catalog.own_domain}
         return sorted(domain for domain in names if not known.get(domain, False) and self.endpoints(domain))
 
     def _named(self, domain: str) -> list[feed_pb2.Endpoint]:

@@ -51,7 +51,7 @@ class Handshakes:
 
     async def tick(self) -> None:
         """One round: a call to each member in a life that was not asked yet."""
-        for domain in self.book.domains(self.catalog.own_domain):
+        for domain in self.book.domains():
             life = self.life(domain)
             if not life or self._known.get(domain) == life:
                 continue
