@@ -25,8 +25,10 @@ from collective.core.disk_errors import disk_error
 from collective.core.errors import ERROR_CODES, CollectiveError, Corrupt, Full, Misconfigured, Refused, Unreachable
 from collective.core.sizes import MIB
 from collective.identity import ComponentKind, Credentials, fingerprint, generate_leaf_key
+from collective.net.data.dial import Dialer
 from collective.net.data.server import DataServer
 from collective.net.methods import RPC, Caller, Who, who_is
+from collective.net.paths.table import Paths
 from collective.net.rpc.calls import LocalChannel, call_unary
 from collective.net.rpc.client import Channels
 from collective.net.rpc.server import MESSAGE_LIMIT_BYTES, RpcServer, contract_methods
@@ -692,3 +694,15 @@ async def test_a_failed_call_is_let_go() -> None:
             await channel.close()
         assert calls() == before
         assert len(errors) == 3
+
+
+async def test_the_kernel_probes_connections_of_both_kinds(wires, federation):
+    """Else one that a router forgot would count against its member's limit for good."""
+    server = await wires.serve(table())
+    await wires.ask(wires.channels(), PING)
+    dial = Dialer(federation.credentials("bob", "coord"), federation.trust("bob"), Paths(wires.clock), wires.clock)
+    dialled = await dial(wires.peer, wires.endpoint)
+    (tunnel,), (accepted,) = server._gate._tunnels.values(), wires.data_server._open
+    for transport in (tunnel._outer.transport, accepted._transport, dialled._transport):
+        assert transport.get_extra_info("socket").getsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE)
+    await dialled.close()

@@ -42,7 +42,7 @@ from collective.net.data.silence import SilenceWatch, report_of
 from collective.net.decoding import decoded
 from collective.net.methods import answered_by_release
 from collective.net.request_memory import ConnectionShare
-from collective.net.tls import Chain, TrustWatch, keep_socket_alive, limit_rate, peer_chain, peer_place
+from collective.net.tls import Chain, TrustWatch, limit_rate, peer_chain, peer_place
 from collective.net.versions import DATA_PROTOCOL
 from collective.wire import lane_pb2
 
@@ -233,8 +233,6 @@ class DataConnection(asyncio.BufferedProtocol):
         self._transport = cast(asyncio.Transport, transport)
         self._transport.set_write_buffer_limits(high=WRITE_BUFFER_BYTES)
         self._silence.socket = self._transport.get_extra_info("socket")
-        if self._silence.socket is not None:
-            keep_socket_alive(self._silence.socket)
         self._outbox.attach(self._transport.write)
         self._restart_timer(self._side.limits.greeting_seconds, self._greeting_late)
         try:

@@ -21,7 +21,7 @@ from collective.net.data.responses import DataCaller, DataHandler
 from collective.net.endpoints import parse_host_port
 from collective.net.paths.connector import indirect_kind
 from collective.net.paths.table import Paths
-from collective.net.tls import client_context, handshake_error
+from collective.net.tls import client_context, handshake_error, keep_socket_alive
 
 CONNECT_SECONDS = 5.0
 # For indirect paths, where a home may have to dial its reverse connection anew first; and for dials after which nothing
@@ -58,6 +58,7 @@ class Dialer:
         try:
             async with asyncio.timeout(seconds):
                 opened = await self.paths.connector.open(address, place)
+                keep_socket_alive(opened)
                 await asyncio.get_running_loop().create_connection(
                     lambda: connection,
                     sock=opened,

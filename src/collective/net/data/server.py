@@ -25,7 +25,7 @@ from collective.net.data.guests import GuestService
 from collective.net.data.limits import DEFAULT_LIMITS, SHUTDOWN_SECONDS, SPARE_BYTES, ConnectionLimits
 from collective.net.data.responses import DataCaller, DataHandler
 from collective.net.request_memory import ConnectionShare, RequestMemory
-from collective.net.tls import server_context
+from collective.net.tls import keep_socket_alive, server_context
 
 GRPC = "h2"  # in the ALPN of TLS: who calls by HTTP/2 names it, and who opens a data connection names nothing
 
@@ -85,6 +85,7 @@ class DataServer:
 
     async def _greet(self, arrived: socket.socket, address: str) -> None:
         """A connection that a request here has asked for, or the handshake with a caller."""
+        keep_socket_alive(arrived)
         if self._arrivals is not None and await self._arrivals.claim(arrived):
             return
         if self._chain_pem is not self._credentials.chain_pem:  # renewed

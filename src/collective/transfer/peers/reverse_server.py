@@ -36,7 +36,6 @@ from collective.net.data.requests import Asker
 from collective.net.data.responses import DataCaller, DataHandler
 from collective.net.paths.connector import join
 from collective.net.paths.hole_punching import send_address
-from collective.net.tls import keep_socket_alive
 from collective.wire import lane_pb2
 
 CALL_BACK_SECONDS = 5.0  # also for a member that has to dial its reverse connection anew first
@@ -117,9 +116,7 @@ class ReverseServer:
                         pass
             except TimeoutError:
                 raise Unreachable(f"{member} does not answer over its waiting line") from None
-            opened = await arrival.connection()
-        keep_socket_alive(opened)
-        return opened
+            return await arrival.connection()
 
     async def _was_asked(self, waiting: _Waiting, method: DataMethod[_BackRequest, Any], request: _BackRequest) -> bool:
         """Call the member over its reverse connection. False when it replaced that: its router had forgotten it."""
@@ -185,7 +182,6 @@ async def _serve_pair(arrival: Arrival, other: socket.socket, serve: _Serve, hel
         with arrival:
             opened = await arrival.connection()
         with opened:
-            keep_socket_alive(opened)
             await serve(opened, other)
 
 
