@@ -351,3 +351,36 @@ async def test_a_home_on_a_slow_line_keeps_one_reverse_connection() -> None:
         bob.look()
     await end_all([running])
     assert len(dialled) == 1
+
+
+async def test_no_more_reverse_connections_are_kept_than_the_limit(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also when all members appear at once, and are dialled before the first one has answered."""
+    monkeypatch.setattr(reverse_client, "MOST_SERVERS", 1)
+    connections: list[Server] = []
+
+    class Server:
+        is_closed = was_asked = False
+        closed = asyncio.Event()
+
+        async def call(self, *call: object, **settings: object) -> DataReply:
+            self.was_asked = True
+            return DataReply(b"", memoryview(b""))
+
+        def abort(self, reason: CollectiveError) -> None:
+            self.is_closed = True
+
+    async def dial(address: FederatedAddress, place: str, handlers: object) -> Server:
+        connections.append(Server())
+        return connections[-1]
+
+    places = {ALICE: ["alice.invalid:8002"], CAROL: ["carol.invalid:8002"]}
+    bob = ReverseClient(cast(Any, dial), lambda: places, {}, lambda opened, member: None, ManualClock(), SILENT)
+    running = asyncio.create_task(bob.run())
+    try:
+        async with asyncio.timeout(5):
+            while sum(connection.was_asked for connection in connections) < 2:
+                await asyncio.sleep(0)
+        assert len(bob.members) == 1
+        assert sorted(connection.is_closed for connection in connections) == [False, True]
+    finally:
+        await end_all([running])

@@ -231,6 +231,8 @@ class ReverseClient:
                 await WAIT.ask(reverse.connection, lane_pb2.WaitRequest(), patience_seconds)
                 reverse.doubtful.clear()
                 if member not in self._connections:
+                    if len(self._connections) >= MOST_SERVERS:  # others answered while this one was dialled
+                        return
                     self._connections[member] = reverse
                     self._pauses.pop(member, None)
                     kept_at = self.clock.monotonic()
