@@ -154,7 +154,7 @@ async def test_a_line_that_is_no_address_is_dialled_at_a_local_port() -> None:
     far[0].close()
     assert await reader.read() == b"answer"
     writer.close()
-    with pytest.raises(Unreachable, match="no forwarded lines"):
+    with pytest.raises(Unreachable, match="no forwarded connections"):
         await connector.open(BOB, "forwarded/carol")
     await connector.close()
 

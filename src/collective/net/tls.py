@@ -59,7 +59,7 @@ def _context(protocol: int, credentials: Credentials) -> ssl.SSLContext:
     if sys.version_info >= (3, 15) and lacks_aes():  # before, Python has no way to order the suites of TLS 1.3
         context.set_ciphersuites("TLS_CHACHA20_POLY1305_SHA256:TLS_AES_256_GCM_SHA384:TLS_AES_128_GCM_SHA256")
     context.load_verify_locations(cadata=credentials.root_pem.decode("ascii"))
-    load_chain(context, credentials)
+    _load_chain(context, credentials)
     return context
 
 
@@ -88,11 +88,8 @@ class _QuickObject(ssl.SSLObject):
         return cast(ssl.SSLObject, made)
 
 
-def load_chain(context: ssl.SSLContext, credentials: Credentials) -> None:
-    """Use these credentials for connections that begin from now on.
-
-    The ssl module reads keys from files only; an anonymous file in memory keeps the key off every disk.
-    """
+def _load_chain(context: ssl.SSLContext, credentials: Credentials) -> None:
+    """The ssl module reads keys from files only; an anonymous file in memory keeps the key off every disk."""
     descriptor = os.memfd_create("chain", os.MFD_CLOEXEC)
     with os.fdopen(descriptor, "wb") as memory:
         memory.write(credentials.chain_pem + credentials.key_pem)

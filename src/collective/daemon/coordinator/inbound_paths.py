@@ -55,7 +55,7 @@ class InboundPaths:
         seen = SeenAddresses(context.coordinators, self.places, self.router.seen_at, context.clock)
         client = ReverseClient(context.dial, self._data_ports, own_ports, self.adopt, context.clock, context.observer)
         probes = PathProbes(context.dial, context.paths, self.places, context.clock)
-        context.paths.on_lost += [seen.lost, lambda domain: client.doubt()]
+        context.paths.on_lost += [seen.lost, lambda domain: client.check()]
         context.book.traversal = NatTraversal(context.paths.connector, self.waiting, client, context.clock)
         try:
             async with asyncio.TaskGroup() as group:

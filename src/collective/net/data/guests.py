@@ -133,8 +133,8 @@ async def ask_as_guest(host: str, port: int, question: bytes) -> tuple[bytes, Ch
 
     They are not judged here: the newcomer does not know the federation's root yet. Raises: Unreachable, Corrupt.
     """
-    line = await _connect(host, port)
-    return await line.ask(question), line.chain
+    connection = await _connect(host, port)
+    return await connection.ask(question), connection.chain
 
 
 async def ask_first_as_guest(
@@ -152,22 +152,22 @@ async def ask_first_as_guest(
     failure: CollectiveError | None = None
     while left:
         try:
-            line = await first_to_succeed([partial(_connect, *place) for place in left], _Line.abort)
+            connection = await first_to_succeed([partial(_connect, *place) for place in left], _Connection.abort)
         except CollectiveError as error:
             failure = failure or error.bare()
             break
-        left.remove(line.place)
+        left.remove(connection.place)
         try:
-            return read(await line.ask(question))
+            return read(await connection.ask(question))
         except elsewhere as error:
             failure = error
         except ValueError:
-            failure = Corrupt(f"{_spoken(*line.place)} does not answer as a coordinator does")
+            failure = Corrupt(f"{_spoken(*connection.place)} does not answer as a coordinator does")
     raise failure or Unreachable("no address of a home that could be asked is known")
 
 
 @dataclass(frozen=True)
-class _Line:
+class _Connection:
     """A connection to a home, for one question."""
 
     place: tuple[str, int]
@@ -200,7 +200,7 @@ class _Line:
         self.writer.transport.abort()
 
 
-async def _connect(host: str, port: int) -> _Line:
+async def _connect(host: str, port: int) -> _Connection:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
     context.check_hostname = False
@@ -216,7 +216,7 @@ async def _connect(host: str, port: int) -> _Line:
     if chain is None:
         writer.transport.abort()
         raise Corrupt(f"{_spoken(host, port)} shows no certificate")
-    return _Line((host, port), reader, writer, chain)
+    return _Connection((host, port), reader, writer, chain)
 
 
 def _spoken(host: str, port: int) -> str:

@@ -12,7 +12,7 @@ SHUTDOWN_SECONDS = 1.0  # for the closing words of TLS
 
 @dataclass(frozen=True)
 class ConnectionLimits:
-    """What a peer may use up, and for how long it may be silent (the windows are the protocol's, see lane_window).
+    """What a peer may use up, and for how long it may be silent (the windows are the protocol's, see `flow_control`).
 
     max_connections: of one server; an idle one costs about 130 KiB. Greetings have limits of their own
     (`net/acceptor`). max_connections_per_member: of one server; a home has a few tens of processes.

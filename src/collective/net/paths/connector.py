@@ -59,7 +59,7 @@ class Connector:
             return await open_socket(*parse_host_port(place))
         opener = self._openers.get(kind)
         if opener is None:
-            raise Unreachable(f"this process opens no {kind} lines to {peer}")
+            raise Unreachable(f"this process opens no {kind} connections to {peer}")
         return await opener(peer, place)
 
     def target(self, peer: FederatedAddress, place: str) -> str:

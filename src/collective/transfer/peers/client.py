@@ -193,7 +193,7 @@ class PeerCalls:
 
         A member that listens everywhere (0.0.0.0) and reported no address of its own is where it answered us.
         """
-        everywhere = any(lane.startswith(LISTENS_EVERYWHERE) for lane in node.lane_addresses)
+        everywhere = any(place.startswith(LISTENS_EVERYWHERE) for place in node.lane_addresses)
         is_coordinator = node.address.startswith("coord@")
         answered = self.reached_at(domain)
         kind = indirect_kind(answered) or self.paths.kinds_of(domain).get(host_of(answered), ("",))[0]
@@ -202,11 +202,11 @@ class PeerCalls:
             return node  # without taking its addresses apart, with each file that is opened
         addresses = list(node.lane_addresses)
         if is_helped and not is_coordinator:  # what it tells of its own network leads nowhere from here
-            reported = [lane for lane in addresses if not lane.startswith(LISTENS_EVERYWHERE)]
-            addresses = [lane for lane in reported if kind_of_address(host_of(lane)) != "lan"]
+            reported = [place for place in addresses if not place.startswith(LISTENS_EVERYWHERE)]
+            addresses = [place for place in reported if kind_of_address(host_of(place)) != "lan"]
             addresses += self._node_proxy(node, answered)
         elif answered and not is_helped and everywhere:
-            addresses = [_elsewhere(lane, host_of(answered).strip("[]")) for lane in addresses]
+            addresses = [_elsewhere(place, host_of(answered).strip("[]")) for place in addresses]
         if is_coordinator:
             if used := self.paths.to_address(node.address).in_use:
                 addresses.append(used)  # it may be the port for gRPC, where the router forwards that one alone
@@ -225,7 +225,7 @@ def open_peer_calls(dial: Dialer, book: PeerDirectory, connections: ConnectionPo
     return PeerCalls(Channels(dial.credentials, dial.trust, dial.paths.connector), book, dial.paths, connections)
 
 
-def _elsewhere(lane: str, host: str) -> str:
+def _elsewhere(place: str, host: str) -> str:
     """A place as others dial it: who listens everywhere is at `host`."""
-    data_host, port = parse_host_port(lane)
-    return join_host_port(host, port) if data_host in EVERYWHERE else lane
+    data_host, port = parse_host_port(place)
+    return join_host_port(host, port) if data_host in EVERYWHERE else place

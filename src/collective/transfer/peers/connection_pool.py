@@ -99,7 +99,7 @@ class ConnectionPool:
 
     async def get_for_reads(self, node: control_pb2.NodeLocation, turn: int) -> DataConnection:
         """As `get`. Calls leave this connection only when it is silent and another one is open: after a stall of the
-        whole line their bytes would come twice."""
+        whole link their bytes would come twice."""
         connection = await self.get(node, turn)
 
         async def overtake() -> None:
@@ -163,11 +163,11 @@ class ConnectionPool:
     # ------------------------------------------------------------ dialling
 
     async def _dial_first(self, node: control_pb2.NodeLocation, silent: str = "") -> _Pooled:
-        """At whichever place answers first, one apart. The place that is `silent` comes after other lines: a router
+        """At whichever place answers first, one apart. The place that is `silent` comes after other hosts: a router
         may have forgotten that connection alone. Raises: Unreachable, Refused."""
         ways = self._paths.to_address(node.address)
         address, places = ways.peer, ways.order(node.lane_addresses[:PLACES_PER_NODE])
-        if silent and not ways.is_indirect(silent):  # each line before the second port of any
+        if silent and not ways.is_indirect(silent):  # each host before the second port of any
             hosts = [host_of(place) for place in (silent, *places)]
             tried = {place: host_of(place) in hosts[:number] for number, place in enumerate(places, 1)}
             places.sort(key=lambda place: (True, False) if ways.is_indirect(place) else (False, tried[place]))
@@ -211,7 +211,7 @@ class ConnectionPool:
         return spare.connection
 
     def _probe_home(self, domain: str) -> None:
-        """A home's connections share its line: else a read waits for its coordinator's silence, then its node's."""
+        """A home's connections share its link: else a read waits for its coordinator's silence, then its node's."""
         for (address, _), pooled in self._current.items():
             if self._paths.to_address(address).peer.domain == domain:
                 pooled.connection.probe()

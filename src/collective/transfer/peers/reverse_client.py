@@ -47,7 +47,7 @@ QUIET_READER_SECONDS = 20.0  # a player that pauses for longer has enough buffer
 STEADY_SECONDS = 10.0  # a reverse connection that stood so long is dialled again at once
 BACK_SECONDS = 4.0  # a request for another home's help waits so long for a lost reverse connection
 CALL_SECONDS = 5.0
-DOUBT_SECONDS = 1.5  # for an answer over a connection that may be dead
+CHECK_SECONDS = 1.5  # for an answer over a connection that may be dead
 HELPER_SECONDS = 12.0  # the other home waits for a third one meanwhile
 STAY_SECONDS = 300.0  # LANE_WAIT is repeated so often: its server closes what was silent for 15 minutes
 MOST_HELPERS = 3  # asked one after the other
@@ -62,7 +62,7 @@ Port: TypeAlias = lane_pb2.LinePort.ValueType
 class _Reverse:
     connection: DataConnection
     place: str  # HOST:PORT of the data port where it waits
-    doubtful: asyncio.Event = field(default_factory=asyncio.Event)  # asked whether it still carries
+    needs_check: asyncio.Event = field(default_factory=asyncio.Event)  # whether it still carries
 
 
 @dataclass
@@ -101,17 +101,17 @@ class ReverseClient:
         """Other members are there than before."""
         self._look.set()
 
-    def doubt(self) -> None:
+    def check(self) -> None:
         """Check all reverse connections now: another connection failed, so the router may have forgotten them all."""
         for reverse in self._connections.values():
-            reverse.doubtful.set()
+            reverse.needs_check.set()
 
     async def run(self) -> None:
         """Keep the reverse connections until cancelled."""
         try:
             while True:
                 if self._may_be_cut_off():
-                    self.doubt()
+                    self.check()
                 now = self.clock.monotonic()
                 for member, places in self.places().items():
                     is_due = now >= self._pauses[member].until
@@ -206,7 +206,7 @@ class ReverseClient:
     def _connection_to(self, member: str) -> _Reverse:
         """Raises: Unreachable, when it was lost since."""
         if member not in self._connections:
-            raise Unreachable(f"the line to {member} was lost")
+            raise Unreachable(f"the reverse connection to {member} was lost")
         return self._connections[member]
 
     async def _wait_at(self, member: str, places: Sequence[str]) -> None:
@@ -227,9 +227,9 @@ class ReverseClient:
                 lambda late: late.connection.abort(Unreachable("another one was sooner")),
             )
             while True:
-                patience_seconds = DOUBT_SECONDS if reverse.doubtful.is_set() else CALL_SECONDS
+                patience_seconds = CHECK_SECONDS if reverse.needs_check.is_set() else CALL_SECONDS
                 await WAIT.ask(reverse.connection, lane_pb2.WaitRequest(), patience_seconds)
-                reverse.doubtful.clear()
+                reverse.needs_check.clear()
                 if member not in self._connections:
                     if len(self._connections) >= MOST_SERVERS:  # others answered while this one was dialled
                         return
@@ -242,7 +242,7 @@ class ReverseClient:
                     self.observer.debug("line.kept", member=member, place=reverse.place)
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(STAY_SECONDS):
-                        await first_to_succeed([reverse.connection.closed.wait, reverse.doubtful.wait], bool, 0.0)
+                        await first_to_succeed([reverse.connection.closed.wait, reverse.needs_check.wait], bool, 0.0)
                 if reverse.connection.is_closed:
                     return
         except CollectiveError as error:
@@ -286,9 +286,9 @@ class ReverseClient:
         if reverse is None or reverse.connection is not caller.connection:
             raise Refused("this home does not wait here")
         if port not in ADOPTED and port not in self.ports:
-            raise Refused("a line ends at this home's own ports alone")
+            raise Refused("a connection ends at this home's own ports alone")
         if self._opened[member] >= CONNECTIONS_PER_MEMBER or len(self._tasks) >= MOST_TASKS:
-            raise Full(f"{member} has too many lines to this home", "close some")
+            raise Full(f"{member} has too many connections to this home", "close some")
         return reverse
 
     def _end(self, member: str, opened: socket.socket, port: Port) -> None:

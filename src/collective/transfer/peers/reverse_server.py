@@ -115,7 +115,7 @@ class ReverseServer:
                     while not await self._was_asked(self._waiting[member], method, request):
                         pass
             except TimeoutError:
-                raise Unreachable(f"{member} does not answer over its waiting line") from None
+                raise Unreachable(f"{member} does not answer over its reverse connection") from None
             return await arrival.connection()
 
     async def _was_asked(self, waiting: _Waiting, method: DataMethod[_BackRequest, Any], request: _BackRequest) -> bool:
@@ -166,7 +166,7 @@ class ReverseServer:
         if not self.has(member):
             raise NotFound(f"{member} does not wait at this home")
         if self._joined[asker] >= CONNECTIONS_PER_MEMBER or self._joined.total() >= CONNECTIONS:
-            raise Full("too many lines are joined at this home", "try again later")
+            raise Full("too many connections are joined at this home", "try again later")
         with contextlib.ExitStack() as held:
             self._joined[asker] += 1
             held.callback(self._joined.subtract, [asker])
