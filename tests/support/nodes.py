@@ -203,7 +203,7 @@ class World:
         async def dial(address: FederatedAddress, place: str) -> DataConnection:
             return await self.parts.dial_as(self.client, address, place)
 
-        return Fetcher(self, self, ConnectionPool(dial, CLOCK), "carol.media.collective", CLOCK, SILENT)  # type: ignore[arg-type]
+        return Fetcher(self, self, ConnectionPool(dial, CLOCK, Paths(CLOCK)), "carol.media.collective", CLOCK, SILENT)  # type: ignore[arg-type]
 
     def reference(self) -> VersionReference:
         assert self.uploaded is not None

@@ -189,7 +189,7 @@ async def test_a_home_that_is_off_is_reported_by_its_own_address() -> None:
         clock.advance(2.0 if place == LAN else 0.0)
         raise Unreachable(f"{place} does not answer")
 
-    pool = ConnectionPool(cast(Any, dial), clock)
+    pool = ConnectionPool(cast(Any, dial), clock, Paths(clock))
     for _ in range(2):
         with pytest.raises(Unreachable, match=LAN):
             await pool.get(control_pb2.NodeLocation(address=NODE.address, lane_addresses=[LAN, "both-dial/node"]), 0)

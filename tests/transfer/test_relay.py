@@ -18,6 +18,7 @@ from collective.identity import ComponentKind
 from collective.net.data.connection import DataConnection
 from collective.net.data.server import DataServer
 from collective.net.methods import Caller
+from collective.net.paths.table import Paths
 from collective.transfer.content.holder import ConnectionPool
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.relay import RelayService, relay_handlers
@@ -47,7 +48,7 @@ class RelayWorld(World):
                 endpoints=[feed_pb2.Endpoint(type="lan", lane=node.location.lane_addresses[0])],
             )
         )
-        self.service = RelayService(self.directory, ConnectionPool(dial, CLOCK), node.policy, CLOCK)
+        self.service = RelayService(self.directory, ConnectionPool(dial, CLOCK, Paths(CLOCK)), node.policy, CLOCK)
         self.server = DataServer(coordinator, self.parts.trust, relay_handlers(self.service), clock=CLOCK)
         self.port = await self.server.start("127.0.0.1", 0)
 

@@ -101,7 +101,11 @@ def build_snapshots(context: HomeContext) -> Snapshots:
             guard=context.guard,
         ),
         taker=SnapshotTaker(
-            catalog=context.catalog, provider=provider, dial=context.dial, folder=context.home.snapshots
+            catalog=context.catalog,
+            provider=provider,
+            dial=context.dial,
+            paths=context.paths,
+            folder=context.home.snapshots,
         ),
         pages=PageRecovery(context.catalog, provider),
         page_backup=page_backup,

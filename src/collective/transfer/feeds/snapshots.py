@@ -26,6 +26,7 @@ from collective.catalog.snapshots import create, load, offers, truncate
 from collective.catalog.state import snapshot_blocks
 from collective.core.errors import Conflict, Corrupt, NotFound
 from collective.core.layout import CHUNK_SIZE_BYTES, VersionLayout
+from collective.net.paths.table import Paths
 from collective.transfer.content.download import Fetcher, VersionSource
 from collective.transfer.content.holder import TicketProvider
 from collective.transfer.content.node_client import UploadPlan
@@ -145,6 +146,7 @@ class SnapshotTaker:
     catalog: Catalog
     provider: TicketProvider
     dial: Dial
+    paths: Paths
     folder: Path
     _gates: dict[bytes, asyncio.Lock] = field(default_factory=dict)
 
@@ -201,7 +203,7 @@ class SnapshotTaker:
         if key is None:
             raise NotFound("the key of that DataStore is not here")
         others = [domain for domain in dict.fromkeys(holders) if domain != self.catalog.own_domain]
-        connections = ConnectionPool(self.dial, self.catalog.clock)
+        connections = ConnectionPool(self.dial, self.catalog.clock, self.paths)
         fetcher = Fetcher(
             _OfferedVersion(layout, others),
             self.provider,

@@ -57,10 +57,10 @@ class ConnectionPool:
     """Data connections by node, dialled when needed. A place that could not be dialled rests for a while, unless it
     is the last resort: then only the callers that waited for that attempt share its failure."""
 
-    def __init__(self, dial: Dial, clock: Clock, paths: Paths | None = None) -> None:
+    def __init__(self, dial: Dial, clock: Clock, paths: Paths) -> None:
         self._dial = dial
         self._clock = clock
-        self._paths = paths or Paths(clock)
+        self._paths = paths
         self._current: dict[Key, _Pooled] = {}
         self._spares: dict[Key, _Pooled] = {}
         self._gates: dict[Key, asyncio.Lock] = {}
