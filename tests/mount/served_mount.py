@@ -9,8 +9,8 @@ import asyncio
 import os
 import signal
 import subprocess
-from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import asynccontextmanager, contextmanager, suppress
 from pathlib import Path
 from typing import TypeVar
 
@@ -43,6 +43,15 @@ class Server:
         """kill -9 of whoever serves; returns when the next one does."""
         os.kill(self._serving, signal.SIGKILL)
         await self.ready()
+
+    @contextmanager
+    def frozen(self) -> Iterator[None]:
+        """It answers no request inside the block."""
+        os.kill(self._serving, signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            os.kill(self._serving, signal.SIGCONT)
 
     async def stop(self) -> None:
         """Unmounted, cleanly."""

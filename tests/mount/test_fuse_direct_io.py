@@ -1,7 +1,8 @@
-"""New contents are written past the kernel's page cache, and programs cannot tell."""
+"""New contents are written past the kernel's page cache, and readers close without a flush; programs cannot tell."""
 
 from __future__ import annotations
 
+import asyncio
 import ctypes
 import mmap
 import os
@@ -132,3 +133,16 @@ async def test_set_id_bits_go_by_who_writes_not_by_who_opened(
 
     async with serving(tmp_path, "--uvloop", "--allow-other"):
         await away(work)
+
+
+async def test_closing_a_file_that_was_only_read_needs_no_answer(need_fuse: None, tmp_path: Path) -> None:
+    """So it succeeds while the mount is frozen."""
+    if kernel_version(os.uname().release) < (5, 16):
+        pytest.skip("this kernel has no FOPEN_NOFLUSH")
+    async with serving(tmp_path) as server:
+        path = tmp_path / "mount" / "media" / "notes"
+        await away(path.write_bytes, b"words")
+        reading = await away(os.open, path, os.O_RDONLY)
+        assert await away(os.read, reading, 9) == b"words"
+        with server.frozen():
+            await asyncio.wait_for(away(os.close, reading), 10)

@@ -34,7 +34,7 @@ from collective.mount.files.open_files import OpenFiles
 from collective.mount.kernel import apparmor
 from collective.mount.kernel.cache_invalidation import follow_changes, take_back
 from collective.mount.kernel.file_locks import FileLocks
-from collective.mount.kernel.handler_table import in_new_session
+from collective.mount.kernel.handler_table import OwnHandler, in_new_session
 from collective.mount.kernel.handlers import Operations, kernel_ino
 from collective.mount.kernel.mount_point import (
     DEFAULT_REQUESTS,
@@ -43,6 +43,7 @@ from collective.mount.kernel.mount_point import (
     raise_read_ahead,
     raise_request_limit,
 )
+from collective.mount.kernel.no_flush import NoFlush
 from collective.mount.kernel.preallocation import Preallocation
 from collective.mount.kernel.request_loop import DeviceWatch, Turns
 from collective.mount.library_interface import Library
@@ -89,7 +90,10 @@ async def run_mount(
             stack.callback(PYFUSE3_LOG.removeHandler, refusals)
             PYFUSE3_LOG.addHandler(refusals)
             preallocation = Preallocation(operations.preallocate)
-            with in_new_session(preallocation, operations.direct_io):
+            own: list[OwnHandler] = [preallocation, operations.direct_io]
+            if writing is not None:  # a read-only mount ends all flushes with its answer to the first
+                own.append(NoFlush())
+            with in_new_session(*own):
                 _mount(operations, watch, mountpoint, settings, read_only=writing is None)
             if not preallocation.works:
                 observer.info("mount.without_preallocation", reason="this build of pyfuse3 is of an unknown form")
