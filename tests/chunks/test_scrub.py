@@ -92,6 +92,43 @@ async def test_a_node_that_is_stopped_after_each_chunk_checks_all_of_them(
     assert [call.args[0] for call in check.call_args_list] == [chunk.id for chunk in chunks]
 
 
+async def test_a_disk_is_read_once_a_month_whatever_the_restarts_and_when_its_note_is_removed(
+    store: ChunkStore, check: Mock, make_chunk: MakeChunk, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await filled(store, make_chunk, 3)
+    clock, note = ManualClock(), tmp_path / "node-01.checked"
+
+    async def rounds_after(days: int) -> float:
+        """Of all runs, when the node has run so much longer."""
+        end = clock.monotonic() + days * 86400
+
+        async def half_a_day(seconds: float) -> None:
+            if clock.monotonic() >= end:
+                raise asyncio.CancelledError
+            clock.advance(43200)
+
+        monkeypatch.setattr(node, "sleep_about", half_a_day)
+        with pytest.raises(asyncio.CancelledError):
+            await node._scrub(store, note, clock, SILENT)
+        return check.call_count / 3
+
+    assert [await rounds_after(days) for days in (10, 10, 10, 2, 20)] == [1, 1, 1, 2, 2]
+    note.unlink()
+    assert await rounds_after(2) == 3
+
+
+async def test_chunks_of_a_disk_that_is_away_keep_their_turn(
+    store: ChunkStore, check: Mock, make_chunk: MakeChunk
+) -> None:
+    await filled(store, make_chunk, 3)
+    scrubber, away = Scrubber(store, bytes_per_second=1e9), store.directory.with_name("away")
+    scrubber.tick(0.0)
+    store.directory.rename(away)
+    assert (scrubber.tick(1.0), check.call_count) == ([], 0)
+    away.rename(store.directory)
+    assert (scrubber.tick(2.0), check.call_count) == ([], 3)
+
+
 async def test_broken_short_and_missing_chunks_are_told_and_set_aside(
     store: ChunkStore, check: Mock, make_chunk: MakeChunk
 ) -> None:

@@ -249,7 +249,7 @@ def chunks_of(home: Home) -> dict[str, int]:
 
 
 def flip_a_byte(home: Home) -> Path:
-    """Break one stored chunk of a home in its middle; the file."""
+    """Break one stored chunk of a home in its middle, and have its node check the disk; the file."""
     chunks = [path for path in (home.path / "storage" / "chunks").rglob("*-*") if path.is_file()]
     broken = max(chunks, key=lambda path: (path.stat().st_size, path.name))
     middle = broken.stat().st_size // 2
@@ -260,6 +260,7 @@ def flip_a_byte(home: Home) -> Path:
         file.write(bytes([byte[0] ^ 1]))
         file.flush()
         os.fsync(file.fileno())
+    (home.path / "node-01.checked").unlink(missing_ok=True)
     return broken
 
 

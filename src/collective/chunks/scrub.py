@@ -1,4 +1,5 @@
-"""Scrubbing: reads every stored chunk from the disk in turn and verifies it, at a bounded rate, in endless rounds."""
+"""Scrubbing: reads every stored chunk from the disk in turn and verifies it, at a bounded rate. Between two
+rounds the disk is left alone, so that it can spin down."""
 
 from __future__ import annotations
 
@@ -22,12 +23,15 @@ class Finding:
 class Scrubber:
     """Walks a store in id order. `tick` does as much as the rate allows since the one before.
 
-    `bytes_per_second` bounds the reading. `position` is the id checked last (b"" at the start of a round).
+    `bytes_per_second` bounds the reading. `position` is the id checked last (b"" between two rounds). A round
+    begins `round_seconds` after the one before began, or at its end if that is later; `wait_seconds` are left of them.
     """
 
     store: ChunkStore
     bytes_per_second: float
+    round_seconds: float = 0.0
     position: bytes = b""
+    wait_seconds: float = 0.0
     _last: float | None = None
     _allowance: float = 0.0
 
@@ -39,7 +43,16 @@ class Scrubber:
         if self._last is not None:
             earned = (now - self._last) * self.bytes_per_second
             self._allowance = min(self._allowance + earned, self.bytes_per_second * SAVED_SECONDS)
+            self.wait_seconds = max(0.0, self.wait_seconds - (now - self._last))
         self._last = now
+        if self._allowance <= 0 or (self.wait_seconds and not self.position):
+            return []
+        try:
+            self.store.status()
+        except CollectiveError:
+            return []  # the whole disk fails: its chunks are not broken for that, and keep their turn
+        if not self.position:
+            self.wait_seconds = self.round_seconds
         findings = []
         for _ in range(limit):
             if self._allowance <= 0:

@@ -35,6 +35,7 @@ from collective.wire import control_pb2
 SCRUB_SECONDS = 8.0  # between two portions …
 SCRUB_CHUNKS = 128  # … of so many chunks at most
 SCRUB_BYTES_PER_SECOND = 8e6  # 20 TB in a month
+SCRUB_ROUND_SECONDS = 30 * 86400.0  # of running: the date may be wrong at any start
 SCRUB_NOTED_SECONDS = 3600.0  # so much is checked again after a crash
 RESERVE_FRACTION = 50  # one part in this many of the disk stays free, for the file system's own good
 RESERVE_LIMIT_BYTES = 5_000_000_000
@@ -120,19 +121,19 @@ async def run_node(
 
 
 async def _scrub(store: ChunkStore, note: Path, clock: Clock, observer: Observer) -> None:
-    """Read every stored chunk again and again, at a rate that does not disturb; broken ones are set aside. A round
-    takes weeks: `note` keeps its position over a restart.
+    """Read every stored chunk once a month, at a rate that does not disturb; broken ones are set aside. `note` keeps
+    the position and the time until the next round over a restart; who removes it has that round begin.
 
     Raises: Misconfigured when another opening is needed, as after a disk was away.
     """
-    scrubber, noted_at = Scrubber(store, SCRUB_BYTES_PER_SECOND), clock.monotonic()
+    scrubber, noted_at = Scrubber(store, SCRUB_BYTES_PER_SECOND, SCRUB_ROUND_SECONDS), clock.monotonic()
     with suppress(ValueError):
-        scrubber.position = bytes.fromhex(text_or_empty(note))
+        position, _, wait = text_or_empty(note).partition(" ")
+        scrubber.position, scrubber.wait_seconds = bytes.fromhex(position), min(int(wait or 0), SCRUB_ROUND_SECONDS)
 
     def keep_position() -> None:
         with suppress(OSError):  # on a full disk it stays as it was
-            if text_or_empty(note) != scrubber.position.hex():
-                replace_file(note, scrubber.position.hex().encode())
+            replace_file(note, f"{scrubber.position.hex()} {scrubber.wait_seconds:.0f}".encode())
 
     try:
         while True:
@@ -140,7 +141,9 @@ async def _scrub(store: ChunkStore, note: Path, clock: Clock, observer: Observer
             if store.is_scrubbed:
                 for finding in await asyncio.to_thread(scrubber.tick, clock.monotonic(), SCRUB_CHUNKS):
                     observer.error("node.chunk_broken", chunk=finding.chunk_id.hex(), reason=finding.reason)
-            if clock.monotonic() - noted_at >= SCRUB_NOTED_SECONDS:
+            if is_removed := not note.exists():
+                scrubber.wait_seconds = 0.0
+            if is_removed or clock.monotonic() - noted_at >= SCRUB_NOTED_SECONDS:
                 noted_at = clock.monotonic()
                 await asyncio.to_thread(keep_position)
             await sleep_about(SCRUB_SECONDS)
