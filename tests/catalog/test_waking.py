@@ -558,11 +558,11 @@ def test_a_contact_is_noted_when_the_list_can_be_read_again(
     admit(three, "dave")
     alice = three.catalogs["alice"]
 
-    def read_text(path: Path, encoding: str) -> str:
+    def read_bytes(path: Path) -> bytes:
         raise OSError(errno.EMFILE, "Too many open files")
 
     with monkeypatch.context() as patched:
-        patched.setattr(Path, "read_text", read_text)
+        patched.setattr(Path, "read_bytes", read_bytes)
         with pytest.raises(Misconfigured, match="the list of contacts cannot be read"):
             note_contact(alice.writer, domain("dave"))
         assert never_connected(alice.writer) == set(), "it is not known: other homes are waited for"

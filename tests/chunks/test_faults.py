@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import os
 import random
 import shutil
@@ -213,3 +214,43 @@ async def test_a_disk_taken_away_while_it_is_in_use_fails_and_forgets_nothing(
     assert not store.has(other.id)
     assert names_in(small_disk) == []
     await store.close()
+
+
+async def test_a_disk_in_the_place_of_the_open_one_is_left_alone(tmp_path: Path, make_chunk: MakeChunk) -> None:
+    """Both have one chunk, as the disks of two homes do that hold copies for each other."""
+    shared, own = make_chunk(1, 100), make_chunk(2, 100)
+    store, other = (ChunkStore.open(tmp_path / name, capacity_bytes=1 << 40) for name in ("disk", "other"))
+    for where, chunk in ((store, shared), (store, own), (other, shared)):
+        await where.put(chunk.id, chunk.encrypted)
+    await other.close()
+    store.directory.rename(tmp_path / "unplugged")
+    other.directory.rename(store.directory)
+    before = sorted(store.directory.rglob("*"))
+    with pytest.raises(Misconfigured, match="was swapped"):
+        store.read_hashes(own.id)
+    with pytest.raises(Misconfigured, match="was swapped"):
+        store.delete([shared.id])
+    assert store.has(own.id)
+    assert sorted(store.directory.rglob("*")) == before
+    await store.close()
+
+
+async def test_a_disk_that_became_read_only_offers_no_room_and_is_still_read(
+    store: ChunkStore, make_chunk: MakeChunk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """As ext4 after an error: it refuses to open files for writing, and its figures and flags say nothing."""
+    chunk, real_open = make_chunk(1, 100), Path.open
+    await store.put(chunk.id, chunk.encrypted)
+
+    def open_to_read(path: Path, mode: str = "r") -> object:
+        if mode not in ("r", "rb"):
+            raise OSError(errno.EROFS, "Read-only file system")
+        return real_open(path, mode)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "open", open_to_read)
+        with pytest.raises(Misconfigured, match="read-only"):
+            store.status()
+        store.look()
+        store.check(chunk.id)
+    assert store.status().free_bytes

@@ -61,7 +61,8 @@ async def test_a_disk_that_went_away_is_named_and_noticed_when_it_is_back(store:
         store.status()
     store.look()
     marker.write_text("another disk")
-    store.look()
+    with pytest.raises(Misconfigured, match="was swapped"):
+        store.look()
     marker.write_text(words)
     with pytest.raises(Misconfigured, match="was away and is back"):
         store.look()

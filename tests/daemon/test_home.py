@@ -163,6 +163,19 @@ async def test_a_disk_that_is_not_there_is_not_written_under(tmp_path: Path) -> 
         await _open_disk(home, replace(settings, storage_path=tmp_path / "other"), KEY)
 
 
+async def test_heads_are_kept_on_the_accepted_disk_alone(tmp_path: Path) -> None:
+    """Not below the mount point of a disk that is late, and not on another that is mounted there."""
+    home, disk = Home(tmp_path), tmp_path / "disk"
+    await (await _open_disk(home, NodeSettings("node-01", "", "", disk, storage_bytes=1), KEY)).close()
+    assert home.head_folders(str(disk)) == [home.heads, disk / "heads"]
+    (disk / MARKER).unlink()
+    assert home.head_folders(str(disk)) == [home.heads]
+    (disk / MARKER).write_text("another")
+    assert home.head_folders(str(disk)) == [home.heads]
+    (tmp_path / "node-01.disk").unlink()
+    assert home.head_folders(str(disk)) == [home.heads, disk / "heads"]
+
+
 async def test_a_new_home_does_not_take_another_homes_disk(tmp_path: Path) -> None:
     """It would delete what it does not know. The same home, brought back with its keys, goes on with its disk."""
     settings = NodeSettings("node-01", "", "", tmp_path / "disk", storage_bytes=1)

@@ -3,11 +3,18 @@
 from __future__ import annotations
 
 import os
+import shutil
 import signal
+import subprocess
 from pathlib import Path
 
 import pytest
 from support.homes import Federation, wait_for
+from support.poor_machine import unavailable
+
+from collective.catalog import FolderHeadKeeper
+from collective.core.errors import Misconfigured
+from collective.wire import feed_pb2
 
 
 @pytest.mark.long
@@ -25,6 +32,45 @@ def test_a_disk_that_comes_late(federation: Federation, tmp_path: Path) -> None:
     alice.ok("datastore", "create", "/media")
     alice.ok("put", __file__, "/media/film")
     assert alice.stop() == 0
+
+
+@pytest.mark.long
+def test_a_disk_that_is_read_only_at_the_start(federation: Federation, tmp_path: Path) -> None:
+    """The coordinator serves, says why its node does not, and has it as soon as the disk is repaired."""
+    if os.geteuid() != 0:
+        unavailable("only root can mount a disk")
+    disk = tmp_path / "disk"
+    disk.mkdir()
+    subprocess.run(["mount", "-t", "tmpfs", "tmpfs", disk], check=True)
+    try:
+        alice = federation.found("alice", storage_path=disk)
+        alice.start()
+        alice.ok("datastore", "create", "/media")
+        alice.ok("put", __file__, "/media/film")
+        alice.stop()
+        subprocess.run(["mount", "-o", "remount,ro", disk], check=True)
+        alice.start()
+        assert "read-only" in alice.status()["findings"][0]["message"]
+        alice.ok("get", "/media/film", tmp_path / "got")
+        subprocess.run(["mount", "-o", "remount,rw", disk], check=True)
+        wait_for(lambda: alice.status()["nodes"], "the node")
+    finally:
+        subprocess.run(["umount", "--lazy", disk], check=True)
+
+
+def test_heads_that_a_storage_disk_fails_to_give_are_taken_from_the_home(tmp_path: Path) -> None:
+    feed_id, head = bytes(32), feed_pb2.Position(seq=3)
+    keeper = FolderHeadKeeper([tmp_path / "home", tmp_path / "disk"])
+    keeper.keep(feed_id, head)
+    keeper.keep_contacts(["bob"])
+    for folder in ("disk", "home"):
+        assert (keeper.newest(feed_id), keeper.contacts()) == (head, {"bob"})
+        shutil.rmtree(tmp_path / folder)
+        (tmp_path / folder).write_text("nothing can be read below a file")
+        if folder == "disk":
+            keeper.settle()
+    with pytest.raises(Misconfigured):
+        keeper.newest(feed_id)
 
 
 @pytest.mark.long

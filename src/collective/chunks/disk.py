@@ -109,14 +109,16 @@ class Disk:
 
     def free_bytes(self) -> int:
         """What the file system still has for us: nothing once no file can be made. Raises: Misconfigured (it is not
-        mounted any more)."""
+        mounted any more, is read-only, or fails)."""
         try:
-            with contextlib.suppress(FileNotFoundError, NotADirectoryError):
-                if os.path.samestat((self.directory / MARKER).stat(), self._opened):
+            # Opened for writing, since ext4 need not show in its mount flags that an error made it read-only.
+            marker = self.directory / MARKER
+            with contextlib.suppress(FileNotFoundError, NotADirectoryError), marker.open("r+b") as file:
+                if os.path.samestat(os.fstat(file.fileno()), self._opened):
                     figures = os.statvfs(self.directory)
                     return 0 if lacks_inodes(self.directory) else figures.f_bavail * figures.f_frsize
         except OSError as error:
-            raise disk_error(error, f"{self.directory} does not tell its free space") from error
+            raise disk_error(error, f"{self.directory} cannot be written to") from error
         gone = f"the disk of {self.directory} is not mounted any more"
         raise Misconfigured(gone, "connect it, and mount it there").local()
 
@@ -125,14 +127,12 @@ class Disk:
         return file_system_name(self.directory)
 
     def ensure_ours(self) -> None:
-        """Raises: Misconfigured where this disk is back after it was gone: what is open here leads to the one
-        before."""
-        with contextlib.suppress(OSError), (self.directory / MARKER).open() as file:
-            is_other = not os.path.samestat(os.fstat(file.fileno()), self._opened)
-            if is_other and file.read().strip() == self.marker:
-                raise Misconfigured(
-                    f"the disk of {self.directory} was away and is back", "start the node again"
-                ).local()
+        """Raises: Misconfigured where this disk is back after it was gone, or another is in its place: what is open
+        here leads to the one before."""
+        with contextlib.suppress(OSError), (self.directory / MARKER).open("rb") as file:
+            if not os.path.samestat(os.fstat(file.fileno()), self._opened):
+                what = "was away and is back" if file.read().strip() == self.marker.encode() else "was swapped"
+                raise Misconfigured(f"the disk of {self.directory} {what}", "start the node again").local()
 
     def changes(self) -> Changes:
         """Nobody else changes a disk's chunks."""
@@ -191,8 +191,9 @@ class Disk:
     def set_aside(self, id_: bytes, size_bytes: int, reason: str) -> bool:
         """Move a chunk file to the quarantine, its reason beside it; False when the file is not there.
 
-        Raises: OSError; the chunk is where it was, or only its reason could not be written.
+        Raises: Misconfigured, OSError; the chunk is where it was, or only its reason could not be written.
         """
+        self.ensure_ours()
         path = self.chunk_path(id_, size_bytes)
         kept = self._quarantine / path.name
         while kept.exists():  # set aside before and fetched again since: keep both

@@ -18,7 +18,7 @@ from collective.core.clock import Clock
 from collective.core.errors import Misconfigured
 from collective.core.observe import SILENT, Observer
 from collective.core.whole_files import replace_file, sync_folder, text_or_empty
-from collective.daemon.home_folder import LAST_FILE, HomeFolder, is_folder, storage_place
+from collective.daemon.home_folder import CARRIED_NODE, LAST_FILE, HomeFolder, is_folder, storage_place
 from collective.health.history import HealthHistory
 from collective.identity import ensure_private_directory
 from collective.net.paths.choice import PathRules
@@ -121,9 +121,13 @@ class Home(HomeFolder):
         shutil.rmtree(unfinished.path)
 
     def head_folders(self, storage_path: str = "") -> list[Path]:
-        """Where this machine keeps the signed heads: the home's own folder and, when it is there, its node's disk."""
+        """Where this machine keeps the signed heads: the home's own folder and, when it is there, its node's disk.
+        A home that remembers no disk may be on a new machine, and needs the heads on the one that it gets."""
+        from collective.daemon.own_disks import is_mounted  # not needed by commands that only read
+
         storage = self.storage_path(storage_path)
-        return [self.heads, Path(storage, "heads")] if is_folder(storage) else [self.heads]
+        is_other = (self.path / f"{CARRIED_NODE}.disk").exists() and not is_mounted(self, CARRIED_NODE, Path(storage))
+        return [self.heads] if is_other or not is_folder(storage) else [self.heads, Path(storage, "heads")]
 
     def catalog_opener(
         self,

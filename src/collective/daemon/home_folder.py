@@ -19,6 +19,7 @@ from collective.core.errors import Conflict, Misconfigured
 from collective.core.processes import continue_line, is_suspended, process_start
 from collective.core.whole_files import text_or_empty
 
+CARRIED_NODE = "node-01"  # the one that a coordinator starts itself
 LAST_FILE = "coord.crt"  # a folder is a home when its identity has this
 SERVICE_COMMANDS = ("sudo systemctl ", "systemctl ")
 LOCK_WAIT_SECONDS = 5.0  # a command holds the lock for well under a second

@@ -9,8 +9,10 @@ have received anything from it, whatever its database lacks.
 
 from __future__ import annotations
 
+import contextlib
+import os
 import re
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 from google.protobuf.message import DecodeError
@@ -49,16 +51,26 @@ class FolderHeadKeeper:
             what = "the list of contacts" if name == CONTACTS_NAME else "the head of a feed"
             raise disk_error(last, f"{what} cannot be kept in {self._folders[0]}")
 
+    def _read(self, name: str, what: str) -> Iterator[bytes]:
+        """The file in each folder that has it. A storage disk that fails counts as one that is not mounted."""
+        for folder in self._folders:
+            try:
+                yield (folder / name).read_bytes()
+            except OSError as error:
+                if folder == self._folders[0] and not isinstance(error, FileNotFoundError):
+                    raise disk_error(error, f"{what} cannot be read in {folder}") from error
+
+    def _remove(self, name: str) -> None:
+        for folder in self._folders:
+            if os.path.exists(folder / name):  # a read-only disk refuses also to remove what is not there
+                (folder / name).unlink()
+
     def newest(self, feed_id: bytes) -> feed_pb2.Position | None:
         """The highest head kept, by epoch and seq."""
         found: list[feed_pb2.Position] = []
-        for folder in self._folders:
-            try:
-                found.append(feed_pb2.Position.FromString((folder / feed_id.hex()).read_bytes()))
-            except (FileNotFoundError, DecodeError):
-                continue  # never written there, or torn: the other folders know
-            except OSError as error:
-                raise disk_error(error, f"the head of a feed cannot be read in {folder}") from error
+        for content in self._read(feed_id.hex(), "the head of a feed"):
+            with contextlib.suppress(DecodeError):  # torn: the other folders know
+                found.append(feed_pb2.Position.FromString(content))
         return max(found, key=lambda position: (position.epoch_number, position.seq), default=None)
 
     def feeds(self) -> set[bytes]:
@@ -76,8 +88,7 @@ class FolderHeadKeeper:
 
     def settle(self) -> None:
         """All own feeds are verified: forget that the home was an old copy. Copies made from now on are noticed."""
-        for folder in self._folders:
-            (folder / RECOVERED_NAME).unlink(missing_ok=True)
+        self._remove(RECOVERED_NAME)
         mark_place(self._folders[0])
 
     def contacts(self) -> set[str] | None:
@@ -85,20 +96,12 @@ class FolderHeadKeeper:
 
         Raises: Misconfigured (it cannot be read).
         """
-        found: set[str] | None = None
-        for folder in self._folders:
-            try:
-                found = (found or set()) | set((folder / CONTACTS_NAME).read_text(encoding="ascii").split())
-            except FileNotFoundError:
-                continue
-            except OSError as error:
-                raise disk_error(error, f"the list of contacts cannot be read in {folder}") from error
-        return found
+        lists = [*self._read(CONTACTS_NAME, "the list of contacts")]
+        return set(b" ".join(lists).decode("ascii").split()) if lists else None
 
     def forget_contacts(self) -> None:
         """Delete that list: it may be as old as the database."""
-        for folder in self._folders:
-            (folder / CONTACTS_NAME).unlink(missing_ok=True)
+        self._remove(CONTACTS_NAME)
 
     def keep_contacts(self, domains: Iterable[str]) -> None:
         """Replace that list; synced when it returns. Raises: Full, Misconfigured when not one folder takes it."""

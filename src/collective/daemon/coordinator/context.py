@@ -20,7 +20,7 @@ from collective.daemon.config import CoordinatorConfig
 from collective.daemon.coordinator.certificates import Certificates
 from collective.daemon.coordinator.own_endpoints import own_endpoints
 from collective.daemon.home import Home
-from collective.daemon.home_folder import bucket_of, is_folder
+from collective.daemon.home_folder import CARRIED_NODE, bucket_of, is_folder
 from collective.daemon.path_blocks import PathBlocks
 from collective.daemon.runtime import Writer
 from collective.health.history import HealthHistory
@@ -39,7 +39,6 @@ from collective.transfer.replicas.placement import MemberChooser
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 ASK_NODES_SECONDS = 6.0
-CARRIED_NODE = "node-01"
 
 
 @dataclass(frozen=True)

@@ -16,14 +16,14 @@ from collective.core.observe import Observer
 from collective.daemon.child_processes import NodeChild, keep_recovering_journals
 from collective.daemon.coordinator.background import at_changes, periodically
 from collective.daemon.coordinator.config_changes import start_warnings
-from collective.daemon.coordinator.context import CARRIED_NODE, CoordinatorSettings, open_context
+from collective.daemon.coordinator.context import CoordinatorSettings, open_context
 from collective.daemon.coordinator.health_watch import HealthWatch
 from collective.daemon.coordinator.maintenance import Maintenance
 from collective.daemon.coordinator.own_endpoints import AddressWatch, own_endpoints
 from collective.daemon.coordinator.wiring import CoordinatorServices
 from collective.daemon.dashboard_link import dashboard_token, make_dashboard_token
 from collective.daemon.home import Home
-from collective.daemon.home_folder import HomeFolder
+from collective.daemon.home_folder import CARRIED_NODE, HomeFolder
 from collective.daemon.mdns import is_wanted
 from collective.daemon.own_addresses import watch_addresses
 from collective.daemon.runtime import ready

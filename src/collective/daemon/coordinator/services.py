@@ -13,7 +13,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from collective.chunks.disk import file_system_name
 from collective.core.address import parse_address
 from collective.daemon.coordinator.background import guarded
-from collective.daemon.coordinator.context import CARRIED_NODE, HomeContext
+from collective.daemon.coordinator.context import HomeContext
+from collective.daemon.home_folder import CARRIED_NODE
 from collective.daemon.mdns import LocalDiscovery
 from collective.daemon.own_disks import is_mounted
 from collective.gossip import LAN, WAN, Self
