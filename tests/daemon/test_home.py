@@ -163,6 +163,27 @@ async def test_a_disk_that_is_not_there_is_not_written_under(tmp_path: Path) -> 
         await _open_disk(home, replace(settings, storage_path=tmp_path / "other"), KEY)
 
 
+async def test_a_power_failure_leaves_nothing_to_repair_by_hand(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It empties each small file that was not synced."""
+    home, disk, synced = Home(tmp_path), tmp_path / "disk", set[int]()
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.add(os.fstat(descriptor).st_ino))
+    settings = NodeSettings("node-01", "", "", disk, storage_bytes=1)
+    await (await _open_disk(home, settings, KEY)).close()
+    home.save_peers(book("192.0.2.1:8001"))
+    home.note_draining(["node-02"])
+    for path in tmp_path.rglob("*"):
+        if path.is_file() and path.stat().st_ino not in synced:
+            path.write_bytes(b"")
+    assert (home.saved_peers(), home.draining()) == ({}, ["node-02"])
+    (tmp_path / "peers.json").write_bytes(bytes(200))
+    assert home.saved_peers() == {}
+    await (await _open_disk(home, settings, KEY)).close()
+    with pytest.raises(Misconfigured, match="has the chunks of another home"):
+        await _open_disk(HomeFolder(tmp_path / "bob"), settings, b"bob's")
+
+
 async def test_heads_are_kept_on_the_accepted_disk_alone(tmp_path: Path) -> None:
     """Not below the mount point of a disk that is late, and not on another that is mounted there."""
     home, disk = Home(tmp_path), tmp_path / "disk"

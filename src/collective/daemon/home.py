@@ -17,7 +17,7 @@ from collective.catalog import Catalog, FolderHeadKeeper, upgrade_database
 from collective.core.clock import Clock
 from collective.core.errors import Misconfigured
 from collective.core.observe import SILENT, Observer
-from collective.core.whole_files import replace_file, sync_folder, text_or_empty
+from collective.core.whole_files import replace_file, replace_synced, sync_folder, text_or_empty
 from collective.daemon.home_folder import CARRIED_NODE, LAST_FILE, HomeFolder, is_folder, storage_place
 from collective.health.history import HealthHistory
 from collective.identity import ensure_private_directory
@@ -201,7 +201,7 @@ class Home(HomeFolder):
 
     def note_draining(self, nodes: Sequence[str]) -> None:
         """The addresses of storage nodes that are being emptied."""
-        (self.path / "draining").write_text("".join(f"{node}\n" for node in nodes))
+        replace_synced(self.path / "draining", "".join(f"{node}\n" for node in nodes).encode(), 0o600)
 
     def draining(self) -> list[str]:
         return text_or_empty(self.path / "draining").split()
@@ -272,7 +272,8 @@ class Home(HomeFolder):
     def saved_peers(self) -> dict[str, list[feed_pb2.Endpoint]]:
         """Endpoints learned earlier. Raises: Misconfigured when the file is broken."""
         try:
-            document = json.loads((self.path / "peers.json").read_text())
+            # it is not synced, so a power failure may leave nothing, or zeros
+            document = json.loads((self.path / "peers.json").read_text().strip("\0") or "{}")
             return {
                 domain: [ParseDict(endpoint, feed_pb2.Endpoint(), ignore_unknown_fields=True) for endpoint in endpoints]
                 for domain, endpoints in document.items()

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 from collections.abc import Callable, Coroutine, Sequence, Set
 from functools import partial
 from typing import Any
@@ -216,5 +217,6 @@ async def enrol(home: Home, keys: InviteKeys, places: Sequence[str], clock: Cloc
         save_config(home.path / "node.json", NodeConfig(node=section))
     else:
         (home.path / "client").write_text(f"{identity.address.local_part}\n")
+    os.sync()  # nothing writes these files again
     save_certificate(home.identity / f"{identity.address.local_part}.crt", certificate)  # last: now it is enrolled
     return identity

@@ -14,7 +14,7 @@ from collective.core.clock import Clock
 from collective.core.errors import Misconfigured
 from collective.core.full_seconds import sleep_about
 from collective.core.observe import Observer
-from collective.core.whole_files import replace_file, text_or_empty
+from collective.core.whole_files import replace_file, replace_synced, text_or_empty
 from collective.daemon.certificates import stay_renewed
 from collective.daemon.event_loop_monitor import LoopWatch
 from collective.daemon.home_folder import HomeFolder, bucket_of
@@ -213,7 +213,7 @@ async def _open_disk(home: HomeFolder, settings: NodeSettings, ca_key_hash: byte
         gone = f"rm {shlex.quote(str(remembered))}"
         raise Misconfigured(error.message, f"{mend}; if that disk is gone for good: {gone}") from error
     if expected is None:
-        remembered.write_text(store.marker + "\n")
+        replace_synced(remembered, f"{store.marker}\n".encode(), 0o600)
     note_disk(home, settings.name, folder)
     note_owner(folder, ca_key_hash)
     return store

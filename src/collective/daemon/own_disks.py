@@ -19,7 +19,7 @@ OWNER = "collective-home"  # on a disk: whose it is, as the hash of the member C
 def note_owner(folder: Path, ca_key_hash: bytes) -> None:
     """Note on a disk whose chunks it has, unless it says so. A full disk works without."""
     with contextlib.suppress(OSError):
-        if not (folder / OWNER).exists():
+        if not text_or_empty(folder / OWNER):  # empty after a power failure
             (folder / OWNER).write_text(ca_key_hash.hex() + "\n")
 
 
