@@ -18,6 +18,7 @@ from collective.daemon.event_loop_monitor import LoopWatch
 from collective.daemon.home import Home
 from collective.daemon.mount import process
 from collective.daemon.runtime import LogObserver, ready
+from collective.health.event_loop_lag import Holds
 from collective.mount import MountSettings
 from collective.mount.library_interface import ReadStatistics
 from collective.wire import feed_pb2
@@ -70,3 +71,30 @@ async def test_a_mount_goes_on_when_its_figures_cannot_be_kept(tmp_path: Path, m
     await asyncio.wait({keeping, waiting}, return_when=asyncio.FIRST_COMPLETED)
     assert not keeping.done()
     keeping.cancel()
+
+
+async def test_an_idle_mount_writes_its_figures_for_long_delays_alone(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    record, clock, written = tmp_path / "1.json", ManualClock(), list[float]()
+    record.write_text("{}")
+    delays, holds = iter([0.001, 0.002, 0.003, 0.7, 0.001, 0.002]), Holds()
+
+    async def minutes_later(seconds: float, idle: bool) -> None:
+        clock.advance(300)
+        if (delay := next(delays, None)) is None:
+            raise asyncio.CancelledError
+        holds.note(clock.monotonic(), delay)
+
+    parts = SimpleNamespace(
+        settings=MountSettings(tmp_path),
+        side=SimpleNamespace(fetcher=SimpleNamespace(bytes_by_member=dict, cache=None), data_paths=dict),
+        reader=SimpleNamespace(statistics=ReadStatistics()),
+        writer=None,
+        watch=SimpleNamespace(report=lambda: holds.report(clock.monotonic())),
+        pauses=SimpleNamespace(next=minutes_later),
+    )
+    monkeypatch.setattr(process, "_write_record", lambda _, figures: written.append(figures["loop"]["recent_ms"]))
+    with pytest.raises(asyncio.CancelledError):
+        await process._write_statistics(cast(Any, parts), record)
+    assert written == [1.0, 700.0, 1.0]

@@ -37,7 +37,7 @@ from collective.daemon.mount.media_servers import MediaServers
 from collective.daemon.own_addresses import watch_addresses
 from collective.daemon.runtime import LogObserver, first_error, until_stopped
 from collective.daemon.service_manager import notify_service_manager
-from collective.health.event_loop_lag import holds_document
+from collective.health.event_loop_lag import BOUND_SECONDS, holds_document
 from collective.mount import MountSettings, check_cache_folder, mark_unmounted
 from collective.mount.kernel.without_trio import without_trio
 from collective.mount.library_interface import Library, Names, Preparation, Sources, Space
@@ -287,17 +287,20 @@ async def _write_statistics(parts: _Parts, record: Path) -> None:
     """Keep what the mount did beside its pid, for `status` and the curious."""
     fetcher, writer = parts.side.fetcher, parts.writer
     written: dict[str, object] = {}
-    unchanged_looks = 0
+    unchanged_looks, held = 0, (0, BOUND_SECONDS)
     while True:
         is_idle = unchanged_looks >= IDLE_LOOKS and not (writer is not None and writer.journal.unsettled_count)
         await parts.pauses.next(STATISTICS_SECONDS, idle=is_idle)
         figures = _figures(parts, fetcher.bytes_by_member(), parts.side.data_paths())
         is_unchanged = all(written.get(name) == value for name, value in figures.items() if name != "loop")
         unchanged_looks = unchanged_looks + 1 if is_unchanged else 0
+        # delays below the bound differ in every minute: no reason to write to an SD card or wake a disk
+        holds = parts.watch.report()
+        now_held = holds.over_bound, max(holds.recent_seconds, BOUND_SECONDS)
         with suppress(OSError):  # on a full disk it stays as it was
-            if figures != written and record.exists():
+            if (not is_unchanged or now_held != held) and record.exists():
                 _write_record(record, figures)
-                written = figures
+                written, held = figures, now_held
 
 
 def _figures(parts: _Parts, bytes_by_member: dict[str, int], paths: dict[str, str]) -> dict[str, object]:
