@@ -58,6 +58,35 @@ def test_a_disk_that_is_read_only_at_the_start(federation: Federation, tmp_path:
         subprocess.run(["umount", "--lazy", disk], check=True)
 
 
+@pytest.mark.byhand
+def test_a_disk_that_becomes_read_only(federation: Federation, tmp_path: Path) -> None:
+    """`put` names the cause, and a friend still reads what is on it. Needs a loop device."""
+    if os.geteuid() != 0:
+        unavailable("only root can mount a disk")
+    disk, view, film = tmp_path / "disk.img", tmp_path / "view", tmp_path / "film"
+    subprocess.run(["mkfs.ext4", "-q", disk, "256M"], check=True)
+    view.mkdir()
+    film.write_bytes(os.urandom(1 << 20))
+    subprocess.run(["mount", "-o", "loop,errors=remount-ro", disk, view], check=True)
+    try:
+        alice = federation.found("alice", storage_path=view)
+        alice.start()
+        bob = federation.join("bob")
+        bob.start()
+        federation.connected()
+        alice.ok("datastore", "create", "/media", "--replicas", "1")
+        alice.ok("datastore", "grant", "/media", "read", "bob@media.collective")
+        alice.ok("put", film, "/media/film")
+        wait_for(lambda: bob.run("ls", "/media").out == "film\n", "bob to see the film")
+        subprocess.run(["mount", "-o", "remount,abort", view], check=True)  # as ext4 does after an error
+        wait_for(lambda: "read-only" in alice.run("status").out, "the status to name the cause")
+        assert "read-only" in alice.run("put", film, "/media/other").err
+        bob.ok("get", "/media/film", tmp_path / "got")
+        assert (tmp_path / "got").read_bytes() == film.read_bytes()
+    finally:
+        subprocess.run(["umount", "--lazy", view], check=True)
+
+
 def test_heads_that_a_storage_disk_fails_to_give_are_taken_from_the_home(tmp_path: Path) -> None:
     feed_id, head = bytes(32), feed_pb2.Position(seq=3)
     keeper = FolderHeadKeeper([tmp_path / "home", tmp_path / "disk"])

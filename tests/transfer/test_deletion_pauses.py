@@ -16,7 +16,7 @@ def test_a_round_that_had_to_stop_is_soon_tried_again() -> None:
     """A user has emptied the trash while a round was under way. What takes much work waits longer; each reason is
     reported once."""
     clock, told = ManualClock(), []
-    observer: Any = SimpleNamespace(event=lambda name, **fields: told.append(fields["reason"]))
+    observer: Any = SimpleNamespace(warning=lambda name, **fields: told.append(fields["reason"]))
     unused: Any = None
     catalog: Any = SimpleNamespace(clock=clock, observer=observer)
     deletion = Deletion(catalog, unused, ChunkGuard(), frozenset)

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-import os
 from collections.abc import Callable, Coroutine, Sequence, Set
 from functools import partial
 from typing import Any
@@ -32,6 +31,7 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, Misconfigured, NotFound, Unreachable
 from collective.core.observe import SILENT
 from collective.core.tasks import end_all
+from collective.core.whole_files import sync_files
 from collective.daemon.config import NodeConfig, NodeSection, save_config
 from collective.daemon.coordinator.context import open_context
 from collective.daemon.coordinator.wiring import CoordinatorServices
@@ -217,6 +217,6 @@ async def enrol(home: Home, keys: InviteKeys, places: Sequence[str], clock: Cloc
         save_config(home.path / "node.json", NodeConfig(node=section))
     else:
         (home.path / "client").write_text(f"{identity.address.local_part}\n")
-    os.sync()  # nothing writes these files again
+    sync_files(home.path)  # nothing writes them again
     save_certificate(home.identity / f"{identity.address.local_part}.crt", certificate)  # last: now it is enrolled
     return identity

@@ -222,6 +222,9 @@ class NodeDirectory:
             if name in usable
         ]
         if not any(candidate.alive for candidate in candidates):
+            for node in self._nodes.values():
+                if node.trouble[0]:
+                    raise Unreachable(*node.trouble).local()
             raise Unreachable("no storage node of this home answers", "look at its log; it is started again by itself")
         return candidates
 
