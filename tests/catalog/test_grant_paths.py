@@ -8,7 +8,8 @@ from support.catalogs import FEDERATION, TestFederation, put
 from collective.catalog import Catalog, datastores, maintenance
 from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
 from collective.catalog.grant_paths import live_datastores
-from collective.catalog.rights import revoke
+from collective.catalog.rights import Revocation, revoke
+from collective.core.errors import Refused
 from collective.wire import feed_pb2
 
 BOB, CAROL = f"bob@{FEDERATION}", f"carol@{FEDERATION}"
@@ -147,3 +148,28 @@ def test_a_grant_that_an_earlier_version_left_behind_opens_nothing(alice: Catalo
         move_as_earlier_versions(alice, b"/diary", b"/media")
         maintenance.maintain(alice.writer, alice.clock.wall())
     assert readable(alice) == {b"/media/kids"}
+
+
+@pytest.mark.parametrize("is_deleted", [False, True])
+def test_a_revocation_takes_the_right_in_datastores_below_too(alice: Catalog, is_deleted: bool) -> None:
+    """That right alone, and a plan says so beforehand."""
+    create(alice, b"/media", b"/media/kids")
+    datastores.grant(alice.writer, b"/media", [feed_pb2.READ], BOB)
+    datastores.grant(alice.writer, b"/media/kids", [feed_pb2.READ, feed_pb2.WRITE], BOB)
+    if is_deleted:
+        delete_datastore(alice.writer, b"/media")
+    planned, _ = Revocation(alice.own_domain, b"/media", [], BOB).plan(alice.reader, alice.clock.wall())
+    assert b"/media/kids" in readable(alice)
+    assert revoke(alice.writer, b"/media", [], BOB, now=alice.clock.wall()) == planned
+    assert all(grant.rights == [feed_pb2.READ] for grant in planned)
+    left = alice.reader.grants_of(alice.own_domain)
+    assert [(grant.path, grant.rights) for grant in left] == [(b"/media/kids", [feed_pb2.WRITE])]
+
+
+def test_the_remedy_names_the_innermost_datastore(federation: TestFederation, alice: Catalog) -> None:
+    """Whoever pastes it shares no more than was asked for."""
+    create(alice, b"/media", b"/media/kids")
+    federation.sync()
+    with pytest.raises(Refused) as refused:
+        federation.catalogs["bob"].reader.tree.resolve(b"/media/kids/film")
+    assert "grant /media/kids read" in refused.value.hint

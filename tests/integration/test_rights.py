@@ -127,3 +127,9 @@ def test_a_new_datastore_has_no_rights_of_the_one_before_it(
     assert "bob@media.collective may read" in planned.out
     assert "the grant of read in /photos to bob@media.collective has ended" in deleted.err
     assert "bob@media.collective keeps read in /photos/kids" in deleted.err
+    assert "inside it keep their rights" in planned.out
+    assert alice.run("datastore", "delete", "/photos", "--undo", "--dry-run").code == 2
+    revocation = "datastore", "revoke", "/photos", "bob@media.collective"
+    would, taken = alice.ok(*revocation, "--dry-run").out, alice.ok(*revocation).out
+    assert would.replace("Would take back", "Taken back") == taken
+    assert "Taken back in /photos/kids" in taken

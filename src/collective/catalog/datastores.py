@@ -174,7 +174,7 @@ def check_free(writer: FeedWriter, path: bytes, *, may_move: bool) -> None:
     if store.owner == writer.own_domain:
         hint = "move it away first"
         if standing.is_directory:
-            hint = f"make it one with its files: collective datastore create {quote(_text(path))} --from-folder"
+            hint = f"move it away, or make it one: collective datastore create {quote(_text(path))} --from-folder"
     what = "a folder" if standing.is_directory else "a file"
     raise Conflict(f"{_text(path)} is {what} of {_text(writer.reader.tree.shown_path(store))} already", hint)
 

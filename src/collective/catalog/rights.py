@@ -8,13 +8,17 @@ be passed on: two members could otherwise keep each other's access alive.
 from __future__ import annotations
 
 import os
-from collections.abc import Iterable, Sequence
+from collections.abc import Container, Sequence
+from dataclasses import dataclass
 from functools import cache
+from itertools import product
 
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.grant_paths import GrantChange, withdraw_orphaned_grants
 from collective.catalog.invites import GRANT_ID_BYTES, give_promised
+from collective.catalog.models import DataStore
 from collective.catalog.permissions import path_covers
+from collective.catalog.queries.reader import Reader
 from collective.core.address import FederatedAddress, member_domain, parse_address, parse_pattern
 from collective.core.errors import NotFound, Refused
 from collective.wire import feed_pb2
@@ -22,75 +26,100 @@ from collective.wire import feed_pb2
 SHARED = frozenset({feed_pb2.READ, feed_pb2.WRITE, feed_pb2.DELETE})
 
 
+@dataclass(frozen=True)
+class Revocation:
+    """Of rights (none named: all) that were granted to exactly this subject at exactly this path of an owner. `giver`
+    limits it to what that member passed on.
+
+    They also go in DataStores that were deleted at or below the path, which would bring them back. What the owner takes
+    from one member in a whole DataStore goes in those below the path too, where they have grants of their own.
+    """
+
+    owner: str
+    path: bytes
+    rights: Sequence[int]
+    subject: str
+    giver: str = ""
+
+    def plan(self, reader: Reader, now: float) -> tuple[list[feed_pb2.Grant], list[GrantChange]]:
+        """The grants with the rights that are taken, and what to publish. Raises: NotFound (nothing like that was
+        granted), Refused (another grant gives the same right: it is named)."""
+        pattern = str(parse_pattern(self.subject))
+        standing = reader.grants_of(self.owner)
+        stores = [store for store in reader.datastores() if store.owner == self.owner]
+        paths_before = {store.path: store.path_before for store in stores if store.is_deleted}
+        theirs = [
+            (paths_before.get(grant.path) or _shown_path(reader, grant), grant)
+            for grant in standing
+            if grant.subject == pattern
+            and (not self.giver or (grant.granted_by and parse_address(grant.granted_by).domain == self.giver))
+        ]
+        asked = set(self.rights or feed_pb2.Right.values())
+        is_checked = not self.giver and "*" not in pattern
+        whole = [one for path, one in theirs if is_checked and path == self.path and not one.sealed_sub_path]
+        below = asked & {right for one in whole for right in one.rights}
+        withdrawn: list[feed_pb2.Grant] = []
+        changes: list[GrantChange] = []
+        for path, grant in theirs:
+            if path == self.path or (grant.path in paths_before and path_covers(self.path, path)):
+                taken = asked.intersection(grant.rights)
+            elif path_covers(self.path, path) and not grant.sealed_sub_path:
+                taken = below.intersection(grant.rights)
+            else:
+                continue
+            if taken:
+                withdrawn.append(_with_rights(grant, grant.id, grant.rights if path == self.path else taken))
+                changes.append(feed_pb2.GrantWithdrawal(grant_id=grant.id))
+                if kept := set(grant.rights) - taken:
+                    changes.append(_with_rights(grant, os.urandom(GRANT_ID_BYTES), kept))
+        if not withdrawn:
+            raise NotFound(
+                f"{pattern} was granted nothing like that in {self.path.decode(errors='replace')}",
+                "`collective datastore show` lists the grants of a DataStore",
+            )
+        if is_checked:
+            gone = {grant.id for grant in withdrawn}
+            left = [one for one in (*standing, *changes) if isinstance(one, feed_pb2.Grant) and one.id not in gone]
+            _check_really_lost(reader, stores, left, withdrawn, asked, now)
+        return withdrawn, changes
+
+
 def revoke(
     writer: FeedWriter, path: bytes, rights: Sequence[int], subject: str, *, giver: str = "", now: float
 ) -> list[feed_pb2.Grant]:
-    """Withdraw rights (none named: all) that were granted to exactly this subject at exactly this path; what they were.
-
-    They also go in DataStores that were deleted at or below the path, which would bring them back. `giver` limits it to
-    what that member passed on. Raises: NotFound (nothing like that was granted), Refused (another grant gives the same
-    right: it is named, and nothing is changed).
-    """
-    pattern = str(parse_pattern(subject))
+    """Carry out a `Revocation` at this home; the grants that it withdrew. Raises: as its `plan`."""
     with writer.database.change():
-        all_grants = writer.reader.grants_of(writer.own_domain)
-        stores = writer.reader.own_datastores()
-        deleted = {store.path for store in stores if store.is_deleted and path_covers(path, store.path_before)}
-        found = [
-            grant
-            for grant in all_grants
-            if grant.subject == pattern
-            and (_shown_path(writer, grant) == path or grant.path in deleted)
-            and (not rights or set(rights) & set(grant.rights))
-            and (not giver or (grant.granted_by and parse_address(grant.granted_by).domain == giver))
-        ]
-        if not found:
-            raise NotFound(
-                f"{pattern} was granted nothing like that in {path.decode(errors='replace')}",
-                "`collective datastore show` lists the grants of a DataStore",
-            )
-        changes: list[GrantChange] = []
-        left = [grant for grant in all_grants if grant not in found]
-        for grant in found:
-            changes.append(feed_pb2.GrantWithdrawal(grant_id=grant.id))
-            kept = [right for right in grant.rights if rights and right not in rights]
-            if kept:
-                rest = feed_pb2.Grant()
-                rest.CopyFrom(grant)
-                rest.id = os.urandom(GRANT_ID_BYTES)
-                rest.rights[:] = kept
-                changes.append(rest)
-                left.append(rest)
-        if not giver:
-            _check_really_lost(writer, left, found, rights, pattern, now)
+        withdrawn, changes = Revocation(writer.own_domain, path, rights, subject, giver).plan(writer.reader, now)
         writer.publish(*changes)
-        return found
+        return withdrawn
+
+
+def _with_rights(grant: feed_pb2.Grant, id_: bytes, rights: Container[int]) -> feed_pb2.Grant:
+    copy = feed_pb2.Grant()
+    copy.CopyFrom(grant)
+    copy.id, copy.rights[:] = id_, [right for right in grant.rights if right in rights]
+    return copy
 
 
 def _check_really_lost(
-    writer: FeedWriter,
-    left: Iterable[feed_pb2.Grant],
-    found: Iterable[feed_pb2.Grant],
-    rights: Sequence[int],
-    pattern: str,
+    reader: Reader,
+    stores: Sequence[DataStore],
+    left: Sequence[feed_pb2.Grant],
+    withdrawn: Sequence[feed_pb2.Grant],
+    rights: set[int],
     now: float,
 ) -> None:
     """Raises: Refused when a member would keep a right by another grant."""
-    if "*" in pattern:
-        return
-    subject = FederatedAddress("coord", member_domain(pattern))
-    for grant in found:
-        for store in writer.reader.own_datastores():
-            sealed = grant.sealed_sub_path
-            folder = writer.reader.decrypt_sub_path(store.feed_id, sealed) if sealed else b""
-            if folder is None or not path_covers(grant.path, store.path):
-                continue
-            for right in set(rights or grant.rights) & set(grant.rights):
-                verdict = writer.reader.judge(left, subject, right, store, folder, now=now)
-                if verdict.allowed:
-                    raise Refused(
-                        f"{pattern} would keep that right: {verdict.reason}", "take that grant back first, or as well"
-                    )
+    for grant, store in product(withdrawn, stores):
+        sealed = grant.sealed_sub_path
+        folder = reader.decrypt_sub_path(store.feed_id, sealed) if sealed else b""
+        if folder is None or not path_covers(grant.path, store.path):
+            continue
+        subject = FederatedAddress("coord", member_domain(grant.subject))
+        for right in rights.intersection(grant.rights):
+            verdict = reader.judge(left, subject, right, store, folder, now=now)
+            if verdict.allowed:
+                raise Refused(f"{grant.subject} would keep that right: {verdict.reason}", "take that grant back first")
 
 
 def check_may_share(
@@ -169,9 +198,9 @@ def _may_pass_on(writer: FeedWriter, valid: Sequence[feed_pb2.Grant], grant: fee
     )
 
 
-def _shown_path(writer: FeedWriter, grant: feed_pb2.Grant) -> bytes:
+def _shown_path(reader: Reader, grant: feed_pb2.Grant) -> bytes:
     """The path as it was granted; of a folder inside a DataStore, where that stands now."""
     if not grant.sealed_sub_path:
         return grant.path
-    folder = writer.reader.decrypt_sub_path(grant.feed_id, grant.sealed_sub_path)
-    return writer.reader.store(grant.feed_id).path + b"/" + folder if folder else b""
+    folder = reader.decrypt_sub_path(grant.feed_id, grant.sealed_sub_path)
+    return reader.store(grant.feed_id).path + b"/" + folder if folder else b""

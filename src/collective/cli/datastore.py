@@ -238,6 +238,8 @@ def delete(path: str, recursive: bool, dry_run: bool, undo: bool) -> None:
     """
     home = current_folder()
     plain = own_path(home, path, "delete it or bring it back")
+    if undo and dry_run:
+        raise click.UsageError("--dry-run does not go with --undo; `datastore delete` takes an undo back")
     if undo:
         note(*call(home, control_pb2.DeleteDataStoreRequest(path=plain, undo=True), control_pb2.DataStoreReply).notes)
         say(f"{path} is there again. Its files: collective trash restore {quote(path)}")
@@ -257,6 +259,8 @@ def delete(path: str, recursive: bool, dry_run: bool, undo: bool) -> None:
         for one in info.grants:
             if one.path.startswith(plain):  # those above it stay
                 say(f"  would end: {grant_line(one)} in {shown_name(one.path)}")
+        if info.grants and any(one.path.startswith(plain + b"/") for one in list_datastores(home)):
+            say("  the DataStores inside it keep their rights")
         return
     for file in inside:
         commit(home, is_large=True, remove_path=control_pb2.RemovePath(path=file.path, owner=owner, recursive=True))

@@ -8,16 +8,14 @@ from collections.abc import Iterable, Iterator
 
 import click
 
-from collective.cli.arguments import current_home, shown_name
-from collective.cli.calls import call, list_datastores, locate, own_domain, place_of
+from collective.cli.arguments import current_home, plain_path, shown_name
+from collective.cli.calls import call, place_of
 from collective.cli.legacy_addresses import full_address
-from collective.cli.printing import json_option, note, print_json, print_result, say, wants_json
+from collective.cli.printing import json_option, note, print_json, print_result, say_lines, wants_json
 from collective.cli.times import shown_minute
-from collective.core.address import member_domain, parse_pattern
-from collective.core.errors import Misconfigured, NotFound, Refused
+from collective.core.errors import Misconfigured, Refused
 from collective.core.pasted import as_typed
 from collective.core.sizes import parse_duration
-from collective.daemon.commands.control import by_path
 from collective.daemon.home import Home
 from collective.daemon.runtime import SystemClock
 from collective.wire import control_pb2, feed_pb2
@@ -63,7 +61,10 @@ def grant(path: str, rights: str, subject: str, until: str) -> None:
 @click.option("--dry-run", is_flag=True, help="Only say what would be taken back.")
 @json_option
 def revoke(path: str, rights_and_subject: tuple[str, ...], dry_run: bool) -> None:
-    """Take RIGHTS in PATH back from SUBJECT; without RIGHTS, all that were granted there."""
+    """Take RIGHTS in PATH back from SUBJECT; without RIGHTS, all that were granted there.
+
+    A member loses them in the DataStores below PATH too.
+    """
     if len(rights_and_subject) > 2:
         raise click.UsageError("write it as: datastore revoke /media write bob@media.collective")
     *rights, subject = rights_and_subject
@@ -73,18 +74,19 @@ def revoke(path: str, rights_and_subject: tuple[str, ...], dry_run: bool) -> Non
         rights=_parse_rights(rights[0]) if rights else (),
         subject=full_address(home, subject),
     )
-    if dry_run:
-        reply = control_pb2.RevokeRightsReply(withdrawn=_granted_like(home, path, request))
-    else:
-        reply = call(home, request, control_pb2.RevokeRightsReply)
+    asked = control_pb2.PlanRevocationRequest(revocation=request) if dry_run else request
+    reply = call(home, asked, control_pb2.RevokeRightsReply)
     note(*reply.notes)
     if wants_json():
         print_json({"path": path, "dry_run": dry_run, "withdrawn": [grant_dict(one) for one in reply.withdrawn]})
         return
+    lines = []
     for one in reply.withdrawn:
         taken = [right for right in one.rights if not request.rights or right in request.rights]
         done = "Would take back" if dry_run else "Taken back"
-        say(f"{done} in {path}: {one.subject} may not {right_words(taken)} any more")
+        where = shown_name(one.path) if one.path.startswith(plain_path(path) + b"/") else path
+        lines.append(f"{done} in {where}: {one.subject} may not {right_words(taken)} any more")
+    say_lines(dict.fromkeys(lines))
 
 
 @click.command()
@@ -112,24 +114,6 @@ def _address(home: Home, typed: str) -> bytes:
     """In canonical form: requests about rights have no field for the owner."""
     path, owner = place_of(home, typed)
     return b"%s@%s" % (path, owner.encode()) if owner else path
-
-
-def _granted_like(home: Home, address: str, request: control_pb2.RevokeRightsRequest) -> list[feed_pb2.Grant]:
-    """The grants that a revocation would withdraw. Raises: NotFound."""
-    stores = list_datastores(home)
-    path, owner = place_of(home, address)
-    store, rest = locate(stores, path, owner)
-    path, owner = (store.path + rest, member_domain(store.owner)) if store else (path, owner or own_domain(home))
-    found = {
-        one.id: one
-        for info in by_path(stores, owner).values()
-        for one in info.grants
-        if (one.path, one.subject) == (path, str(parse_pattern(request.subject)))
-        and (not request.rights or set(request.rights) & set(one.rights))
-    }
-    if not found:
-        raise NotFound(f"{request.subject} was granted nothing like that there", "see: collective datastore show")
-    return list(found.values())
 
 
 def _path_first(path: str, subject: str) -> tuple[str, str]:

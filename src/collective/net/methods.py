@@ -189,6 +189,7 @@ RPC: Mapping[str, Method] = {
     "Control/DeleteDataStore": Method(OWNER, changes="a DataStore, or its return"),
     "Control/GrantRights": Method(OWNER, changes="grants"),
     "Control/RevokeRights": Method(OWNER, changes="grants"),
+    "Control/PlanRevocation": Method(OWNER, learns="which grants a revocation would withdraw"),
     "Control/ExplainRight": Method(OWNER, learns="by which grant a member may do something"),
     "Control/BeginUpload": Method(OWNER, "", "the DataStore's keys", "room on the nodes"),
     "Control/Commit": Method(OWNER, "in other members' DataStores their grants", changes="files"),

@@ -3154,6 +3154,28 @@ class RevokeRightsReply(_message.Message):
 Global___RevokeRightsReply: _TypeAlias = RevokeRightsReply  # noqa: Y015
 
 @_typing.final
+class PlanRevocationRequest(_message.Message):
+    """Asks what a revocation would do. A call of its own: an older coordinator would pass over a flag, and revoke."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    REVOCATION_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def revocation(self) -> Global___RevokeRightsRequest: ...
+    def __init__(
+        self,
+        *,
+        revocation: Global___RevokeRightsRequest | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["revocation", b"revocation"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["revocation", b"revocation"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___PlanRevocationRequest: _TypeAlias = PlanRevocationRequest  # noqa: Y015
+
+@_typing.final
 class ExplainRightRequest(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 

@@ -199,6 +199,9 @@ class JoinedTree:
                 raise NotFound(f"there is no {path.decode(errors='replace')}")
             try:
                 node = self.lookup(node.ino, name)
+            except Refused:  # the one to ask for is the innermost DataStore
+                check_readable(self.datastore_at(path, owner)[0], self._reader.own_domain)
+                raise
             except NotFound:
                 if node.ino in self.committed().namespace.synthetic:
                     with suppress(NotFound):  # refused in a DataStore of which only what is granted inside it is shown

@@ -21,7 +21,7 @@ async def guarded(observer: Observer, what: str, work: Callable[[], Awaitable[ob
     try:
         await work()
     except CollectiveError as error:
-        observer.error("background.failed", what=what, reason=error.message)
+        observer.warning("background.failed", what=what, reason=error.message)
     except Exception as error:
         observer.error("background.unexpected", what=what, error=f"{type(error).__name__}: {error}")
 

@@ -131,6 +131,7 @@ class CoordinatorServices:
             "DeleteDataStore": commands.delete_datastore,
             "GrantRights": grants.grant,
             "RevokeRights": grants.revoke,
+            "PlanRevocation": grants.plan_revocation,
             "ExplainRight": grants.explain,
             "BeginUpload": paths.begin_upload,
             "Commit": paths.commit,

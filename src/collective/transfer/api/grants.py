@@ -9,7 +9,7 @@ from shlex import quote
 from collective.catalog import Catalog, maintenance
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.queries.reader import Reader
-from collective.catalog.rights import check_may_share, revoke
+from collective.catalog.rights import Revocation, check_may_share, revoke
 from collective.core.address import FederatedAddress, member_domain, member_identity, parse_address, path_and_owner
 from collective.core.errors import NotFound, Refused
 from collective.net.calls import SHARE_RIGHTS, UNSHARE_RIGHTS
@@ -45,6 +45,16 @@ class GrantService:
         if owner == self.own_address.domain:
             return await self._revoke(request, "")
         return await self.peers.call(owner, UNSHARE_RIGHTS, request, FORWARD_SECONDS)
+
+    async def plan_revocation(
+        self, caller: Caller, request: control_pb2.PlanRevocationRequest
+    ) -> control_pb2.RevokeRightsReply:
+        """What `revoke` would withdraw, by the grants as they are known here."""
+        asked, own = request.revocation, self.own_address.domain
+        owner, path = self._place(asked.path)
+        revocation = Revocation(owner, path, asked.rights, asked.subject, giver="" if owner == own else own)
+        withdrawn, _ = await asyncio.to_thread(revocation.plan, self.catalog.reader, self.catalog.clock.wall())
+        return control_pb2.RevokeRightsReply(withdrawn=withdrawn)
 
     async def explain(self, caller: Caller, request: control_pb2.ExplainRightRequest) -> control_pb2.ExplainRightReply:
         """Which grant gives a right, or who could give it."""

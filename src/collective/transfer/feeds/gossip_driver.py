@@ -35,6 +35,7 @@ from collective.gossip import (
     Pull,
     Self,
     Send,
+    State,
     StateChanged,
 )
 from collective.transfer.feeds.gossip_transport import GossipDial, log_message
@@ -297,7 +298,8 @@ class GossipDriver:
                     self._parts.coordinators.book.learn(domain, endpoints)
                 case StateChanged(domain, old, new):
                     self._dial.heard(domain, answers=new in REACHABLE)
-                    self._observer.info("gossip.member", member=domain, was=str(old), now=str(new))
+                    log = self._observer.warning if new is State.DEAD else self._observer.info
+                    log("gossip.member", member=domain, was=str(old), now=str(new))
         self._alarm.set()
 
     def _spawn(self, work: Callable[[], Coroutine[object, object, None]], name: str) -> None:
@@ -378,7 +380,7 @@ class GossipDriver:
                 pulled = await self._parts.taker.pull(peer, feeds)
                 await self._report()  # the next comparison must see what came
         except CollectiveError as error:
-            self._observer.error("sync.broken", peer=peer, reason=error.message)
+            self._observer.warning("sync.broken", peer=peer, reason=error.message)
         finally:
             now = self._clock.monotonic()
             self._carry_out(self._engine.pulled(peer, pulled.complete, pulled.progress, now))

@@ -68,7 +68,7 @@ class PageRecovery:
             try:
                 pages = await self.provider.fetch_pages(other, store_id, version_id, names)
             except CollectiveError as error:
-                self.catalog.observer.error("waking.pages_failed", holder=other, reason=error.message)
+                self.catalog.observer.warning("waking.pages_failed", holder=other, reason=error.message)
                 reached = reached and not isinstance(error, Unreachable)
                 continue
             if [page_name(page) for page in pages] == names:

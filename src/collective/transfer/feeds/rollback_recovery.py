@@ -37,7 +37,7 @@ async def _rounds(catalog: Catalog, tick: Callable[[float], Awaitable[None]], id
         try:
             await tick(catalog.clock.monotonic())
         except CollectiveError as error:
-            catalog.observer.error("waking.failed", reason=error.message)
+            catalog.observer.warning("waking.failed", reason=error.message)
 
     await catalog.notifier.rounds(look, idle_seconds=idle_seconds, rest_seconds=REST_SECONDS)
 
@@ -141,7 +141,7 @@ class SupersededSender:
                 await self._send(superseded)
             except CollectiveError as error:
                 self._not_before[superseded.owner] = now + PAUSE_SECONDS
-                self.catalog.observer.error("waking.hand_back_failed", owner=superseded.owner, reason=error.message)
+                self.catalog.observer.warning("waking.hand_back_failed", owner=superseded.owner, reason=error.message)
 
     async def _send(self, superseded: SupersededEntries) -> None:
         if not self.coordinators.book.endpoints(superseded.owner):

@@ -101,7 +101,7 @@ class ChunkRepair:
             await self._fetch(version, needing)
         except CollectiveError as error:
             if self.reasons.get(version[1]) != error.message:  # else the log would say it every minute for a month
-                self.catalog.observer.error("refetch.failed", version=version[1].hex(), reason=error.message)
+                self.catalog.observer.warning("refetch.failed", version=version[1].hex(), reason=error.message)
             self.reasons[version[1]] = error.message
             self._pauses[version[1]].begin(now)
             return False

@@ -126,7 +126,7 @@ class Examiner:
             await work(domain)
         except CollectiveError as error:
             await self._fell_silent(domain)
-            self.catalog.observer.error("questions.failed", member=domain, reason=error.message)
+            self.catalog.observer.warning("questions.failed", member=domain, reason=error.message)
         finally:
             del self._busy[domain, kind]
 

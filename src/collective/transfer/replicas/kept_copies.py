@@ -52,7 +52,7 @@ class KeptCopies:
             await self._fetch(store_id, version_id)
         except CollectiveError as error:
             if self.reasons.get(version_id) != error.message:
-                self.catalog.observer.error("pin.failed", version=version_id.hex(), reason=error.message)
+                self.catalog.observer.warning("pin.failed", version=version_id.hex(), reason=error.message)
             self.reasons[version_id] = error.message
             self._not_before[version_id] = self.catalog.clock.monotonic() + PAUSE_SECONDS
         else:

@@ -179,7 +179,7 @@ class ReplicaSender:
 
     def _failed(self, member: str, reason: str, version_id: bytes = b"") -> None:
         self.reasons[member] = reason
-        self.catalog.observer.error("repair.failed", member=member, version=version_id.hex(), reason=reason)
+        self.catalog.observer.warning("repair.failed", member=member, version=version_id.hex(), reason=reason)
 
     def _put_off(self, member: str, progress: _Progress, missing: MissingCopy, reason: str) -> None:
         again_at = self.catalog.clock.monotonic() + progress.pauses[missing.number].next()

@@ -291,7 +291,7 @@ class LeaseService:
                 return  # it lapsed while we asked
             call.result()
         except CollectiveError as error:
-            self._observer.error("leases.recall_failed", session=session, reason=error.message)
+            self._observer.warning("leases.recall_failed", session=session, reason=error.message)
             connection.refuse(Unreachable("a recalled lease was not given up"))
         else:
             self.table.give_up(session, directory)
