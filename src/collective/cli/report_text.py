@@ -62,7 +62,7 @@ def holders_line(store: dict[str, Any]) -> str:
     """Who holds how many versions of a DataStore, those with the most first."""
     held = sorted(store["copies_by_member"].items(), key=lambda one: (-one[1], one[0]))
     holders = ", ".join(f"{member} {count}" for member, count in held)
-    return f"versions held, old ones included: {holders}" if held else "no copies"
+    return f"versions held, old ones included: {holders}" if held else "no copies of files over 4 KiB"
 
 
 def transfer_line(row: dict[str, Any]) -> str:
