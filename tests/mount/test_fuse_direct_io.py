@@ -14,6 +14,7 @@ from random import Random
 
 import pytest
 from served_mount import away, serving
+from support.poor_machine import unavailable
 
 from collective.core.sizes import MIB
 from collective.mount.kernel.direct_io import LEAST_KERNEL, kernel_version
@@ -138,7 +139,7 @@ async def test_set_id_bits_go_by_who_writes_not_by_who_opened(
 async def test_closing_a_file_that_was_only_read_needs_no_answer(need_fuse: None, tmp_path: Path) -> None:
     """So it succeeds while the mount is frozen."""
     if kernel_version(os.uname().release) < (5, 16):
-        pytest.skip("this kernel has no FOPEN_NOFLUSH")
+        unavailable("this kernel has no FOPEN_NOFLUSH")
     async with serving(tmp_path) as server:
         path = tmp_path / "mount" / "media" / "notes"
         await away(path.write_bytes, b"words")
