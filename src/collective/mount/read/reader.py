@@ -134,7 +134,7 @@ class ContentReader:
             await fetch(content, source)
         except CollectiveError:  # who opens it gets the error
             pass
-        except Exception as failure:  # nobody waits for it: no reason to end the mount
+        except Exception as failure:  # no request waits for a prefetch: no reason to end the mount
             unexpected(self._observer, "fetching a beginning", failure)
         finally:
             self.close(content)
