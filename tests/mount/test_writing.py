@@ -27,7 +27,7 @@ from collective.catalog.models import Node
 from collective.catalog.tree.namespace import located
 from collective.core.errors import CollectiveError, Full, NotFound, Refused, Unreachable
 from collective.core.observe import SILENT
-from collective.mount.changes.operations import AttributeChange, NewInode
+from collective.mount.changes.operations import RENAME_NO_REPLACE, AttributeChange, NewInode
 from collective.mount.files.kernel_cache import Stale
 from collective.mount.journal.directory import JournalFolder
 from collective.mount.library_interface import Sources, Space
@@ -537,6 +537,56 @@ async def test_with_the_owner_away_everything_goes_on(home: Home, bob: tuple[Mou
     committer.owner_away = False
     await mount.settled()
     assert [name for name, _ in home.names.tree.list(made.ino)] == [b"file", b"second"]
+
+
+@pytest.mark.parametrize("entry_arrives", [False, True])
+@pytest.mark.parametrize("change", ["mkdir", "link", "rename"])
+async def test_a_change_whose_answer_is_lost_is_done_once(
+    home: Home, bob: tuple[Mount, BobsCommitter], change: str, entry_arrives: bool
+) -> None:
+    """The owner commits it, and the line breaks. Its entry reaches this home at once, or when the change is sent again."""
+    mount, committer = bob
+    file = await create(mount, top(mount), b"file")
+    await mount.settled()
+    submit, lost, outcomes = committer.submit, [], []
+
+    async def losing(store_id, operations, *, compare_and_set):
+        if compare_and_set:
+            lost.extend(
+                [] if entry_arrives and await submit(store_id, operations, compare_and_set=True) else operations
+            )
+            raise Unreachable("no answer")
+        outcomes.extend(await submit(store_id, [*lost, *operations], compare_and_set=False))
+        return outcomes[len(lost) :]
+
+    committer.submit = losing
+    if change == "mkdir":
+        await mount.files.make(top(mount), b"new", folder())
+    elif change == "link":
+        await mount.files.link(file.ino, top(mount), b"new")
+    else:
+        await mount.files.rename((top(mount), b"file"), (top(mount), b"new"), RENAME_NO_REPLACE)
+    await mount.settled()
+    assert all(one.outcome == submit_pb2.APPLIED for one in outcomes)
+    assert names_in(mount, top(mount)) == ([b"new"] if change == "rename" else [b"file", b"new"])
+
+
+async def test_a_folder_that_was_shown_from_memory_keeps_its_files(bob: tuple[Mount, BobsCommitter]) -> None:
+    """A file in it reaches the database before the mount looks whether the folder has."""
+    mount, committer = bob
+    submit, committed = committer.submit, []
+
+    async def ahead_of_the_database(store_id, operations, *, compare_and_set):
+        if compare_and_set:
+            committed.extend(operations)
+            return [submit_pb2.OperationOutcome(outcome=submit_pb2.APPLIED)]
+        return (await submit(store_id, [*committed, *operations], compare_and_set=False))[len(committed) :]
+
+    committer.submit = ahead_of_the_database
+    made = await mount.files.make(top(mount), b"folder", folder())
+    await create(mount, made.ino, b"file", b"text", flags=0)
+    await mount.settled()
+    assert names_in(mount, made.ino) == [b"file"]
 
 
 @pytest.mark.parametrize("way", ["removed", "replaced"])

@@ -156,6 +156,7 @@ class Writer:
         self._contents.look_at_reserved()
 
     def _settled(self, seqs: Sequence[int]) -> None:
+        self._committed.refresh()  # first: a folder that is shown from memory hides what the database has in it
         self._names.settled(seqs, self.write_back.arrived)
         if self.write_back.surprises != self._surprises:
             self._surprises = self.write_back.surprises

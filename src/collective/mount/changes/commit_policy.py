@@ -87,8 +87,11 @@ class Commits:
         """Make a plan while everything that it relies on is leased, and carry it out. None when there was nothing to
         do."""
         own = store.owner == self._own_domain
-        owner_away = False
+        unanswered: feed_pb2.TreeOperation | None = None  # its owner may have committed it
         while True:
+            if unanswered is not None and self._committed.has_change(unanswered.id):
+                self._committed.refresh()
+                return unanswered
             keys = leased() if own else ()
             if not self._leases.holds(keys):
                 if not await self._leases.past_outage(partial(self._leases.acquire, keys)):
@@ -97,13 +100,15 @@ class Commits:
             planned = plan()
             if planned is None:
                 return None
-            if not own and not owner_away and (exclusive or _moves_folder_elsewhere(planned)):
+            if unanswered is not None:
+                planned[0].id.CopyFrom(unanswered.id)  # so it is not done twice
+            elif not own and (exclusive or _moves_folder_elsewhere(planned)):
                 try:
                     if exclusive and await self._record_reserved(store, planned, plan):
                         return planned[0]
                     return await self._compare_and_set(store, planned)
                 except Unreachable:
-                    owner_away = True  # queued, and not exclusive (docs/reference/mount.md)
+                    unanswered = planned[0]  # queued, and not exclusive (docs/reference/mount.md)
                     continue
             try:
                 self._recorder.record(store, planned[0], of_directory=planned[1])

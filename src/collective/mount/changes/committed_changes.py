@@ -30,14 +30,14 @@ class CommittedChanges:
         self, overlay: Overlay, has_change: Callable[[feed_pb2.OperationId], bool], now: Callable[[], float]
     ) -> None:
         self._overlay = overlay
-        self._has_change = has_change
+        self.has_change = has_change
         self._now = now
         self._numbers = itertools.count(-1, -1)
         self._shown: dict[int, _Shown] = {}
 
     def show(self, store: DataStore, operation: feed_pb2.TreeOperation) -> None:
         """Show a change from now on, unless the database does."""
-        if self._has_change(operation.id):
+        if self.has_change(operation.id):
             self.refresh()  # what is shown of earlier changes of that name would hide it
             return
         number = next(self._numbers)
@@ -47,7 +47,7 @@ class CommittedChanges:
     def refresh(self) -> None:
         """The database changed: leave to it what it shows."""
         now = self._now()
-        over = [number for number, one in self._shown.items() if one.until < now or self._has_change(one.id)]
+        over = [number for number, one in self._shown.items() if one.until < now or self.has_change(one.id)]
         self._overlay.settle(over)
         for number in over:
             del self._shown[number]
