@@ -24,7 +24,7 @@ from collective.cli.main import collective
 from collective.cli.times import note_what_is_gone
 from collective.core.errors import Misconfigured
 from collective.core.timestamps import EARLIEST_NS
-from collective.daemon.commands import fetch_file, get, put
+from collective.daemon.commands import fetch_file, get, local_tree, put
 from collective.daemon.home import Home
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock, run
@@ -533,6 +533,26 @@ def test_a_move_removes_only_folders_that_the_library_has(library: Library, sour
     (source / "taken").rmdir()
     library.run("put", "--move", source, "/media")
     assert not source.exists()
+
+
+@pytest.mark.parametrize("kind", ["cifs", "nfs4", "fuse.sshfs", "never-heard-of", "zfs", "fuse.mergerfs"])
+def test_a_move_from_a_share_leaves_what_may_be_the_librarys_own(
+    library: Library, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
+) -> None:
+    """A share of the library shows its very files. What is new to the library goes, and from local disks all does."""
+    for name in ("empty", "emptied"):
+        (source / name).mkdir()
+    (source / "film").write_text("content")
+    (source / "link").symlink_to("film")
+    library.run("put", source, "/media/in")
+    (source / "emptied" / "new").touch()
+    device = source.stat().st_dev
+    (tmp_path / "mounts").write_text(f"9 1 {os.major(device)}:{os.minor(device)} / /mnt rw - {kind} nas:/x rw\n")
+    monkeypatch.setattr(local_tree, "MOUNTS", tmp_path / "mounts")
+    is_share = kind not in ("zfs", "fuse.mergerfs")
+    told = library.told("put", "--move", source, "/media/in", fails=is_share)
+    assert (told["removed"], told["kept"]) == ((1, 2) if is_share else (3, 0))
+    assert {path.name for path in source.glob("*")} == ({"empty", "film", "link"} if is_share else set())
 
 
 def test_a_link_does_not_replace_the_file_that_it_leads_to(library: Library, source: Path, tmp_path: Path) -> None:

@@ -24,6 +24,8 @@ from collective.wire import control_pb2
 
 MOUNTS = Path("/proc/self/mountinfo")
 LIBRARY = "collective"  # what mounts of the library are called
+# Local, though without a block device of their own; a mergerfs pool is judged by its branches
+LOCAL_KINDS = frozenset({"btrfs", "bcachefs", "zfs", "tmpfs", "overlay", "ecryptfs", "fuse.mergerfs"})
 
 
 @dataclass(frozen=True)
@@ -174,6 +176,11 @@ def _mounts(table: Path) -> Iterator[tuple[int, str, str, str]]:
 def library_devices(table: Path = MOUNTS) -> set[int]:
     """The device numbers of mounts of the library on this machine."""
     return {device for device, _, _, source in _mounts(table) if source == LIBRARY}
+
+
+def share_devices() -> set[int]:
+    """The device numbers of mounts whose files may lie anywhere, also in the library: all not known to be local."""
+    return {device for device, _, kind, _ in _mounts(MOUNTS) if not os.major(device) and kind not in LOCAL_KINDS}
 
 
 def with_views(devices: set[int]) -> set[int]:

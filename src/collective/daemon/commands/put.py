@@ -134,6 +134,9 @@ async def put_path(
     async with AsyncExitStack() as stack:
         control = await stack.enter_async_context(open_control(home, clock, need_running=needs_node))
         side = await stack.enter_async_context(open_read_side(home, clock))
+        if removal is not None:
+            find = side.reader.tree.find
+            await asyncio.to_thread(removal.spare_on_shares, files, lambda at: find(at, owner or None) is not None)
         stored: list[_Stored] = []
         parts = _by_datastore(side, files, owner)
         for store, part in parts:

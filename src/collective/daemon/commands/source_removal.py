@@ -3,7 +3,7 @@
 committed -> stored at the level that was asked for -> still the file that was read -> deleted
 
 After a kill at any moment each file is in one of both places, or in both; the same command continues. A file that was
-changed, or that a program has open for writing, stays.
+changed, or that a program has open for writing, stays. So does what may be the library's own, seen through a share.
 """
 
 from __future__ import annotations
@@ -13,13 +13,20 @@ import fcntl
 import os
 import signal
 import stat
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from shlex import quote
 
 from collective.core.errors import Refused
-from collective.daemon.commands.local_tree import LocalFile, identity, library_devices, part_of_a_home, with_views
+from collective.daemon.commands.local_tree import (
+    LocalFile,
+    identity,
+    library_devices,
+    part_of_a_home,
+    share_devices,
+    with_views,
+)
 from collective.daemon.commands.many_files import LeftOut
 
 
@@ -30,14 +37,27 @@ class SourceRemoval:
         self._left_out = left_out
         self._libraries = with_views(library_devices())
         self._folders: set[Path] = set()  # that the library has
+        self._maybe_the_librarys: set[Path] = set()
         self.removed = 0
         self.kept = 0
+
+    def spare_on_shares(self, files: Sequence[LocalFile], is_in_library: Callable[[bytes], bool]) -> None:
+        """Before anything is stored: what lies on a share, and has its path in the library already, is to stay.
+
+        No protocol tells whether a share shows the library, and sizes and times come from its caches. But what it shows
+        of the library is there already. A folder that is not empty stays through what is in it.
+        """
+        shares, filled = with_views(share_devices()), {file.source.parent for file in files}
+        for file in files:
+            with suppress(Refused):  # no mount of this home shows what it may not read
+                if file.status.st_dev in shares and file.source not in filled and is_in_library(file.path):
+                    self._maybe_the_librarys.add(file.source)
 
     def remove(self, files: Iterable[LocalFile]) -> None:
         """Files and links that the library has. Folders stay until `remove_folders`."""
         for file in files:
             if file.is_folder:
-                if file.status.st_dev not in self._libraries:
+                if file.status.st_dev not in self._libraries and file.source not in self._maybe_the_librarys:
                     self._folders.add(file.source)
                 continue
             try:
@@ -68,6 +88,11 @@ class SourceRemoval:
         """ "" or why it stays."""
         if file.status.st_dev in self._libraries:
             return "it lies in the library itself"
+        if file.source in self._maybe_the_librarys:
+            return (
+                "the library had that path already, and this network or FUSE mount may show the library itself"
+                " (only if it does not, remove it yourself)"
+            )
         with _closed_to_writers(file) as is_closed:
             if not is_closed:
                 return "a program has it open for writing"
