@@ -405,6 +405,34 @@ def test_a_further_name_fails_with_the_first_in_get(
     assert ((tmp_path / "b").read_text(), told["files"], len(told["failed"])) == ("b", 0, 2)
 
 
+def test_a_file_whose_first_name_is_blocked_is_fetched_under_its_others(
+    library: Library, source: Path, tmp_path: Path
+) -> None:
+    (source / "a").write_text("stored")
+    for name in "bc":
+        os.link(source / "a", source / name)
+    library.run("put", source, "/media/in")
+    (tmp_path / "a").mkdir()
+    told = library.told("get", "/media/in", tmp_path, fails=True)
+    assert (told["files"], told["failed"]) == (2, [str(tmp_path / "a")])
+    assert (tmp_path / "b").read_text() == "stored"
+    assert (tmp_path / "b").samefile(tmp_path / "c")
+
+
+def test_get_names_the_links_to_folders_that_it_replaces(library: Library, source: Path, tmp_path: Path) -> None:
+    """Whoever made them expects the files on the disk that they lead to. Its own of an earlier run are no news."""
+    (source / "films").mkdir()
+    (source / "notes").touch()
+    (source / "link").symlink_to("films")
+    library.run("put", source, "/media/in")
+    (tmp_path / "disk").mkdir()
+    for name in ("films", "notes"):
+        (tmp_path / name).symlink_to("disk")
+    (said,) = library.told("get", "/media/in", tmp_path)["notes"]
+    assert said.endswith(f"{tmp_path / 'films'} -> disk and 1 more")
+    assert not library.told("get", "/media/in", tmp_path)["notes"]
+
+
 def test_a_file_named_like_a_partial_one_is_left_alone(library: Library, source: Path, tmp_path: Path) -> None:
     (source / "notes").write_text("stored")
     library.run("put", source / "notes", "/media/")

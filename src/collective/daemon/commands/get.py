@@ -121,7 +121,7 @@ class _Copy:
                 for child, target in portion:
                     group.create_task(self._fetch(child, target, progress))
         for child, target in self._other_names:
-            self._link(child, target)
+            await self._link(child, target, progress)
         for folder, target in reversed(self._folders):  # last: what is made in a folder changes its time
             self._finish_folder(folder, target, is_top=target == destination)
         if not node.is_directory and self._result.failures.errors:
@@ -139,10 +139,14 @@ class _Copy:
                 inside = target / os.fsdecode(name)
                 try:
                     check_apart(folded.setdefault(inside.name.casefold(), inside), inside)
+                    if child.is_directory and not child.readable:
+                        self._result.left_out.add("left out, because this home may not read it", inside)
+                        continue
+                    if child.symlink_target is None and os.path.islink(inside) and os.path.isdir(inside):
+                        link = f"{inside} -> {inside.readlink()}"
+                        self._result.left_out.add("a link to a folder is replaced; what it led to is untouched", link)
                     if not child.is_directory:
                         self._take(child, inside)
-                    elif not child.readable:
-                        self._result.left_out.add("left out, because this home may not read it", inside)
                     else:
                         _make_folder(inside)
                         waiting.append((child, inside))
@@ -198,8 +202,13 @@ class _Copy:
             self._result.left_out.add("copied without access lists and attributes of the system", target)
         return {name: value for name, value in found.items() if name.startswith(b"user.")}
 
-    def _link(self, node: Node, target: Path) -> None:
-        """A further name of a file that was fetched."""
+    async def _link(self, node: Node, target: Path, progress: Progress) -> None:
+        """A further name of a file. It takes the place of a first name that could not be written."""
+        if isinstance(self._errors.get(node.ino), Misconfigured):
+            del self._errors[node.ino]
+            self._first_names[node.ino] = target
+            await self._fetch(node, target, progress)
+            return
         if node.ino in self._errors:  # another file may stand at the first name
             self._result.failures.add(target, self._errors[node.ino])
             return
