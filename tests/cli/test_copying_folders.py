@@ -484,9 +484,26 @@ def test_a_file_is_restored_into_a_destination_with_a_slash(
         assert said in str(library.run(*restore, destination, fails=True).exception)
     assert library.told("ls", "-R", "/media") == before
     for folder in ("/media/in/folder/", "/media/"):
-        library.run(*restore, folder)
+        assert name in library.run(*restore, folder).stdout
         library.run("get", folder + name, source / "back")
         assert (source / "back").read_text() == name[0]
+
+
+def test_a_file_is_not_restored_over_another_unnoticed(library: Library, source: Path) -> None:
+    """Only `restore` replaces one, only one that is named, and it says how that comes back."""
+    for folder in ("old", "new"):
+        (source / "plan").write_text(folder)
+        library.run("put", source / "plan", f"/media/{folder}/")
+    library.run("rm", "/media/old/plan")
+    for command in (["restore"], ["trash", "restore"]):
+        refusal = str(library.run(*command, "/media/old/plan", "--as", "/media/new/", fails=True).exception)
+        assert "/media/new/plan is there already" in refusal
+        assert "restore it elsewhere" not in refusal
+    assert "replaced" not in library.run("restore", "/media/old/plan", "--as", "/media/beside").stderr
+    said = library.run("restore", "/media/old/plan", "--as", "/media/new/plan").stderr
+    library.run(*said.partition(": collective ")[2].split())
+    library.run("get", "/media/new/plan", source / "back")
+    assert (source / "back").read_text() == "new"
 
 
 def test_a_restored_file_has_its_permissions(library: Library, source: Path) -> None:

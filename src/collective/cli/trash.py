@@ -63,7 +63,8 @@ def restore(addresses: tuple[str, ...], destination: str) -> None:
         if destination:
             path, target, owner = places_of(home, address, destination, RESTORE_THEN_COPY)
             change = control_pb2.RestoreRemoved(path=path, owner=owner, destination=target)
-            _print_restored(destination, commit(home, is_large=True, restore_removed=change))
+            restored = f"{address} into {destination}" if destination.endswith("/") else destination
+            _print_restored(restored, commit(home, is_large=True, restore_removed=change))
         else:
             run(_restore_in_place(home, address, *place_of(home, address)))
 

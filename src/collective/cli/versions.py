@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from shlex import quote
 
 import click
 
 from collective.cli.arguments import current_folder, shown_name, unsent_lines
 from collective.cli.calls import RESTORE_THEN_COPY, call, commit, place_of, places_of
-from collective.cli.printing import json_option, print_json, print_result, say, say_lines, wants_json
+from collective.cli.printing import json_option, note, print_json, print_result, say, say_lines, wants_json
 from collective.cli.times import shown_moment
 from collective.core.errors import NotFound
 from collective.core.sizes import format_count, format_size
@@ -72,9 +73,12 @@ def restore(address: str, seq: int, destination: str) -> None:
     path, target, owner = places_of(home, address, destination or address.rstrip("/") or address, RESTORE_THEN_COPY)
     commit(home, restore_version=control_pb2.RestoreVersion(path=path, owner=owner, seq=seq, destination=target))
     name = path.rpartition(b"/")[2] if target.endswith(b"/") else b""
-    now = _versions_of(home, target + name, owner)[0]
+    now, *earlier = _versions_of(home, target + name, owner)
     size, moment = format_size(now.size_bytes), shown_moment(now.mtime_nanoseconds)
     say(f"Restored {destination or address}{shown_name(name)}: {size} of {moment}")
+    last = max(earlier, key=lambda version: (version.replaced_nanoseconds, version.seq), default=None)
+    if target + name != path and last is not None and not last.removed:
+        note(f"it replaced a file. To have that back: collective restore {quote(destination)} --version {last.seq}")
 
 
 @click.command()

@@ -179,7 +179,7 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
         if plan.staged:
             return
         raise
-    found = False
+    place: list[bytes] | None = None
     for start in starts:  # the newest of which something is missing
         removals = []
         for some in _removals(writer, plan.store, start):
@@ -195,7 +195,6 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
                 then = past.resolve(request.path, plan.store.owner if request.owner else None)
             except NotFound:  # it stood there under another name of a folder above
                 continue
-            found = True
             place = to_names if then.is_directory else plan.file_place(request.destination, to_names, names[-1])
             yield from _bring_tree(plan, past, then, place, made, brought)
         if plan.staged:
@@ -207,9 +206,11 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
     yield from bring_names_alone(plan, names, to_names, request.destination)
     if plan.staged:
         return
-    if not found:
+    if place is None:
         check_removal_sent(writer, plan.store, starts[0], request.path, request.owner)
         raise NotFound(f"nothing that was removed at {shown_path(request.path)} is kept", _where_else(plan, request))
+    if request.destination:
+        raise Conflict(f"{plan.shown(place)} is there already, and is not replaced", "give --as a free name")
     raise Conflict(
         f"everything that was removed at {shown_path(request.path)} stands there again, or something else does",
         "restore it elsewhere with --as ADDRESS",

@@ -81,10 +81,11 @@ def _inodes_at(writer: FeedWriter, store: DataStore, names: list[bytes], node: N
 def plan_restore(plan: Planner, names: list[bytes], request: control_pb2.RestoreVersion) -> None:
     """Bring a version back: over what stands there (which becomes a version itself), or to another path.
 
-    `seq` 0: the newest that is not current and not empty. Folders that are gone are made. Raises: NotFound, Conflict,
-    Unreachable.
+    `seq` 0: the newest that is not current and not empty. Folders that are gone are made. Another file is replaced only
+    where it is named. Raises: NotFound, Conflict, Unreachable.
     """
     content, mtime_ns, inode = _content(plan.writer, plan.store, names, request)
+    own_names = names
     if request.destination:
         to_store, to_names = locate(plan.writer, request.destination, request.owner)
         if to_store.feed_id != plan.store.feed_id:
@@ -102,6 +103,8 @@ def plan_restore(plan: Planner, names: list[bytes], request: control_pb2.Restore
     plan.same_store(names[-1], standing)
     if not stat.S_ISREG(standing.mode):
         raise Conflict(f"{plan.shown(names)} is there and is not a file", "restore it under another name")
+    if request.destination.endswith(b"/") and names != own_names:
+        raise Conflict(f"{plan.shown(names)} is there already", "give --as a free name, or this one to replace it")
     plan.set_content(standing, content, mtime_ns)
 
 
