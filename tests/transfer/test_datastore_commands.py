@@ -120,7 +120,11 @@ async def test_rights_in_a_folder_go_with_it_into_its_datastore(members: World) 
     await grant(members, b"/media/family", feed_pb2.DELETE)
     await grant(members, b"/media/family/kids", feed_pb2.WRITE)
     request = control_pb2.CreateDataStoreRequest(path=b"/media/family/kids", from_folder=True)
-    kids = (await service(members, "alice").create_datastore(HERE, request)).datastore
+    reply = await service(members, "alice").create_datastore(HERE, request)
+    assert sorted(reply.notes) == [
+        f"bob@media.collective keeps {one} in /media/family/kids" for one in ("delete", "write")
+    ]
+    kids = reply.datastore
     assert sorted(right for one in kids.grants for right in one.rights) == [feed_pb2.WRITE, feed_pb2.DELETE]
     assert [(one.path, one.rights) for one in alice.reader.grants(media)] == [(b"/media/family", [feed_pb2.DELETE])]
 

@@ -200,11 +200,13 @@ class ControlService:
     def grant_notes(self, before: StandingGrants, store: DataStore) -> list[str]:
         """What became of grants when a DataStore was made, moved or deleted, and who gains rights in it by its path."""
         after = self.standing_grants()
-        old, new = ({grant.id: grant for grant in grants.values()} for grants in (before, after))
+        old = {grant.id: grant for grant in before.values()}
+        new = {grant.id for grant in after.values()}
+        kept = {(grant.subject, rights_text(grant), grant.path) for grant in after.values()}  # also under another id
         notes = [
             f"the grant of {rights_text(grant)} in {shown(grant.path)} to {grant.subject} has ended"
             for grant in old.values()
-            if grant.id not in new
+            if grant.id not in new and (grant.subject, rights_text(grant), grant.path) not in kept
         ]
         for (store_id, id_), grant in after.items():
             who, what, where = grant.subject, rights_text(grant), shown(grant.path)
