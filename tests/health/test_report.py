@@ -19,7 +19,7 @@ from collective.catalog import Catalog, datastores, holdings
 from collective.catalog.commit import outbox
 from collective.cli.main import collective
 from collective.cli.printing import say
-from collective.cli.report_text import _complete, finding_lines, safety_lines
+from collective.cli.report_text import _complete, finding_lines, pledge_lines, safety_lines
 from collective.cli.status import _authority_line
 from collective.gossip import State
 from collective.health import Finding
@@ -275,3 +275,13 @@ def test_one_change_that_waits_is_one(federation: TestFederation, monkeypatch: p
     monkeypatch.setattr(outbox, "pending", lambda writer: [waiting])
     report = status_service(next(iter(federation.catalogs.values()))).document([], {})
     assert f"1 change waits for {BOB}" in [finding["message"] for finding in report["findings"]]
+
+
+@pytest.mark.parametrize(
+    ("given_bytes", "said"), [(30_000_000, ""), (12_000_000, "in common"), (50_000_000, "unfinished")]
+)
+def test_a_total_for_others_that_is_not_the_sum_of_the_members_is_explained(given_bytes: int, said: str) -> None:
+    members = [{"member": name, "given_bytes": 15_000_000, "used_bytes": 0, "pledged_bytes": 0} for name in "ab"]
+    lines = pledge_lines({"given_bytes": given_bytes, "pledged_bytes": 0, "members": members})
+    assert len(lines) == 3 + bool(said)
+    assert said in lines[-1]

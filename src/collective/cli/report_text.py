@@ -107,6 +107,11 @@ def pledge_lines(shared: dict[str, Any] | None) -> list[str]:
         f" {format_size(row['pledged_bytes'])} pledged"
         for row in shared["members"]
     ]
+    total, summed = shared["given_bytes"], sum(row["given_bytes"] for row in shared["members"])
+    if total < summed and format_size(total) != format_size(summed):
+        lines.append("    a member's figure counts each version whole; the total counts once what they have in common")
+    elif format_size(total) != format_size(summed):
+        lines.append("    the total includes unfinished copies that cannot be deleted yet: collective status")
     return lines
 
 
