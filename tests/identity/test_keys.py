@@ -65,6 +65,21 @@ class TestKeys:
             load_private_key(tmp_path / "coord.key")
         assert refusal.value.hint == f"chmod 600 {tmp_path}/chunk.secret {tmp_path}/coord.key"
 
+    @pytest.mark.parametrize("check", [ensure_private_directory, check_private_directory])
+    def test_chmod_is_not_advised_where_it_changes_nothing(
+        self, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, check: Any
+    ) -> None:
+        """exFAT shows the mode that it was mounted with, whatever a file is made with."""
+        (tmp_path / "some.key").touch()
+        tmp_path.chmod(0o777)
+        with pytest.raises(Misconfigured, match="chmod 700"):
+            check(tmp_path)
+        monkeypatch.setattr(os, "fstat", lambda descriptor: tmp_path.stat())
+        with pytest.raises(Misconfigured, match="keeps no permissions") as refusal:
+            check(tmp_path)
+        assert "chmod" not in refusal.value.hint
+        assert os.listdir(tmp_path) == ["some.key"]
+
     def test_what_holds_no_key(self, tmp_path: Path) -> None:
         rsa = generate_private_key(65537, 2048).private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
         for content, reason in ((b"", "no private key"), (b"-----BEGIN nonsense", "no private key"), (rsa, "type")):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import os
 import stat
+import tempfile
+from contextlib import suppress
 from pathlib import Path
 from shlex import quote
 from typing import TypeVar
@@ -49,6 +51,8 @@ def ensure_private_directory(path: Path) -> None:
         status = path.stat()
     except OSError as error:
         raise Misconfigured(f"cannot make the folder {path}: {error.strerror}") from error
+    if stat.S_IMODE(status.st_mode) & 0o077:
+        _check_keeps_permissions(path)
     if status.st_uid != os.geteuid():
         raise Misconfigured(f"{path} belongs to another user", f"chown it, or choose another home (uid {os.geteuid()})")
     if stat.S_IMODE(status.st_mode) & 0o077:
@@ -69,9 +73,20 @@ def check_private_directory(path: Path) -> None:
     except OSError as error:
         raise Misconfigured(f"cannot look into {path}: {error.strerror}") from error
     if mode & 0o077:
+        _check_keeps_permissions(path)
         raise Misconfigured(
             f"the folder of keys {path} has mode {mode:04o}, open to others", f"chmod 700 {quote(str(path))}"
         )
+
+
+def _check_keeps_permissions(folder: Path) -> None:
+    """Raises: Misconfigured where a file that is made 0600 shows as open to others, so that chmod would not help."""
+    with suppress(OSError), tempfile.NamedTemporaryFile(dir=folder) as probe:
+        if os.fstat(probe.fileno()).st_mode & 0o077:
+            raise Misconfigured(
+                f"{folder} is on a file system that keeps no permissions, as exFAT and FAT: others could read the keys",
+                "keep the home on a Linux file system such as ext4; the stored data may lie here (--storage-path)",
+            )
 
 
 def write_private(path: Path, content: bytes) -> None:
