@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 from support.catalogs import FEDERATION, TestFederation, put
+from support.writing import Events
 
 from collective.catalog import Catalog, datastores, maintenance
 from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
@@ -140,6 +141,7 @@ def test_a_grant_that_an_earlier_version_left_behind_opens_nothing(alice: Catalo
     create(alice, b"/media", b"/media/kids", b"/diary")
     datastores.grant(alice.writer, b"/media", [feed_pb2.READ], BOB)
     move_as_earlier_versions(alice, b"/media", b"/films")
+    alice.writer.observer = events = Events()
     if then == "created":
         create(alice, b"/media")
     elif then == "renamed":
@@ -148,6 +150,9 @@ def test_a_grant_that_an_earlier_version_left_behind_opens_nothing(alice: Catalo
         move_as_earlier_versions(alice, b"/diary", b"/media")
         maintenance.maintain(alice.writer, alice.clock.wall())
     assert readable(alice) == {b"/media/kids"}
+    assert [(one["subject"], one["rights"], one["path"]) for one in events.named("grant.withdrawn")] == [
+        (BOB, "read", "/media")
+    ]
 
 
 @pytest.mark.parametrize("is_deleted", [False, True])

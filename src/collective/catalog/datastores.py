@@ -137,7 +137,7 @@ def rename_datastore(writer: FeedWriter, path: bytes, new_path: bytes, *, may_mo
         _check_no_invite_opens(writer, store, new_path)
         withdraw_orphaned_grants(writer)  # what lies at the new path
         writer.publish(*grants_following(writer, store, moved), definition)
-        withdraw_orphaned_grants(writer)  # what was above this one alone
+        withdraw_orphaned_grants(writer, were_moved=True)  # what was above this one alone
         return writer.reader.store(store.feed_id)
 
 

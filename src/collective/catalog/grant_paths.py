@@ -14,7 +14,7 @@ from itertools import product
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.invites import GRANT_ID_BYTES
 from collective.catalog.models import DataStore
-from collective.catalog.permissions import counts_in, path_covers
+from collective.catalog.permissions import counts_in, path_covers, rights_text
 from collective.core.errors import Conflict
 from collective.wire import feed_pb2
 
@@ -50,11 +50,11 @@ def grants_following(writer: FeedWriter, store: DataStore, moved: DataStore) -> 
     return [*changes, *following]
 
 
-def withdraw_orphaned_grants(writer: FeedWriter) -> bool:
+def withdraw_orphaned_grants(writer: FeedWriter, *, were_moved: bool = False) -> bool:
     """Withdraw grants whose DataStore is not at their path, and those above no DataStore; whether there were any.
 
     Earlier versions left such grants behind, and one can return after a loss. They are not moved to their DataStore:
-    the right may have been revoked there.
+    the right may have been revoked there. The owner is told of each, unless they `were_moved` just now.
     """
     own = writer.reader.own_datastores()
     paths = {store.feed_id: store.path for store in own}
@@ -63,6 +63,14 @@ def withdraw_orphaned_grants(writer: FeedWriter) -> bool:
         has_left = bool(grant.feed_id) and paths.get(grant.feed_id) != grant.path
         if has_left or not any(counts_in(grant, store.path, store.feed_id) for store in own):
             changes += [*_copies_below(grant, own), feed_pb2.GrantWithdrawal(grant_id=grant.id)]
+            if not were_moved:
+                writer.observer.warning(
+                    "grant.withdrawn",
+                    subject=grant.subject,
+                    rights=rights_text(grant),
+                    path=grant.path.decode(errors="replace"),
+                    reason="its DataStore was renamed or deleted; grant it anew where it is meant",
+                )
     if changes:
         writer.publish(*changes)
     return bool(changes)

@@ -83,3 +83,8 @@ def judge(
     if ended:
         return Verdict(False, f"the grant of {name} to {subject} has ended")
     return Verdict(False, f"{name} was not granted to {subject}")
+
+
+def rights_text(grant: feed_pb2.Grant) -> str:
+    """`read, write`."""
+    return ", ".join(feed_pb2.Right.Name(right).lower() for right in grant.rights)

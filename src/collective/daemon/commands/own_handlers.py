@@ -20,13 +20,16 @@ from collective.net.methods import Caller
 
 
 class UpgradeNotes(Observer):
-    """Tells the person at the terminal that the command upgraded the home's database, and nothing else."""
+    """Tells the person at the terminal that the command upgraded the home's database or grants, and nothing else."""
 
     def event(self, name: str, severity: Severity, **fields: Field) -> None:
         if name == "database.upgraded":
             print(
                 f"note: this home's database was upgraded; as it was before: {fields['kept_before']}", file=sys.stderr
             )
+        elif name == "grant.withdrawn":
+            said = "the grant of {rights} in {path} to {subject} was withdrawn: {reason}".format_map(fields)
+            print(f"note: {said}", file=sys.stderr)
 
 
 @contextlib.asynccontextmanager

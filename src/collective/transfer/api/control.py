@@ -17,7 +17,7 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.grant_paths import live_datastores
 from collective.catalog.invites import is_promised
 from collective.catalog.limits import limits_message
-from collective.catalog.permissions import path_covers
+from collective.catalog.permissions import path_covers, rights_text
 from collective.catalog.queries.reader import Reader
 from collective.catalog.queries.space_used import earlier_bytes
 from collective.core.address import FederatedAddress, member_domain, member_identity, parse_address, parse_pattern
@@ -267,11 +267,6 @@ def _check_may_loosen(caller: Caller, store: DataStore, limits: control_pb2.Data
             f"{shown(store.path)} is append-only, which only the coordinator's own machine can end or shorten",
             "run this command there",
         )
-
-
-def rights_text(grant: feed_pb2.Grant) -> str:
-    """`read, write`."""
-    return ", ".join(feed_pb2.Right.Name(right).lower() for right in grant.rights)
 
 
 def shown(path: bytes) -> str:
