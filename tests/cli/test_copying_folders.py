@@ -520,6 +520,20 @@ def test_a_restored_file_has_its_permissions(library: Library, source: Path) -> 
     assert [stat.S_IMODE(file["mode"]) for file in library.told("ls", "/media")["files"]] == [0o700] * 3
 
 
+@pytest.mark.parametrize("command", ["restore", "trash restore"])
+def test_the_folders_above_a_restored_file_have_their_permissions(library: Library, source: Path, command: str) -> None:
+    """A private folder does not come back open to all; of several that stood at its path the last one counts."""
+    (source / "private").mkdir()
+    (source / "private" / "diary").write_text("content")
+    source.chmod(0o750)
+    for mode in (0o777, 0o700):
+        (source / "private").chmod(mode)
+        library.run("put", source, "/media/in")
+        library.run("rm", "-r", "/media/in")
+    library.run(*command.split(), "/media/in/private/diary")
+    assert [stat.S_IMODE(file["mode"]) for file in library.told("ls", "-R", "/media")["files"]][:2] == [0o750, 0o700]
+
+
 def test_a_folder_as_it_was_has_the_datastores_inside_it(library: Library, source: Path, tmp_path: Path) -> None:
     (source / "f").write_text("then")
     for path in ("/media/photos", "/media/old/films"):

@@ -16,6 +16,7 @@ from blake3 import blake3
 from collective.catalog.commit.inode_numbers import add_numbers, take_some
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore, Inline, Node
+from collective.catalog.queries.past_tree import inodes_at, last_attributes
 from collective.catalog.tree.namespace import located
 from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER
 from collective.core.address import validate_name
@@ -170,6 +171,21 @@ class Planner:
             number = standing.number if standing is not None else made or self.create(number, name, DIRECTORY_MODE)
             self._directories[tuple(names[:depth])] = number
         return number
+
+    def restored_directory(self, names: list[bytes]) -> int:
+        """As `directory` makes it, but each that was removed gets the mode and owner that it had last."""
+        reader, store = self.writer.reader, self.store
+        query = "SELECT change FROM gone WHERE store = ? AND inode = ?"
+        for depth, name in enumerate(names):
+            parent = self.directory(names[:depth], make=True)
+            if (parent, name) in self.made or self.child(parent, name) is not None:
+                continue
+            stood = inodes_at(reader, store, names[: depth + 1])
+            for number in sorted(stood, key=lambda one: -(reader.database.value(query, store.store_number, one) or 0)):
+                if stat.S_ISDIR((kept := last_attributes(reader, store, number)).mode):
+                    self.create(parent, name, stat.S_IFDIR | stat.S_IMODE(kept.mode), uid=kept.uid, gid=kept.gid)
+                    break
+        return self.directory(names, make=True)
 
     def number_at(self, names: list[bytes]) -> int | None:
         """The file at a path inside the DataStore: there already, or made by this plan."""

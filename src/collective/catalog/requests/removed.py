@@ -223,7 +223,7 @@ def _bring_tree(
     """Make what a tree held and nothing stands for; `made`: the folders that the plan makes; `brought`: all that
     it makes, and the folders that stand there, by the numbers that they had."""
     with plan.writer.database.change():
-        parent = plan.directory(names[:-1], make=True) if names else ROOT_NUMBER
+        parent = plan.restored_directory(names[:-1])
         waiting = [(then, _bring(plan, past, then, parent, names[-1], made, brought) if names else ROOT_NUMBER)]
     while waiting:
         folder, number = waiting.pop()

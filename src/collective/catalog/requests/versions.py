@@ -93,7 +93,7 @@ def plan_restore(plan: Planner, names: list[bytes], request: control_pb2.Restore
         names = plan.file_place(request.destination, to_names, names[-1])
     if not names:
         raise Conflict(f"{shown_path(request.destination or request.path)} is a DataStore, not a file")
-    parent = plan.directory(names[:-1], make=True)
+    parent = plan.restored_directory(names[:-1])
     standing = plan.child(parent, names[-1]) if not plan.staged else None
     if standing is None:
         kept = last_attributes(plan.writer.reader, plan.store, inode)
