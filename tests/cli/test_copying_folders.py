@@ -18,13 +18,14 @@ import pytest
 from click.testing import CliRunner, Result
 
 from collective.catalog import Reader
+from collective.catalog.queries.joined_tree import JoinedTree
 from collective.cli import trash
 from collective.cli.files import _print_put
 from collective.cli.main import collective
 from collective.cli.times import note_what_is_gone
 from collective.core.errors import Misconfigured
 from collective.core.timestamps import EARLIEST_NS
-from collective.daemon.commands import fetch_file, get, local_tree, put
+from collective.daemon.commands import fetch_file, get, local_tree, put, source_removal
 from collective.daemon.home import Home
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock, run
@@ -594,11 +595,13 @@ def test_a_move_removes_only_folders_that_the_library_has(library: Library, sour
     assert not source.exists()
 
 
-@pytest.mark.parametrize("kind", ["cifs", "nfs4", "fuse.sshfs", "never-heard-of", "zfs", "fuse.mergerfs"])
+@pytest.mark.parametrize(
+    ("kind", "is_share"), [("cifs", True), ("never-heard-of", True), ("nfs4", False), ("zfs", False)]
+)
 def test_a_move_from_a_share_leaves_what_may_be_the_librarys_own(
-    library: Library, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str
+    library: Library, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, is_share: bool
 ) -> None:
-    """A share of the library shows its very files. What is new to the library goes, and from local disks all does."""
+    """A share of the library shows its very files. What is new to the library goes; from other disks all does."""
     for name in ("empty", "emptied"):
         (source / name).mkdir()
     (source / "film").write_text("content")
@@ -608,8 +611,18 @@ def test_a_move_from_a_share_leaves_what_may_be_the_librarys_own(
     device = source.stat().st_dev
     (tmp_path / "mounts").write_text(f"9 1 {os.major(device)}:{os.minor(device)} / /mnt rw - {kind} nas:/x rw\n")
     monkeypatch.setattr(local_tree, "MOUNTS", tmp_path / "mounts")
-    is_share = kind not in ("zfs", "fuse.mergerfs")
+    monkeypatch.setattr(source_removal, "PROBE_SECONDS", 0.02)
+    find, probes = JoinedTree.find, []
+
+    def with_probes(tree: JoinedTree, path: bytes, owner: str | None = None) -> object:
+        if b"probe" not in path:
+            return find(tree, path, owner)
+        probes.append(path)
+        return (is_share and (source / os.fsdecode(path.removeprefix(b"/media/in/"))).is_dir()) or None
+
+    monkeypatch.setattr(JoinedTree, "find", with_probes)
     told = library.told("put", "--move", source, "/media/in", fails=is_share)
+    assert bool(probes) == (kind != "zfs")
     assert (told["removed"], told["kept"]) == ((1, 2) if is_share else (3, 0))
     assert {path.name for path in source.glob("*")} == ({"empty", "film", "link"} if is_share else set())
 

@@ -544,7 +544,7 @@ async def test_with_the_owner_away_everything_goes_on(home: Home, bob: tuple[Mou
 async def test_a_change_whose_answer_is_lost_is_done_once(
     home: Home, bob: tuple[Mount, BobsCommitter], change: str, entry_arrives: bool
 ) -> None:
-    """The owner commits it, and the line breaks. Its entry reaches this home at once, or when the change is sent again."""
+    """The owner commits it, and the line breaks. Its entry comes at once, or when the change is sent again."""
     mount, committer = bob
     file = await create(mount, top(mount), b"file")
     await mount.settled()
@@ -552,9 +552,10 @@ async def test_a_change_whose_answer_is_lost_is_done_once(
 
     async def losing(store_id, operations, *, compare_and_set):
         if compare_and_set:
-            lost.extend(
-                [] if entry_arrives and await submit(store_id, operations, compare_and_set=True) else operations
-            )
+            if entry_arrives:
+                await submit(store_id, operations, compare_and_set=True)
+            else:
+                lost.extend(operations)
             raise Unreachable("no answer")
         outcomes.extend(await submit(store_id, [*lost, *operations], compare_and_set=False))
         return outcomes[len(lost) :]

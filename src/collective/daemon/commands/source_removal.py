@@ -11,9 +11,11 @@ from __future__ import annotations
 import errno
 import fcntl
 import os
+import secrets
 import signal
 import stat
-from collections.abc import Callable, Iterable, Iterator, Sequence
+import time
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
 from shlex import quote
@@ -29,6 +31,8 @@ from collective.daemon.commands.local_tree import (
 )
 from collective.daemon.commands.many_files import LeftOut
 
+PROBE_SECONDS = 10.0  # a change at another home's mount shows here within two
+
 
 class SourceRemoval:
     """Removes what was stored. `removed` and `kept` count files and links; why some stay is listed in `left_out`."""
@@ -42,16 +46,21 @@ class SourceRemoval:
         self.kept = 0
 
     def spare_on_shares(self, files: Sequence[LocalFile], is_in_library: Callable[[bytes], bool]) -> None:
-        """Before anything is stored: what lies on a share, and has its path in the library already, is to stay.
+        """Before anything is stored: what a share may show of the library is to stay.
 
-        No protocol tells whether a share shows the library, and sizes and times come from its caches. But what it shows
-        of the library is there already. A folder that is not empty stays through what is in it.
+        No protocol tells whether a share shows the library. Where that has a file's path already, the file's folder
+        is probed; not in a pool, where the probe may land on another branch. A folder that is not empty stays through
+        what is in it.
         """
-        shares, filled = with_views(share_devices()), {file.source.parent for file in files}
+        shares, filled = share_devices(), {file.source.parent for file in files}
+        on_shares, doubtful = with_views(shares), []
         for file in files:
             with suppress(Refused):  # no mount of this home shows what it may not read
-                if file.status.st_dev in shares and file.source not in filled and is_in_library(file.path):
-                    self._maybe_the_librarys.add(file.source)
+                if file.status.st_dev in on_shares and file.source not in filled and is_in_library(file.path):
+                    doubtful.append(file)
+        folders = {file.source.parent: os.path.dirname(file.path) for file in doubtful if file.status.st_dev in shares}
+        apart = _apart_from_library(folders, is_in_library)
+        self._maybe_the_librarys = {file.source for file in doubtful if file.source.parent not in apart}
 
     def remove(self, files: Iterable[LocalFile]) -> None:
         """Files and links that the library has. Folders stay until `remove_folders`."""
@@ -89,10 +98,7 @@ class SourceRemoval:
         if file.status.st_dev in self._libraries:
             return "it lies in the library itself"
         if file.source in self._maybe_the_librarys:
-            return (
-                "the library had that path already, and this network or FUSE mount may show the library itself"
-                " (only if it does not, remove it yourself)"
-            )
+            return "this network or FUSE mount may show the library itself (only if it does not, remove it yourself)"
         with _closed_to_writers(file) as is_closed:
             if not is_closed:
                 return "a program has it open for writing"
@@ -100,6 +106,25 @@ class SourceRemoval:
                 return "it was changed meanwhile; put it again"
             os.unlink(file.source)
         return ""
+
+
+def _apart_from_library(folders: Mapping[Path, bytes], is_in_library: Callable[[bytes], bool]) -> set[Path]:
+    """Those in which a new folder does not appear at their path in the library."""
+    name, probed = f".collective-probe-{secrets.token_hex(4)}", {}
+    try:
+        for folder, path in folders.items():
+            with suppress(OSError):
+                (folder / name).mkdir()
+                probed[folder] = path + b"/" + name.encode()
+        apart, deadline = set(probed), time.monotonic() + PROBE_SECONDS
+        while apart and time.monotonic() < deadline:
+            time.sleep(PROBE_SECONDS / 20)
+            apart = {folder for folder in apart if not is_in_library(probed[folder])}
+        return apart
+    finally:
+        for folder in probed:
+            with suppress(OSError):
+                (folder / name).rmdir()
 
 
 @contextmanager
