@@ -230,6 +230,10 @@ async def test_a_disk_in_the_place_of_the_open_one_is_left_alone(tmp_path: Path,
         store.read_hashes(own.id)
     with pytest.raises(Misconfigured, match="was swapped"):
         store.delete([shared.id])
+    with pytest.raises(Misconfigured, match="was swapped"):
+        store.keep_head(bytes(32), b"head")
+    with pytest.raises(Misconfigured, match="was swapped"):
+        store.heads()
     assert store.has(own.id)
     assert sorted(store.directory.rglob("*")) == before
     await store.close()

@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from google.protobuf.json_format import MessageToDict
 
+from collective.catalog import FolderHeadKeeper
 from collective.chunks.disk import MARKER
 from collective.core.errors import Conflict, Misconfigured
 from collective.core.processes import process_start
@@ -185,16 +186,27 @@ async def test_a_power_failure_leaves_nothing_to_repair_by_hand(
 
 
 async def test_heads_are_kept_on_the_accepted_disk_alone(tmp_path: Path) -> None:
-    """Not below the mount point of a disk that is late, and not on another that is mounted there."""
+    """Not below the mount point of a disk that is away, and not on another that is mounted there meanwhile."""
     home, disk = Home(tmp_path), tmp_path / "disk"
     await (await _open_disk(home, NodeSettings("node-01", "", "", disk, storage_bytes=1), KEY)).close()
-    assert home.head_folders(str(disk)) == [home.heads, disk / "heads"]
-    (disk / MARKER).unlink()
-    assert home.head_folders(str(disk)) == [home.heads]
+    keeper = FolderHeadKeeper(*home.head_folders(str(disk)))
+
+    def is_kept_on_disk() -> bool:
+        feed_id = os.urandom(32)
+        keeper.keep(feed_id, feed_pb2.Position(seq=1))
+        assert (home.heads / feed_id.hex()).exists()
+        return (disk / "heads" / feed_id.hex()).exists()
+
+    assert is_kept_on_disk()
+    (disk / MARKER).rename(tmp_path / MARKER)
+    assert not is_kept_on_disk()
     (disk / MARKER).write_text("another")
-    assert home.head_folders(str(disk)) == [home.heads]
+    assert not is_kept_on_disk()
+    (tmp_path / MARKER).rename(disk / MARKER)
+    assert is_kept_on_disk()
+    (disk / MARKER).write_text("another")
     (tmp_path / "node-01.disk").unlink()
-    assert home.head_folders(str(disk)) == [home.heads, disk / "heads"]
+    assert is_kept_on_disk()
 
 
 async def test_a_new_home_does_not_take_another_homes_disk(tmp_path: Path) -> None:

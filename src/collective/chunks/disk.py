@@ -64,7 +64,7 @@ class Disk:
         self._opened = os.fstat(lock_descriptor)  # the marker, as it was found in this file system
         self._chunks = directory / "chunks"
         self._quarantine = directory / "quarantine"
-        self.heads = FeedHeads(directory / "heads")
+        self.heads = FeedHeads(directory / "heads", self.ensure_ours)
         self._files = Descriptors(OPEN_FILES)
         self._committer = GroupCommitter(directory)
         self._is_local = syncs_as_one(lock_descriptor)  # FUSE and network file systems have their own ideas of O_DIRECT

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import re
 import threading
+from collections.abc import Callable
 from pathlib import Path
 
 from collective.chunks.file_sync import syncs_as_one
@@ -16,14 +17,16 @@ _FEED_NAME = re.compile("[0-9a-f]{64}")
 
 
 class FeedHeads:
-    """A folder of them. Thread-safe."""
+    """A folder of them. Thread-safe. `ensure_ours` raises where another disk has taken the folder's place."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, ensure_ours: Callable[[], None] = lambda: None) -> None:
         self._folder = folder
+        self._ensure_ours = ensure_ours
         self._lock = threading.Lock()
 
     def keep(self, feed_id: bytes, head: bytes) -> None:
         """Keep a signed feed head, synced, in place of the one before. Raises: Full, Misconfigured."""
+        self._ensure_ours()
         path = self._folder / feed_id.hex()
         unfinished = path.with_suffix(_UNFINISHED)
         try:
@@ -41,6 +44,7 @@ class FeedHeads:
 
     def all(self) -> dict[bytes, bytes]:
         """Feed id -> the head kept. Other files in the folder are the coordinator's. Raises: Misconfigured."""
+        self._ensure_ours()
         try:
             with self._lock:
                 paths = [path for path in self._folder.iterdir() if _FEED_NAME.fullmatch(path.name)]

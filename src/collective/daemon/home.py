@@ -120,14 +120,14 @@ class Home(HomeFolder):
         os.sync()
         shutil.rmtree(unfinished.path)
 
-    def head_folders(self, storage_path: str = "") -> list[Path]:
-        """Where this machine keeps the signed heads: the home's own folder and, when it is there, its node's disk.
-        A home that remembers no disk may be on a new machine, and needs the heads on the one that it gets."""
+    def head_folders(self, storage_path: str = "") -> tuple[list[Path], Callable[[], bool]]:
+        """Where this machine keeps the signed heads: the home's own folder and its node's disk; and whether that is
+        there. A home that remembers no disk may be on a new machine, and needs the heads on the one it gets."""
         from collective.daemon.own_disks import is_mounted  # not needed by commands that only read
 
-        storage = self.storage_path(storage_path)
-        is_other = (self.path / f"{CARRIED_NODE}.disk").exists() and not is_mounted(self, CARRIED_NODE, Path(storage))
-        return [self.heads] if is_other or not is_folder(storage) else [self.heads, Path(storage, "heads")]
+        storage, remembered = self.storage_path(storage_path), self.path / f"{CARRIED_NODE}.disk"
+        folders = [self.heads, Path(storage, "heads")] if is_folder(storage) else [self.heads]
+        return folders, lambda: not remembered.exists() or is_mounted(self, CARRIED_NODE, Path(storage))
 
     def catalog_opener(
         self,
@@ -151,7 +151,7 @@ class Home(HomeFolder):
                 federation_domain=federation_domain or home_keys.coordinator.identity.federation_domain,
                 root_certificate=root,
                 own=home_keys.keys,
-                heads=heads or FolderHeadKeeper(self.head_folders()),
+                heads=heads or FolderHeadKeeper(*self.head_folders()),
                 clock=clock,
                 observer=observer,
                 choose_hosts=choose,

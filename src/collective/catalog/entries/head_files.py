@@ -12,7 +12,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from pathlib import Path
 
 from google.protobuf.message import DecodeError
@@ -28,10 +28,16 @@ _FEED_NAME = re.compile("[0-9a-f]{64}")
 
 
 class FolderHeadKeeper:
-    """One file per feed in each of several folders, replaced whole and synced. The first is the home's own."""
+    """One file per feed in each of several folders, replaced whole and synced. The first is the home's own; the
+    others are used only while their disk `is_mounted`."""
 
-    def __init__(self, folders: Sequence[Path]) -> None:
-        self._folders = list(folders)
+    def __init__(self, folders: Sequence[Path], is_mounted: Callable[[], bool] = lambda: True) -> None:
+        self._own, *self._on_disk = folders
+        self._is_mounted = is_mounted
+
+    @property
+    def _folders(self) -> list[Path]:
+        return [self._own, *self._on_disk] if self._on_disk and self._is_mounted() else [self._own]
 
     def keep(self, feed_id: bytes, position: feed_pb2.Position) -> None:
         """Returns when the head is synced. Raises: Full, Misconfigured when not one folder takes it; the entry must not
@@ -49,7 +55,7 @@ class FolderHeadKeeper:
                 last = error
         if not kept and last is not None:
             what = "the list of contacts" if name == CONTACTS_NAME else "the head of a feed"
-            raise disk_error(last, f"{what} cannot be kept in {self._folders[0]}")
+            raise disk_error(last, f"{what} cannot be kept in {self._own}")
 
     def _read(self, name: str, what: str) -> Iterator[bytes]:
         """The file in each folder that has it. A storage disk that fails counts as one that is not mounted."""
@@ -57,7 +63,7 @@ class FolderHeadKeeper:
             try:
                 yield (folder / name).read_bytes()
             except OSError as error:
-                if folder == self._folders[0] and not isinstance(error, FileNotFoundError):
+                if folder == self._own and not isinstance(error, FileNotFoundError):
                     raise disk_error(error, f"{what} cannot be read in {folder}") from error
 
     def _remove(self, name: str) -> None:
@@ -80,7 +86,7 @@ class FolderHeadKeeper:
 
     def recovered(self) -> bool:
         """Whether the whole home is an old copy, heads and all, and own feeds are still unverified."""
-        return is_copy(self._folders[0]) or any((folder / RECOVERED_NAME).exists() for folder in self._folders)
+        return is_copy(self._own) or any((folder / RECOVERED_NAME).exists() for folder in self._folders)
 
     def note_recovered(self) -> None:
         """Say that the home is an old copy. Raises: Full, Misconfigured."""
@@ -89,7 +95,7 @@ class FolderHeadKeeper:
     def settle(self) -> None:
         """All own feeds are verified: forget that the home was an old copy. Copies made from now on are noticed."""
         self._remove(RECOVERED_NAME)
-        mark_place(self._folders[0])
+        mark_place(self._own)
 
     def contacts(self) -> set[str] | None:
         """The domains of the members that this home was ever in contact with; None when there is no such list.

@@ -183,7 +183,7 @@ def open_context(
     config = home.config()
     home_keys = open_home_keys(home.identity)
     root = load_certificate(home.identity / "root-ca.crt")
-    heads = NodeHeads(home.head_folders(settings.storage_path if settings else ""), observer)
+    heads = NodeHeads(*home.head_folders(settings.storage_path if settings else ""), observer)
     if not home.database.exists() and not heads.feeds():
         heads.note_recovered()  # only `identity/` was brought back: what it signed is with others alone
     catalog = home.catalog_opener(clock, observer, heads=heads)(home_keys, root)

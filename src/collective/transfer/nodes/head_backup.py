@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
 from google.protobuf.message import DecodeError
@@ -31,8 +31,8 @@ WAIT_SECONDS = 1.0  # for the event loop to say so
 class NodeHeads(FolderHeadKeeper):
     """Before `attach` it keeps heads in its folders alone."""
 
-    def __init__(self, folders: Sequence[Path], observer: Observer) -> None:
-        super().__init__(folders)
+    def __init__(self, folders: Sequence[Path], is_mounted: Callable[[], bool], observer: Observer) -> None:
+        super().__init__(folders, is_mounted)
         self._observer = observer
         self._nodes: NodeDirectory | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
