@@ -253,8 +253,7 @@ async def test_a_disk_that_became_read_only_offers_no_room_and_is_still_read(
 
     with monkeypatch.context() as patch:
         patch.setattr(Path, "open", open_to_read)
-        with pytest.raises(Misconfigured, match="read-only"):
-            store.status()
+        assert (store.status().is_read_only, store.status().free_bytes) == (True, 0)
         store.look()
         store.check(chunk.id)
     assert store.status().free_bytes

@@ -36,7 +36,7 @@ def test_a_disk_that_comes_late(federation: Federation, tmp_path: Path) -> None:
 
 @pytest.mark.long
 def test_a_disk_that_is_read_only_at_the_start(federation: Federation, tmp_path: Path) -> None:
-    """The coordinator serves, says why its node does not, and has it as soon as the disk is repaired."""
+    """Its files are read and count as readable, and it takes new ones as soon as it is repaired."""
     if os.geteuid() != 0:
         unavailable("only root can mount a disk")
     disk = tmp_path / "disk"
@@ -50,10 +50,16 @@ def test_a_disk_that_is_read_only_at_the_start(federation: Federation, tmp_path:
         alice.stop()
         subprocess.run(["mount", "-o", "remount,ro", disk], check=True)
         alice.start()
-        assert "read-only" in alice.status()["findings"][0]["message"]
-        alice.ok("get", "/media/film", tmp_path / "got")
-        subprocess.run(["mount", "-o", "remount,rw", disk], check=True)
         wait_for(lambda: alice.status()["nodes"], "the node")
+        status = alice.status()
+        assert "read-only" in status["findings"][0]["message"]
+        assert status["datastores"][0]["unreadable_now"] == 0
+        alice.ok("get", "/media/film", tmp_path / "got")
+        (tmp_path / "other").write_bytes(os.urandom(1 << 16))
+        assert "read-only" in alice.run("put", tmp_path / "other", "/media/other").err
+        subprocess.run(["mount", "-o", "remount,rw", disk], check=True)
+        assert not alice.status()["nodes"][0]["read_only"]
+        alice.ok("put", tmp_path / "other", "/media/other")
     finally:
         subprocess.run(["umount", "--lazy", disk], check=True)
 

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 
 from collective.catalog import holdings
@@ -16,9 +15,10 @@ from collective.core.errors import CollectiveError, Unreachable
 from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.feeds.page_recovery import PageRecovery
 from collective.transfer.nodes.chunk_lists import chunks_of_pages
+from collective.transfer.nodes.directory import NodeRecord
 from collective.transfer.replicas.chunk_repair import ChunkRepair
 from collective.transfer.replicas.receiver import ReplicaReceiver
-from collective.wire import control_pb2
+from collective.wire import control_pb2, lane_pb2
 
 if TYPE_CHECKING:
     from simulation.homes import Home, Life
@@ -35,9 +35,9 @@ class Disk:
     def __init__(self) -> None:
         self.chunks: dict[bytes, int] = {}  # id -> encrypted size
         self.freed = 0
-        self._record = SimpleNamespace(
-            address="node-01", missing=frozenset(), status=SimpleNamespace(free_bytes=1 << 40, capacity_bytes=1 << 40)
-        )
+        status = lane_pb2.NodeStatusReply(free_bytes=1 << 40, capacity_bytes=1 << 40)
+        name: Any = "node-01"
+        self._record = NodeRecord(name, 1 << 40, {}, [], [], status=status)
 
     def all(self) -> list[Any]:
         return [self._record]

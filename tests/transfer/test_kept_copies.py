@@ -77,7 +77,7 @@ async def test_a_film_seen_on_two_days_is_fetched_while_a_fifth_is_free(tmp_path
 
     class Nodes:
         def all(self) -> list[Any]:
-            return [SimpleNamespace(status=status)]
+            return [SimpleNamespace(room=status)]
 
         async def refresh(self) -> None: ...
 

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 from collections.abc import AsyncIterator
 from pathlib import Path
+from typing import Any
 
 import pytest
 from support.nodes import CLOCK, Parts, RunningNode
@@ -81,6 +83,61 @@ async def test_chunks_move_and_are_deleted_a_round_later(home: Home) -> None:
     await home.drain.tick(CLOCK.monotonic() + ROUND_SECONDS)
     assert home.first.store.status().chunk_count == 0
     assert all(home.second.store.has(id_) for id_ in whole)
+
+
+async def fill(node: RunningNode, count: int) -> dict[bytes, Path]:
+    """Store chunks; their files by id, in the order in which they move."""
+    files = {}
+    for number in range(count):
+        plain = bytes([number]) * 1000
+        chunk = encrypt_chunk(derive_chunk_key(bytes(32), plain), plain)
+        await node.store.put(chunk.id, chunk.encrypted)
+        files[chunk.id] = node.folder / "chunks" / chunk.id.hex()[:2] / f"{chunk.id.hex()}-{len(chunk.encrypted)}"
+    return dict(sorted(files.items()))
+
+
+def make_read_only(folder: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Nothing below a folder can be renamed, or opened for writing."""
+    real_open, real_rename = Path.open, Path.rename
+
+    def refuse(path: Path) -> None:
+        if path.is_relative_to(folder):
+            raise OSError(errno.EROFS, "Read-only file system")
+
+    def open_to_read(path: Path, mode: str = "r", **options: Any) -> object:
+        if mode not in ("r", "rb"):
+            refuse(path)
+        return real_open(path, mode, **options)
+
+    monkeypatch.setattr(Path, "open", open_to_read)
+    monkeypatch.setattr(Path, "rename", lambda path, target: refuse(path) or real_rename(path, target))
+
+
+async def test_a_read_only_disk_is_emptied_with_a_broken_chunk_on_it(
+    home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    files = await fill(home.first, 40)
+    broken, *whole = files
+    files[broken].write_bytes(bytes(files[broken].stat().st_size))
+    make_read_only(home.first.folder, monkeypatch)
+    assert [node.address.local_part for node in await home.nodes.all_for_writing(b"key", 0)] == ["node-02"]
+    home.drain.begin("node-01")
+    await home.drain.tick(0.0)
+    await home.drain.tick(CLOCK.monotonic() + ROUND_SECONDS)
+    assert all(map(home.second.store.has, whole))
+    assert home.first.store.status().chunk_count == 0
+    assert home.first.store.missing(b"", 10) == [broken]
+
+
+async def test_a_chunk_stays_while_only_a_read_only_disk_has_it_too(
+    home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (id_,) = await fill(home.first, 1) | await fill(home.second, 1)
+    make_read_only(home.second.folder, monkeypatch)
+    await home.nodes.refresh()
+    home.drain.begin("node-01")
+    await home.drain.tick(0.0)
+    assert home.first.store.has(id_)
 
 
 async def test_the_last_node_is_not_emptied(home: Home) -> None:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 from collections.abc import Iterator
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -29,7 +28,7 @@ from collective.transfer.replicas.chunk_repair import ChunkRepair
 from collective.transfer.replicas.forwarding import Elsewhere
 from collective.transfer.replicas.overflow import Overflow
 from collective.transfer.replicas.placement import PlacementRetry
-from collective.wire import feed_pb2
+from collective.wire import feed_pb2, lane_pb2
 
 NAMES = ("alice", "bob", "carol")
 ALICE, BOB, CAROL = (f"{name}.media.collective" for name in NAMES)
@@ -336,7 +335,7 @@ async def test_a_full_disk_takes_popular_copies_at_once(world: World) -> None:
     disk: Any = world.disks[CAROL]
     await world.days_pass(world.carol, 1)
     assert set(disk.chunks) == world.chunks
-    disk.all()[0].status = SimpleNamespace(free_bytes=1000, capacity_bytes=30_000)
+    disk.all()[0].status = lane_pb2.NodeStatusReply(free_bytes=1000, capacity_bytes=30_000)
     await world.days_pass(world.carol, 1)
     assert world.chunks - set(disk.chunks) == set(world.chunks_of(first))
     assert [file.version_id for file in popular.popular_files(world.carol.writer)] == [last]
@@ -354,7 +353,7 @@ def allow_overflow(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
 def overflowing(world: World, choose: Any, shows: Any, in_step: Any) -> Overflow:
     """Alice's, whose disk is full."""
     disk: Any = world.disks[ALICE]
-    disk._record.status = SimpleNamespace(free_bytes=0, capacity_bytes=15_000)
+    disk._record.status = lane_pb2.NodeStatusReply(free_bytes=0, capacity_bytes=15_000)
     return Overflow(world.alice, disk, choose, shows, in_step, lambda: None)
 
 

@@ -8,11 +8,15 @@ from pathlib import Path
 from typing import NamedTuple, Protocol
 
 from collective.chunks.heads import FeedHeads
-from collective.core.errors import CollectiveError
+from collective.core.errors import CollectiveError, Misconfigured
 
 GONE = "it is gone"  # why a chunk is set aside of which nothing is left
 Settle = Callable[[CollectiveError | None], None]
 """Called once when a write came to its end: with None when the chunk is durable."""
+
+
+class ReadOnlyDisk(Misconfigured):
+    """The disk takes nothing; what it has can be read."""
 
 
 class Changes(NamedTuple):
@@ -61,7 +65,8 @@ class Backend(Protocol):
         """(id, encrypted size) of every chunk whose id begins with this byte."""
 
     def free_bytes(self) -> int:
-        """What it still has for us, whatever the pledge. Raises: Misconfigured, Unreachable (it takes nothing now)."""
+        """What it still has for us, whatever the pledge. Raises: Misconfigured, ReadOnlyDisk, Unreachable (it takes
+        nothing now)."""
 
     def write(self, id_: bytes, encrypted: memoryview, hashes: bytes, settle: Settle) -> None:
         """Store a chunk; `encrypted` is not used after the return, and every outcome goes to `settle`."""
@@ -75,7 +80,7 @@ class Backend(Protocol):
         """Fill `out`, and know the hash list if `hashes` are wanted; None where that takes more than a moment."""
 
     def set_aside(self, id_: bytes, size_bytes: int, reason: str) -> bool:
-        """Keep a broken chunk where nobody reads it; False when nothing of it is there."""
+        """Keep a broken chunk where nobody reads it; False when nothing of it is there, or can be moved."""
 
     def set_aside_ids(self) -> set[bytes]:
         """The ids of all chunks that were ever set aside, also those that were gone."""

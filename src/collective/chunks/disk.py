@@ -12,6 +12,7 @@ Source: docs/protocol/chunks.md.
 from __future__ import annotations
 
 import contextlib
+import errno
 import fcntl
 import json
 import os
@@ -20,7 +21,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 
-from collective.chunks.backend import Changes, Settle
+from collective.chunks.backend import Changes, ReadOnlyDisk, Settle
 from collective.chunks.chunk_file import Descriptors, OpenFile, write_chunk
 from collective.chunks.file_sync import sync_everything, syncs_as_one
 from collective.chunks.group_commit import GroupCommitter, WrittenFile
@@ -28,6 +29,7 @@ from collective.chunks.heads import FeedHeads
 from collective.core.disk_errors import disk_error, lacks_inodes
 from collective.core.errors import Misconfigured
 from collective.core.layout import CHUNK_ID_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
+from collective.core.whole_files import text_or_empty
 
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 MARKER = "collective-disk"
@@ -38,6 +40,17 @@ OPEN_FILES = 128  # descriptors kept open for reading; a film being played needs
 
 class OtherDisk(Misconfigured):
     """In the folder of a disk lies another one, or none."""
+
+
+@contextlib.contextmanager
+def _unless_read_only() -> Iterator[None]:
+    """A read-only disk keeps its files. A chunk that is deleted or set aside there counts as absent until the next
+    opening, so that the disk can be emptied and holds up no deletion on others."""
+    try:
+        yield
+    except OSError as error:
+        if error.errno != errno.EROFS:
+            raise
 
 
 def file_system_name(path: Path) -> bytes:
@@ -82,7 +95,8 @@ class Disk:
             descriptor, marker = _take_marker(directory, expected_marker)
             disk = cls(directory, descriptor, marker)
             try:
-                disk._prepare()
+                with _unless_read_only():
+                    disk._prepare()
             except BaseException:
                 disk.close()
                 raise
@@ -109,7 +123,7 @@ class Disk:
 
     def free_bytes(self) -> int:
         """What the file system still has for us: nothing once no file can be made. Raises: Misconfigured (it is not
-        mounted any more, is read-only, or fails)."""
+        mounted any more, or fails), ReadOnlyDisk."""
         try:
             # Opened for writing, since ext4 need not show in its mount flags that an error made it read-only.
             marker = self.directory / MARKER
@@ -118,7 +132,11 @@ class Disk:
                     figures = os.statvfs(self.directory)
                     return 0 if lacks_inodes(self.directory) else figures.f_bavail * figures.f_frsize
         except OSError as error:
-            raise disk_error(error, f"{self.directory} cannot be written to") from error
+            refusal = disk_error(error, f"{self.directory} cannot be written to")
+            if error.errno != errno.EROFS:
+                raise refusal from error
+            self.ensure_ours()
+            raise ReadOnlyDisk(refusal.message, refusal.hint).local() from error
         gone = f"the disk of {self.directory} is not mounted any more"
         raise Misconfigured(gone, "connect it, and mount it there").local()
 
@@ -181,7 +199,7 @@ class Disk:
         Misconfigured."""
         going = self.temporary / f"deleted-{id_.hex()}-{secrets.token_hex(4)}"
         try:
-            with contextlib.suppress(FileNotFoundError):
+            with contextlib.suppress(FileNotFoundError), _unless_read_only():
                 self.chunk_path(id_, size_bytes).rename(going)
         except OSError as error:
             raise disk_error(error, "a chunk cannot be deleted") from error
@@ -189,7 +207,7 @@ class Disk:
         return partial(going.unlink, missing_ok=True)
 
     def set_aside(self, id_: bytes, size_bytes: int, reason: str) -> bool:
-        """Move a chunk file to the quarantine, its reason beside it; False when the file is not there.
+        """Move a chunk file to the quarantine, its reason beside it; False when it was not moved.
 
         Raises: Misconfigured, OSError; the chunk is where it was, or only its reason could not be written.
         """
@@ -198,14 +216,13 @@ class Disk:
         kept = self._quarantine / path.name
         while kept.exists():  # set aside before and fetched again since: keep both
             kept = self._quarantine / f"{path.name}-{secrets.token_hex(4)}"
-        try:
+        moved = False
+        with contextlib.suppress(FileNotFoundError), _unless_read_only():
             path.rename(kept)
             moved = True
-        except FileNotFoundError:
-            moved = False
         self._files.forget(id_)
         line = json.dumps({"chunk": kept.name, "reason": reason}).encode() + b"\n"
-        with (self._quarantine / REASONS).open("a+b") as log:
+        with _unless_read_only(), (self._quarantine / REASONS).open("a+b") as log:
             size = log.seek(0, os.SEEK_END)
             log.seek(max(0, size - 1))
             torn = log.read(1) not in (b"", b"\n")  # by a power loss: what comes now has a line of its own
@@ -253,6 +270,10 @@ def _take_marker(directory: Path, expected: str | None) -> tuple[int, str]:
         descriptor = os.open(directory / MARKER, flags, 0o600)
     except FileNotFoundError:
         raise OtherDisk(f"{directory} is not the disk that was here before: it has no marker", hint) from None
+    except OSError as error:
+        if error.errno != errno.EROFS or not text_or_empty(directory / MARKER):
+            raise
+        descriptor = os.open(directory / MARKER, os.O_RDONLY | os.O_CLOEXEC)
     try:
         fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         marker = os.pread(descriptor, 256, 0).decode("ascii", "replace").strip()

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from typing_extensions import Buffer
 
-from collective.chunks.backend import GONE, Backend, StoredChunk
+from collective.chunks.backend import GONE, Backend, ReadOnlyDisk, StoredChunk
 from collective.chunks.chunk_file import BrokenFileError
 from collective.chunks.disk import FOLDERS, Disk
 from collective.chunks.encryption import HASH_BYTES, chunk_id, hash_segments, range_of
@@ -373,15 +373,15 @@ class ChunkStore:
     def status(self) -> StoreStatus:
         """Figures now. Raises: Misconfigured (the disk does not answer)."""
         try:
-            free_on_disk = self._backend.free_bytes()
-        except Unreachable:
-            free_on_disk = 0
+            free_on_disk, is_read_only = self._backend.free_bytes(), False
+        except (Unreachable, ReadOnlyDisk) as error:
+            free_on_disk, is_read_only = 0, isinstance(error, ReadOnlyDisk)
         with self._lock:
             with contextlib.suppress(OSError):  # the disk's owner may have emptied it
                 self._quarantined_count = self._backend.set_aside_count()
-            return self._status(free_on_disk)
+            return self._status(free_on_disk, is_read_only=is_read_only)
 
-    def _status(self, free_on_disk: int) -> StoreStatus:
+    def _status(self, free_on_disk: int, *, is_read_only: bool = False) -> StoreStatus:
         used = self._index.total_bytes
         capacity = min(self._capacity_bytes, used + max(0, free_on_disk - self._reserve_bytes))
         return StoreStatus(
@@ -394,6 +394,7 @@ class ChunkStore:
             disk_errors=self._disk_errors,
             last_disk_error=self._last_disk_error.message if self._last_disk_error else "",
             lacks_inodes=not free_on_disk and lacks_inodes(self.directory),
+            is_read_only=is_read_only,
         )
 
     def _note(self, error: CollectiveError | None) -> None:

@@ -18,3 +18,4 @@ class StoreStatus:
     disk_errors: int = 0  # since the opening: what the disk did not let be written or read
     last_disk_error: str = ""
     lacks_inodes: bool = False  # it takes no more files, whatever is free
+    is_read_only: bool = False

@@ -100,6 +100,8 @@ def _node_lines(report: dict[str, Any]) -> Iterator[str]:
         used = format_size(node["used_bytes"])
         if node.get("draining"):
             state = f"being emptied, {used} left" if node["chunks"] else "empty"
+        elif node.get("read_only"):
+            state = f"{used}, read-only"
         else:
             state = f"{used} of {format_size(node['capacity_bytes'])}"
         yield f"  {name}  {state}  {node['storage_path']}"

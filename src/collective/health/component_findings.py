@@ -53,9 +53,13 @@ def node_findings(
             continue
         yield from hold_findings(name, node.status.loop)
         yield from _disk_findings(name, node.status)
-        if name not in draining:
+        if node.status.is_read_only:
+            cause, mend = node.trouble
+            mend += f"; or move its data to other disks: collective node drain {node.address.local_part}"
+            yield Finding("error", f"{name} takes nothing new: {cause}", mend, "disk-read-only", name)
+        elif name not in draining:
             yield from _room_findings(name, node.status, node.capacity_bytes)
-        elif obstacle := draining[name]:
+        if obstacle := draining.get(name):
             mend = f"add room, or use it again: collective node drain {node.address.local_part} --undo"
             yield Finding("warning", f"{name} cannot be emptied: {obstacle}", mend, "node-stays-full", name)
 

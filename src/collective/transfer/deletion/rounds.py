@@ -258,5 +258,5 @@ class Deletion:
         """Whether a node of this home is nearly full, or something did not fit: what was released goes at once."""
         if self.catalog.clock.monotonic() < self._short_until:
             return True
-        known = [node.status for node in self.nodes.all() if node.status is not None]
+        known = [node.room for node in self.nodes.all() if node.room is not None]
         return any(status.free_bytes * NEARLY_FULL < status.capacity_bytes for status in known)

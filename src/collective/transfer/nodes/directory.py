@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import itertools
 import math
 import struct
@@ -19,6 +20,7 @@ from google.protobuf.message import Message
 
 from collective.chunks import CandidateNode, rank_nodes
 from collective.core.address import FederatedAddress, parse_address
+from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Full, Refused, Unreachable
 from collective.core.observe import Observer
 from collective.core.sizes import format_shortfall, format_size
@@ -53,7 +55,12 @@ class NodeRecord:
     reads_many_layouts: bool = False  # of one ticket
     gate: asyncio.Lock = field(default_factory=asyncio.Lock)
     is_reported_silent: bool = False
-    trouble: tuple[str, str] = ("", "")  # why it has no status though it answers, and the remedy
+    trouble: tuple[str, str] = ("", "")  # why it takes nothing though it answers, and the remedy
+
+    @property
+    def room(self) -> lane_pb2.NodeStatusReply | None:
+        """Its status while its disk can be written to: a read-only one is not full, and no safe place for a chunk."""
+        return None if self.status is None or self.status.is_read_only else self.status
 
     @property
     def data_addresses(self) -> list[str]:
@@ -216,7 +223,7 @@ class NodeDirectory:
                 capacity_bytes=node.capacity_bytes,
                 free_bytes=node.status.free_bytes if node.status else 0,
                 labels=node.labels,
-                alive=node.status is not None,
+                alive=node.room is not None,
             )
             for name, node in self._nodes.items()
             if name in usable
@@ -322,6 +329,9 @@ class NodeDirectory:
                 status.capacity_bytes, status.free_bytes = status.used_bytes, 0
             node.status = status
             node.is_reported_silent, node.trouble = False, ("", "")
+            if status.is_read_only:
+                refusal = disk_error(OSError(errno.EROFS, ""), f"{status.storage_path} cannot be written to")
+                node.trouble = refusal.message, refusal.hint
         except CollectiveError as error:
             node.status = None
             node.trouble = ("", "") if isinstance(error, Unreachable) else (error.message, error.hint)

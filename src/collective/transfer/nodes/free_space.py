@@ -35,16 +35,16 @@ class JournalDisk:
 
 
 def nodes_room(nodes: Iterable[NodeRecord]) -> tuple[int, int]:
-    """(free bytes, all bytes) of the nodes that answer, as they tell them."""
-    known = [node.status for node in nodes if node.status is not None]
+    """(free bytes, all bytes) of the nodes that can be written to, as they tell them."""
+    known = [node.room for node in nodes if node.room is not None]
     return sum(status.free_bytes for status in known), sum(status.capacity_bytes for status in known)
 
 
 def space_of(nodes: Iterable[NodeRecord], journals: JournalDisk, age_seconds: float) -> StorageSpace:
-    """Nodes that do not answer have none."""
+    """Nodes that do not answer, or are read-only, have none."""
     total = free = reserve = 0
     for node in nodes:
-        status = node.status
+        status = node.room
         if status is None:
             continue
         room = status.free_bytes

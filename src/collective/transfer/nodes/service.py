@@ -357,6 +357,7 @@ class NodeService:
             disk_errors=status.disk_errors,
             last_disk_error=status.last_disk_error,
             lacks_inodes=status.lacks_inodes,
+            is_read_only=status.is_read_only,
         )
 
     async def chunks(self, caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:

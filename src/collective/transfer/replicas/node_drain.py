@@ -110,7 +110,7 @@ class NodeDrain:
         not there any more; a minute later the rest may be gone too. Raises: Full, Unreachable."""
         async with self._deleting:  # two nodes that chunks leave must not each count on the other one
             draining, known = self.nodes.draining, self.nodes.all()  # by now: a move of many films takes hours
-            staying = [one for one in others if one.status and one in known and str(one.address) not in draining]
+            staying = [one for one in others if one.room and one in known and str(one.address) not in draining]
             here = await self.nodes.present_on(node, b"", chunks)
             there = [await self.nodes.present_on(other, b"", chunks) for other in staying]
             elsewhere = here.intersection(set[bytes]().union(*there))
