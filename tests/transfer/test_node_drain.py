@@ -13,8 +13,9 @@ from support.nodes import CLOCK, Parts, RunningNode
 
 from collective.chunks import derive_chunk_key, encrypt_chunk
 from collective.core.address import FederatedAddress
-from collective.core.errors import NotFound, Refused, Unreachable
+from collective.core.errors import Misconfigured, NotFound, Refused, Unreachable
 from collective.core.observe import SILENT
+from collective.daemon.home import Home as HomeFiles
 from collective.identity import ComponentKind
 from collective.net.data.connection import DataConnection
 from collective.transfer.nodes.directory import NodeDirectory
@@ -201,3 +202,37 @@ async def test_a_node_that_cannot_reach_another_keeps_its_connection(home: Home)
     with pytest.raises(Unreachable, match="node-02"):
         await home.nodes.push(first, request)
     assert first.connection is connection
+
+
+@pytest.mark.parametrize("damage", ["is gone", "cannot be opened"])
+async def test_a_chunk_that_cannot_be_read_holds_up_no_other(home: Home, damage: str) -> None:
+    files = await fill(home.first, 40)
+    bad, *whole = files
+    files[bad].unlink()
+    if damage == "cannot be opened":
+        files[bad].symlink_to(files[bad])
+    home.drain.begin("node-01")
+    await home.drain.tick(0.0)
+    assert all(map(home.second.store.has, whole))
+
+
+async def test_what_was_copied_before_an_undo_takes_its_room_once(home: Home) -> None:
+    """Nothing more is copied, and nothing is deleted before the round is over."""
+    copied = await fill(home.first, 2)
+    home.drain.begin("node-01")
+    await home.drain.tick(0.0)
+    home.drain.begin("node-01", undo=True)
+    await home.drain.tick(CLOCK.monotonic())
+    assert all(map(home.first.store.has, copied))
+    (new,) = (await fill(home.first, 3)).keys() - copied
+    await home.drain.tick(CLOCK.monotonic() + ROUND_SECONDS)
+    assert all(map(home.second.store.has, copied))
+    assert (home.first.store.status().chunk_count, home.first.store.has(new)) == (1, True)
+    assert not home.second.store.has(new)
+
+
+async def test_a_drain_that_cannot_be_remembered_does_not_begin(home: Home, tmp_path: Path) -> None:
+    home.drain.keep = HomeFiles(tmp_path / "gone").note_draining
+    with pytest.raises(Misconfigured, match="cannot be written"):
+        home.drain.begin("node-01")
+    assert home.nodes.draining == {}

@@ -15,6 +15,7 @@ from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
 
 from collective.catalog import Catalog, FolderHeadKeeper, upgrade_database
 from collective.core.clock import Clock
+from collective.core.disk_errors import disk_error
 from collective.core.errors import Misconfigured
 from collective.core.observe import SILENT, Observer
 from collective.core.whole_files import replace_file, replace_synced, sync_folder, text_or_empty
@@ -200,8 +201,11 @@ class Home(HomeFolder):
     # ------------------------------------------------------------ draining
 
     def note_draining(self, nodes: Sequence[str]) -> None:
-        """The addresses of storage nodes that are being emptied."""
-        replace_synced(self.path / "draining", "".join(f"{node}\n" for node in nodes).encode(), 0o600)
+        """The addresses of storage nodes that are being emptied. Raises: Full, Misconfigured."""
+        try:
+            replace_synced(self.path / "draining", "".join(f"{node}\n" for node in nodes).encode(), 0o600)
+        except OSError as error:
+            raise disk_error(error, f"{self.path / 'draining'} cannot be written") from error
 
     def draining(self) -> list[str]:
         return text_or_empty(self.path / "draining").split()

@@ -2,17 +2,19 @@
 
     copied by the node itself -> the other node says that it has them, a minute later -> deleted here
 
-In that minute whoever asks one node after the other for a chunk finds it on one of them.
+In that minute whoever asks one node after the other for a chunk finds it on one of them. When a node is used again, one
+more round deletes what was copied by then.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Corrupt, Full, NotFound, Refused, Unreachable
+from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, NotFound, Refused, Unreachable
 from collective.core.observe import Observer
 from collective.net.calls import READ
 from collective.net.methods import Caller
@@ -49,23 +51,25 @@ class NodeDrain:
         return control_pb2.DrainNodeReply()
 
     def begin(self, name: str, *, undo: bool = False) -> None:
-        """Empty a node from now on, or use it again. May be repeated. Raises: NotFound, Refused (there is no other)."""
+        """Empty a node from now on, or use it again. May be repeated. Raises: NotFound, Refused (there is no other),
+        Full, Misconfigured (it cannot be remembered)."""
         address = f"{name}@{self.own_domain}"
         if address not in {str(node.address) for node in self.nodes.all()}:
             raise NotFound(f"no storage node {name} has registered", "`collective node list` shows them")
         if undo:
+            self._keep(self.nodes.draining.keys() - {address})
             self.nodes.draining.pop(address, None)
         elif not self._others({*self.nodes.draining, address}):
             hint = "add another one first: collective enroll token --as NAME"
             raise Refused(f"{name} is the only storage node that is left", hint)
         else:
+            self._keep({*self.nodes.draining, address})
             self.nodes.draining.setdefault(address, "")
-        self._keep()
-        self._due.pop(address, None)
+            self._due.pop(address, None)
         self.nodes.refresh_soon()
 
-    def _keep(self) -> None:
-        if (names := sorted(self.nodes.draining)) != self._kept:
+    def _keep(self, draining: Iterable[str]) -> None:
+        if (names := sorted(draining)) != self._kept:
             self.keep(names)
             self._kept = names
 
@@ -77,30 +81,33 @@ class NodeDrain:
         known = {str(node.address) for node in self.nodes.all()} | {card.address for card in self.nodes.awaited}
         for address in self.nodes.draining.keys() - known:  # it is out of this home; its name may be another's soon
             del self.nodes.draining[address]
-        self._keep()
+        self._keep(self.nodes.draining)
         for node in self.nodes.all():
             address = str(node.address)
-            if address not in self.nodes.draining or now < self._due.get(address, 0.0):
+            is_leaving = address in self.nodes.draining
+            if now < self._due.get(address, 0.0 if is_leaving else math.inf):
                 continue
             reason = ""
             try:
-                await self._move_all(node)
+                await self._move_all(node, is_leaving=is_leaving)
             except CollectiveError as error:
                 reason = error.message
             if address in self.nodes.draining:
                 self.nodes.draining[address] = reason
             self._due[address] = self.clock.monotonic() + ROUND_SECONDS
+            if not is_leaving and not reason:
+                del self._due[address]
 
-    async def _move_all(self, node: NodeRecord) -> None:
-        """Delete what other nodes have, and copy the rest. Raises: Full, Unreachable."""
-        others, after, moved = self._others(self.nodes.draining), b"", 0
+    async def _move_all(self, node: NodeRecord, *, is_leaving: bool) -> None:
+        """Delete what other nodes have; of one that is leaving, copy the rest. Raises: Full, Unreachable."""
+        others, after, moved = self._others({str(node.address)}), b"", 0
         while chunks := await self.nodes.chunks_after(node, after):
             after = chunks[-1][0]
             for portion in by_count(chunks, CHUNKS_AT_ONCE):
-                if str(node.address) not in self.nodes.draining:
+                if (str(node.address) in self.nodes.draining) != is_leaving:
                     return
-                moved += len(await self.move(node, portion, others))
-        if moved:
+                moved += len(await self.move(node, portion, others, None if is_leaving else node))
+        if moved and is_leaving:
             self.observer.info("node.emptied", node=str(node.address), chunks=moved)
 
     async def move(
@@ -122,7 +129,7 @@ class NodeDrain:
         return {id_ for id_, _ in chunks} - left
 
     async def _copy(self, node: NodeRecord, chunks: Chunks, wanted: NodeRecord | None) -> None:
-        """Have the node send chunks to another one; what is broken stays, and is set aside."""
+        """Have the node send chunks to another one; what cannot be read stays, and what is broken is set aside."""
         if not chunks:
             return
         size_bytes = sum(size for _, size in chunks)
@@ -138,7 +145,7 @@ class NodeDrain:
         )
         try:
             await self.nodes.push(node, request)
-        except Corrupt:
+        except (Corrupt, NotFound, Misconfigured) as error:
             if len(chunks) > 1:
                 for chunk in chunks:
                     await self._copy(node, [chunk], wanted)
@@ -149,4 +156,6 @@ class NodeDrain:
             except Unreachable:
                 raise
             except CollectiveError:
-                pass  # it counts as lost from now on, and is fetched from another home
+                return  # it counts as lost and is fetched from another home, or among the errors of its disk
+            if isinstance(error, Misconfigured):
+                raise  # of the other node's disk
