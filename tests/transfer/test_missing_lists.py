@@ -11,11 +11,12 @@ import pytest
 from simulation.disks import Disk
 from support.catalogs import TestFederation, a_layout, put_versions
 
-from collective.catalog import Catalog, datastores, holdings
+from collective.catalog import Catalog, datastores, holdings, maintenance
 from collective.catalog.holdings import versions_with_chunks
 from collective.catalog.hosted import hosted_here
+from collective.catalog.recovery import return_entries
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
-from collective.core.errors import NotFound
+from collective.core.errors import Conflict, NotFound
 from collective.core.layout import ChunkReference
 from collective.health.finding import Finding
 from collective.health.returning_space import ReturningSpace
@@ -163,3 +164,60 @@ async def test_a_list_missing_in_an_own_datastore_stops_the_round(world: World) 
     world.append(world.bob, layouts=[a_layout(members=[world.bob.own_domain])])
     with pytest.raises(NotFound, match="list of chunks was lost"):
         await world.deletion.sweep()
+
+
+def open_epoch(world: World) -> None:
+    """alice loses an entry that bob has, and goes on without him. He has not handed it back."""
+    old = world.federation.saved_database("alice")
+    world.alice = world.federation.catalogs["alice"]
+    world.append(world.alice, layouts=[a_layout(members=[world.alice.own_domain])])
+    world.alice = world.federation.restart("alice", old, "bob", "carol")
+    maintenance.maintain(world.alice.writer, world.federation.clock.wall())
+    world.federation.pull(world.alice, world.bob)
+
+
+async def test_an_owner_who_takes_no_entries_back_stops_no_deletion_of_others(world: World) -> None:
+    """What those entries may need stays until the owner has them: its own chunks, and those that nothing lists."""
+    hers, unlisted = world.released(world.alice), world.chunk()
+    world.released(world.bob)
+    world.released(world.carol)
+    open_epoch(world)
+    await world.days_pass(9)
+    assert set(world.disk.chunks) == {hers, unlisted}
+    (finding,) = world.findings()
+    assert world.alice.own_domain in finding.message
+
+    for superseded in return_entries.superseded_entries(world.bob.writer):
+        return_entries.note_returned(world.bob.writer, superseded)
+    await world.days_pass(8)
+    assert not world.disk.chunks
+
+
+async def test_a_round_that_a_new_epoch_stops_names_its_owner(world: World) -> None:
+    world.released(world.bob)
+    await world.days_pass(1)
+    list_chunks = world.disk.chunks_after
+
+    async def list_during_an_epoch(node: object, after: bytes) -> object:
+        if not after:
+            open_epoch(world)
+        return await list_chunks(node, after)
+
+    world.disk.chunks_after = list_during_an_epoch
+    with pytest.raises(Conflict, match=world.alice.own_domain):
+        await world.deletion.sweep()
+    assert world.disk.chunks
+
+
+async def test_chunks_that_another_owner_names_stay_until_it_releases_them(world: World) -> None:
+    """alice's version has the pages of a file of bob's, which he has released."""
+    chunk = world.chunk()
+    his = world.held(world.bob, chunk)
+    hers = a_layout(members=[world.alice.own_domain, world.bob.own_domain], pages=his.pages)
+    world.append(world.alice, layouts=[hers])
+    world.append(world.bob, releases=[feed_pb2.Release(version_id=his.version_id)])
+    await world.days_pass(9)
+    assert set(world.disk.chunks) == {chunk}
+    world.append(world.alice, releases=[feed_pb2.Release(version_id=hers.version_id)])
+    await world.days_pass(2)
+    assert not world.disk.chunks

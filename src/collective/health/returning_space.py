@@ -41,9 +41,10 @@ class ReturningSpace:
         if (held_back := self._look().held_back).size_bytes:
             yield Finding(
                 "warning",
-                f"{format_size(held_back.size_bytes)} that no known file needs are not deleted: this home lacks the"
-                f" lists of chunks of files that it is said to hold for {', '.join(held_back.owners)}",
-                "leave the coordinator running; if no home has the lists, their owner has to remove the files for good",
+                f"{format_size(held_back.size_bytes)} that no known file needs are kept for"
+                f" {', '.join(held_back.owners)}: lists of chunks of their files are missing here, or changes that they"
+                " lost are still to be returned to them",
+                "leave both homes running; if no home has the lists, their owner has to remove the files for good",
                 "space-held-back",
             )
         earlier: Counter[bytes] = Counter()

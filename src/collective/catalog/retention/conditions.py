@@ -22,19 +22,28 @@ def rollback_waits_for(writer: FeedWriter) -> list[str]:
 def deletion_waits_for(writer: FeedWriter) -> list[str]:
     """Why nothing may be deleted from this home's nodes now, in sentences; [] when it may."""
     found = rollback_waits_for(writer)
+    if writer.own_domain in owners_lacking_entries(writer):
+        found.append(f"changes of {writer.own_domain} that were taken back are still to be signed anew")
+    return found
+
+
+def owners_lacking_entries(writer: FeedWriter) -> set[str]:
+    """Members whose rolled back entries lie here and were not returned to them; this home, until it has signed its own
+    anew."""
     rows = writer.database.rows(
         "SELECT DISTINCT f.owner FROM abandoned a JOIN feeds f USING (feed_id) JOIN members m ON m.domain = f.owner"
         " WHERE NOT m.removed AND CASE f.owner WHEN ? THEN NOT a.replayed ELSE a.handed_epoch < f.epoch_number END",
         writer.own_domain,
     )
-    found += [f"changes of {owner} that were taken back are still to be signed anew" for (owner,) in rows]
-    return found
+    return {owner for (owner,) in rows}
 
 
 def chains(writer: FeedWriter) -> frozenset[tuple[Any, ...]]:
-    """Equal as long as no entry was taken back: what was released stays so."""
+    """Equal as long as no entry was taken back: what was released stays so. Each row begins with the feed's owner."""
     return frozenset(
-        writer.database.rows("SELECT f.feed_id, e.number, e.epoch_id FROM epochs e JOIN feeds f ON f.id = e.feed")
+        writer.database.rows(
+            "SELECT f.owner, f.feed_id, e.number, e.epoch_id FROM epochs e JOIN feeds f ON f.id = e.feed"
+        )
     )
 
 

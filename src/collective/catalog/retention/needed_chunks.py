@@ -12,7 +12,8 @@ meanwhile tells the guard (transfer/nodes/chunk_guard).
 
 Every page of what this home wrote or says it holds must be here. One that is missing in an own DataStore stops the
 search. In another member's it was lost with a database, or that owner made the version up, and nothing here tells
-which: so all that the page may list is held back, and the rest goes (`_Search.hold_back`).
+which: so all that the page may list is held back, and the rest goes (`_Search.hold_back`). So it is for
+an owner who has not taken back its entries that were rolled back here: they may name any of its versions.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from typing import Any, Protocol
 from collective.catalog.entries.entry import parse_entry
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import PLACED_HERE, STATED_HERE
+from collective.catalog.retention.conditions import owners_lacking_entries
 from collective.catalog.retention.surplus_copies import Version, is_surplus_here
 from collective.catalog.state.stores import parse_store_public
 from collective.core.errors import Corrupt, NotFound
@@ -55,7 +57,7 @@ class Unneeded:
     """What was found beside the chunks that are left: those of them that a released version lists, and (store, version,
     its pages that nothing else uses) of released versions of which no chunk is left. `surplus`: copies to give up.
     `hosted_bytes`: what versions of others' DataStores need. `newest`: `newest_contents` when the search began.
-    `held_back_bytes`: what stays only because lists are missing in DataStores of the members `lacking_lists`."""
+    `held_back_bytes`: what stays only for the members `lacking_lists`, as the module says."""
 
     listed: set[bytes] = field(default_factory=set)
     done: list[tuple[bytes, bytes, list[bytes]]] = field(default_factory=list)
@@ -98,7 +100,8 @@ def find_unneeded(
         if not listed:
             unused = [name for name in (*layout.pages, *layout.key_pages) if name in pages]
             found.done.append((store_id, version_id, unused))
-    if search.lacking:
+    found.lacking_lists = owners_lacking_entries(writer)
+    if search.lacking or found.lacking_lists:
         yield from search.hold_back(found)
 
 
@@ -234,7 +237,7 @@ class _Search:
         removed member's was adopted: so a removed member's versions do not show whose a chunk is.
         """
         owners: dict[bytes, str] = dict(self._writer.database.rows("SELECT feed_id, owner FROM feeds"))
-        found.lacking_lists = {owners[store_id] for store_id in self.lacking & owners.keys()}
+        found.lacking_lists |= {owners[store_id] for store_id in self.lacking & owners.keys()}
         members = self._writer.reader.active_members()
         of_others: set[bytes] = set()
         before = self._chunks.total_bytes

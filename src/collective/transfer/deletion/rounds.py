@@ -51,7 +51,7 @@ REST_SECONDS = 0.02  # between two portions of some 10 ms: films go first
 
 @dataclass(frozen=True)
 class HeldBack:
-    """Encrypted bytes that stay because lists of chunks are missing in DataStores of these owners."""
+    """Encrypted bytes that stay for want of these owners' lists of chunks, or until they have their entries back."""
 
     size_bytes: int = 0
     owners: tuple[str, ...] = ()
@@ -237,7 +237,7 @@ class Deletion:
             self.catalog.observer.info("deletion.freed", size_bytes=freed, left_bytes=left.size_bytes)
         return freed
 
-    async def _delete_due(self, chains_before: object, bases_before: Set[bytes]) -> int:
+    async def _delete_due(self, chains_before: Set[tuple[str, ...]], bases_before: Set[bytes]) -> int:
         freed = 0
         while True:
             now, is_full = self.catalog.clock.wall(), self.is_full()
@@ -247,8 +247,11 @@ class Deletion:
                 return freed
             async with self.guard.deleting(ids) as going:
                 bases = self.bases()
-                if bases is None or bases - bases_before or chains(self.catalog.writer) != chains_before:
+                if bases is None or bases - bases_before:
                     raise Conflict("something changed that may need what is to be deleted", "it is looked at again")
+                if epochs := chains(self.catalog.writer) ^ chains_before:
+                    owners = ", ".join(sorted({owner or "the federation" for owner, *_ in epochs}))
+                    raise Conflict(f"a history of {owners} began or was set back meanwhile", "it is looked at again")
                 for node in self.nodes.all():
                     freed += await self.nodes.delete_chunks(node, going)
                 await self.catalog.change(unneeded.note_deleted, going, set(ids) - set(going))
