@@ -236,3 +236,11 @@ async def test_a_drain_that_cannot_be_remembered_does_not_begin(home: Home, tmp_
     with pytest.raises(Misconfigured, match="cannot be written"):
         home.drain.begin("node-01")
     assert home.nodes.draining == {}
+
+
+async def test_a_node_takes_what_fits_of_a_portion(home: Home) -> None:
+    await fill(home.first, 10)
+    home.nodes.promised_bytes = lambda: home.second.store.status().capacity_bytes - 3500
+    home.drain.begin("node-01")
+    await home.drain.tick(0.0)
+    assert home.second.store.status().chunk_count >= 3

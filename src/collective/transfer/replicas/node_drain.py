@@ -133,19 +133,19 @@ class NodeDrain:
         if not chunks:
             return
         size_bytes = sum(size for _, size in chunks)
-        target = wanted or await self.nodes.for_writing(chunks[0][0], size_bytes)
-        if target is node:
-            raise Full("the other storage nodes do not answer, or have no room")
-        signed, _ = self.tickets.upload(self.own_domain, b"", size_bytes, everything=True)
-        request = lane_pb2.PushRequest(
-            node_address=str(target.address),
-            lane_addresses=target.data_addresses,
-            signed_ticket=signed,
-            chunk_ids=[id_ for id_, _ in chunks],
-        )
         try:
+            target = wanted or await self.nodes.for_writing(chunks[0][0], size_bytes)
+            if target is node:
+                raise Full("the other storage nodes do not answer, or have no room")
+            signed, _ = self.tickets.upload(self.own_domain, b"", size_bytes, everything=True)
+            request = lane_pb2.PushRequest(
+                node_address=str(target.address),
+                lane_addresses=target.data_addresses,
+                signed_ticket=signed,
+                chunk_ids=[id_ for id_, _ in chunks],
+            )
             await self.nodes.push(node, request)
-        except (Corrupt, NotFound, Misconfigured) as error:
+        except (Corrupt, NotFound, Misconfigured, Full) as error:
             if len(chunks) > 1:
                 for chunk in chunks:
                     await self._copy(node, [chunk], wanted)
@@ -157,5 +157,5 @@ class NodeDrain:
                 raise
             except CollectiveError:
                 return  # it counts as lost and is fetched from another home, or among the errors of its disk
-            if isinstance(error, Misconfigured):
-                raise  # of the other node's disk
+            if isinstance(error, Misconfigured | Full):
+                raise  # of the other nodes
