@@ -114,7 +114,8 @@ def _node_line(node: dict[str, Any]) -> str:
         return f"node {node['address']}  does not answer"
     if node.get("read_only") or node.get("draining"):  # it has no size to speak of
         state = "being emptied" if node["draining"] else "read-only"
-        return f"node {node['address']}  {state}, {format_size(node['used_bytes'])} in {node['chunks']} chunks"
+        chunks = format_count(node["chunks"], "chunk")
+        return f"node {node['address']}  {state}, {format_size(node['used_bytes'])} in {chunks}"
     pledge = node["pledged_bytes"]
     pledged = f" ({format_size(pledge)} offered, the disk is smaller)" if pledge > node["capacity_bytes"] else ""
     broken = f", {node['quarantined']} broken" if node["quarantined"] else ""
