@@ -18,6 +18,7 @@ from collective.daemon.event_loop_monitor import LoopWatch
 from collective.daemon.home import Home
 from collective.daemon.mount import process
 from collective.daemon.runtime import LogObserver, ready
+from collective.health.component_findings import home_disk_findings
 from collective.health.event_loop_lag import Holds
 from collective.mount import MountSettings
 from collective.mount.library_interface import ReadStatistics
@@ -98,3 +99,11 @@ async def test_an_idle_mount_writes_its_figures_for_long_delays_alone(
     with pytest.raises(asyncio.CancelledError):
         await process._write_statistics(cast(Any, parts), record)
     assert written == [1.0, 700.0, 1.0]
+
+
+@pytest.mark.parametrize(("free_bytes", "severities"), [(10**9, []), (10**7, ["warning"]), (0, ["error"])])
+def test_the_status_names_a_full_disk_below_the_database(
+    free_bytes: int, severities: list[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("shutil.disk_usage", lambda path: (10**12, 10**12 - free_bytes, free_bytes))
+    assert [finding.severity for finding in home_disk_findings(tmp_path)] == severities

@@ -30,3 +30,10 @@ def test_a_node_that_cannot_start_says_why() -> None:
     assert (found.message, found.mend) == ("the storage node has not started yet: no disk", "mount it")
     (found,) = node_findings([], {}, "/home/node.log", ("", ""))
     assert "/home/node.log" in found.mend
+
+
+def test_so_it_does_while_another_node_works() -> None:
+    status = lane_pb2.NodeStatusReply(capacity_bytes=OFFERED, free_bytes=OFFERED)
+    other = NodeRecord(parse_address("node-02@alice.media.collective"), OFFERED, {}, [], [], status=status)
+    (found,) = node_findings([other], {}, "/home/node.log", ("no disk", "mount it"))
+    assert (found.message, found.mend) == ("node-01 has not started yet: no disk", "mount it")

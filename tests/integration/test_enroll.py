@@ -174,3 +174,27 @@ def test_a_revoked_node_is_gone_at_once(
     kinds = {finding["kind"] for finding in alice.status()["findings"]}
     assert not kinds & {"files-lost", "node-down"}, kinds
     assert alice.ok("enroll", "token", "--as", "node-02", "--json").json["code"]
+
+
+@pytest.mark.long
+def test_the_coordinators_own_node_is_taken_out(alice: Home) -> None:
+    """`status` names the node that the home waits for, and how to end that. It can be used again later."""
+
+    def nodes_down() -> list[str]:
+        return [one["mend"] for one in alice.status()["findings"] if one["kind"] == "node-down"]
+
+    alice.ok("datastore", "create", "/media")
+    alice.ok("put", __file__, "/media/film")
+    assert "without --storage" in alice.run("enroll", "revoke", "node-01").err
+    alice.stop()
+    alice.storage = ""
+    alice.start()
+    (mend,) = nodes_down()
+    assert mend.endswith("collective enroll revoke node-01")
+    assert "/media/film" in alice.run("enroll", "revoke", "node-01").out
+    alice.ok("enroll", "revoke", "node-01", "--yes")
+    assert not nodes_down()
+    wait_for(lambda: not alice.status()["returning_space"]["waits_for"], "deletion to go on")
+    alice.stop()
+    alice.start("--storage", "1GB")
+    wait_for(lambda: alice.status()["nodes"], "the node")

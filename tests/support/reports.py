@@ -22,7 +22,16 @@ def status_service(catalog: Catalog) -> StatusService:
         not_after=catalog.writer.clock.wall() + 1e9,
     )
     nothing = cast(
-        Any, SimpleNamespace(reasons={}, draining={}, unchecked=dict, starting_log="", start_error=lambda: ("", ""))
+        Any,
+        SimpleNamespace(
+            reasons={},
+            draining={},
+            unchecked=dict,
+            carried=("", 0),
+            all=list,
+            starting_log="",
+            start_error=lambda: ("", ""),
+        ),
     )
     return StatusService(
         catalog=catalog,

@@ -28,6 +28,7 @@ class StorageNodes(Protocol):
     """This home's storage nodes, by address (transfer/replicas/node_withdrawal)."""
 
     def is_node(self, address: str) -> bool: ...
+    def is_carried(self, address: str) -> bool: ...
     async def consequences(self, address: str) -> control_pb2.RevokeMachineReply: ...
     async def withdraw(self, address: str) -> None: ...
 
@@ -65,20 +66,22 @@ class RemovalService:
 
         With `dry_run` only say which files a storage node takes with it. Raises: NotFound, Refused.
         """
-        hash_ = self._key_hash(request.name)
         address = f"{request.name}@{self.catalog.own_domain}"
         is_node = self.nodes.is_node(address)
+        # the key of the coordinator's own node stays good: it is used at the next start with storage
+        keeps_key = request.name == "node-01" and is_node and not self.nodes.is_carried(address)
+        voided = [] if keeps_key else [self._key_hash(request.name)]
         if request.dry_run:
             return await self.nodes.consequences(address) if is_node else control_pb2.RevokeMachineReply()
-        await self.catalog.write(lambda: self._revoke(request, hash_, address))
+        await self.catalog.write(lambda: self._revoke(request, voided, address))
         self.home.after_change()
         self.home.observer.info("machine.revoked", machine=request.name)
         if is_node:
             await self.nodes.withdraw(address)
         return control_pb2.RevokeMachineReply()
 
-    def _revoke(self, request: control_pb2.RevokeMachineRequest, hash_: bytes, address: str) -> None:
-        changes: list[Message] = [feed_pb2.Revocation(public_key_hash=hash_, reason=request.reason)]
+    def _revoke(self, request: control_pb2.RevokeMachineRequest, voided: list[bytes], address: str) -> None:
+        changes: list[Message] = [feed_pb2.Revocation(public_key_hash=one, reason=request.reason) for one in voided]
         card = self.catalog.reader.own_member_record()
         others = [node for node in card.nodes if node.address != address]
         if len(others) < len(card.nodes):
@@ -124,7 +127,11 @@ class RemovalService:
     def _key_hash(self, name: str) -> bytes:
         """Of a machine that was enrolled, or whose certificate lies in this home. Raises: NotFound, Refused."""
         if name in ("coord", "client", "node-01"):
-            hint = "start the coordinator without --storage" if name == "node-01" else ""
+            hint = (
+                "start the coordinator without --storage, then: collective enroll revoke node-01"
+                if name == "node-01"
+                else ""
+            )
             raise Refused(f"{name} is a part of the coordinator itself", hint)
         if (key := enrolled_key(self.catalog.reader, name)) is not None:
             return key_hash(key)

@@ -109,7 +109,8 @@ def revoke_command(name: str, reason: str, yes: bool, dry_run: bool) -> None:
             raise Refused("nothing was done", f"if that is what you want: collective enroll revoke {name} --yes")
     request.dry_run = False
     revoke_machine(folder, request)
-    print_result({"name": name, "revoked": True}, [f"{name} is revoked: its certificate is not accepted any more."])
+    effect = "this home does not wait for it" if name == "node-01" else "its certificate is not accepted"
+    print_result({"name": name, "revoked": True}, [f"{name} is revoked: {effect} any more."])
 
 
 def _print_consequences(name: str, found: control_pb2.RevokeMachineReply) -> None:

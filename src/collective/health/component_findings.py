@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import shlex
+import shutil
 from collections.abc import Container, Iterable, Mapping, Sequence, Set
+from pathlib import Path
 
 from collective.catalog import holdings
 from collective.catalog.feeds.writer import FeedWriter
@@ -29,6 +31,8 @@ SLOW_SECONDS = 1.0  # a film starts with several questions
 SLOW_ANSWERS = 20  # over a minute and a half
 FULL_SHARE = 20  # one part in so many is left
 NAMED_AT_MOST = 3
+HOME_DISK_SHARE, HOME_DISK_BYTES = 100, 100_000_000  # the lesser is little room for a database
+REMOVE_CARRIED = "start the coordinator without --storage, then: collective enroll revoke node-01"
 REPLACED_MEND = "use the other, and stop this one; before that, `collective get` fetches what was stored here alone"
 
 
@@ -38,10 +42,10 @@ def node_findings(
     """`draining`: addresses of those that are being emptied, and why one is not. `starting_log`: of the node that the
     coordinator starts itself, "" when it has none. `start_error`: why that does not work, and the remedy."""
     reason, hint = start_error
-    if not nodes and starting_log:
+    if starting_log and all(node.address.local_part != "node-01" for node in nodes):
         yield Finding(
             "error",
-            f"the storage node has not started yet{reason and f': {reason}'}",
+            f"{'node-01' if nodes else 'the storage node'} has not started yet{reason and f': {reason}'}",
             hint if reason else f"collective logs --process node says why ({starting_log}); it is tried again",
             "node-down",
         )
@@ -62,6 +66,13 @@ def node_findings(
         if obstacle := draining.get(name):
             mend = f"add room, or use it again: collective node drain {node.address.local_part} --undo"
             yield Finding("warning", f"{name} cannot be emptied: {obstacle}", mend, "node-stays-full", name)
+
+
+def unregistered_findings(addresses: Iterable[str]) -> Iterable[Finding]:
+    """Nodes that this home had before its coordinator started, and still waits for."""
+    for address in sorted(addresses):
+        mend = f"start it; if it is gone for good: collective enroll revoke {address.partition('@')[0]}"
+        yield Finding("error", f"{address} has not answered since the coordinator started", mend, "node-down", address)
 
 
 def _node_down(node: NodeRecord, start_error: tuple[str, str] | None) -> Finding:
@@ -115,8 +126,8 @@ def _room_findings(name: str, status: lane_pb2.NodeStatusReply, offered_bytes: i
         yield Finding("warning", f"{name} is nearly full", mend, "disk-full", name)
 
 
-def drain_notes(nodes: Sequence[NodeRecord], draining: Container[str]) -> Iterable[Finding]:
-    """How far nodes are that are being emptied."""
+def drain_notes(nodes: Sequence[NodeRecord], draining: Container[str], carried: str) -> Iterable[Finding]:
+    """How far nodes are that are being emptied. `carried`: the one that the coordinator starts itself."""
     for node in nodes:
         name = str(node.address)
         if name not in draining or node.status is None:
@@ -125,7 +136,9 @@ def drain_notes(nodes: Sequence[NodeRecord], draining: Container[str]) -> Iterab
             left = format_size(node.status.used_bytes)
             yield Finding("note", f"{name} is being emptied: {left} are left", "", "node-draining", name)
         else:
-            mend = f"collective node remove {node.address.local_part}"
+            short = node.address.local_part
+            mend = REMOVE_CARRIED if name == carried else f"collective node remove {short}"
+            mend += f"; to use it again: collective node drain {short} --undo"
             yield Finding("note", f"{name} is empty", mend, "node-draining", name)
 
 
@@ -291,6 +304,21 @@ def mount_findings(unserved: Mapping[str, int]) -> Iterable[Finding]:
             " --process mount says why it ended",
             "mount-ended",
             directory,
+        )
+
+
+def home_disk_findings(home: Path) -> Iterable[Finding]:
+    """The disk with the database, which need not be that of a storage node."""
+    try:
+        total_bytes, _, free_bytes = shutil.disk_usage(home)
+    except OSError:
+        return  # the coordinator ends for that
+    if free_bytes < min(total_bytes // HOME_DISK_SHARE, HOME_DISK_BYTES):
+        yield Finding(
+            "warning" if free_bytes else "error",
+            f"the disk with this home's database has {format_size(free_bytes)} left: changes need room there",
+            f"make room on the disk of {home}; all goes on by itself then",
+            "home-disk-full",
         )
 
 

@@ -26,6 +26,7 @@ from collective.health.component_findings import (
     peer_findings,
     slow_findings,
     storage_note,
+    unregistered_findings,
     who_replaced,
 )
 from collective.health.event_loop_lag import hold_findings, holds_document
@@ -42,6 +43,7 @@ from collective.health.store_safety import StoreSafety, assess, backup_findings,
 from collective.identity import Credentials, PeerIdentity
 from collective.net.methods import Caller
 from collective.transfer.feeds.gossip_view import PeerState
+from collective.transfer.nodes.absent_nodes import unregistered_nodes
 from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
 from collective.transfer.peers.answer_times import PathTimes
 from collective.transfer.replicas.chunk_repair import ChunkRepair
@@ -262,9 +264,10 @@ class StatusService:
         yield from lost_file_findings(self.catalog.writer, self.chunk_repair.reasons)
 
     def _node_findings(self, nodes: Sequence[NodeRecord]) -> Iterable[Finding]:
-        starting_log = self.nodes.starting_log
+        starting_log, (carried, _) = self.nodes.starting_log, self.nodes.carried
+        yield from unregistered_findings(unregistered_nodes(self.catalog.reader, self.nodes) - {carried})
         yield from node_findings(nodes, self.nodes.draining, starting_log, self.nodes.start_error())
-        yield from drain_notes(nodes, self.nodes.draining)
+        yield from drain_notes(nodes, self.nodes.draining, carried)
         yield from storage_note(self.catalog.reader, nodes, starting_log)
 
     def _member_findings(self, peers: Mapping[str, PeerState], invited: Set[str]) -> Iterable[Finding]:

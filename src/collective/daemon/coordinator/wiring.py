@@ -25,6 +25,7 @@ from collective.daemon.unsent_changes import read_unsent
 from collective.health.component_findings import (
     REPLACED_MEND,
     earlier_version_notes,
+    home_disk_findings,
     mount_findings,
     overflow_notes,
     page_backup_findings,
@@ -243,6 +244,7 @@ class CoordinatorServices:
                 *overflow_notes(context.catalog.reader, dict(self.storage.overflow.stuck)),
                 *(earlier_version_notes(context.catalog.reader) if lacks_aes() else ()),
                 *mount_findings(context.home.unserved_mounts()),
+                *home_disk_findings(context.home.path),
                 *page_backup_findings(self.snapshots.page_backup.failure),
             ),
             answer_times=self.gossip.answer_times.all,
