@@ -185,6 +185,19 @@ async def test_two_mounts_never_both_make_a_name(home: Home) -> None:
     assert {outcome.outcome for outcome in home.coordinator.outcomes} == {submit_pb2.APPLIED}
 
 
+async def test_nothing_is_moved_into_a_folder_that_another_mount_removed(home: Home) -> None:
+    """The mount learns of the removal only when it asks for the lease."""
+    one, two = await home.mount(), await home.mount()
+    gone = await one.files.make(top(one), b"gone", folder())
+    await create(one, top(one), b"file")
+    await one.settled()
+    await one.files.rmdir(top(one), b"gone")
+    with pytest.raises(NotFound):
+        await two.files.rename((top(two), b"file"), (gone.ino, b"file"), 0)
+    await two.settled()
+    assert names_in(two, top(two)) == [b"file"]
+
+
 async def test_a_link_that_has_the_name_meanwhile_is_for_the_kernel_to_follow(home: Home) -> None:
     """It takes an answer that is no file for an input/output error, and looks again after ESTALE."""
     mount = await home.mount()

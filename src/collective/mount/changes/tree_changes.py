@@ -94,7 +94,6 @@ class TreeChanges:
         made = inherited(new, parent)
 
         def plan() -> Planned:
-            self._directory(parent_ino)
             if self._standing(parent_ino, name) is not None:
                 raise OSError(errno.EEXIST, "the name is taken")
             return self._maker.create(parent.number, name, number, made, self._wall_ns()), stat.S_ISDIR(made.mode)
@@ -120,7 +119,6 @@ class TreeChanges:
         key = (store.feed_id, parent.number)
 
         def plan() -> Planned:
-            self._directory(parent_ino)
             node = self._view.get(ino)
             if stat.S_ISDIR(node.mode):
                 raise OSError(errno.EPERM, "a directory has one name")
@@ -303,7 +301,8 @@ class TreeChanges:
         return node
 
     def _standing(self, parent_ino: int, name: bytes) -> Node | None:
-        """The node that has the name now."""
+        """The node that has the name now. Raises: NotFound, where another mount or home has removed the folder."""
+        self._directory(parent_ino)
         if len(name) > MAXIMUM_NAME_BYTES:
             raise OSError(errno.ENAMETOOLONG, "a name has 255 bytes at most")
         try:
