@@ -6,6 +6,7 @@ import re
 from pathlib import Path
 
 import pytest
+from support.networks import Line
 from support.newcomers import Newcomer
 from support.three_lines import ThreeLines
 from support.three_lines import lines as lines
@@ -15,7 +16,8 @@ PORTS = [8001, 8002]
 
 @pytest.mark.long
 def test_the_lines_of_the_plan(lines: ThreeLines, tmp_path: Path) -> None:
-    """Without the internet alice's home goes on by VPN, and says so."""
+    """Without the internet alice's home goes on by VPN, and says so; also when a call back answers sooner."""
+    lines.set("vpn", Line(rtt_ms=200, mbit=45))
     alice, bob = (Newcomer(lines.hosts[name], tmp_path / name) for name in ("alice", "bob"))
     told = {
         name: " ".join(f"--endpoint {endpoint}" for endpoint in lines.endpoints(name, PORTS))

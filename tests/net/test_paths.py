@@ -73,15 +73,27 @@ def test_a_path_that_falls_silent_again_and_again_has_failed() -> None:
     assert choice.order(ALL, 90.0) == [DIRECT, VPN, LAN]
 
 
-def test_a_home_that_was_away_whole_begins_with_its_first_path() -> None:
+@pytest.mark.parametrize("back_at", [11.0, 20.0], ids=["all rest", "the last one's rest is over"])
+def test_a_home_that_was_away_whole_begins_with_its_first_path(back_at: float) -> None:
     choice = PathChoice(Random(1))
     choice.order(ALL, 0.0)
-    for path in ALL:
-        lose(choice, path, 1.0)
-    assert choice.order(ALL, 2.0) == [LAN, DIRECT, VPN]
-    choice.answered(LAN.place, 2.0)
+    for path, now in ((VPN, 1.0), (LAN, 10.0), (DIRECT, 10.0)):
+        lose(choice, path, now)
+    assert choice.order(ALL, back_at) == [LAN, DIRECT, VPN]
+    choice.answered(LAN.place, back_at)
     assert choice.in_use == LAN
-    assert [view.failures for view in choice.view(2.0)] == [0, 0, 0]
+    assert [view.failures for view in choice.view(back_at)] == [0, 0, 0]
+
+
+def test_an_indirect_path_that_answered_sooner_gives_way_to_one_that_has_not_failed() -> None:
+    choice, waiting = PathChoice(Random(1)), Path("waiting", "waiting/data")
+    choice.order([*ALL, waiting], 0.0)
+    lose(choice, LAN, 0.0)
+    used = []
+    for path in (waiting, LAN, VPN, waiting, DIRECT):
+        choice.answered(path.place, 1.0)
+        used.append(choice.in_use)
+    assert used == [waiting, waiting, VPN, VPN, VPN]
 
 
 def test_laws_of_the_choice() -> None:

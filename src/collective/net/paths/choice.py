@@ -15,7 +15,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from random import Random
 
-KINDS = ("lan", "direct", "vpn", "opened", "waiting", "both-dial", "forwarded")
+ADDRESS_KINDS = ("lan", "direct", "vpn", "opened")
+KINDS = (*ADDRESS_KINDS, "waiting", "both-dial", "forwarded")
 """In the order in which they are tried. `opened`: a port that the other home's router opened for it; `waiting`: a
 reverse connection of the other home; `both-dial`: hole punching; `forwarded`: by a third home."""
 
@@ -101,15 +102,19 @@ class PathChoice:
     def order(self, paths: Iterable[Path], now: float) -> list[Path]:
         """The paths to dial, the best first: that in use, others that are not known to fail, those that rest."""
         ranked = self._take(paths)
-        if all(self._rests(path, now) for path in ranked):
+        if self._is_away():
             return ranked
         return sorted(ranked, key=lambda path: (path.place != self._used, self._rests(path, now)))
 
     def answered(self, place: str, now: float, latency_seconds: float | None = None) -> None:
-        """A verified answer came over this path. It is used from now on, unless another one is."""
-        if not any(path.place == place for path in self._paths):
+        """A verified answer came over this path. It is used from now on, unless another one is. An indirect one
+        gives way to an earlier path that has not failed: it may merely have answered sooner."""
+        path = next((path for path in self._paths if path.place == place), None)
+        if path is None:
             return
-        record = self._record(place)
+        if self._is_away():
+            self.forgive()
+        record, used = self._record(place), self.in_use
         record.works = True
         if latency_seconds is not None:
             known = record.latency_seconds
@@ -118,11 +123,8 @@ class PathChoice:
             if now - self._since > FORGIVEN_SECONDS:
                 record.failures = 0
             return
-        if self._used:
+        if used is not None and (used.kind in ADDRESS_KINDS or record.failures or path.rank >= used.rank):
             return
-        if all(self._rests(path, now) for path in self._paths):  # it was the home that was away, not a line
-            for other in self._records.values():
-                other.failures, other.rests_until, other.try_at = 0, -math.inf, now + TRY_AGAIN_SECONDS
         record.rests_until = -math.inf
         self._use(place, now)
 
@@ -151,7 +153,7 @@ class PathChoice:
         return False
 
     def forgive(self) -> None:
-        """This machine is in another network: paths that failed may work now, and are tried next."""
+        """This machine is in another network, or the home is back: paths that failed may work, and are tried next."""
         self._records.clear()
 
     def due(self, now: float) -> Path | None:
@@ -173,10 +175,9 @@ class PathChoice:
         record.answers += 1
         record.rests_until = -math.inf
         record.try_at = now + TRY_AGAIN_SECONDS
-        if record.answers < ANSWERS_TO_RETURN or self._used == place:
-            return False
-        self._use(place, now)
-        return True
+        if record.answers >= ANSWERS_TO_RETURN:
+            self._use(place, now)
+        return self._used == place
 
     def view(self, now: float) -> list[PathView]:
         """All paths in order."""
@@ -211,6 +212,10 @@ class PathChoice:
         for path in self._paths:  # one that merely lost the race to answer has its turn later
             record = self._record(path.place)
             record.try_at = max(record.try_at, now + TRY_AGAIN_SECONDS)
+
+    def _is_away(self) -> bool:
+        """Whether every path failed when it was last dialled: then it is the home that is away, not a line."""
+        return all(self._record(path.place).works is False for path in self._paths)
 
     def _rests(self, path: Path, now: float) -> bool:
         record = self._records.get(path.place)
