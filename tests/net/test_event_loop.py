@@ -1,12 +1,37 @@
-"""No descriptor is closed twice: the second time its number is somebody else's."""
+"""No descriptor is closed twice, and a name server that is silent holds up only those who need its answer."""
 
 import asyncio
 import select
 import socket
 import ssl
 import struct
+import subprocess
+import sys
+from pathlib import Path
 
 import pytest
+from support.networks import require_namespaces
+
+WITHOUT_DNS = """
+import asyncio, socket
+from collective.net.event_loop import EventLoop
+from collective.net.racing import open_socket
+
+async def main():
+    loop, port = asyncio.get_running_loop(), listener.getsockname()[1]
+    waiting = [asyncio.create_task(open_socket(f"{name}.example.org", port)) for name in ("alice", "bob") * 20]
+    await loop.sock_recv(silent, 512)
+    for host in ("127.0.0.1", "localhost"):
+        (await open_socket(host, port)).close()
+    print(sum(task.done() for task in waiting))
+
+listener = socket.create_server(("127.0.0.1", 0))
+silent = socket.socket(type=socket.SOCK_DGRAM)
+silent.bind(("127.0.0.1", 53))
+silent.setblocking(False)
+with asyncio.Runner(loop_factory=EventLoop) as runner:
+    runner.run(main())
+"""
 
 
 async def test_a_connection_that_is_reset_at_once_closes_nothing_else() -> None:
@@ -32,3 +57,13 @@ async def test_a_connection_outlives_the_socket_that_it_was_made_of() -> None:
         writer.close()
         await writer.wait_closed()
         assert far.recv(1) == b""
+
+
+def test_a_silent_name_server_holds_up_no_other_dial_nor_the_end_of_the_process(tmp_path: Path) -> None:
+    """The internet is down, and the home next door is still there."""
+    require_namespaces()
+    (tmp_path / "resolv.conf").write_text("nameserver 127.0.0.1\noptions timeout:30\n")
+    alone = 'ip link set lo up && mount --bind resolv.conf /etc/resolv.conf && exec "$@"'
+    words = ["unshare", "--net", "--mount", "sh", "-c", alone, "sh", sys.executable, "-c", WITHOUT_DNS]
+    ended = subprocess.run(words, cwd=tmp_path, capture_output=True, text=True, timeout=20, check=False)
+    assert (ended.stdout, ended.stderr) == ("0\n", "")

@@ -1,20 +1,57 @@
-"""The event loop of every process: uvloop's, with one fault corrected.
+"""The event loop of every process: uvloop's, with two faults corrected.
 
 When a peer resets a connection before `create_connection(sock=…)` has resumed, uvloop 0.23 closes the descriptor and
 leaves its number in the socket object. That closes the number again when it is collected, and by then it belongs to
 another connection, a database or gRPC. Source: uvloop's loop.pyx; its issue 738 is the same fault on cancellation.
+
+libuv runs two name lookups at a time, and uvloop's `sock_connect` queues there even with a numeric address. While a
+name server is silent no connection would be made at all, and the loop would not close.
 """
 
 from __future__ import annotations
 
+import asyncio
+import contextlib
 import socket
+import threading
+from concurrent.futures import Future
 from typing import Any
 
 import uvloop
 
 
 class EventLoop(uvloop.Loop):
-    """Only the transport closes the descriptor of a socket that is given to `create_connection`."""
+    """Only the transport closes the descriptor of a socket that is given to `create_connection`, and no lookup waits
+    for another."""
+
+    def __init__(self) -> None:
+        super().__init__()
+        self._lookups: dict[tuple[Any, ...], Future[Any]] = {}  # under way, by their arguments
+
+    async def getaddrinfo(
+        self, host: Any, port: Any, *, family: int = 0, type: int = 0, proto: int = 0, flags: int = 0
+    ) -> Any:
+        """Each name is looked up in a thread of its own, shared by all who ask meanwhile. Raises: OSError."""
+        with contextlib.suppress(socket.gaierror):
+            return socket.getaddrinfo(host, port, family, type, proto, flags | socket.AI_NUMERICHOST)
+        question = (host, port, family, type, proto, flags)
+        if (answer := self._lookups.get(question)) is None:
+            answer = self._lookups[question] = Future()
+            answer.set_running_or_notify_cancel()  # a caller that gives up does not cancel it for the others
+            try:
+                threading.Thread(target=self._look_up, args=(question,), name="lookup", daemon=True).start()
+            except RuntimeError as error:
+                del self._lookups[question]
+                raise OSError(f"cannot look up {host}: {error}") from error
+        return await asyncio.wrap_future(answer)
+
+    def _look_up(self, question: tuple[Any, ...]) -> None:
+        try:
+            found = socket.getaddrinfo(*question)
+        except Exception as error:
+            self._lookups.pop(question).set_exception(error)
+        else:
+            self._lookups.pop(question).set_result(found)
 
     async def create_connection(self, *arguments: Any, sock: socket.socket | None = None, **options: Any) -> Any:
         """Detaches `sock`, whether or not the connection is made."""
