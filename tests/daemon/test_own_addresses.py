@@ -46,7 +46,8 @@ def test_ipv6_where_there_is_nothing_else(monkeypatch: pytest.MonkeyPatch) -> No
 
 
 async def test_a_look_that_fails_changes_nothing(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A process without a free descriptor cannot ask; it goes on with what it knew."""
+    """A process without a free descriptor cannot ask; it goes on with what it knew. The first answer is news: an
+    address may have come while the process started."""
     answers: list[list[tuple[str, str]] | OSError] = [
         OSError(24, "Too many open files"),
         [("lan", "a")],
@@ -72,4 +73,4 @@ async def test_a_look_that_fails_changes_nothing(monkeypatch: pytest.MonkeyPatch
     monkeypatch.setattr(subject, "sleep_about", sleep)
     with pytest.raises(asyncio.CancelledError):
         await watch_addresses(lambda: changes.append(len(answers)))
-    assert changes == [1]
+    assert changes == [4, 1]

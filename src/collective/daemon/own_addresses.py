@@ -45,7 +45,8 @@ def own_addresses(host: str) -> list[tuple[str, str]]:
 
 
 async def watch_addresses(changed: Callable[[], None]) -> None:
-    """Call `changed` whenever this machine has other addresses than before. Ends by cancellation."""
+    """Call `changed` whenever this machine has other addresses than before, and after the first look: one may have
+    come since the caller started. Ends by cancellation."""
     known: list[tuple[str, str]] | None = None
     with closing(NetworkNews()) as news:
         is_due = True
@@ -54,7 +55,7 @@ async def watch_addresses(changed: Callable[[], None]) -> None:
                 is_due = True
                 with suppress(OSError):  # no descriptor or memory is free for the question: it is asked again
                     found = own_addresses("0.0.0.0")
-                    if found != known and known is not None:
+                    if found != known:
                         changed()
                     known, is_due = found, False
             await sleep_about(LOOK_SECONDS)
