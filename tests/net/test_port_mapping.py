@@ -381,3 +381,18 @@ async def test_a_question_leaves_from_the_address_that_it_names(monkeypatch: pyt
     await ask.open_port(Gateway("127.0.0.1", "127.0.0.2"), 8001, 8001, 900, NONCE)
     router.close()
     assert {address for address, _ in seen} == {"127.0.0.2"}
+
+
+async def test_a_router_that_was_off_is_asked_again_soon(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """After a power cut it starts later than this machine; one that has opened ports once is not given up."""
+    opened, off = [OpenedPort(port, port, OUTSIDE, 900) for port in (8001, 8002)], Unreachable("no answer")
+    ports = router_ports.RouterPorts(
+        NONCE, SILENT, lambda: None, Home(tmp_path), [8001, 8002], lambda: [Gateway("192.0.2.1", "192.0.2.2")]
+    )
+    monkeypatch.setattr(ports, "_ask", AsyncMock(side_effect=[*[off] * 9, opened, *[off] * 6, asyncio.CancelledError]))
+    pauses, timeout = [], asyncio.timeout
+    monkeypatch.setattr(asyncio, "timeout", lambda seconds: pauses.append(seconds) or timeout(0))
+    with pytest.raises(asyncio.CancelledError):
+        await ports.run()
+    assert pauses[:9] == [15, 30, 60, 120, 240, 480, 960, 1800, 1800]
+    assert pauses[9:16] == [120, 15, 30, 60, 120, 120, 120]

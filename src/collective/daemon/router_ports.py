@@ -16,6 +16,7 @@ import json
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
+from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Corrupt, Refused, Unreachable
 from collective.core.observe import Observer
 from collective.daemon.home import Home
@@ -29,7 +30,8 @@ from collective.wire import feed_pb2
 
 LIFETIME_SECONDS = 900
 RENEW_SECONDS = 120.0
-LAST_PAUSE_SECONDS = 1800.0  # between questions to a router that opens nothing
+FIRST_PAUSE_SECONDS = 15.0  # after a power cut the router may start later than this machine
+LAST_PAUSE_SECONDS = 1800.0  # between questions to a router that has never opened a port
 UPNP_SECONDS = 20.0  # for its search, and some ten questions to a slow router
 WITHDRAW_SECONDS = 5.0  # a coordinator that stops waits no longer
 MAX_UPNP_ANSWER_BYTES = 16 << 10
@@ -89,14 +91,15 @@ class RouterPorts:
         await self._close_lasting()
         if not self.ports:
             return
-        pause_seconds = RENEW_SECONDS
+        pauses = Backoff(FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS)
         try:
             while True:
                 self._soon.clear()
                 await self._renew()
-                pause_seconds = RENEW_SECONDS if self._opened else min(2 * pause_seconds, LAST_PAUSE_SECONDS)
+                if self._opened:
+                    pauses = Backoff(FIRST_PAUSE_SECONDS, RENEW_SECONDS)
                 with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(pause_seconds):
+                    async with asyncio.timeout(RENEW_SECONDS if self._opened else pauses.next()):
                         await self._soon.wait()
         finally:
             with contextlib.suppress(TimeoutError):
