@@ -360,7 +360,7 @@ async def test_no_more_reverse_connections_are_kept_than_the_limit(monkeypatch: 
 
     class Server:
         is_closed = was_asked = False
-        closed = asyncio.Event()
+        closed, peer_place = asyncio.Event(), "127.0.0.1:8002"
 
         async def call(self, *call: object, **settings: object) -> DataReply:
             self.was_asked = True
@@ -382,5 +382,33 @@ async def test_no_more_reverse_connections_are_kept_than_the_limit(monkeypatch: 
                 await asyncio.sleep(0)
         assert len(bob.members) == 1
         assert sorted(connection.is_closed for connection in connections) == [False, True]
+    finally:
+        await end_all([running])
+
+
+async def test_a_home_calls_back_at_the_address_that_answered(port: DataPort) -> None:
+    """Not at the name: its other addresses may be dead, or its name server."""
+
+    class Server:
+        is_closed, closed = False, asyncio.Event()
+        peer_place = f"127.0.0.1:{port.listener.getsockname()[1]}"
+
+        async def call(self, *call: object, **settings: object) -> DataReply:
+            return DataReply(b"", memoryview(b""))
+
+        def abort(self, reason: CollectiveError) -> None: ...
+
+    async def dial(address: FederatedAddress, place: str, handlers: object) -> Server:
+        return server
+
+    server, places = Server(), {ALICE: ["localhost:0"]}
+    bob = ReverseClient(cast(Any, dial), lambda: places, {}, lambda opened, _: opened.close(), ManualClock(), SILENT)
+    running = asyncio.create_task(bob.run())
+    try:
+        async with asyncio.timeout(5):
+            while not bob.members:
+                await asyncio.sleep(0)
+            asked = lane_pb2.CallBackRequest(token=bytes(16), port=lane_pb2.LINE_DATA)
+            assert await bob._call_back(ALICE, caller(f"coord@{ALICE}", server), asked) == lane_pb2.CallBackReply()
     finally:
         await end_all([running])

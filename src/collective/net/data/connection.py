@@ -117,6 +117,11 @@ class DataConnection(asyncio.BufferedProtocol):
         return self._caller.peer
 
     @property
+    def peer_place(self) -> str:
+        """The other end's numeric HOST:PORT, "" before the handshake."""
+        return self._caller.seen_address if self._caller is not None else ""
+
+    @property
     def is_closed(self) -> bool:
         """Whether it has ended or is ending: no further call will succeed."""
         return self._reason is not None

@@ -24,7 +24,7 @@ MAX_PLACE_BYTES = 64
 
 
 async def open_from_own_port(host: str, port: int) -> socket.socket:
-    """Connect from a port that can be used again for other connections. Raises: OSError."""
+    """Connect to a numeric address from a port that can be used again for other connections. Raises: OSError."""
     loop = asyncio.get_running_loop()
     family, _, _, _, address = (await loop.getaddrinfo(host, port, type=socket.SOCK_STREAM))[0]
     return await _dial(family, 0, address)

@@ -61,7 +61,7 @@ Port: TypeAlias = lane_pb2.LinePort.ValueType
 @dataclass(frozen=True)
 class _Reverse:
     connection: DataConnection
-    place: str  # HOST:PORT of the data port where it waits
+    place: str  # numeric HOST:PORT of the data port where it waits: other addresses of its name may be dead
     needs_check: asyncio.Event = field(default_factory=asyncio.Event)  # whether it still carries
 
 
@@ -217,7 +217,8 @@ class ReverseClient:
         }
 
         async def open_at(place: str) -> _Reverse:
-            return _Reverse(await self.dial(FederatedAddress("coord", member), place, handlers), place)
+            connection = await self.dial(FederatedAddress("coord", member), place, handlers)
+            return _Reverse(connection, connection.peer_place)
 
         reverse: _Reverse | None = None
         kept_at = math.inf
