@@ -178,3 +178,13 @@ def test_the_remedy_names_the_innermost_datastore(federation: TestFederation, al
     with pytest.raises(Refused) as refused:
         federation.catalogs["bob"].reader.tree.resolve(b"/media/kids/film")
     assert "grant /media/kids read" in refused.value.hint
+
+
+def test_a_grant_that_is_repeated_is_made_once(federation: TestFederation) -> None:
+    """As after a command whose answer was lost; another end, or another folder, is another grant."""
+    dora = federation.add("dora")
+    store = datastores.create_datastore(dora.writer, b"/films", 0, 0, {})
+    put(dora, b"/films/kids/one", b"one")
+    for path, until in [(b"/films", 0), (b"/films", 2**42), (b"/films/kids", 0)] * 2:
+        datastores.grant(dora.writer, path, [feed_pb2.WRITE], BOB, valid_until=until)
+    assert len(dora.reader.grants(store.feed_id)) == 3

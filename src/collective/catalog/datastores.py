@@ -255,6 +255,7 @@ def grant(
     """Give rights in an own DataStore, in a folder of one, or at a path above several.
 
     READ is given per DataStore, the others on folders too (named encrypted). `valid_until` in milliseconds, 0: no end.
+    May be repeated: the same grant by the same giver is made once.
 
     Raises: Refused (also for a folder with a DataStore in it), NotFound.
     """
@@ -262,7 +263,7 @@ def grant(
     covered = [store for store in live_datastores(writer) if path_covers(path, store.path)]
     if not rights:
         raise Refused("a grant gives at least one right")
-    encrypted_folder = b""
+    named, encrypted_folder = path, b""
     if not covered:
         store, encrypted_folder = _encrypted_folder(writer, path, rights)
         covered, path = [store], store.path
@@ -283,6 +284,10 @@ def grant(
         granted_by=granted_by,
     )
     check_grant(made)
+    asked = made.subject, made.feed_id, named, {*rights}, valid_until, granted_by
+    for one in writer.reader.grants(covered[0].feed_id):
+        if (one.subject, one.feed_id, one.path, {*one.rights}, one.valid_until_milliseconds, one.granted_by) == asked:
+            return one
     writer.publish(made)
     return next(grant for grant in writer.reader.grants(covered[0].feed_id) if grant.id == made.id)
 
