@@ -86,6 +86,16 @@ def test_another_node_does_not_take_the_name_of_the_coordinators_own() -> None:
     assert [node.places for node in directory.all()] == [["127.0.0.1:8003"]]
 
 
+async def test_a_home_whose_separate_node_has_not_registered_is_not_told_that_it_has_none() -> None:
+    """Nor that the node is started by itself: only the coordinator's own is."""
+    directory = NodeDirectory(no_dial, SILENT)
+    with pytest.raises(Unreachable, match="has no storage node"):
+        await directory.all_for_writing(b"key", 1)
+    directory.awaited = [feed_pb2.NodeCard(address="node-02@alice.media.collective")]
+    with pytest.raises(Unreachable, match=r"no storage node of this home answers\n.*start it"):
+        await directory.all_for_writing(b"key", 1)
+
+
 def test_tickets_for_several_layouts_wait_for_the_last_node_that_knows_them() -> None:
     """An older program may run on another machine of the home, and may not have registered since the start."""
     directory = NodeDirectory(no_dial, SILENT)

@@ -210,7 +210,7 @@ class NodeDirectory:
                 f"this home's storage node has not started yet{reason and f': {reason}'}",
                 hint if reason else f"its log says why: {self.starting_log}",
             )
-        if not self._nodes:
+        if not self._nodes and not self._still_awaited():
             raise Unreachable(
                 "this home has no storage node", "start the coordinator with --storage SIZE, or a node beside it"
             )
@@ -232,7 +232,8 @@ class NodeDirectory:
             for node in self._nodes.values():
                 if node.trouble[0]:
                     raise Unreachable(*node.trouble).local()
-            raise Unreachable("no storage node of this home answers", "look at its log; it is started again by itself")
+            start = "it is started again by itself" if self.starting_log else "if it does not run, start it"
+            raise Unreachable("no storage node of this home answers", f"look at its log; {start}")
         return candidates
 
     async def holding(self, store_id: bytes, chunks: Sequence[tuple[bytes, int]]) -> dict[bytes, NodeRecord]:
