@@ -35,6 +35,7 @@ from collective.wire import control_pb2
 FILES_AT_ONCE = 8  # of large files, or of groups of small ones
 FILES_TOGETHER = 64  # small ones: while some are on their way, others are encrypted
 LATER_PATIENCE_SECONDS = 1.0  # for a second home, once a portion has waited in vain: a library has thousands
+TICKETS_TRIED = 5  # for one file: each time that any member loses READ anywhere, this home voids its tickets
 ABOUT_ONE_FILE = (Conflict, Corrupt, Misconfigured, NotFound, Refused)
 """Errors that do not keep the next file from being stored."""
 
@@ -240,6 +241,19 @@ class _Put:
 
     async def _encrypt(self, portion: list[LocalFile]) -> list[_Ready]:
         """Encrypt and upload the files of a portion. Those that cannot be stored are added to the failures."""
+        outcomes: dict[bytes, _Ready | CollectiveError] = {}
+        left = portion
+        for _ in range(TICKETS_TRIED):
+            outcomes.update(zip((file.path for file in left), await self._encrypt_with_one_ticket(left), strict=True))
+            if not (left := [file for file in left if isinstance(outcomes[file.path], Refused)]):
+                break
+        for file in portion:
+            if isinstance(error := outcomes[file.path], CollectiveError):
+                self._fail(file, error)
+        return [one for one in outcomes.values() if isinstance(one, _Ready)]
+
+    async def _encrypt_with_one_ticket(self, portion: list[LocalFile]) -> list[_Ready | CollectiveError]:
+        """What became of each file. Refused: the node does not take the ticket any more."""
         large = [file for file in portion if file.size_bytes > INLINE_LIMIT_BYTES]
         async with AsyncExitStack() as stack:
             upload = None
@@ -253,10 +267,11 @@ class _Put:
                 together = [group.create_task(self._encrypt_together(part, upload)) for part in parts]
         one_by_one = iter(task.result() for task in tasks)
         of_small = iter(ready for task in together for ready in task.result())
-        in_order = [next(one_by_one if alone else of_small) for alone in by_itself]
-        return [ready for ready in in_order if ready is not None]
+        return [next(one_by_one if alone else of_small) for alone in by_itself]
 
-    async def _encrypt_together(self, files: Sequence[LocalFile], upload: PortionUpload | None) -> list[_Ready | None]:
+    async def _encrypt_together(
+        self, files: Sequence[LocalFile], upload: PortionUpload | None
+    ) -> list[_Ready | CollectiveError]:
         """As `_encrypt_one` for each, with one thread and one way to the node for all."""
         async with self._gate:
             made = await asyncio.to_thread(lambda: [self._encrypt_small(file, upload) for file in files])
@@ -265,7 +280,7 @@ class _Put:
                 sent = await upload.client.send_many(chunks) if upload is not None and chunks else set()
             except ABOUT_ONE_FILE:
                 made, sent = [None] * len(files), set()  # which of them it is about shows when each goes by itself
-        found: list[_Ready | None] = []
+        found: list[_Ready | CollectiveError] = []
         for file, one in zip(files, made, strict=True):
             if one is None:
                 found.append(await self._encrypt_one(file, upload))
@@ -290,7 +305,7 @@ class _Put:
             return None
         return None if chunk is None else _Small(put, chunk)
 
-    async def _encrypt_one(self, file: LocalFile, upload: PortionUpload | None) -> _Ready | None:
+    async def _encrypt_one(self, file: LocalFile, upload: PortionUpload | None) -> _Ready | CollectiveError:
         advance = self._progress.of_file()
         async with self._gate:
             try:
@@ -302,8 +317,8 @@ class _Put:
                     sent = put.content.size_bytes
                     advance(sent)
             except ABOUT_ONE_FILE as error:
-                self._fail(file, error)
-                return None
+                advance(0)
+                return error.bare()
         return _Ready(file, put, sent)
 
     def _describe(self, file: LocalFile) -> control_pb2.PutFile:

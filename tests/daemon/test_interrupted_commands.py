@@ -1,0 +1,53 @@
+"""Commands whose coordinator or ticket ends under them: they go on, or say what may have happened."""
+
+from __future__ import annotations
+
+import random
+from functools import partial
+from pathlib import Path
+from unittest.mock import Mock
+
+from google.protobuf.message import Message
+from support.nodes import CHUNK, SECRET, STORE_ID, STORE_KEY, Parts, RunningNode
+
+from collective.daemon.commands import put
+from collective.daemon.commands.local_tree import read_tree
+from collective.daemon.commands.many_files import Progress
+from collective.daemon.coordinator_calls import CoordinatorCalls
+from collective.identity import ComponentKind
+from collective.wire import control_pb2
+
+
+async def test_put_goes_on_when_its_ticket_is_voided(tmp_path: Path) -> None:
+    """As it is whenever any member loses READ anywhere; here twice."""
+    parts, result, source = Parts(), put.PutResult(), tmp_path / "source"
+    node = RunningNode(parts, "alice", tmp_path / "node")
+    await node.start()
+    source.mkdir()
+    for name, size_bytes in (("film", 2 * CHUNK), ("note", 10), ("poster", 10_000)):
+        (source / name).write_bytes(random.Random(name).randbytes(size_bytes))
+
+    async def answer(method: str, request: Message, *unused: object) -> Message:
+        if not isinstance(request, control_pb2.BeginUploadRequest):
+            return control_pb2.CommitReply()
+        signed, _ = node.office.upload(node.domain, STORE_ID, 1 << 30)
+        if request.size_bytes and node.office.policy_epoch < 3:
+            node.office.policy_epoch = node.policy.policy_epoch = node.office.policy_epoch + 1
+        return control_pb2.BeginUploadReply(
+            store_id=STORE_ID,
+            store_secret=SECRET,
+            store_key=STORE_KEY,
+            chunk_size_bytes=CHUNK,
+            signed_ticket=signed,
+            nodes=[node.location],
+        )
+
+    side = Mock(dial=partial(parts.dial_as, parts.credentials("alice", "client", ComponentKind.CLIENT)))
+    control, advance = CoordinatorCalls(answer, Mock()), Mock()
+    files = read_tree(source, b"/media/in", result.left_out, result.failures)
+    try:
+        await put._Put(control, side, Mock(readable=False), "", result, Progress(0, advance), None, 0).run(files, None)
+    finally:
+        await node.stop()
+    assert (result.failures.errors, result.files) == ([], 3)
+    assert advance.call_args.args[0] == result.bytes
