@@ -5,12 +5,18 @@ from __future__ import annotations
 import random
 from functools import partial
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
+import pytest
+from click.testing import CliRunner
 from google.protobuf.message import Message
 from support.nodes import CHUNK, SECRET, STORE_ID, STORE_KEY, Parts, RunningNode
 
+from collective.cli import versions
+from collective.cli.main import collective
+from collective.core.errors import Unreachable
 from collective.daemon.commands import put
+from collective.daemon.commands.control import new_commit
 from collective.daemon.commands.local_tree import read_tree
 from collective.daemon.commands.many_files import Progress
 from collective.daemon.coordinator_calls import CoordinatorCalls
@@ -51,3 +57,31 @@ async def test_put_goes_on_when_its_ticket_is_voided(tmp_path: Path) -> None:
         await node.stop()
     assert (result.failures.errors, result.files) == ([], 3)
     assert advance.call_args.args[0] == result.bytes
+
+
+@pytest.mark.parametrize(
+    ("asked", "warns"),
+    [
+        (new_commit(copy_path=control_pb2.CopyPath()), True),
+        (control_pb2.RenameDataStoreRequest(), True),
+        (control_pb2.EmptyTrashRequest(), True),
+        (control_pb2.EmptyTrashRequest(dry_run=True), False),
+        (new_commit(check_removal=control_pb2.RemovePath()), False),
+        (control_pb2.StatusRequest(), False),
+    ],
+    ids=["cp", "rename", "empty", "empty-dry-run", "rm-dry-run", "status"],
+)
+async def test_a_change_whose_answer_is_lost_says_that_it_may_be_done(asked: Message, warns: bool) -> None:
+    control = CoordinatorCalls(AsyncMock(side_effect=Unreachable("the connection was closed")), Mock())
+    with pytest.raises(Unreachable) as lost:
+        await control.call(asked, control_pb2.CommitReply)
+    assert ("may have been done" in lost.value.hint) == warns
+
+
+def test_a_restore_that_is_done_does_not_fail(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Whoever ran it again would take it back."""
+    monkeypatch.setattr(versions, "current_folder", Mock())
+    monkeypatch.setattr(versions, "commit", Mock())
+    monkeypatch.setattr(versions, "call", Mock(side_effect=Unreachable("the connection was closed")))
+    result = CliRunner().invoke(collective, ["restore", "/media/film"])
+    assert (result.exit_code, result.stdout) == (0, "Restored /media/film\n")

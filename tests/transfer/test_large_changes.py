@@ -131,3 +131,17 @@ async def test_a_folder_goes_into_the_datastore_of_a_member_who_is_away(turns: T
     assert turns.member.names(b"/media") == [b"bobs", b"many"]
     assert turns.member.names(b"/media/bobs") == sorted(b"%d" % number for number in range(300))
     assert not (await bob.commit(put_many=folder)).staged
+
+
+async def test_who_repeats_a_change_that_the_owner_has_done_is_told_that_this_home_is_behind(
+    turns: Turns, members: World
+) -> None:
+    """As after the end of the coordinator that waited for the answer: while none runs, trying again changes nothing."""
+    rights = [feed_pb2.READ, feed_pb2.WRITE, feed_pb2.DELETE]
+    datastores.grant(turns.member.catalog.writer, b"/media", rights, "bob@media.collective")
+    members.flow()
+    bob, move = Turns(members.members["bob"]), control_pb2.MovePath(source=b"/media/many", destination=b"/media/more")
+    members.flows = False
+    await turns.commit(move_path=move)
+    with pytest.raises(Conflict, match="has not arrived here"):
+        await bob.commit(move_path=move)

@@ -11,7 +11,7 @@ from collective.cli.arguments import current_folder, shown_name, unsent_lines
 from collective.cli.calls import RESTORE_THEN_COPY, call, commit, place_of, places_of
 from collective.cli.printing import json_option, note, print_json, print_result, say, say_lines, wants_json
 from collective.cli.times import shown_moment
-from collective.core.errors import NotFound
+from collective.core.errors import NotFound, Unreachable
 from collective.core.sizes import format_count, format_size
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.unsent_changes import UnsentJournal, read_unsent
@@ -73,7 +73,11 @@ def restore(address: str, seq: int, destination: str) -> None:
     path, target, owner = places_of(home, address, destination or address.rstrip("/") or address, RESTORE_THEN_COPY)
     commit(home, restore_version=control_pb2.RestoreVersion(path=path, owner=owner, seq=seq, destination=target))
     name = path.rpartition(b"/")[2] if target.endswith(b"/") else b""
-    now, *earlier = _versions_of(home, target + name, owner)
+    try:
+        now, *earlier = _versions_of(home, target + name, owner)
+    except Unreachable:  # it is done; run again, it would bring back the version that it has just replaced
+        say(f"Restored {destination or address}{shown_name(name)}")
+        return
     size, moment = format_size(now.size_bytes), shown_moment(now.mtime_nanoseconds)
     say(f"Restored {destination or address}{shown_name(name)}: {size} of {moment}")
     last = max(earlier, key=lambda version: (version.replaced_nanoseconds, version.seq), default=None)

@@ -12,6 +12,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 from google.protobuf.message import Message
 
 from collective.core.address import FederatedAddress
+from collective.core.errors import Unreachable
 from collective.net.rpc.calls import LocalChannel
 
 if TYPE_CHECKING:
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
 Reply = TypeVar("Reply", bound=Message)
 CALL_TIMEOUT_SECONDS = 60.0
 SOCKET_SECONDS = 3.0  # for a process that listens there to answer
+MAY_BE_DONE = "it may have been done, or a part of it: when the coordinator answers again, look before you repeat it"
 
 
 @dataclass(frozen=True)
@@ -38,7 +40,14 @@ class CoordinatorCalls:
     async def call(
         self, request: Message, reply_type: type[Reply], timeout_seconds: float = CALL_TIMEOUT_SECONDS
     ) -> Reply:
-        reply: Reply = await self.send(self._method(request), request, reply_type, timeout_seconds)
+        """Raises: what the coordinator raised; Unreachable, whose hint warns when a change may have been made."""
+        method = self._method(request)
+        try:
+            reply: Reply = await self.send(method, request, reply_type, timeout_seconds)
+        except Unreachable as error:
+            if not error.hint and _changes(method, request):
+                error.hint = MAY_BE_DONE
+            raise
         return reply
 
     def stream(self, request: Message, reply_type: type[Reply]) -> AsyncIterator[Reply]:
@@ -46,6 +55,13 @@ class CoordinatorCalls:
 
     def _method(self, request: Message) -> str:
         return f"/collective.v1.{self.service}/{type(request).__name__.removesuffix('Request')}"
+
+
+def _changes(method: str, request: Message) -> bool:
+    from collective.net.methods import RPC  # loads certificates
+
+    only_asks = any(field.name in ("dry_run", "check_removal") for field, _ in request.ListFields())
+    return bool(RPC[method.rpartition(".")[2]].changes) and not only_asks
 
 
 @contextlib.asynccontextmanager

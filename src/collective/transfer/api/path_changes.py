@@ -39,6 +39,7 @@ TRIES = 3  # a plan that met another change is made again, on the tree as it is 
 OPERATIONS_AT_ONCE = 128  # committing them takes the writer thread some 50 ms
 ENTRY_SECONDS = 3.0  # the entry of a change follows the owner's answer at once, unless the line fails
 NOTES_TOLD = 20
+BEHIND = "a change at its owner's has not arrived here yet: look again, while this home's coordinator runs"
 ID_BYTES = 16
 TOP_DIRECTORY = 1  # the inode number of every DataStore's own
 
@@ -107,6 +108,7 @@ class PathChangeService:
         if request.WhichOneof("change") in ("restore_version", "restore_removed"):
             await self._await_entries(store)
         await self.numbers.fill(store)
+        behind = "" if store.owner == self.own_address.domain else BEHIND
         for attempt in range(TRIES):
             try:
                 if self.submit.commits(store):
@@ -114,10 +116,10 @@ class PathChangeService:
                 return await self._ask_owner(request, store, actor)
             except _NothingDone as missed:
                 if attempt == TRIES - 1:
-                    raise Conflict(missed.message, "it is being changed right now; try again") from None
+                    raise Conflict(missed.message, behind or "it is being changed right now; try again") from None
             except _PartDone as missed:
                 if attempt == TRIES - 1 or not request.HasField("put_many"):
-                    raise Conflict(missed.message, missed.hint) from None
+                    raise Conflict(missed.message, behind or missed.hint) from None
                 # planned again it is what is left of it: other operations, which need other ids
                 request.id.random = blake3(request.id.random).digest(ID_BYTES)
         raise AssertionError("the loop ends by return or raise")
