@@ -1,4 +1,4 @@
-"""Commands whose coordinator or ticket ends under them: they go on, or say what may have happened."""
+"""Commands and mounts whose coordinator or ticket ends under them: they go on, or say what may have happened."""
 
 from __future__ import annotations
 
@@ -20,8 +20,47 @@ from collective.daemon.commands.control import new_commit
 from collective.daemon.commands.local_tree import read_tree
 from collective.daemon.commands.many_files import Progress
 from collective.daemon.coordinator_calls import CoordinatorCalls
+from collective.daemon.mount.uploads import Uploader
 from collective.identity import ComponentKind
+from collective.mount.coordinator_interface import PlainContent
 from collective.wire import control_pb2
+
+
+def voided_twice(node: RunningNode, size_bytes: int) -> control_pb2.BeginUploadReply:
+    """The first two tickets for bytes are void at once."""
+    signed, _ = node.office.upload(node.domain, STORE_ID, 1 << 30)
+    if size_bytes and node.office.policy_epoch < 3:
+        node.office.policy_epoch = node.policy.policy_epoch = node.office.policy_epoch + 1
+    return control_pb2.BeginUploadReply(
+        store_id=STORE_ID,
+        store_secret=SECRET,
+        store_key=STORE_KEY,
+        chunk_size_bytes=CHUNK,
+        signed_ticket=signed,
+        nodes=[node.location],
+    )
+
+
+async def test_a_mount_goes_on_when_its_ticket_is_voided(tmp_path: Path) -> None:
+    """A program's fsync would fail for lack of rights."""
+    parts = Parts()
+    node = RunningNode(parts, "alice", tmp_path / "node")
+    await node.start()
+
+    async def begin(store_id: bytes, size_bytes: int) -> control_pb2.BeginUploadReply:
+        return voided_twice(node, size_bytes)
+
+    async def read(offset: int, out: memoryview) -> None:
+        out[:] = b"x" * len(out)
+
+    side = Mock(dial=partial(parts.dial_as, parts.credentials("alice", "client", ComponentKind.CLIENT)))
+    uploader = Uploader(side, begin, Mock(monotonic=float))
+    try:
+        stored = await uploader.upload(PlainContent(STORE_ID, CHUNK, read, [(0, CHUNK)], None))
+    finally:
+        await uploader.close()
+        await node.stop()
+    assert (stored.content.size_bytes, node.policy.policy_epoch) == (CHUNK, 3)
 
 
 async def test_put_goes_on_when_its_ticket_is_voided(tmp_path: Path) -> None:
@@ -36,17 +75,7 @@ async def test_put_goes_on_when_its_ticket_is_voided(tmp_path: Path) -> None:
     async def answer(method: str, request: Message, *unused: object) -> Message:
         if not isinstance(request, control_pb2.BeginUploadRequest):
             return control_pb2.CommitReply()
-        signed, _ = node.office.upload(node.domain, STORE_ID, 1 << 30)
-        if request.size_bytes and node.office.policy_epoch < 3:
-            node.office.policy_epoch = node.policy.policy_epoch = node.office.policy_epoch + 1
-        return control_pb2.BeginUploadReply(
-            store_id=STORE_ID,
-            store_secret=SECRET,
-            store_key=STORE_KEY,
-            chunk_size_bytes=CHUNK,
-            signed_ticket=signed,
-            nodes=[node.location],
-        )
+        return voided_twice(node, request.size_bytes)
 
     side = Mock(dial=partial(parts.dial_as, parts.credentials("alice", "client", ComponentKind.CLIENT)))
     control, advance = CoordinatorCalls(answer, Mock()), Mock()

@@ -29,13 +29,12 @@ from collective.daemon.coordinator_calls import CoordinatorCalls
 from collective.daemon.home import Home
 from collective.daemon.library_client import ReadSide, open_read_side
 from collective.transfer.content.small_chunks import SMALL_BYTES
-from collective.transfer.content.upload import SEND_AGAIN
+from collective.transfer.content.upload import SEND_AGAIN, TICKETS_TRIED
 from collective.wire import control_pb2
 
 FILES_AT_ONCE = 8  # of large files, or of groups of small ones
 FILES_TOGETHER = 64  # small ones: while some are on their way, others are encrypted
 LATER_PATIENCE_SECONDS = 1.0  # for a second home, once a portion has waited in vain: a library has thousands
-TICKETS_TRIED = 5  # for one file: each time that any member loses READ anywhere, this home voids its tickets
 ABOUT_ONE_FILE = (Conflict, Corrupt, Misconfigured, NotFound, Refused)
 """Errors that do not keep the next file from being stored."""
 

@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 
 from collective.core.clock import Clock
+from collective.core.errors import Refused
 from collective.core.sizes import MIB
 from collective.daemon.library_client import ReadSide
 from collective.mount.coordinator_interface import EncryptedContent, PlainContent
 from collective.transfer.content.node_client import NodeClient, UploadPlan
-from collective.transfer.content.upload import Previous, upload_content
+from collective.transfer.content.upload import TICKETS_TRIED, Previous, upload_content
 from collective.wire import control_pb2, feed_pb2
 
 BeginUpload = Callable[[bytes, int], Awaitable[control_pb2.BeginUploadReply]]
@@ -50,6 +51,12 @@ class Uploader:
 
     async def upload(self, content: PlainContent) -> EncryptedContent:
         """See `mount.coordinator_interface.Committer.upload`."""
+        for _ in range(TICKETS_TRIED - 1):
+            with suppress(Refused):  # a program would take it for a lack of rights
+                return await self._upload(content)
+        return await self._upload(content)
+
+    async def _upload(self, content: PlainContent) -> EncryptedContent:
         async with self._plan(content.store_id, content.size_bytes) as plan:
             previous = None
             if content.previous is not None:
