@@ -95,6 +95,23 @@ def test_a_grant_opens_what_came_before(federation: TestFederation) -> None:
     assert b"/media/a/film" in tree_of(bob)
 
 
+def test_a_new_key_interrupts_no_other_reader(federation: TestFederation) -> None:
+    """It is opened with the entry that brings it: until the next maintenance programs would be refused."""
+    alice, bob = federation.catalogs["alice"], federation.add("bob")
+    federation.add("carol")
+    store = datastores.create_datastore(alice.writer, b"/media", 0, 0, {})
+    for name in ("bob", "carol"):
+        datastores.grant(alice.writer, b"/media", [feed_pb2.READ], f"{name}@media.collective")
+    federation.sync()
+    now = federation.clock.wall()
+    revoke(alice.writer, b"/media", [], "carol@media.collective", giver="", now=now)
+    maintenance.maintain(alice.writer, now)
+    federation.pull(alice, bob)
+    seen = bob.reader.store(store.feed_id)
+    assert seen.key_name != store.key_name
+    assert seen.readable
+
+
 def test_a_grant_that_ends_brings_a_new_key(federation: TestFederation) -> None:
     """After the end, new entries are encrypted under a key that was never wrapped for bob."""
     alice, bob = federation.catalogs["alice"], federation.add("bob")

@@ -10,7 +10,7 @@ from support.forgers import Forger
 
 from collective.catalog import Catalog, datastores
 from collective.catalog.entries.entry import store_feed_id
-from collective.catalog.store_keys import members_without_key
+from collective.catalog.feeds.store_keys import members_without_key
 from collective.core.errors import Refused
 from collective.wire import feed_pb2
 
@@ -150,7 +150,7 @@ def test_a_body_that_says_nothing_ends_no_feed(forger: Forger, alice: Catalog) -
 def test_a_sealed_part_that_says_nothing_ends_no_feed_and_no_care(forger: Forger, alice: Catalog, bob: Catalog) -> None:
     """Of a DataStore that others may read: they pass it over, alike, and their own work goes on."""
     from collective.catalog.entries.entry import key_name_of
-    from collective.catalog.store_keys import wrap_for
+    from collective.catalog.feeds.store_keys import wrap_for
 
     key, feed_id = os.urandom(32), os.urandom(32)
     forger.define(feed_id=feed_id, path=b"/music", key_name=key_name_of(key))

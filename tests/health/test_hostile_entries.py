@@ -27,10 +27,10 @@ from support.reports import status_service
 
 from collective.catalog import Catalog, datastores
 from collective.catalog.entries.entry import key_name_of
+from collective.catalog.feeds.store_keys import wrap_for
 from collective.catalog.requests import versions
 from collective.catalog.snapshots.load import start_from
 from collective.catalog.state.snapshot_blocks import PUBLIC_TABLES, TREE_TABLES, Table, keep_blocks
-from collective.catalog.store_keys import wrap_for
 from collective.cli.datastore import _as_dict, _one_line
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError

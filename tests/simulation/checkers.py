@@ -15,8 +15,8 @@ from support.catalogs import DERIVED, rebuild, state_of
 
 from collective.catalog import Catalog
 from collective.catalog.commit import inode_numbers
+from collective.catalog.feeds.store_keys import readers_of
 from collective.catalog.recovery import return_entries
-from collective.catalog.store_keys import readers_of
 from collective.core.address import FederatedAddress
 from collective.gossip import State
 from collective.transfer.writes.number_stock import STOCK_COUNT

@@ -15,8 +15,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from shlex import quote
 
-from collective.catalog import store_keys
 from collective.catalog.datastores import begin_feed, check_free, definition_of, grant_again
+from collective.catalog.feeds import store_keys
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.grant_paths import check_nothing_opens
 from collective.catalog.holdings import lose

@@ -8,9 +8,9 @@ from contextlib import suppress
 from dataclasses import replace
 from shlex import quote
 
-from collective.catalog import store_keys
 from collective.catalog.commit.inode_numbers import BLOCK_COUNT, add_numbers
 from collective.catalog.entries.entry import encrypt_sub_path, key_name_of, store_feed_id
+from collective.catalog.feeds import store_keys
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.grant_paths import (
     check_nothing_opens,

@@ -6,9 +6,9 @@ import datetime
 from collections.abc import Iterable, Mapping
 
 from collective.catalog import Reader
+from collective.catalog.feeds.store_keys import members_without_key
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.invites import unconfirmed_members
-from collective.catalog.store_keys import members_without_key
 from collective.core.address import member_identity
 from collective.health.finding import Finding
 

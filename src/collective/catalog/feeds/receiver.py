@@ -19,6 +19,7 @@ from collective.catalog.entries.chain_rules import Feed, FeedState, Fork, Gap, S
 from collective.catalog.entries.entry import ParsedEntry, parse_entry
 from collective.catalog.feeds.rollback import go_back, is_made, unapply
 from collective.catalog.feeds.rollback_check import FOREIGN
+from collective.catalog.feeds.store_keys import open_wraps
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.state.epochs import entry_standing_at, is_folded, keep_abandoned, last_kept_seq
 from collective.catalog.state.stores import epoch_start_of, note_change
@@ -135,7 +136,10 @@ class FeedReceiver:
                     raise Gap(f"entry {entry.header.seq} came, {kept + 1} is next", "the missing entries are pulled")
             case Step.NEXT:
                 with self._database.change() as connection:
+                    policy_epoch = self._reader.policy_epoch() if kind == "member" else 0
                     self._applier.apply(connection, entry)
+                    if policy_epoch and policy_epoch != self._reader.policy_epoch():
+                        open_wraps(self._writer)  # a DataStore has a new key: its readers must never be without it
                     if own:
                         self._writer.note_taken_back(entry.header.feed_id)
         return True
