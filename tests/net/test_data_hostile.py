@@ -125,6 +125,14 @@ async def test_without_a_certificate(park, raw, recorder):
     await still_answers(park, port)
 
 
+async def test_who_hangs_up_in_the_handshake_was_not_refused(park, recorder):
+    _, port = await park.serve(HANDLERS, observer=recorder)
+    with socket.create_connection(("127.0.0.1", port)) as caller:
+        caller.sendall(b"\x16\x03")
+    await recorder.seen("lane.hung_up")
+    assert "lane.refused" not in dict(recorder.events)
+
+
 async def test_strangers(park, strange_federation):
     """Certificates of another federation with the same names are refused, on either side."""
     _, port = await park.serve(HANDLERS)

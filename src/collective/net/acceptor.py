@@ -106,6 +106,9 @@ class Acceptor:
                     arrived.close()
                     return
                 await self._greet(arrived, address)
+        except ConnectionError:  # as a caller does that has reached this home at another address meanwhile
+            arrived.close()
+            self._events.info("lane.hung_up", address=address)
         except (CollectiveError, OSError, ssl.SSLError, TimeoutError) as error:
             arrived.close()
             reason = f"handshake: {error}" if str(error) else "it did not say in time whose it is"
