@@ -9,6 +9,7 @@ from __future__ import annotations
 import os
 import shutil
 from collections.abc import Callable
+from pathlib import Path
 from random import Random
 from typing import TYPE_CHECKING, Any
 
@@ -235,7 +236,11 @@ class _NoHeads(FolderHeadKeeper):
     """A second copy of a home betrays itself to nobody."""
 
     def __init__(self) -> None:
-        super().__init__([])
+        super().__init__([Path()])
+
+    @property
+    def _folders(self) -> list[Path]:
+        return []
 
     def recovered(self) -> bool:
         return False

@@ -29,7 +29,7 @@ def ask_report(home: HomeFolder, *, connections: bool = False) -> dict[str, Any]
     reply, is_running = run(ask())
     document = {**json.loads(reply.json), "running": is_running, "left": home.has_left(), "mounts": home.read_mounts()}
     if not is_running:  # then no node does either, and nothing is checked
-        findings = [Finding.read(one) for one in document["findings"] if one["kind"] != CHECKING]
+        findings = [Finding.read(one) for one in document["findings"] if one["kind"] not in (CHECKING, "node-down")]
         if not document["left"]:
             stopped = Finding("warning", "the coordinator is not running", home.start_line, "coordinator-stopped")
             findings.insert(0, stopped)
