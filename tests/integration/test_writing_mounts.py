@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
+from support.file_calls import Side, compare_calls
 from support.homes import Federation, Home, wait_for
 
 from collective.core.layout import CHUNK_SIZE_BYTES
@@ -83,6 +84,30 @@ def test_two_mounts_never_both_create_one_name(alice: Home, tmp_path: Path) -> N
     wait_for(lambda: len(os.listdir(one / "a")) + len(os.listdir(two / "b")) == 600, "all names at both")
     alice.ok("put", tmp_path / "alice" / "config.json", "/media/a/by command")
     wait_for(lambda: (one / "a" / "by command").exists(), "the command's file at the mount")
+
+
+@pytest.mark.long
+@pytest.mark.timeout(110)
+def test_another_members_datastore_is_like_a_local_directory(
+    federation: Federation, alice: Home, tmp_path: Path
+) -> None:
+    """Random calls, while their changes pass the journal, the write queue and the owner; she gets the same tree."""
+    bob = federation.join("bob")
+    bob.start()
+    federation.connected()
+    alice.ok("datastore", "grant", "/media", "read,write", "bob@media.collective")
+    his, hers = mounted(bob, tmp_path / "his"), mounted(alice, tmp_path / "hers")
+    wait_for(lambda: succeeds((his / "first").mkdir), "the right to arrive")
+    local = Side(tmp_path / "local")
+    compare_calls(local, Side(his / "calls"), seed=1, count=1500)
+    bob.ok("umount", tmp_path / "his")
+
+    def same() -> None:
+        if Side(hers / "calls").everything() != local.everything():
+            raise OSError
+
+    wait_for(lambda: succeeds(same), "the same tree at its owner's")
+    wait_for(lambda: "Nothing is held up" in bob.ok("pending").out, "all to be taken")
 
 
 @pytest.mark.long
