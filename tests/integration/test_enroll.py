@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 from support.homes import Federation, Home, free_ports, wait_for
 
+from collective.daemon.home import Home as HomeFiles
+
 pytestmark = pytest.mark.timeout(300)
 
 
@@ -188,11 +190,14 @@ def test_the_coordinators_own_node_is_taken_out(alice: Home) -> None:
     assert "without --storage" in alice.run("enroll", "revoke", "node-01").err
     alice.stop()
     alice.storage = ""
+    files = HomeFiles(alice.path)
+    files.note_draining(["node-01@alice.media.collective"])
     alice.start()
     (mend,) = nodes_down()
     assert mend.endswith("collective enroll revoke node-01")
     assert "/media/film" in alice.run("enroll", "revoke", "node-01").out
     alice.ok("enroll", "revoke", "node-01", "--yes")
+    assert not files.draining(), "it would take nothing after the next start"
     assert not nodes_down()
     wait_for(lambda: not alice.status()["returning_space"]["waits_for"], "deletion to go on")
     alice.stop()

@@ -25,7 +25,6 @@ from collective.net.calls import ADMIT, PING
 from collective.net.methods import Handler
 from collective.transfer.feeds.gossip_driver import GossipDriver
 from collective.transfer.feeds.sync import EntryTaker
-from collective.transfer.replicas.chunk_repair import ChunkRepair
 from collective.transfer.replicas.node_withdrawal import NodeWithdrawal
 from collective.wire import admission_pb2, control_pb2
 
@@ -42,7 +41,7 @@ class Membership:
         context: HomeContext,
         taker: EntryTaker,
         gossip: GossipDriver,
-        chunk_repair: ChunkRepair,
+        withdrawal: NodeWithdrawal,
         audit: AuditLog,
         stop: Callable[[], None],
     ) -> None:
@@ -65,7 +64,7 @@ class Membership:
             catalog, home, admission, self._enrolment, self._recovery, forward=self._forward, take_entries=taker.take
         )
         """Answers homes that have an invite and no certificate yet."""
-        self._removal = RemovalService(catalog, home, admission, NodeWithdrawal(catalog, context.nodes, chunk_repair))
+        self._removal = RemovalService(catalog, home, admission, withdrawal)
         self._deputies = DeputyService(
             catalog, home, admission, self._can_be_asked, self._collect_root_feed, context.certificates.renew
         )

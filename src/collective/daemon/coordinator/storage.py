@@ -28,6 +28,7 @@ from collective.transfer.replicas.forwarding import Elsewhere
 from collective.transfer.replicas.kept_copies import KeptCopies
 from collective.transfer.replicas.node_drain import NodeDrain
 from collective.transfer.replicas.node_tiers import NodeTiers
+from collective.transfer.replicas.node_withdrawal import NodeWithdrawal
 from collective.transfer.replicas.overflow import Overflow
 from collective.transfer.replicas.placement import MemberChooser
 from collective.transfer.replicas.popular_copies import PopularCopies
@@ -57,6 +58,7 @@ class Storage:
             catalog, nodes, coordinators, elsewhere, lambda: context.copy_rate.now(clock.wall())
         )
         self.chunk_repair = ChunkRepair(catalog, nodes, tickets, elsewhere, context.guard)
+        self.withdrawal = NodeWithdrawal(catalog, nodes, self.chunk_repair, self.drain)
         self.kept_copies = KeptCopies(catalog, self.chunk_repair, pages.fetch)
         self.popular_copies = PopularCopies(
             catalog, nodes, self.kept_copies, partial(keeps_popular_files, context.config.datastores)

@@ -84,7 +84,7 @@ class CoordinatorServices:
         self.superseded_sender = SupersededSender(catalog, coordinators)
         self.writing = build_writing(context, self.gossip.life)
         self.storage = Storage(context, self.gossip, self.snapshots.pages, lambda: self.writing.leases.bases)
-        self.membership = Membership(context, self.taker, self.gossip, self.storage.chunk_repair, self.audit, stop)
+        self.membership = Membership(context, self.taker, self.gossip, self.storage.withdrawal, self.audit, stop)
         folders = FolderToDataStore(catalog, self.writing.leases, str(context.own.address))
         self.adoption = AdoptionService(catalog, ControlService(catalog, context.own.address, folders))
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Container, Iterable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from collective.core.clock import Clock
@@ -67,6 +68,12 @@ class NodeDrain:
             self.nodes.draining.setdefault(address, "")
             self._due.pop(address, None)
         self.nodes.refresh_soon()
+
+    def forget(self, address: str) -> None:
+        """The node is out of this home: the next one of that name is used."""
+        self.nodes.draining.pop(address, None)
+        with suppress(Full, Misconfigured):  # the next tick writes it
+            self._keep(self.nodes.draining)
 
     def _keep(self, draining: Iterable[str]) -> None:
         if (names := sorted(draining)) != self._kept:

@@ -14,6 +14,7 @@ from collective.transfer.nodes.absent_nodes import absent_nodes, nodes_on_record
 from collective.transfer.nodes.chunk_lists import known_chunks, list_chunks
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.replicas.chunk_repair import ChunkRepair
+from collective.transfer.replicas.node_drain import NodeDrain
 from collective.wire import control_pb2
 
 COMPARED_AT_ONCE = 256
@@ -27,6 +28,7 @@ class NodeWithdrawal:
     catalog: Catalog
     nodes: NodeDirectory
     repair: ChunkRepair
+    drain: NodeDrain
 
     def is_node(self, address: str) -> bool:
         """Whether a machine is, or was, a storage node of this home."""
@@ -60,6 +62,7 @@ class NodeWithdrawal:
     async def withdraw(self, address: str) -> None:
         """Stop using the node. What only it had is stated as lost, and fetched from other homes."""
         await self.nodes.withdraw(address)
+        self.drain.forget(address)
         self.repair.compare_soon()
 
     async def _chunks_elsewhere(self, address: str) -> ChunkIndex:
