@@ -168,6 +168,12 @@ def test_a_disk_is_nearly_full_when_status_says_so() -> None:
     assert (row.tone, row.state) == ("warn", "nearly full")
 
 
+def test_a_read_only_disk_is_not_shown_as_well() -> None:
+    disk = node("node-01", used_bytes=1000, capacity_bytes=1000, free_bytes=0, read_only=True)
+    (row,) = make_view(report(nodes=[disk]), access(), {}, NOW).disks
+    assert (row.tone, row.state) == ("bad", "read-only")
+
+
 def test_transfers_say_how_long() -> None:
     """From what arrived since somebody looks; nothing is made up before."""
     speeds = Speeds()

@@ -280,6 +280,8 @@ def _disk(row: Mapping[str, Any], expected: Set[str], full: Set[str]) -> Row:
     facts = [f"{size(used)} of {size(capacity)} used", plain(row["storage_path"])]
     if row["quarantined"]:
         facts.insert(0, f"{count(row['quarantined'], 'broken chunk')} set aside")
+    if row.get("read_only"):  # it has no size to speak of
+        return Row(name, "bad", "read-only", facts=(f"{size(used)} used", plain(row["storage_path"])))
     is_full = row["address"] in full
     tone = "warn" if is_full or row["quarantined"] else "good"
     state = "nearly full" if is_full else f"{size(row['free_bytes'])} free"
