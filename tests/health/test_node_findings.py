@@ -37,3 +37,12 @@ def test_so_it_does_while_another_node_works() -> None:
     other = NodeRecord(parse_address("node-02@alice.media.collective"), OFFERED, {}, [], [], status=status)
     (found,) = node_findings([other], {}, "/home/node.log", ("no disk", "mount it"))
     assert (found.message, found.mend) == ("node-01 has not started yet: no disk", "mount it")
+
+
+def test_a_read_only_node_that_is_being_emptied_is_not_to_be_drained_again() -> None:
+    status, address = lane_pb2.NodeStatusReply(is_read_only=True), "node-02@alice.media.collective"
+    node = NodeRecord(parse_address(address), OFFERED, {}, [], [], status=status)
+    (found,) = node_findings([node], {}, "", ("", ""))
+    assert found.mend.endswith("collective node drain node-02")
+    (found,) = node_findings([node], {address: ""}, "", ("", ""))
+    assert "drain" not in found.mend

@@ -20,7 +20,11 @@ from collective.cli.report_text import (
 )
 from collective.core.errors import NotFound, Refused
 from collective.core.sizes import format_size
+from collective.daemon.home_folder import CARRIED_NODE
+from collective.health.component_findings import REMOVE_CARRIED, UNREGISTERED
 from collective.wire import control_pb2
+
+NODES_UNKNOWN = "the coordinator is not running, so this home's storage nodes are not known"
 
 
 @click.command("list")
@@ -42,7 +46,8 @@ def drain(name: str, undo: bool) -> None:
     """
     request = control_pb2.DrainNodeRequest(name=name, undo=undo)
     call(current_folder(), request, control_pb2.DrainNodeReply, need_running=True)
-    draining = f"{name} is being emptied. When `collective node list` shows that it is: collective node remove {name}"
+    last = REMOVE_CARRIED if name == CARRIED_NODE else f"collective node remove {name}"
+    draining = f"{name} is being emptied. When `collective node list` says that it is empty: {last}"
     print_result({"name": name, "draining": not undo}, [f"{name} is used again." if undo else draining])
 
 
@@ -52,8 +57,12 @@ def drain(name: str, undo: bool) -> None:
 def remove(name: str) -> None:
     """Take the node NAME out of this home, once it is empty. Its certificate is void then, and its name free."""
     home = current_folder()
-    nodes = ask_report(home)["nodes"]
-    node = next((node for node in nodes if node["address"].partition("@")[0] == name), None)
+    report = ask_report(home)
+    if not report["running"]:
+        raise NotFound(NODES_UNKNOWN, f"start it: {home.start_line}")
+    if name in _unregistered(report):
+        raise NotFound(f"{name} {UNREGISTERED}", f"start it; if its disk is gone: collective enroll revoke {name}")
+    node = next((node for node in report["nodes"] if node["address"].partition("@")[0] == name), None)
     if node is None:
         raise NotFound(f"this home has no storage node {name}", "`collective node list` shows them")
     if not node["answers"] or node["chunks"]:
@@ -87,11 +96,21 @@ def show() -> None:
         say(f"  on their way {transfer_line(row)}")
 
 
+def _unregistered(report: dict[str, Any]) -> list[str]:
+    """The names of nodes that the coordinator waits for. They stand in its findings and notes, not among its nodes."""
+    down = {one.get("subject") for one in (*report["findings"], *report["notes"]) if one.get("kind") == "node-down"}
+    absent = down - {node["address"] for node in report["nodes"]}
+    return sorted(address.partition("@")[0] for address in absent if address)
+
+
 def _node_lines(report: dict[str, Any]) -> Iterator[str]:
+    unregistered = _unregistered(report)
     if not report["running"]:
-        yield "  the coordinator is not running, so this home's storage nodes are not known"
-    elif not report["nodes"]:
+        yield f"  {NODES_UNKNOWN}"
+    elif not report["nodes"] and not unregistered:
         yield "  this home has no storage node: start its coordinator with --storage"
+    for name in unregistered:
+        yield f"  {name}  {UNREGISTERED}"
     for node in report["nodes"]:
         name = node["address"].partition("@")[0]
         if not node["answers"]:

@@ -33,6 +33,7 @@ FULL_SHARE = 20  # one part in so many is left
 NAMED_AT_MOST = 3
 HOME_DISK_SHARE, HOME_DISK_BYTES = 100, 100_000_000  # the lesser is little room for a database
 REMOVE_CARRIED = "start the coordinator without --storage, then: collective enroll revoke node-01"
+UNREGISTERED = "has not answered since the coordinator started"
 REPLACED_MEND = "use the other, and stop this one; before that, `collective get` fetches what was stored here alone"
 
 
@@ -59,7 +60,8 @@ def node_findings(
         yield from _disk_findings(name, node.status)
         if node.status.is_read_only:
             cause, mend = node.trouble
-            mend += f"; or move its data to other disks: collective node drain {node.address.local_part}"
+            if name not in draining:
+                mend += f"; or move its data to other disks: collective node drain {node.address.local_part}"
             yield Finding("error", f"{name} takes nothing new: {cause}", mend, "disk-read-only", name)
         elif name not in draining:
             yield from _room_findings(name, node.status, node.capacity_bytes)
@@ -72,7 +74,7 @@ def unregistered_findings(addresses: Iterable[str]) -> Iterable[Finding]:
     """Nodes that this home had before its coordinator started, and still waits for."""
     for address in sorted(addresses):
         mend = f"start it; if it is gone for good: collective enroll revoke {address.partition('@')[0]}"
-        yield Finding("error", f"{address} has not answered since the coordinator started", mend, "node-down", address)
+        yield Finding("error", f"{address} {UNREGISTERED}", mend, "node-down", address)
 
 
 def _node_down(node: NodeRecord, start_error: tuple[str, str] | None) -> Finding:

@@ -1,0 +1,50 @@
+"""What `node list`, `node drain` and `node remove` say of nodes that are away, and of the coordinator's own."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+from click.testing import CliRunner
+
+from collective.cli import storage
+from collective.core.errors import NotFound
+from collective.daemon.home_folder import HomeFolder
+from collective.health.component_findings import unregistered_findings
+
+AWAY = [vars(finding) for finding in unregistered_findings(["node-02@alice.media.collective"])]
+
+
+@pytest.fixture
+def report(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
+    """Of a running coordinator with which no node has registered."""
+    made: dict[str, Any] = {"running": True, "nodes": [], "findings": [], "notes": []}
+    monkeypatch.setattr(storage, "current_folder", lambda: HomeFolder(tmp_path))
+    monkeypatch.setattr(storage, "ask_report", lambda home: made)
+    monkeypatch.setattr(storage, "call", lambda *arguments, **options: None)
+    return made
+
+
+@pytest.mark.parametrize("part", ["findings", "notes"])
+def test_a_node_that_is_away_since_the_start_is_listed(part: str, report: dict[str, Any]) -> None:
+    """It stands among the notes when it is not always on."""
+    report[part] = AWAY
+    listed = CliRunner().invoke(storage.list_command)
+    assert listed.output == "  node-02  has not answered since the coordinator started\n"
+    error = CliRunner().invoke(storage.remove, ["node-02"]).exception
+    assert isinstance(error, NotFound)
+    assert error.hint.endswith("collective enroll revoke node-02")
+
+
+def test_no_node_is_denied_while_the_coordinator_is_stopped(report: dict[str, Any]) -> None:
+    report["running"] = False
+    error = CliRunner().invoke(storage.remove, ["node-02"]).exception
+    assert isinstance(error, NotFound)
+    assert "the coordinator is not running" in error.message
+
+
+@pytest.mark.usefixtures("report")
+@pytest.mark.parametrize(("name", "last"), [("node-01", "enroll revoke node-01"), ("node-02", "node remove node-02")])
+def test_drain_names_a_next_step_that_is_not_refused(name: str, last: str) -> None:
+    assert CliRunner().invoke(storage.drain, [name]).output.endswith(f"collective {last}\n")
