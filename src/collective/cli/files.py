@@ -119,7 +119,7 @@ def _check_all_done(result: PutResult) -> None:
     if result.kept:
         raise Refused(
             f"{format_count(result.kept, 'file')} could not be moved and stayed here too",
-            "the lines above say why; where that passes, the same command goes on with them",
+            "the lines above say why; once that is put right, the same command goes on with them",
         )
 
 
