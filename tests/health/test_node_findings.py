@@ -2,8 +2,14 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
+import pytest
+
 from collective.core.address import parse_address
+from collective.health import report
 from collective.health.component_findings import node_findings
+from collective.health.finding import CHECKING
 from collective.transfer.nodes.directory import NodeRecord
 from collective.wire import lane_pb2
 
@@ -46,3 +52,16 @@ def test_a_read_only_node_that_is_being_emptied_is_not_to_be_drained_again() -> 
     assert found.mend.endswith("collective node drain node-02")
     (found,) = node_findings([node], {address: ""}, "", ("", ""))
     assert "drain" not in found.mend
+
+
+@pytest.mark.parametrize(("seconds", "kinds"), [(1, [CHECKING]), (60, ["node-down", "node-down"])])
+def test_nodes_have_a_moment_to_register(monkeypatch: pytest.MonkeyPatch, seconds: int, kinds: list[str]) -> None:
+    """The coordinator is ready with node-03; a script asks at once."""
+    first, second, third = (f"node-0{number}@alice.media.collective" for number in (1, 2, 3))
+    monkeypatch.setattr(report, "unregistered_nodes", lambda reader, nodes: {first, second})
+    monkeypatch.setattr(report, "storage_note", lambda *unused: ())
+    nodes = Mock(starting_log="/home/node.log", carried=(first, 0), draining={}, start_error=lambda: ("", ""))
+    service = Mock(nodes=nodes, started_at=0, catalog=Mock(clock=Mock(monotonic=lambda: seconds)))
+    status = lane_pb2.NodeStatusReply(capacity_bytes=OFFERED, free_bytes=OFFERED)
+    there = NodeRecord(parse_address(third), OFFERED, {}, [], [], status=status)
+    assert [found.kind for found in report.StatusService._node_findings(service, [there])] == kinds

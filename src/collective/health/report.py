@@ -31,7 +31,7 @@ from collective.health.component_findings import (
 )
 from collective.health.event_loop_lag import hold_findings, holds_document
 from collective.health.expected_absence import without_expected
-from collective.health.finding import Finding, verdict
+from collective.health.finding import CHECKING, Finding, verdict
 from collective.health.history import HealthHistory
 from collective.health.key_safety import key_findings, key_notes, keys_document, other_homes_notes, stolen_homes
 from collective.health.member_findings import access_findings, authority_findings
@@ -49,6 +49,8 @@ from collective.transfer.peers.answer_times import PathTimes
 from collective.transfer.replicas.chunk_repair import ChunkRepair
 from collective.transfer.replicas.sender import ReplicaSender
 from collective.wire import control_pb2, feed_pb2, lane_pb2
+
+REGISTERING_SECONDS = 15.0  # after a start; the coordinator is ready with the first of its nodes
 
 
 @dataclass(frozen=True)
@@ -74,6 +76,7 @@ class StatusService:
     credentials: Credentials
     outdated: Callable[[], Mapping[str, float]]  # as `authority_findings` takes them
     words_checked: Callable[[], float | None]  # when the owner last typed the recovery words
+    started_at: float  # monotonic seconds
     access: AccessCounts = field(default_factory=AccessCounts)
 
     async def status(self, caller: Caller, request: control_pb2.StatusRequest) -> control_pb2.StatusReply:
@@ -265,8 +268,14 @@ class StatusService:
 
     def _node_findings(self, nodes: Sequence[NodeRecord]) -> Iterable[Finding]:
         starting_log, (carried, _) = self.nodes.starting_log, self.nodes.carried
-        yield from unregistered_findings(unregistered_nodes(self.catalog.reader, self.nodes) - {carried})
-        yield from node_findings(nodes, self.nodes.draining, starting_log, self.nodes.start_error())
+        unregistered, start_error = unregistered_nodes(self.catalog.reader, self.nodes), self.nodes.start_error()
+        is_starting = self.catalog.clock.monotonic() - self.started_at < REGISTERING_SECONDS
+        if is_starting and nodes and unregistered and not start_error[0]:
+            yield Finding("warning", "being checked: whether all storage nodes answer", "it ends by itself", CHECKING)
+            starting_log = ""
+        else:
+            yield from unregistered_findings(unregistered - {carried})
+        yield from node_findings(nodes, self.nodes.draining, starting_log, start_error)
         yield from drain_notes(nodes, self.nodes.draining, carried)
         yield from storage_note(self.catalog.reader, nodes, starting_log)
 

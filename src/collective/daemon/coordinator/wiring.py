@@ -247,6 +247,7 @@ class CoordinatorServices:
                 *home_disk_findings(context.home.path),
                 *page_backup_findings(self.snapshots.page_backup.failure),
             ),
+            started_at=context.catalog.clock.monotonic(),
             answer_times=self.gossip.answer_times.all,
             credentials=context.home_keys.coordinator,
             outdated=lambda: self.handshakes.outdated,
