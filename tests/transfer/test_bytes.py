@@ -263,6 +263,23 @@ async def test_tickets_open_what_they_say_and_nothing_else(world: World) -> None
     await raw.close()
 
 
+async def test_readers_go_on_when_their_ticket_is_voided(world: World) -> None:
+    """That happens whenever any member loses READ anywhere. `get` must not end, nor the holder be blamed."""
+    node = await world.node("alice")
+    content = os.urandom(4 * CHUNK)
+    await world.put(node, content)
+    fetcher = world.fetcher()
+    source = await fetcher.open(world.reference())
+    for epoch in (2, 3):  # before the ticket is shown, and after
+        node.office.policy_epoch = node.policy.policy_epoch = epoch
+        parts = [memoryview(bytearray(CHUNK)) for _ in range(4)]
+        await asyncio.gather(*(source.fill(index, 0, CHUNK // 65_536, out) for index, out in enumerate(parts)))
+        assert b"".join(parts) == content
+    assert not fetcher.backed_off
+    await source.close()
+    await fetcher.close()
+
+
 async def test_a_chunk_that_is_not_its_id_is_refused(world: World) -> None:
     """Poison is noticed on arrival."""
     node = await world.node("alice")

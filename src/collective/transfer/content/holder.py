@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import weakref
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Protocol
@@ -18,6 +19,7 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, NotFound, Refused, Unreachable
 from collective.transfer.content.routes import NodeRoute, StreamRoute, TicketedConnection, WantedSegments
 from collective.transfer.content.tickets_ahead import TicketAhead
+from collective.transfer.content.upload import TICKETS_TRIED
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
@@ -175,10 +177,6 @@ class Holder:
         check: bool = False,
     ) -> tuple[int, int]:
         """Encrypted segments into `into`, the hash list before them when asked for: (hash bytes, all bytes)."""
-        opened = await self.ready()
-        if not opened.nodes:
-            self.opened = None  # they register within seconds, and the ticket would last for minutes
-            raise Unreachable(f"{self.domain} has no storage node at the moment")
         turn = 0
         if count > SMALL_SEGMENTS:  # what is small needs no second connection
             turn, self._turn = self._turn, self._turn + 1
@@ -186,6 +184,19 @@ class Holder:
             chunk_id=chunk_id, first_segment=first, segment_count=count, with_hashes=hashes, check=check
         )
         wanted = WantedSegments(request, page_index, page, turn)
+        for _ in range(TICKETS_TRIED - 1):
+            opened = await self.ready()
+            with suppress(Refused):  # the ticket ended or was voided; whether the right did, the coordinator says
+                return await self._read(opened, wanted, into)
+        return await self._read(await self.ready(), wanted, into)
+
+    async def _read(
+        self, opened: control_pb2.OpenVersionReply, wanted: WantedSegments, into: memoryview
+    ) -> tuple[int, int]:
+        """By the first route that leads there. Raises: Refused when one of them refused the ticket."""
+        if not opened.nodes:
+            self.opened = None  # they register within seconds, and the ticket would last for minutes
+            raise Unreachable(f"{self.domain} has no storage node at the moment")
         reasons: list[CollectiveError] = [NotFound(f"{self.domain} does not have that chunk")]
         unreached = False
         for route in self._all_routes(opened):
@@ -194,13 +205,15 @@ class Holder:
             try:
                 got = await route.read(wanted, into)
             except (NotFound, Refused, Unreachable) as error:
-                if isinstance(error, Refused):
-                    self.opened = None  # the ticket ended or was voided: the next read asks for a new one
+                if isinstance(error, Refused) and opened is self.opened:  # else another read has a new one
+                    self.opened = None
                 unreached = isinstance(error, Unreachable) or (unreached and not route.stands_in)
-                reasons = [error.bare()]
+                if not isinstance(reasons[0], Refused):  # that node may be the one with the chunk
+                    reasons = [error.bare()]
                 continue
             if opened is self.opened:
-                self._route = self._route_of[chunk_id] = route if isinstance(route, NodeRoute) else None
+                self._route = route if isinstance(route, NodeRoute) else None
+                self._route_of[wanted.request.chunk_id] = self._route
             return got
         raise reasons.pop()  # a variable that refers to it would keep this frame, and so the reader's memory
 
