@@ -228,6 +228,32 @@ async def test_a_folder_becomes_a_datastore_with_all_that_is_in_it(members: Worl
     assert not bob.reader.may("bob@media.collective", feed_pb2.WRITE, made.feed_id, now=SYSTEM.wall()).allowed
 
 
+@pytest.mark.parametrize("ends", ["closed", "abandoned"])
+async def test_a_folder_stays_while_a_file_in_it_is_being_written(members: World, ends: str) -> None:
+    """The rest of a recording would be lost, or go into a second file. Who made an empty file need not be writing."""
+    alice = members.members["alice"]
+    media = (await create(members, "alice", b"/media")).datastore.feed_id
+    put(alice.catalog, b"/media/tv/news.ts", b"")
+    folder, news = (alice.catalog.reader.tree.resolve(path).number for path in (b"/media/tv", b"/media/tv/news.ts"))
+    await alice.submit.submit(media, [await alice.make(media, b"empty", parent=folder)], compare_and_set=True)
+    now = SYSTEM.wall()
+
+    async def write(*, provisional: bool) -> None:
+        content = feed_pb2.Content(size_bytes=4, inline=b"news")
+        change = feed_pb2.SetContent(inode=news, content=content, provisional=provisional)
+        await alice.submit.submit(media, [alice.change(set_content=change)], compare_and_set=True)
+
+    await write(provisional=True)
+    folders = FolderToDataStore(alice.catalog, alice.submit.leases, "client@alice.media.collective")
+    request = control_pb2.CreateDataStoreRequest(path=b"/media/tv", from_folder=True)
+    with pytest.raises(Conflict, match=r"news\.ts is being written"):
+        await folders.make(request, control_pb2.DataStoreLimits(), now)
+    if ends == "closed":
+        await write(provisional=False)
+    await folders.make(request, control_pb2.DataStoreLimits(), now if ends == "closed" else now + 3600)
+    assert alice.names(b"/media/tv") == [b"empty", b"news.ts"]
+
+
 async def test_what_mounts_hand_in_for_it_comes_along(members: World) -> None:
     """A folder made in a mount's memory is known only when that mount gave up the one above; it may go on in it."""
     alice = members.members["alice"]

@@ -38,6 +38,7 @@ LIST_NAMES = 1000
 MAX_NAMES = 50_000  # the coordinator changes nothing else meanwhile: half a minute
 MOST_LOOKS = 8  # for files that come while mounts hand in what they changed
 VERSION_ID_BYTES = 16
+WRITING_SECONDS = 600.0  # a file that was not closed, and has not changed for so long, has lost its writer
 
 
 @dataclass(frozen=True)
@@ -120,6 +121,7 @@ class _Splitting:
         with self._writer.database.change():
             old, folder = _folder_at(self._writer, self._request.path)
             found = list(_below(self._writer.reader.tree, folder))
+            self._check_closed(old, found)
             new = create_datastore(
                 self._writer,
                 self._request.path,
@@ -134,6 +136,15 @@ class _Splitting:
             self._move_grants(old, new)
             maintenance.maintain(self._writer, self._now)  # readers get the key with it
             return self._writer.reader.store(new.feed_id)
+
+    def _check_closed(self, old: DataStore, found: list[tuple[Node, bytes, Node]]) -> None:
+        """Raises: Conflict while a program writes one of the files: it would go on in the removed one."""
+        query = "SELECT number FROM inodes WHERE store = ? AND provisional AND size_bytes > 0"
+        unfinished = set(self._writer.database.column(query, old.store_number))
+        for _, name, node in found:
+            is_recent = abs(self._now - node.ctime_ns / 1e9) < WRITING_SECONDS
+            if node.number in unfinished and node.symlink_target is None and is_recent:
+                raise Conflict(f"{name.decode(errors='replace')} is being written", "try again when it is closed")
 
     def _move_grants(self, old: DataStore, new: DataStore) -> None:
         """Those on the folder and below it move; those on a folder above count in both DataStores."""
