@@ -254,6 +254,16 @@ async def test_a_folder_stays_while_a_file_in_it_is_being_written(members: World
     assert alice.names(b"/media/tv") == [b"empty", b"news.ts"]
 
 
+async def test_a_removed_member_is_not_said_to_have_rights(members: World) -> None:
+    await create(members, "alice", b"/media")
+    await grant(members, b"/media", feed_pb2.READ)
+    removal = feed_pb2.RemoveMember(member_domain="bob.media.collective")
+    operation = feed_pb2.RootOperation(id=operation_id(), remove_member=removal)
+    members.members["alice"].catalog.writer.append_root([operation])
+    made = await create(members, "alice", b"/media/kids")
+    assert (list(made.notes), list(made.datastore.grants)) == ([], [])
+
+
 async def test_what_mounts_hand_in_for_it_comes_along(members: World) -> None:
     """A folder made in a mount's memory is known only when that mount gave up the one above; it may go on in it."""
     alice = members.members["alice"]

@@ -193,7 +193,7 @@ class ControlService:
         return {
             (store.feed_id, grant.id): grant
             for store in live_datastores(self.catalog.writer)
-            for grant in self.catalog.reader.grants(store.feed_id)
+            for grant in self._grants(store)
             if not self._has_ended(grant)
         }
 
@@ -216,6 +216,11 @@ class ControlService:
                 notes.append(f"{who} may {what} here at once, by what was granted in {where}")
         return list(dict.fromkeys(notes))
 
+    def _grants(self, store: DataStore) -> list[feed_pb2.Grant]:
+        """Those of a DataStore, without those to removed members, which give nobody anything."""
+        removed = set(map(member_identity, self.catalog.reader.removed_members()))
+        return [grant for grant in self.catalog.reader.grants(store.feed_id) if grant.subject not in removed]
+
     def _has_ended(self, grant: feed_pb2.Grant) -> bool:
         return 0 < grant.valid_until_milliseconds <= self.catalog.clock.wall() * 1000
 
@@ -230,7 +235,7 @@ class ControlService:
             owner=member_identity(store.owner),
             strategy=feed_pb2.Strategy.ValueType(store.strategy),
             replicas=store.replicas,
-            grants=self.catalog.reader.grants(store.feed_id),
+            grants=self._grants(store),
             hosts=list(store.hosts),
             file_count=counts.files,
             size_bytes=counts.size_bytes,
