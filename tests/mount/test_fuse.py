@@ -410,6 +410,27 @@ async def test_what_another_home_replaced_is_found_by_its_name(mounted: Mounted,
             await asyncio.to_thread((directory / "film").read_bytes)
 
 
+async def test_a_replaced_folder_is_found_by_its_name_while_a_program_has_it_open(
+    mounted: Mounted, names: MemoryNames
+) -> None:
+    """As when it becomes a DataStore. In one that was only removed, that program finds no such file."""
+    old = names.make_directory(b"films")
+    names.make_directory(b"kids", old)
+    names.make_directory(b"gone")
+    async with mounted() as directory:
+        held = [await away(os.open, directory / path, os.O_RDONLY) for path in ("films", "films/kids", "gone")]
+        try:
+            names.remove(b"kids", old)
+            names.remove(b"films")
+            names.remove(b"gone")
+            names.make_file(b"ponyo", b"a fish", names.make_directory(b"kids", names.make_directory(b"films")))
+            assert await away(os.listdir, directory / "films/kids") == ["ponyo"]
+            assert await errno_of(partial(os.stat, "file", dir_fd=held[2])) == errno.ENOENT
+        finally:
+            for number in held:
+                await away(os.close, number)
+
+
 async def test_the_kernel_keeps_pages_of_an_unchanged_content(
     mounted: Mounted, names: MemoryNames, sources: MemorySources
 ) -> None:

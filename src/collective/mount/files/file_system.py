@@ -125,11 +125,23 @@ class FileSystem:
         try:
             self._view.get(ino)
         except NotFound:
-            return self._removed_directory(ino) is None
+            return self._removed_directory(ino) is None or self._is_replaced(ino)
         except CollectiveError:
             return False
         self._stood = looked_at
         return False
+
+    def _is_replaced(self, ino: int) -> bool:
+        """Whether something stands at the path by which the kernel found this inode, which is gone."""
+        names: dict[int, bytes] = {}  # by inode: what was cached at different times may lead in a circle
+        while ino not in names and (entry := self._kernel_cache.name_of(ino)) is not None:
+            names[ino], ino = entry[1], entry[0]
+        try:
+            for name in reversed(names.values()):
+                ino = self._view.lookup(ino, name).ino
+        except CollectiveError:
+            return False
+        return bool(names)
 
     def lookup(self, parent_ino: int, name: bytes, thread: int = 0) -> Node:
         """`.` and `..` are asked of an inode that the kernel forgot, when an NFS server shows an old handle of it.
