@@ -18,6 +18,7 @@ from simulation.street import Killed, Street
 
 from collective.catalog import FolderHeadKeeper, datastores
 from collective.catalog.entries.entry import build_entry, position_of
+from collective.catalog.feeds.writer import FeedWriter
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError
 from collective.gossip.messages import TAG
@@ -32,6 +33,12 @@ __all__ = ["Hostile"]
 CALL_SECONDS = 3.0
 HUGE_BYTES = 2 << 20
 FEDERATION_SERVICE = "/collective.v1.Federation"
+
+
+def sign_a_grant(writer: FeedWriter, reader: str) -> None:
+    """One more entry of dave's member feed. Each has another end, since the same grant is made only once."""
+    head = writer.reader.heads().get(writer.own_member_feed(), feed_pb2.Position())
+    datastores.grant(writer, b"/dave", [feed_pb2.READ], f"{reader}@media.collective", valid_until=(1 << 43) + head.seq)
 
 
 class Hostile:
@@ -112,7 +119,7 @@ class Hostile:
         feed = life.catalog.writer.own_member_feed()
         try:
             for _ in range(2):
-                datastores.grant(life.catalog.writer, b"/dave", [feed_pb2.READ], f"{victim.label}@media.collective")
+                sign_a_grant(life.catalog.writer, victim.label)
         except CollectiveError as error:
             return f"it could not append: {error.message}"
         except Killed:
@@ -144,7 +151,7 @@ class Hostile:
                 return f"{self.home.label} has no feed to fork: its database was lost"
             seq = twin.reader.heads()[feed].seq
             for catalog in (twin, life.catalog):
-                datastores.grant(catalog.writer, b"/dave", [feed_pb2.READ], f"{victim.label}@media.collective")
+                sign_a_grant(catalog.writer, victim.label)
             position, entries = twin.reader.heads()[feed], twin.writer.entries_after(feed, seq)
         except CollectiveError as error:
             return f"{self.home.label} could not fork its feed: {error.message}"

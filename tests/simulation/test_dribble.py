@@ -11,13 +11,12 @@ from random import Random
 import pytest
 from simulation.chance import seeded
 from simulation.homes import Home
-from simulation.hostile import Hostile
+from simulation.hostile import Hostile, sign_a_grant
 from simulation.ledgers import NAMES, Template
 from simulation.street import Street
 from simulation.world import Network
 from support.catalogs import operation_id, put
 
-from collective.catalog import datastores
 from collective.gossip.anti_entropy import WAIT_SECONDS
 from collective.transfer.feeds.sync import SILENCE_SECONDS, EntryServer
 from collective.wire import control_pb2, feed_pb2
@@ -86,7 +85,7 @@ class Dribbler:
             elif self.way == "its own":
                 reply.feed_id = catalog.writer.own_member_feed()
                 before = catalog.reader.heads()[reply.feed_id].seq
-                datastores.grant(catalog.writer, b"/dave", [feed_pb2.READ], "alice@media.collective")
+                sign_a_grant(catalog.writer, "alice")
                 reply.entries[:] = catalog.writer.entries_after(reply.feed_id, before)
             yield reply
             await asyncio.sleep(PAUSE_SECONDS)
