@@ -18,9 +18,9 @@ def process_start(pid: int) -> int:
 
 
 def is_suspended(pid: int) -> bool:
-    """Whether a signal or a debugger has stopped it. That its whole container is paused does not show here."""
-    fields = _stat_fields(pid)
-    return bool(fields) and fields[0] in "Tt"
+    """Whether a signal has stopped it. That its whole container is paused does not show here. A tracing stop does not
+    count: under strace every system call is one."""
+    return _stat_fields(pid)[:1] == ["T"]
 
 
 def continue_line(pid: int) -> str:
