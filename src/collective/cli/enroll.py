@@ -14,6 +14,7 @@ from collective.cli.printing import confirmed, json_option, print_json, print_re
 from collective.core.errors import Refused
 from collective.core.sizes import format_count
 from collective.daemon.home import Home
+from collective.daemon.home_folder import CARRIED_NODE
 from collective.daemon.joining import enrol
 from collective.daemon.runtime import SystemClock, run
 from collective.identity import ComponentKind, PeerIdentity
@@ -95,6 +96,7 @@ def revoke_command(name: str, reason: str, yes: bool, dry_run: bool) -> None:
     """Withdraw the certificate of the machine NAME for good. The name can be used again for another one.
 
     A storage node's files are copied again from other homes. When some lie on it alone, they are listed first.
+    `node-01` keeps its certificate for a later start with `--storage`: the home only stops waiting for it.
     """
     folder = current_folder()
     request = control_pb2.RevokeMachineRequest(name=name, reason=reason, dry_run=True)
@@ -109,8 +111,10 @@ def revoke_command(name: str, reason: str, yes: bool, dry_run: bool) -> None:
             raise Refused("nothing was done", f"if that is what you want: collective enroll revoke {name} --yes")
     request.dry_run = False
     revoke_machine(folder, request)
-    effect = "this home does not wait for it" if name == "node-01" else "its certificate is not accepted"
-    print_result({"name": name, "revoked": True}, [f"{name} is revoked: {effect} any more."])
+    effect = "is revoked: its certificate is not accepted any more"
+    if name == CARRIED_NODE:
+        effect = "is taken out: this home does not wait for it any more. Its certificate stays valid"
+    print_result({"name": name, "revoked": True}, [f"{name} {effect}."])
 
 
 def _print_consequences(name: str, found: control_pb2.RevokeMachineReply) -> None:
