@@ -54,7 +54,7 @@ def withdraw_orphaned_grants(writer: FeedWriter, *, were_moved: bool = False) ->
     """Withdraw grants whose DataStore is not at their path, and those above no DataStore; whether there were any.
 
     Earlier versions left such grants behind, and one can return after a loss. They are not moved to their DataStore:
-    the right may have been revoked there. The owner is told of each, unless they `were_moved` just now.
+    the right may have been revoked there. Logs a warning for each, except after a rename (`were_moved`).
     """
     own = writer.reader.own_datastores()
     paths = {store.feed_id: store.path for store in own}

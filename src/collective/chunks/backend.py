@@ -80,7 +80,7 @@ class Backend(Protocol):
         """Fill `out`, and know the hash list if `hashes` are wanted; None where that takes more than a moment."""
 
     def set_aside(self, id_: bytes, size_bytes: int, reason: str) -> bool:
-        """Keep a broken chunk where nobody reads it; False when nothing of it is there, or can be moved."""
+        """Move a broken chunk to the quarantine; False when it is missing, or the disk is read-only."""
 
     def set_aside_ids(self) -> set[bytes]:
         """The ids of all chunks that were ever set aside, also those that were gone."""

@@ -41,16 +41,16 @@ class SourceRemoval:
         self._left_out = left_out
         self._libraries = with_views(library_devices())
         self._folders: set[Path] = set()  # that the library has
-        self._maybe_the_librarys: set[Path] = set()
+        self._spared: set[Path] = set()
         self.removed = 0
         self.kept = 0
 
     def spare_on_shares(self, files: Sequence[LocalFile], is_in_library: Callable[[bytes], bool]) -> None:
-        """Before anything is stored: what a share may show of the library is to stay.
+        """Mark the files that must not be removed, because a share may be showing the library's own. Call it before
+        anything is stored.
 
-        No protocol tells whether a share shows the library. Where that has a file's path already, the file's folder
-        is probed; not in a pool, where the probe may land on another branch. A folder that is not empty stays through
-        what is in it.
+        No protocol tells whether a share shows the library, so this probes the folder of each file whose destination
+        exists. In a pool it spares such files without a probe, which might land on another branch.
         """
         shares, filled = share_devices(), {file.source.parent for file in files}
         on_shares, doubtful = with_views(shares), []
@@ -60,13 +60,13 @@ class SourceRemoval:
                     doubtful.append(file)
         folders = {file.source.parent: os.path.dirname(file.path) for file in doubtful if file.status.st_dev in shares}
         apart = _apart_from_library(folders, is_in_library)
-        self._maybe_the_librarys = {file.source for file in doubtful if file.source.parent not in apart}
+        self._spared = {file.source for file in doubtful if file.source.parent not in apart}
 
     def remove(self, files: Iterable[LocalFile]) -> None:
         """Files and links that the library has. Folders stay until `remove_folders`."""
         for file in files:
             if file.is_folder:
-                if file.status.st_dev not in self._libraries and file.source not in self._maybe_the_librarys:
+                if file.status.st_dev not in self._libraries and file.source not in self._spared:
                     self._folders.add(file.source)
                 continue
             try:
@@ -97,7 +97,7 @@ class SourceRemoval:
         """ "" or why it stays."""
         if file.status.st_dev in self._libraries:
             return "it lies in the library itself"
-        if file.source in self._maybe_the_librarys:
+        if file.source in self._spared:
             return "this network or FUSE mount may show the library itself (only if it does not, remove it yourself)"
         with _closed_to_writers(file) as is_closed:
             if not is_closed:
@@ -109,7 +109,8 @@ class SourceRemoval:
 
 
 def _apart_from_library(folders: Mapping[Path, bytes], is_in_library: Callable[[bytes], bool]) -> set[Path]:
-    """Those in which a new folder does not appear at their path in the library."""
+    """The local folders that are no view of the library: a folder that this makes in each does not appear at the given
+    path of the library. Blocks for up to PROBE_SECONDS."""
     name, probed = f".collective-probe-{secrets.token_hex(4)}", {}
     try:
         for folder, path in folders.items():

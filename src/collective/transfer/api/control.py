@@ -217,7 +217,7 @@ class ControlService:
         return list(dict.fromkeys(notes))
 
     def _grants(self, store: DataStore) -> list[feed_pb2.Grant]:
-        """Those of a DataStore, without those to removed members, which give nobody anything."""
+        """A DataStore's grants, except those to removed members: these have no effect."""
         removed = set(map(member_identity, self.catalog.reader.removed_members()))
         return [grant for grant in self.catalog.reader.grants(store.feed_id) if grant.subject not in removed]
 

@@ -2,8 +2,8 @@
 
     copied by the node itself -> the other node says that it has them, a minute later -> deleted here
 
-In that minute whoever asks one node after the other for a chunk finds it on one of them. When a node is used again, one
-more round deletes what was copied by then.
+In that minute a reader that asks one node after the other for a chunk finds it on one of them. After `--undo`, one more
+round deletes from the node what other nodes have received by then.
 """
 
 from __future__ import annotations
