@@ -17,6 +17,7 @@ from collective.chunks.disk import MARKER
 from collective.core.errors import Conflict, Misconfigured
 from collective.core.processes import process_start
 from collective.daemon import service_manager
+from collective.daemon.dashboard_link import dashboard_token, make_dashboard_token
 from collective.daemon.founding import found_by_environment
 from collective.daemon.home import Home
 from collective.daemon.home_folder import LAST_FILE, HomeFolder
@@ -164,22 +165,30 @@ async def test_a_disk_that_is_not_there_is_not_written_under(tmp_path: Path) -> 
         await _open_disk(home, replace(settings, storage_path=tmp_path / "other"), KEY)
 
 
+@pytest.mark.parametrize("left", [b"", bytes(65)])
 async def test_a_power_failure_leaves_nothing_to_repair_by_hand(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, left: bytes
 ) -> None:
-    """It empties each small file that was not synced."""
+    """It leaves nothing, or zeros, of each small file that was not synced."""
     home, disk, synced = Home(tmp_path), tmp_path / "disk", set[int]()
     monkeypatch.setattr(os, "fsync", lambda descriptor: synced.add(os.fstat(descriptor).st_ino))
     settings = NodeSettings("node-01", "", "", disk, storage_bytes=1)
     await (await _open_disk(home, settings, KEY)).close()
     home.save_peers(book("192.0.2.1:8001"))
     home.note_draining(["node-02"])
+    home.note_start("coordinator --storage 1GB")
+    token = make_dashboard_token(home)
+    home.mounts.mkdir()
+    (home.mounts / "17.json").write_text("{}")
     for path in tmp_path.rglob("*"):
         if path.is_file() and path.stat().st_ino not in synced:
-            path.write_bytes(b"")
-    assert (home.saved_peers(), home.draining()) == ({}, ["node-02"])
-    (tmp_path / "peers.json").write_bytes(bytes(200))
-    assert home.saved_peers() == {}
+            path.write_bytes(left)
+    assert (home.saved_peers(), home.draining(), dashboard_token(home)) == ({}, ["node-02"], token)
+    assert home.start_line.isprintable()
+    assert not home.read_mounts()
+    assert not list(home.mounts.iterdir())
+    await (await _open_disk(home, settings, KEY)).close()
+    (tmp_path / "node-01.disk").unlink()  # as on a new machine
     await (await _open_disk(home, settings, KEY)).close()
     with pytest.raises(Misconfigured, match="has the chunks of another home"):
         await _open_disk(HomeFolder(tmp_path / "bob"), settings, b"bob's")

@@ -232,7 +232,7 @@ class Home:
 
     def close(self) -> None:
         for row in list((self.path / "mounts").glob("*.json")):
-            with contextlib.suppress(FileNotFoundError):  # the command before swept it away
+            with contextlib.suppress(FileNotFoundError, ValueError):  # swept away meanwhile, or emptied by a power cut
                 directory = json.loads(row.read_text())["directory"]
                 if self.run("umount", directory).code:  # its network namespace is gone, for one
                     subprocess.run(["umount", "-l", directory], capture_output=True, check=False)

@@ -78,7 +78,11 @@ class Writer(threading.Thread):
                 for start in range(0, len(content), 1 << 20):
                     file.write(content[start : start + (1 << 20)])
             after[path] = digest(content)
-        self.ledger.update(after)
+        self.finish(after)
+
+    def finish(self, written: dict[str, str]) -> None:
+        """The last thing that a step does. Raises: OSError."""
+        self.ledger.update(written)
 
 
 def check(folder: Path, expected: dict[str, str], where: str) -> None:

@@ -7,15 +7,16 @@ from pathlib import Path
 
 
 def text_or_empty(path: Path) -> str:
-    """What a small file says; "" when it is missing, cannot be read, or is no text."""
+    """What a small file says; "" when it is missing, cannot be read, is no text, or has the zeros that a power cut
+    leaves of what was not synced."""
     try:
-        return path.read_text()
+        return path.read_text().strip("\0")
     except (OSError, ValueError):
         return ""
 
 
 def replace_file(path: Path, content: bytes) -> None:
-    """Not synced: a crash of the machine may bring the content of before back. Raises: OSError."""
+    """Not synced: a power cut may leave the content of before, nothing, or zeros. Raises: OSError."""
     temporary = path.with_name(f"{path.name}.new")
     temporary.write_bytes(content)
     temporary.replace(path)

@@ -11,8 +11,10 @@ from __future__ import annotations
 import asyncio
 import json
 import math
+import os
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from hashlib import sha256
@@ -112,6 +114,11 @@ class AuditLog:
         """One line. Values are plain; nothing secret stands in them."""
         self._append([(event, fields)])
 
+    def sync(self) -> None:
+        """Make the lines so far durable, as the changes are that they name. A disk that fails has its own finding."""
+        with suppress(OSError), self._path.open("ab") as file:
+            os.fsync(file.fileno())
+
     def _append(self, events: Iterable[tuple[str, Mapping[str, object]]]) -> None:
         moment = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(self.clock.wall()))
         previous, lines = self._previous, []
@@ -203,6 +210,7 @@ class _Auditor:
             self.log.note(name, by=by, **about, outcome=f"refused: {error.message}")
             raise
         self.log.note(name, by=by, **about, outcome=_outcome(request, reply))
+        await asyncio.to_thread(self.log.sync)
         return reply
 
     async def open_version(self, handler: Handler, caller: Caller, request: control_pb2.OpenVersionRequest) -> Any:

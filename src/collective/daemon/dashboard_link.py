@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-import contextlib
-import os
 import secrets
 from pathlib import Path
 
 from collective.core.errors import Misconfigured
-from collective.core.whole_files import text_or_empty
+from collective.core.whole_files import replace_synced, text_or_empty
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.own_addresses import own_addresses
 from collective.net.endpoints import EVERYWHERE, join_host_port, parse_host_port
@@ -28,14 +26,9 @@ def dashboard_token(home: HomeFolder) -> str:
 def make_dashboard_token(home: HomeFolder) -> str:
     """A new one, which ends what the old one opened. Raises: Misconfigured."""
     token = secrets.token_urlsafe(TOKEN_BYTES)
-    unfinished = _path(home).with_suffix(f".{secrets.token_hex(4)}")
     try:
-        with open(os.open(unfinished, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600), "w") as file:
-            file.write(f"{token}\n")
-        unfinished.replace(_path(home))
+        replace_synced(_path(home), f"{token}\n".encode(), 0o600)
     except OSError as error:
-        with contextlib.suppress(OSError):
-            unfinished.unlink()
         raise Misconfigured(f"{_path(home)} cannot be written: {error.strerror}") from error
     return token
 

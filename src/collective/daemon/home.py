@@ -18,7 +18,7 @@ from collective.core.clock import Clock
 from collective.core.disk_errors import disk_error
 from collective.core.errors import Misconfigured
 from collective.core.observe import SILENT, Observer
-from collective.core.whole_files import replace_file, replace_synced, sync_folder, text_or_empty
+from collective.core.whole_files import replace_file, replace_synced, text_or_empty
 from collective.daemon.home_folder import CARRIED_NODE, LAST_FILE, HomeFolder, is_folder, storage_place
 from collective.health.history import HealthHistory
 from collective.identity import ensure_private_directory
@@ -191,9 +191,7 @@ class Home(HomeFolder):
 
     def note_left(self) -> None:
         """Durable: no start of the coordinator, by a service manager for one, undoes it."""
-        with (self.path / "left").open("w") as file:
-            os.fsync(file.fileno())
-        sync_folder(self.path)
+        replace_synced(self.path / "left", b"", 0o600)
 
     def come_back(self) -> None:
         (self.path / "left").unlink(missing_ok=True)

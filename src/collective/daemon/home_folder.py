@@ -232,8 +232,11 @@ class HomeFolder:
         """(of those that run, folders of the others by their records)."""
         rows, ended = [], {}
         for record in sorted(self.mounts.glob("*.json")):
-            with contextlib.suppress(FileNotFoundError, ValueError, KeyError):
-                row = json.loads(record.read_text())
+            with contextlib.suppress(OSError, ValueError, KeyError):
+                if not (text := record.read_text().strip("\0")):  # of a mount that a power cut ended
+                    record.unlink()
+                    continue
+                row = json.loads(text)
                 if process_start(row["pid"]) == row["started"]:  # a number alone may be another process by now
                     if is_suspended(row["pid"]):  # then programs wait there, and it cannot say so itself
                         row["trouble"] = f"its process is suspended; {continue_line(row['pid'])} continues it"

@@ -25,13 +25,12 @@ def note_owner(folder: Path, ca_key_hash: bytes) -> None:
 
 def refuse_other_owner(folder: Path, ca_key_hash: bytes) -> None:
     """A home deletes chunks that it does not know. Raises: Misconfigured, where another home's lie."""
-    with contextlib.suppress(OSError):
-        if (folder / OWNER).read_text().strip() not in ("", ca_key_hash.hex()):
-            raise Misconfigured(
-                f"{folder} has the chunks of another home, which this one would delete after a week",
-                "give each home a folder of its own with --storage-path; if this home takes the place of the other, "
-                f"or that one is gone for good: rm {shlex.quote(str(folder / OWNER))}",
-            )
+    if text_or_empty(folder / OWNER).strip() not in ("", ca_key_hash.hex()):
+        raise Misconfigured(
+            f"{folder} has the chunks of another home, which this one would delete after a week",
+            "give each home a folder of its own with --storage-path; if this home takes the place of the other, "
+            f"or that one is gone for good: rm {shlex.quote(str(folder / OWNER))}",
+        )
 
 
 def note_disk(home: HomeFolder, node: str, folder: Path) -> None:

@@ -33,6 +33,7 @@ from collective.identity.keys import (
     load_private_key,
     save_certificate,
     save_private_key,
+    write_public,
 )
 
 COORDINATOR_NAME = "coord"
@@ -68,7 +69,7 @@ def request_member(directory: Path, member: str) -> Written:
     key, request = MemberAuthority.create_request(domain)
     _make_room(directory, (request_path, key_path))
     save_private_key(key_path, key)
-    request_path.write_bytes(request.public_bytes(Encoding.PEM))
+    write_public(request_path, request.public_bytes(Encoding.PEM))
     return Written(domain, (request_path, key_path), 0.0)
 
 

@@ -94,6 +94,11 @@ def write_private(path: Path, content: bytes) -> None:
     _replace(path, content, 0o600)
 
 
+def write_public(path: Path, content: bytes) -> None:
+    """As `write_private`, and readable by all users."""
+    _replace(path, content, 0o644)
+
+
 def _close_line(path: Path) -> str:
     """The command that closes this secret and all beside it: a copy from a USB stick has left every one open."""
     beside = [one for ending in SECRETS for one in path.parent.glob(ending) if one.stat().st_mode & 0o077]
@@ -142,7 +147,7 @@ def load_key_of(certificate: x509.Certificate, path: Path, kind: type[_Key] | tu
 
 def save_certificate(path: Path, certificate: x509.Certificate) -> None:
     """PEM, readable by all users: it is public."""
-    _replace(path, certificate.public_bytes(Encoding.PEM), 0o644)
+    write_public(path, certificate.public_bytes(Encoding.PEM))
 
 
 def load_certificate(path: Path) -> x509.Certificate:
