@@ -32,12 +32,43 @@ class SyncingWriter(Writer):
         super().finish(written)
 
 
+class Appender(Writer):
+    """Appends to one file and syncs now and then, as a database does with its log."""
+
+    content = b""
+    synced_bytes = 0
+
+    @property
+    def path(self) -> Path:
+        return self.folder / f"log-{self.number}"
+
+    def run(self) -> None:
+        with contextlib.suppress(OSError), self.path.open("wb") as file:
+            sync_folder(self.folder)
+            while not self.stopping.wait(0.01):
+                record = self.random.randbytes(self.random.choice((100, 5_000, 100_000)))
+                self.content += record
+                file.write(record)
+                file.flush()
+                if self.random.random() < 0.3:
+                    os.fsync(file.fileno())
+                    self.synced_bytes = len(self.content)
+
+    def has_begun(self) -> bool:
+        return self.synced_bytes > 0
+
+    def check(self) -> None:
+        found = self.path.read_bytes()
+        assert len(found) >= self.synced_bytes
+        assert digest(found) == digest(self.content[: len(found)])
+
+
 @dataclass
 class Machine:
-    """A home with its disk and its mount."""
+    """A home and its mount. Its chunks lie on a second disk, so that a sync of one does not cover the other."""
 
     home: Home
-    disk: CuttableDisk
+    disks: list[CuttableDisk]
     mountpoint: Path
 
     def switch_on(self) -> None:
@@ -50,7 +81,8 @@ class Machine:
             os.kill(pid, signal.SIGKILL)
         self.home.kill()
         subprocess.run(["umount", "--lazy", self.mountpoint], check=True)
-        self.disk.cut(kept)
+        for disk in self.disks:
+            disk.cut(kept)
 
     def mount_pids(self) -> list[int]:
         return [int(row["pid"]) for row in self.home.status()["mounts"]]
@@ -60,18 +92,17 @@ class Machine:
 def two_machines(tmp_path: Path, kind: str) -> Iterator[tuple[Machine, Machine]]:
     """bob may write in alice's /media."""
     check_mounting()
-    with (
-        CuttableDisk(tmp_path / "alice-disk", kind) as at_alice,
-        CuttableDisk(tmp_path / "bob-disk", kind) as at_bob,
-        contextlib.closing(Federation(tmp_path)) as federation,
-    ):
-        for name, disk in ("alice", at_alice), ("bob", at_bob):
+    with contextlib.ExitStack() as stack:
+        disks = [stack.enter_context(CuttableDisk(tmp_path / f"disk-{number}", kind)) for number in range(4)]
+        federation = stack.enter_context(contextlib.closing(Federation(tmp_path)))
+        for name, disk in ("alice", disks[0]), ("bob", disks[2]):
             (disk.folder / name).mkdir(mode=0o700)
             (tmp_path / name).symlink_to(disk.folder / name)
-        alice, bob = federation.found("alice", storage="3GB"), federation.join("bob", storage="3GB")
+        alice = federation.found("alice", storage="3GB", storage_path=disks[1].folder)
+        bob = federation.join("bob", storage="3GB", storage_path=disks[3].folder)
         alice.ok("datastore", "create", "/media", "--replicas", "2")
         alice.ok("datastore", "grant", "/media", "read,write,delete", "bob@media.collective")
-        machines = Machine(alice, at_alice, tmp_path / "at-alice"), Machine(bob, at_bob, tmp_path / "at-bob")
+        machines = Machine(alice, disks[:2], tmp_path / "at-alice"), Machine(bob, disks[2:], tmp_path / "at-bob")
         for machine in machines:
             machine.switch_on()
         wait_for(lambda: is_shown(tmp_path / "at-bob" / "media" / "."), "bob to see /media")
@@ -99,15 +130,15 @@ def cut_again_and_again(tmp_path: Path, kind: str, cuts: int, seed: int) -> None
             victims = rng.choice((machines[:1], machines[1:], machines))
             pids = [machine.mount_pids() for machine in victims]
             writers = [
-                kind_of_writer(machine.mountpoint / "media", round_ * 4 + number * 2 + place, seed)
+                kind_of_writer(machine.mountpoint / "media", round_ * 6 + number * 2 + place, seed)
                 for place, machine in enumerate(machines)
-                for number, kind_of_writer in enumerate((SyncingWriter, Writer))
+                for number, kind_of_writer in enumerate((SyncingWriter, Writer, Appender))
             ]
             stopping = threading.Event()
             putting = threading.Thread(target=put_until, args=(stopping, machines[0].home, tmp_path / "new", expected))
             for thread in *writers, putting:
                 thread.start()
-            wait_for(lambda writers=writers: all(writer.ledger for writer in writers), "all programs to write")
+            wait_for(lambda writers=writers: all(writer.has_begun() for writer in writers), "all programs to write")
             threading.Event().wait(rng.uniform(0.0, 1.5))  # the random point: not a wait for anything
             for machine, mount_pids in zip(victims, pids, strict=True):
                 machine.switch_off(rng.choice((KEEP_NAMES, KEEP_NOTHING)), mount_pids)
@@ -121,7 +152,9 @@ def cut_again_and_again(tmp_path: Path, kind: str, cuts: int, seed: int) -> None
             for writer in writers:
                 assert not writer.wrong
                 has_lost_power = any(writer.folder.parent == machine.mountpoint for machine in victims)
-                if isinstance(writer, SyncingWriter) or not has_lost_power:
+                if isinstance(writer, Appender):
+                    writer.check()
+                elif isinstance(writer, SyncingWriter) or not has_lost_power:
                     check(writer.folder, writer.ledger, f"after cut {round_} (seed {seed})")
                     expected |= writer.ledger
         homes = [machine.home for machine in machines]

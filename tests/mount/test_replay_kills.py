@@ -653,3 +653,26 @@ async def test_a_large_write_to_a_file_that_is_removed_meanwhile_is_not_taken_up
     assert await replayed(world, copy) == ["create", "unlink"]
     assert world.listing() == {}
     assert_all_applied(world)
+
+
+@pytest.mark.parametrize("more", [b"", b" and the rest"])
+@pytest.mark.parametrize("size", [100, 100 * KIB])
+async def test_a_power_cut_makes_no_conflict_with_what_was_sent(
+    world: World, monkeypatch: pytest.MonkeyPatch, size: int, more: bytes
+) -> None:
+    """It leaves the journal as its last sync found it, and the library with all that it has committed."""
+    left: list[Path] = []
+    monkeypatch.setattr(os, "fdatasync", lambda descriptor: left.append(world.killed(f"cut-{len(left)}")))
+    async with mounted(world) as mount:
+        number = mount.create(b"file")
+        mount.opened(number)
+        await mount.write(number, 0, b"x" * size)
+        await mount.journal.sync()
+        if more:
+            await mount.write(number, size, more)
+        mount.closed(number)
+        await mount.replay.wait()
+        copy = left[-1]
+    await replayed(world, copy)
+    assert world.listing() == {b"file": b"x" * size + more}
+    assert_all_applied(world)

@@ -45,6 +45,9 @@ class Writer(threading.Thread):
                 self.wrong = str(error)
                 return
 
+    def has_begun(self) -> bool:
+        return bool(self.ledger)
+
     def step(self, path: str) -> None:
         """One save, append, replacement, renaming or removal. Raises: OSError, AssertionError (wrong bytes)."""
         content = self.random.randbytes(*self.random.choices(SIZES, OFTEN))

@@ -155,7 +155,7 @@ class Journal:
         return self._hold(Kind.BASE, records.PROVISIONAL if record.provisional else 0, record.encode())
 
     def hold_flush(self, record: FlushRecord | FillRecord) -> int:
-        """The very operation that will be sent after `write_held`; its seq. Raises: Full, Unreachable."""
+        """The very operation that will be sent after `sync`; its seq. Raises: Full, Unreachable."""
         return self._hold(Kind.FILL if isinstance(record, FillRecord) else Kind.FLUSH, 0, record.encode())
 
     def write_held(self) -> None:

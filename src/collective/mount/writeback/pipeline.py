@@ -433,7 +433,7 @@ class WriteBack:
         queue = self._queues.get(store_id)
         if queue is None:
             queue = self._queues[store_id] = StoreQueue(
-                store_id, self._committer, self._observer, self._journal.write_held, self._settled
+                store_id, self._committer, self._observer, self._journal.sync, self._settled
             )
             if self._group is not None:
                 self._tasks.append(self._group.create_task(queue.run()))

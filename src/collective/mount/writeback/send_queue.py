@@ -9,7 +9,7 @@ them, such as another mount for the right to change the same folder.
 
 A batch is sent when nothing was added for 20 ms, or for as long as the batch before took, or at 512 changes, or a
 second after its first, or at once when a program waits: others see a single change at once, and a program that makes
-many rarely pays the fixed price of a batch (two syncs, a signed entry, a notification of all members), on a slow
+many rarely pays the fixed price of a batch (three syncs, a signed entry, a notification of all members), on a slow
 machine too. It is sent again until it is answered: every operation carries its id, so the second time changes nothing.
 Only an answer settles an operation; after any error of the call as a whole the batch is kept. A refused batch is halved
 until the bad operation stands alone; that one is *left*: it stays in the journal, and is shown here, until the next
@@ -21,7 +21,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from collective.core.backoff import Backoff
@@ -58,21 +58,22 @@ class Queued:
 
 
 class StoreQueue:
-    """One DataStore's queue. `write_down` is called before anything is sent: all that is known of it must be in the
-    journal then (raises: Full, Unreachable). `settled` gets the journal's seqs of a whole batch."""
+    """One DataStore's queue. `sync_journal` is awaited before anything is sent (raises: Full, Unreachable): after a
+    power cut a journal that is older than the library would send contents in conflict with their own successors.
+    `settled` gets the journal's seqs of a whole batch."""
 
     def __init__(
         self,
         store_id: bytes,
         committer: Committer,
         observer: Observer,
-        write_down: Callable[[], None],
+        sync_journal: Callable[[], Awaitable[None]],
         settled: Callable[[list[int]], None],
     ) -> None:
         self._store_id = store_id
         self._committer = committer
         self._observer = observer
-        self._write_down = write_down
+        self._sync_journal = sync_journal
         self._settled = settled
         self.schedule = Schedule()
         """For others to ask; only this queue changes it."""
@@ -255,7 +256,7 @@ class StoreQueue:
         pause = Backoff(FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS)
         while True:
             try:
-                self._write_down()
+                await self._sync_journal()
                 outcomes = await self._committer.submit(self._store_id, operations, compare_and_set=False)
             except FOR_GOOD as error:
                 return error.bare()
