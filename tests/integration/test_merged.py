@@ -70,6 +70,18 @@ def test_three_homes_are_one_folder(federation: Federation, tmp_path: Path) -> N
     wait_for((films / "poster.jpg").exists, "the poster", SHOWS_SECONDS)
     assert time.monotonic() - began < SHOWS_SECONDS
 
+    episode, own = "The Wire/Season 01/The Wire S01E01.mkv", library / "media"
+    with (films / episode).open("rb", buffering=0) as playing, (films / "Ponyo.mkv").open("rb", buffering=0) as old:
+        number = os.fstat(playing.fileno()).st_ino
+        (own / episode).parent.mkdir(parents=True)
+        (own / episode).write_bytes(b"this home's comes first")
+        (own / "upgrade").write_bytes(FILM[-7000:])
+        (own / "upgrade").rename(own / "Ponyo.mkv")
+        wait_for(lambda: (films / "Ponyo.mkv").read_bytes() == FILM[-7000:], "the upgrade")
+        wait_for(lambda: (films / episode).read_bytes() == b"this home's comes first", "the new episode")
+        assert (playing.read(), old.read()) == (FILM[:9000], FILM[:7000]), "players go on with what they opened"
+    wait_for(lambda: (films / episode).stat().st_ino == number, "the path's own number")
+
     alice.kill()
     assert (films / up).read_bytes() == FILM
     alice.start()
@@ -79,7 +91,7 @@ def test_three_homes_are_one_folder(federation: Federation, tmp_path: Path) -> N
     alice.kill()
     assert names_in(films) == expected | {"poster.jpg"}
     assert (films / up).stat().st_ino == inode
-    assert (films / "Ponyo.mkv").read_bytes() == FILM[:7000]
+    assert (films / "Ponyo.mkv").read_bytes() == FILM[-7000:]
 
 
 def test_a_folder_is_shared_by_itself_and_not_sent_again(federation: Federation, tmp_path: Path) -> None:

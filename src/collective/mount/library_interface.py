@@ -139,11 +139,14 @@ class Sources:
 @dataclass(frozen=True)
 class Preparation:
     """For names that take long. What is awaited before they are asked: for a folder's names, and for a file that no
-    program has open; neither raises. And `list` without attributes."""
+    program has open; neither raises. `list` without attributes. And what is called when the first program opens a file,
+    and when the last has closed it."""
 
     folder: Callable[[int], Awaitable[None]]
     file: Callable[[int], Awaitable[None]]
     list_names: Callable[[int, bytes, int], Sequence[tuple[bytes, ListedNode]]]
+    opened: Callable[[Node], None]
+    closed: Callable[[int], None]
 
 
 @dataclass(frozen=True)

@@ -227,7 +227,8 @@ def _shown(
     def lies_here(reference: VersionReference) -> bool:
         return bool(side.reader.held_layouts(reference.store_id, [reference.version_id]))
 
-    return tree, Preparation(tree.prepare, NearestVersion(tree, side.open, lies_here).choose, tree.list_names)
+    choose = NearestVersion(tree, side.open, lies_here).choose
+    return tree, Preparation(tree.prepare, choose, tree.list_names, tree.opened, tree.closed)
 
 
 def _may_read(side: ReadSide, clock: Clock, reference: VersionReference) -> bool:

@@ -83,6 +83,8 @@ class FileSystem:
         self._dropping: set[asyncio.Future[None]] = set()
         files.is_locked, files.on_kept = is_locked, self._renew_later
         files.on_nearly_played = self._prefetcher.nearly_played
+        if preparation is not None:
+            files.on_opened, files.on_closed = preparation.opened, preparation.closed
         self._stood = (0, 0)  # an inode that was there, and the library's change counter then
         self._logs_made_here: set[int] = set()
         self._directories: HandleTable[DirectoryHandle] = HandleTable()

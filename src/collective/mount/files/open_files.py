@@ -78,6 +78,9 @@ class OpenFiles:
         """Called when a file begins to keep the content from before; `renew` ends that."""
         self.on_nearly_played: Callable[[int], None] = lambda ino: None
         """Called when a program that reads a file in order comes to its last quarter."""
+        self.on_opened: Callable[[Node], None] = lambda node: None
+        self.on_closed: Callable[[int], None] = lambda ino: None
+        """Called for a file's first handle, and after its last."""
 
     def is_open(self, ino: int) -> bool:
         return ino in self._open
@@ -125,6 +128,7 @@ class OpenFiles:
             raise OSError(errno.EISDIR, "a directory")
         opened = self._open.get(node.ino)
         if opened is None:
+            self.on_opened(node)
             opened = self._open[node.ino] = OpenInode(node.ino, node)
         if self.keeps(opened) and not self.is_locked(node.ino):
             self.renew(opened)  # the kernel drops its pages when it hears of another content
@@ -177,6 +181,7 @@ class OpenFiles:
         self._closing.pop(opened.ino, None)
         self._kept.discard(opened.ino)
         del self._open[opened.ino]
+        self.on_closed(opened.ino)
         if self._written is not None:
             self._written.forget(opened.ino)
 

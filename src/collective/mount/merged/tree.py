@@ -5,7 +5,8 @@ is in all folders that stand at its path (`listing` says how), its names are com
 again after a change. That takes a tenth of a second for 100,000 names: `prepare` does it in a thread beforehand, and
 until it is done a large folder is shown as it was.
 
-An inode's number is made of its path, so it stays when another home's file takes the place.
+An inode's number is made of its path, so it stays when another home's file takes the place. While a program has a file
+open the number stays with that file, as on a disk: what takes its place has another until it is closed.
 
 A home that is away hides nothing. Where the newer key of a DataStore has not come yet its folders cannot be listed; one
 that this home may not read is left out.
@@ -109,6 +110,7 @@ class MergedTree:
         self._folders: OrderedDict[int, _Folder] = OrderedDict()
         self._names_kept = 0
         self._chosen: OrderedDict[int, int] = OrderedDict()
+        self._open: dict[int, int] = {}  # ino -> the inode of the library that programs are reading as it
         self._preparing: dict[int, asyncio.Task[None]] = {}
         self._thread = ThreadPoolExecutor(1, "merged-names")
         self._thread.submit(reader.change_counter)  # opens the database now: later another file may stand there
@@ -128,13 +130,17 @@ class MergedTree:
         """Raises: NotFound, Refused."""
         if ino == ROOT_INO:
             return self._folder_node(ROOT_INO, [origin.ino for origin in self._origins() if not origin.names])
-        parent, key = self._place(ino)
-        return self._node(parent, key, self._entry(parent, key))
+        if ino in self._open and self._open[ino] not in self._sources(ino):
+            return _file_node(ino, self._reader.tree.get(self._open[ino]))
+        return self._shown(ino, self._entry(*self._place(ino)), NOTHING_KNOWN)
 
     def lookup(self, parent_ino: int, name: bytes) -> Node:
         """Whatever the case and Unicode form of the name: a media server keeps the spelling that it knows."""
         key = name_key(name)
-        return self._node(parent_ino, key, self._entry(parent_ino, key))
+        entry = self._entry(parent_ino, key)
+        ino = self._free_number(_number(parent_ino, key), entry)
+        self._places[ino] = parent_ino, key
+        return self._shown(ino, entry, NOTHING_KNOWN)
 
     def parent(self, ino: int) -> int:
         return self._place(ino)[0] if ino != ROOT_INO else ROOT_INO
@@ -144,11 +150,8 @@ class MergedTree:
         start = bisect_right(folder.names, after) if after else 0
         found: list[tuple[bytes, Node]] = []
         while len(found) < limit and start < len(folder.names):
-            page = slice(start, start + limit - len(found))
-            keys, numbers = folder.keys[page], folder.numbers[page]
-            start += len(keys)
-            self._places.update(zip(numbers, zip(repeat(ino), keys), strict=False))
-            entries = [folder.entries[key] for key in keys]
+            numbers, entries = self._page(folder, start, limit - len(found))
+            start += len(entries)
             files = [entry.inos[0] for entry in entries if entry.kind != stat.S_IFDIR]
             folders = [one for entry in entries if entry.kind == stat.S_IFDIR for one in entry.inos if one]
             known = self._reader.tree.get_many(files + folders)
@@ -164,24 +167,30 @@ class MergedTree:
     def list_names(self, ino: int, after: bytes, limit: int) -> Sequence[tuple[bytes, _Listed]]:
         """As `list`, without a look at the attributes."""
         folder = self._folder(ino)
-        start = bisect_right(folder.names, after) if after else 0
-        page = slice(start, start + limit)
-        keys, numbers = folder.keys[page], folder.numbers[page]
-        self._places.update(zip(numbers, zip(repeat(ino), keys), strict=False))
-        listed = [_Listed(number, folder.entries[key].kind) for number, key in zip(numbers, keys, strict=True)]
-        return builtins.list(zip(folder.names[page], listed, strict=True))
+        numbers, entries = self._page(folder, bisect_right(folder.names, after), limit)
+        return [(entry.name, _Listed(number, entry.kind)) for number, entry in zip(numbers, entries, strict=True)]
 
     def content(self, node: Node) -> Inline | VersionReference:
-        """That of the file which was chosen, else of the first."""
+        return self._reader.tree.content(self._source(node))
+
+    def _source(self, node: Node) -> Node:
+        """The file of the library that is open as this one, else that which was chosen, else the first."""
+        if node.ino in self._open:
+            return self._reader.tree.get(self._open[node.ino])
         inos = self._entry(*self._place(node.ino)).inos
-        chosen = self._chosen.get(node.ino, 0)
-        if chosen in inos[1:]:
-            self._chosen.move_to_end(node.ino)
+        if (chosen := self._chosen.get(node.ino, 0)) in inos[1:]:
             with suppress(NotFound):
-                source = self._reader.tree.get(chosen)
-                if source.size_bytes == node.size_bytes:
-                    return self._reader.tree.content(source)
-        return self._reader.tree.content(self._reader.tree.get(inos[0]))
+                if (source := self._reader.tree.get(chosen)).size_bytes == node.size_bytes:
+                    return source
+        return self._reader.tree.get(inos[0])
+
+    def opened(self, node: Node) -> None:
+        """The first program opens a file. Raises: NotFound, Refused."""
+        self._open[node.ino] = self._source(node).ino
+
+    def closed(self, ino: int) -> None:
+        """The last program has closed a file."""
+        self._open.pop(ino, None)
 
     def xattrs(self, ino: int) -> Mapping[bytes, bytes]:
         if ino == ROOT_INO:
@@ -361,11 +370,26 @@ class MergedTree:
             raise NotFound("there is no such file")
         return entry
 
-    def _node(self, parent: int, key: bytes, entry: Entry) -> Node:
-        """Raises: NotFound (it went since its folder was read)."""
-        ino = _number(parent, key)
-        self._places[ino] = parent, key
-        return self._shown(ino, entry, NOTHING_KNOWN)
+    def _sources(self, ino: int) -> tuple[int, ...]:
+        """The inodes of the library that stand at the path of this one."""
+        with suppress(NotFound):
+            return self._entry(*self._place(ino)).inos
+        return ()
+
+    def _free_number(self, number: int, entry: Entry) -> int:
+        """The number of an entry's path, or the next under which no other file is open."""
+        while number in self._open and self._open[number] not in entry.inos:
+            number = _number(number, b"")
+        return number
+
+    def _page(self, folder: _Folder, start: int, count: int) -> tuple[Sequence[int], Sequence[Entry]]:
+        """Numbers and entries of a folder, to be given out."""
+        keys, numbers = folder.keys[start : start + count], folder.numbers[start : start + count]
+        entries = [folder.entries[key] for key in keys]
+        if not self._open.keys().isdisjoint(numbers):
+            numbers = [*map(self._free_number, numbers, entries)]
+        self._places.update(zip(numbers, zip(repeat(folder.plan.ino), keys), strict=False))
+        return numbers, entries
 
     def _shown(self, ino: int, entry: Entry, known: Mapping[int, Node]) -> Node:
         """`known`: nodes that were read already. Raises: NotFound."""
