@@ -70,6 +70,9 @@ def test_three_homes_are_one_folder(federation: Federation, tmp_path: Path) -> N
     wait_for((films / "poster.jpg").exists, "the poster", SHOWS_SECONDS)
     assert time.monotonic() - began < SHOWS_SECONDS
 
+    for command in "versions", "pin", "ls":
+        assert carol.run(command, library / "media" / "poster.jpg").err.endswith(" such as /media/poster.jpg\n")
+
     episode, own = "The Wire/Season 01/The Wire S01E01.mkv", library / "media"
     with (films / episode).open("rb", buffering=0) as playing, (films / "Ponyo.mkv").open("rb", buffering=0) as old:
         number = os.fstat(playing.fileno()).st_ino

@@ -6,7 +6,7 @@ import io
 import os
 import sys
 import traceback
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from pathlib import Path
 from shlex import quote
 
@@ -15,7 +15,7 @@ import click
 from collective import __version__
 from collective.cli.lazy import LazyGroup
 from collective.cli.printing import print_error, print_usage, say
-from collective.core.errors import CollectiveError, codes_of
+from collective.core.errors import CollectiveError, NotFound, codes_of
 from collective.core.pasted import option_words
 
 
@@ -86,9 +86,9 @@ def main(arguments: Sequence[str] | None = None) -> None:
     for stream in (sys.stdout, sys.stderr):
         if isinstance(stream, io.TextIOWrapper) and stream.encoding.lower() != "utf-8":
             stream.reconfigure(errors="backslashreplace")  # names may have letters that this terminal cannot show
+    words = sys.argv[1:] if arguments is None else arguments
     try:
-        words = option_words(sys.argv[1:] if arguments is None else arguments)
-        collective.main(args=[*words], prog_name="collective", standalone_mode=False)
+        collective.main(args=[*option_words(words)], prog_name="collective", standalone_mode=False)
     except click.exceptions.Exit as error:
         _leave(error.exit_code)
     except click.ClickException as error:
@@ -101,6 +101,8 @@ def main(arguments: Sequence[str] | None = None) -> None:
         os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
         _leave(1)
     except CollectiveError as error:
+        if isinstance(error, NotFound):
+            error.hint = _hint_for_mounted(word for word in words if word.rstrip("/") in error.message) or error.hint
         print_error(error)
         _leave(codes_of(error).exit_code)
     except OSError as error:  # a file that a person named, or where the output goes
@@ -119,6 +121,17 @@ def main(arguments: Sequence[str] | None = None) -> None:
         say(f"collective: internal error: {type(error).__name__}: {error}", err=True)
         say("  set COLLECTIVE_DEBUG=1 and run it again to see where; please report it", err=True)
         _leave(1)
+
+
+def _hint_for_mounted(paths: Iterable[str]) -> str:
+    """For a path that was typed as it is in a mount of the library, which the Tab key suggests; else ""."""
+    from collective.mount import library_around  # no command that works waits for it
+
+    for path in map(Path, paths):
+        if path.is_absolute() and (mount := library_around(path)) is not None:
+            inside = quote(str(Path("/", path.relative_to(mount.mountpoint))))
+            return f"{mount.mountpoint} is a mount; commands take the path in the library, such as {inside}"
+    return ""
 
 
 def _own_home_around(file: object) -> str:

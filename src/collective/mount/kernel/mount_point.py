@@ -82,7 +82,7 @@ def _mounts(table: Path) -> list[MountEntry]:
     return found
 
 
-def _library_around(directory: Path) -> MountEntry | None:
+def library_around(directory: Path) -> MountEntry | None:
     """The mount of a library in which a `real_directory` lies, if it does."""
     above = [entry for entry in _mounts(MOUNT_TABLE) if entry.mountpoint in (directory, *directory.parents)]
     around = max(reversed(above), key=lambda entry: len(entry.mountpoint.parts), default=None)
@@ -93,7 +93,7 @@ def check_cache_folder(folder: Path, directory: Path) -> None:
     """Raises: Misconfigured when a cache for the mount at `directory` would lie in it, or in another mount of the
     library."""
     folder = real_directory(folder)
-    around = _library_around(folder)
+    around = library_around(folder)
     mounted = directory if directory in (folder, *folder.parents) else around and around.mountpoint
     if mounted is not None:
         raise Misconfigured(
@@ -155,7 +155,7 @@ class Mountpoint:
                 anew = f"use it as it is; to mount it anew: collective umount {shlex.quote(str(self.directory))}"
                 raise Misconfigured(f"the library is mounted at {self.directory} already", anew)
             raise Misconfigured(f"something else is mounted at {self.directory}", "mount at an empty directory")
-        if (around := _library_around(self.directory)) is not None:
+        if (around := library_around(self.directory)) is not None:
             raise Misconfigured(
                 f"{self.directory} lies in the library that is mounted at {around.mountpoint}",
                 "mount at a directory of this machine's own disk",
