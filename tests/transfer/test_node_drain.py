@@ -12,6 +12,7 @@ import pytest
 from support.nodes import CLOCK, Parts, RunningNode
 
 from collective.chunks import derive_chunk_key, encrypt_chunk
+from collective.chunks.disk import Disk
 from collective.core.address import FederatedAddress
 from collective.core.errors import Misconfigured, NotFound, Refused, Unreachable
 from collective.core.observe import SILENT
@@ -19,6 +20,7 @@ from collective.daemon.home import Home as HomeFiles
 from collective.identity import ComponentKind
 from collective.net.data.connection import DataConnection
 from collective.transfer.nodes.directory import NodeDirectory
+from collective.transfer.replicas import node_drain
 from collective.transfer.replicas.node_drain import ROUND_SECONDS, NodeDrain
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
@@ -46,9 +48,13 @@ class Home:
             request.endpoints.append(feed_pb2.Endpoint(type="lan", lane=node.location.lane_addresses[0]))
             self.nodes.register(request)
         self.second.policy.update(self.first.office.signing_key.public_key(), 1)
+        self.restart()
+
+    def restart(self) -> None:
         self.drain = NodeDrain(
             self.nodes, self.first.office, CLOCK, SILENT, OWN, lambda names: self.kept.append(list(names))
         )
+        self.drain.resume(self.kept[-1] if self.kept else [])
 
 
 @pytest.fixture
@@ -79,8 +85,10 @@ async def test_chunks_move_and_are_deleted_a_round_later(home: Home) -> None:
     await home.nodes.refresh()
     assert (await home.nodes.for_writing(b"key", 1)).address.local_part == "node-02"
     assert home.first.store.missing(b"", 10) == [broken.id]
-    await home.drain.tick(CLOCK.monotonic())
-    assert home.first.store.status().chunk_count == len(whole), "not before the round is over"
+    for interruption in (lambda: home.drain.begin("node-01"), home.restart):
+        interruption()
+        await home.drain.tick(CLOCK.monotonic())
+        assert home.first.store.status().chunk_count == len(whole), "not before the round is over"
     await home.drain.tick(CLOCK.monotonic() + ROUND_SECONDS)
     assert home.first.store.status().chunk_count == 0
     assert all(home.second.store.has(id_) for id_ in whole)
@@ -149,6 +157,8 @@ async def test_the_last_node_is_not_emptied(home: Home) -> None:
         home.drain.begin("node-03")
     home.drain.begin("node-02", undo=True)
     assert home.nodes.draining == {}
+    await home.drain.tick(0.0)
+    await home.drain.tick(0.0)
     assert home.kept[-1] == []
 
 
@@ -216,12 +226,31 @@ async def test_a_chunk_that_cannot_be_read_holds_up_no_other(home: Home, damage:
     assert all(map(home.second.store.has, whole))
 
 
+async def test_nor_does_one_that_an_object_store_withholds(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As an archived object. It stays, and is named as the obstacle."""
+    bad, *whole = await fill(home.first, 3)
+    monkeypatch.setattr(node_drain, "CHUNKS_AT_ONCE", 2)
+    reading = Disk.reading
+
+    def withhold(disk: Disk, id_: bytes, size_bytes: int) -> object:
+        if id_ == bad:
+            raise Unreachable("InvalidObjectState")
+        return reading(disk, id_, size_bytes)
+
+    monkeypatch.setattr(Disk, "reading", withhold)
+    home.drain.begin("node-01")
+    await home.drain.tick(0.0)
+    assert all(map(home.second.store.has, whole))
+    assert home.nodes.draining == {f"node-01@{OWN}": "InvalidObjectState"}
+
+
 async def test_what_was_copied_before_an_undo_takes_its_room_once(home: Home) -> None:
-    """Nothing more is copied, and nothing is deleted before the round is over."""
+    """Nothing more is copied, and nothing is deleted before the round is over; a restart changes neither."""
     copied = await fill(home.first, 2)
     home.drain.begin("node-01")
     await home.drain.tick(0.0)
     home.drain.begin("node-01", undo=True)
+    home.restart()
     await home.drain.tick(CLOCK.monotonic())
     assert all(map(home.first.store.has, copied))
     (new,) = (await fill(home.first, 3)).keys() - copied

@@ -199,7 +199,7 @@ class Home(HomeFolder):
     # ------------------------------------------------------------ draining
 
     def note_draining(self, nodes: Sequence[str]) -> None:
-        """The addresses of storage nodes that are being emptied. Raises: Full, Misconfigured."""
+        """What `NodeDrain` resumes at the next start. Raises: Full, Misconfigured."""
         try:
             replace_synced(self.path / "draining", "".join(f"{node}\n" for node in nodes).encode(), 0o600)
         except OSError as error:

@@ -197,7 +197,6 @@ def open_context(
     dial = Dialer(home_keys.coordinator, trust, paths, clock)
     nodes = NodeDirectory(dial, observer)
     nodes.awaited = catalog.reader.own_member_record().nodes
-    nodes.draining = dict.fromkeys(home.draining(), "")
     carried = settings is not None and settings.storage_bytes and is_folder(settings.storage_path)
     heads.attach(nodes, frozenset({f"{CARRIED_NODE}@{own_domain}"} if carried else ()))
     connections = ConnectionPool(dial, clock, paths)

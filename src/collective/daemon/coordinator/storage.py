@@ -50,6 +50,7 @@ class Storage:
         disks = disk_reader(context.home)
         self.relay = RelayService(nodes, context.connections, policy, clock, self._awaits_node, disks)
         self.drain = NodeDrain(nodes, tickets, clock, context.observer, own_domain, context.home.note_draining)
+        self.drain.resume(context.home.draining())
         self.tiers = NodeTiers(catalog, nodes, self.drain)
         provider = RpcTicketProvider(coordinators)
         holder_connections = ConnectionPool(context.dial, clock, context.paths)  # closed by `chunk_repair`

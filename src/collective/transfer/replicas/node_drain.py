@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 
@@ -27,11 +27,16 @@ from collective.wire import control_pb2, lane_pb2
 
 ROUND_SECONDS = 60.0
 CHUNKS_AT_ONCE = 32  # 256 MiB of films
+UNDONE = "undone:"  # before the address of a node that awaits its round after `--undo`
+
+
+class UnreadableChunks(Unreachable):
+    """A node answers, but its object store does not give some of the chunks."""
 
 
 @dataclass
 class NodeDrain:
-    """`keep` remembers the addresses of nodes that are being emptied, for the next start."""
+    """`keep` remembers the addresses of nodes that await a round, for `resume` at the next start."""
 
     nodes: NodeDirectory
     tickets: TicketIssuer
@@ -39,12 +44,15 @@ class NodeDrain:
     observer: Observer
     own_domain: str
     keep: Callable[[Sequence[str]], None]
-    _due: dict[str, float] = field(default_factory=dict)  # monotonic seconds
+    _due: dict[str, float] = field(default_factory=dict)  # the next round of each, in monotonic seconds
     _kept: Sequence[str] = ()
     _deleting: asyncio.Lock = field(default_factory=asyncio.Lock)
 
-    def __post_init__(self) -> None:
-        self._kept = sorted(self.nodes.draining)
+    def resume(self, kept: Sequence[str]) -> None:
+        """Go on a round later: the last copies may have been made just before the start."""
+        self._kept = sorted(kept)
+        self._due = {name.removeprefix(UNDONE): self.clock.monotonic() + ROUND_SECONDS for name in kept}
+        self.nodes.draining = {name: "" for name in kept if not name.startswith(UNDONE)}
 
     async def answer(self, caller: Caller, request: control_pb2.DrainNodeRequest) -> control_pb2.DrainNodeReply:
         """To the owner's command. Raises: as `begin`."""
@@ -66,17 +74,19 @@ class NodeDrain:
         else:
             self._keep({*self.nodes.draining, address})
             self.nodes.draining.setdefault(address, "")
-            self._due.pop(address, None)
+            self._due.setdefault(address, 0.0)
         self.nodes.refresh_soon()
 
     def forget(self, address: str) -> None:
         """The node is out of this home: the next one of that name is used."""
         self.nodes.draining.pop(address, None)
+        self._due.pop(address, None)
         with suppress(Full, Misconfigured):  # the next tick writes it
             self._keep(self.nodes.draining)
 
-    def _keep(self, draining: Iterable[str]) -> None:
-        if (names := sorted(draining)) != self._kept:
+    def _keep(self, draining: Collection[str]) -> None:
+        names = sorted([*draining, *(UNDONE + address for address in self._due if address not in draining)])
+        if names != self._kept:
             self.keep(names)
             self._kept = names
 
@@ -86,13 +96,13 @@ class NodeDrain:
     async def tick(self, now: float) -> None:
         """A round for each node that is due, `now` in monotonic seconds."""
         known = {str(node.address) for node in self.nodes.all()} | {card.address for card in self.nodes.awaited}
-        for address in self.nodes.draining.keys() - known:  # it is out of this home; its name may be another's soon
-            del self.nodes.draining[address]
+        for address in self._due.keys() - known:  # it is out of this home; its name may be another's soon
+            self.forget(address)
         self._keep(self.nodes.draining)
         for node in self.nodes.all():
             address = str(node.address)
             is_leaving = address in self.nodes.draining
-            if now < self._due.get(address, 0.0 if is_leaving else math.inf):
+            if now < self._due.get(address, math.inf):
                 continue
             reason = ""
             try:
@@ -101,21 +111,28 @@ class NodeDrain:
                 reason = error.message
             if address in self.nodes.draining:
                 self.nodes.draining[address] = reason
-            self._due[address] = self.clock.monotonic() + ROUND_SECONDS
-            if not is_leaving and not reason:
-                del self._due[address]
+            if is_leaving or reason or address in self.nodes.draining:
+                self._due[address] = self.clock.monotonic() + ROUND_SECONDS
+            else:
+                self._due.pop(address, None)
 
     async def _move_all(self, node: NodeRecord, *, is_leaving: bool) -> None:
         """Delete what other nodes have; of one that is leaving, copy the rest. Raises: Full, Unreachable."""
         others, after, moved = self._others({str(node.address)}), b"", 0
+        obstacle: Unreachable | None = None
         while chunks := await self.nodes.chunks_after(node, after):
             after = chunks[-1][0]
             for portion in by_count(chunks, CHUNKS_AT_ONCE):
                 if (str(node.address) in self.nodes.draining) != is_leaving:
                     return
-                moved += len(await self.move(node, portion, others, None if is_leaving else node))
+                try:
+                    moved += len(await self.move(node, portion, others, None if is_leaving else node))
+                except UnreadableChunks as error:
+                    obstacle = error.bare()
         if moved and is_leaving:
             self.observer.info("node.emptied", node=str(node.address), chunks=moved)
+        if obstacle is not None:
+            raise obstacle
 
     async def move(
         self, node: NodeRecord, chunks: Chunks, others: Iterable[NodeRecord], target: NodeRecord | None = None
@@ -152,17 +169,28 @@ class NodeDrain:
                 chunk_ids=[id_ for id_, _ in chunks],
             )
             await self.nodes.push(node, request)
-        except (Corrupt, NotFound, Misconfigured, Full) as error:
+        except (Corrupt, NotFound, Misconfigured, Full, Unreachable) as error:
             if len(chunks) > 1:
-                for chunk in chunks:
-                    await self._copy(node, [chunk], wanted)
+                await self._copy_each(node, chunks, wanted)
                 return
             check = lane_pb2.ReadRequest(chunk_id=chunks[0][0], segment_count=1, check=True)
             try:
                 await self.nodes.call(node, READ, check)
-            except Unreachable:
-                raise
+            except Unreachable as failure:
+                await self.nodes.present_on(node, b"", chunks)  # raises if the node itself does not answer
+                raise UnreadableChunks(failure.message, failure.hint) from failure
             except CollectiveError:
                 return  # it counts as lost and is fetched from another home, or among the errors of its disk
-            if isinstance(error, Misconfigured | Full):
+            if not isinstance(error, Corrupt | NotFound):
                 raise  # of the other nodes
+
+    async def _copy_each(self, node: NodeRecord, chunks: Chunks, wanted: NodeRecord | None) -> None:
+        """Raises: UnreadableChunks after the last; Unreachable if the store gave none of a whole portion."""
+        failures = []
+        for chunk in chunks:
+            try:
+                await self._copy(node, [chunk], wanted)
+            except UnreadableChunks as error:
+                failures.append((error.message, error.hint))
+        if failures:
+            raise (UnreadableChunks if len(failures) < CHUNKS_AT_ONCE else Unreachable)(*failures[0])
