@@ -115,6 +115,11 @@ def codes_of(error: CollectiveError) -> ErrorCodes:
     return ErrorCodes(1, errno.EIO, 2)  # UNKNOWN
 
 
+def kind_name(error: CollectiveError) -> str:
+    """What another process is told: it knows the kinds, and not their subclasses."""
+    return next((kind for kind in type(error).__mro__ if kind in ERROR_CODES), CollectiveError).__name__
+
+
 def error_named(kind: str, message: str, hint: str = "") -> CollectiveError:
     """The error that another process sent; an unknown kind becomes the plain one."""
     for candidate in ERROR_CODES:

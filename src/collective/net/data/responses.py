@@ -20,7 +20,7 @@ from google.protobuf.message import DecodeError
 from typing_extensions import Buffer
 
 from collective.core.buffers import BufferPool
-from collective.core.errors import CollectiveError, Corrupt, Refused, Unreachable
+from collective.core.errors import CollectiveError, Corrupt, Refused, Unreachable, kind_name
 from collective.core.observe import Observer
 from collective.core.sizes import MIB
 from collective.identity import PeerIdentity
@@ -316,7 +316,7 @@ class AnsweringHalf:
 def error_head(error: CollectiveError) -> bytes:
     """The head of an ERROR frame. Its texts may name paths that are not UTF-8, which protobuf would refuse."""
     return lane_pb2.LaneError(
-        kind=type(error).__name__,
+        kind=kind_name(error),
         message=error.message[:ERROR_TEXT_CHARACTERS].encode(errors="replace").decode(),
         hint=error.hint[:ERROR_TEXT_CHARACTERS].encode(errors="replace").decode(),
         local=error.is_local,
