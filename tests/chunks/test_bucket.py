@@ -117,7 +117,7 @@ async def test_a_chunk_in_a_bucket_is_read_as_from_a_disk(world: World, make_chu
 
 def test_two_threads_may_ask_for_a_hash_list_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """The second finds that it is here when it is about to ask."""
-    chunk = StoredObject(b"id", 5, lambda ranges: pytest.fail(f"asked for {ranges}"))
+    chunk = StoredObject(b"id", 5, lambda ranges: pytest.fail(f"asked for {ranges}"), Unreachable)
     read = chunk._read
 
     def read_after_another(start: int, end: int) -> memoryview:
@@ -136,8 +136,10 @@ async def test_a_broken_object_is_set_aside_and_comes_again_under_another_name(
     await store.put(chunk.id, chunk.encrypted)
     [name] = world.names()
     world.objects.put(name, bytes(len(chunk.encrypted) + 65), use_multipart=False)
-    with pytest.raises(Corrupt):
+    with pytest.raises(Unreachable, match="gives wrong bytes"):
         store.check(chunk.id)
+    world.clock.advance(ABSENT_SECONDS)
+    store.look()
     assert store.missing(b"", 10) == [chunk.id]
     assert store.status().quarantined_count == 1
     await store.close()
@@ -164,7 +166,8 @@ async def test_an_hour_without_the_store_loses_nothing_and_states_nothing_lost(
     for _ in range(MOST_FAILURES):
         with pytest.raises(Unreachable, match=r"503 Service Unavailable \(SlowDown\)"):
             await store.put(make_chunk(99, 1000).id, make_chunk(99, 1000).encrypted)
-    assert store.status().free_bytes == 0
+    assert store.status().is_read_only, "and not full, which has a home delete early"
+    assert "servers" in store.status().last_disk_hint
     for _ in range(7):
         world.clock.advance(ABSENT_SECONDS)
         store.look()
@@ -301,6 +304,48 @@ async def test_what_is_in_the_bucket_besides_comes_into_the_index(world: World, 
     other.objects.unlisted = ""
     store.look()
     store.check(second.id)
+    await store.close()
+
+
+async def test_a_store_that_is_empty_for_a_while_takes_nothing_and_loses_nothing(
+    world: World, make_chunk: MakeChunk
+) -> None:
+    """As one that started without its disks."""
+    store = world.open()
+    chunk, other = make_chunk(1, 1000), make_chunk(2, 1000)
+    await store.put(chunk.id, chunk.encrypted)
+    paths = [*world.names(), f"owner/{store.marker}"]
+    for path in paths:
+        world.objects.rename(path, f"away/{path}")
+    for _ in range(2):
+        with pytest.raises(Unreachable):
+            store.check(chunk.id)
+        world.clock.advance(ABSENT_SECONDS)
+        store.look()
+    with pytest.raises(Unreachable, match="lacks this node's marker"):
+        await store.put(other.id, other.encrypted)
+    for path in paths:
+        world.objects.rename(f"away/{path}", path)
+    store.look()
+    store.check(chunk.id)
+    await store.put(other.id, other.encrypted)
+    await store.close()
+
+
+async def test_a_listing_shows_an_object_that_was_cut_off(world: World, make_chunk: MakeChunk) -> None:
+    """Nobody has to read it, and a new index leaves it out."""
+    store = world.open()
+    chunk = make_chunk(1, 1000)
+    await store.put(chunk.id, chunk.encrypted)
+    world.objects.put(world.names()[0], chunk.encrypted[:500], use_multipart=False)
+    for missing in ([], [chunk.id]):
+        store.look()
+        assert store.missing(b"", 10) == missing
+        world.clock.advance(ABSENT_SECONDS)
+    await store.close()
+    store = world.open("node-03")
+    store.look()
+    assert not store.has(chunk.id)
     await store.close()
 
 

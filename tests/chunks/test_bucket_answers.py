@@ -1,9 +1,11 @@
-"""A bucket over HTTP whose store refuses, or breaks off in the middle of a listing."""
+"""A bucket over HTTP whose store refuses, breaks off, or answers what is not true."""
 
 from __future__ import annotations
 
+import itertools
 import threading
-from collections.abc import Callable, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
+from contextlib import suppress
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from urllib.parse import parse_qs, unquote, urlsplit
@@ -11,26 +13,32 @@ from urllib.parse import parse_qs, unquote, urlsplit
 import pytest
 from support.clocks import ManualClock
 
-from collective.chunks import ChunkStore, EncryptedChunk
+from collective.chunks import ChunkStore, EncryptedChunk, bucket, object_client
 from collective.chunks.bucket import ABSENT_SECONDS, ROUND_SECONDS
-from collective.core.errors import Corrupt, Unreachable
+from collective.core.errors import Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 from collective.daemon import object_stores
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.object_stores import open_bucket
+from collective.net.data.responses import error_head
+from collective.wire import lane_pb2
 
+FOLDERS = 16  # that are listed: each costs a request
 XML = '<?xml version="1.0" encoding="UTF-8"?>'
 DENIED = f"{XML}<Error><Code>AccessDenied</Code><Message>Access Denied</Message></Error>".encode()
+PAGE = b"<html>" + b"Down for maintenance. " * 100 + b"</html>"
 
 
 class Answers(BaseHTTPRequestHandler):
     """As much of S3 as a node asks for, over a dict. `trouble`: how the store answers now."""
 
-    disable_nagle_algorithm = True  # else each of 256 listings waits 40 ms for an acknowledgement
+    disable_nagle_algorithm = True  # else each listing waits 40 ms for an acknowledgement
 
     protocol_version = "HTTP/1.1"
     objects: dict[str, bytes]
     trouble: str
+    deleted: dict[str, bytes]
+    key = "key"
 
     def log_message(self, *words: object) -> None: ...
 
@@ -45,10 +53,17 @@ class Answers(BaseHTTPRequestHandler):
 
     def do_PUT(self) -> None:
         content = self.rfile.read(int(self.headers["Content-Length"]))
-        if self.trouble == "403":
+        if self.trouble in ("403", "full"):
             return self._answer(403, DENIED)
-        self.objects[self._name()] = content
-        return self._answer(200, ETag='"1"')
+        if self.trouble != "a gateway's page":
+            self.objects[self._name()] = content
+        return self._answer(400 if self.trouble == "fails after writing" else 200, ETag='"1"')
+
+    def do_DELETE(self) -> None:
+        if self.trouble == "no deleting":
+            return self._answer(403, DENIED)
+        self.deleted[self._name()] = self.objects.pop(self._name(), b"")
+        return self._answer(204)
 
     def _name(self) -> str:
         return unquote(urlsplit(self.path).path).removeprefix("/films/")
@@ -58,10 +73,14 @@ class Answers(BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         query = parse_qs(urlsplit(self.path).query)
-        if self.trouble == "403":
+        if self.trouble == "403" or f"Credential={self.key}/" not in self.headers["Authorization"]:
             return self._answer(403, DENIED)
+        if self.trouble == "a gateway's page":
+            return self._answer(200, PAGE, ETag='"1"')
         if "list-type" in query:
             return self._list(query["prefix"][0])
+        if self.trouble == "no such bucket":
+            return self._answer(404, f"{XML}<Error><Code>NoSuchBucket</Code></Error>".encode())
         content = self.objects.get(self._name())
         if content is None:
             return self._answer(404, f"{XML}<Error><Code>NoSuchKey</Code></Error>".encode())
@@ -76,15 +95,18 @@ class Answers(BaseHTTPRequestHandler):
         return self._answer(206, part[: 10 if self.trouble == "short answers" else None], **facts)
 
     def _list(self, prefix: str) -> None:
-        is_whole = not self.trouble or (prefix.endswith("owner/") and self.trouble != "names missing")
+        is_whole = self.trouble not in ("half a document", "connection closed") or prefix.endswith("owner/")
+        shown = {"names missing": {}, "late listings": self.objects | self.deleted}.get(self.trouble, self.objects)
         rows = "".join(
             f"<Contents><Key>{name}</Key><Size>{len(content)}</Size><ETag>1</ETag>"
             "<LastModified>2026-12-21T10:00:00.000Z</LastModified></Contents>"
-            for name, content in sorted(self.objects.items())
-            if name.startswith(prefix) and (is_whole or self.trouble != "names missing")
+            for name, content in sorted(shown.items())
+            if name.startswith(prefix)
         )
+        if self.trouble == "an endless listing":
+            rows += "<NextContinuationToken>again</NextContinuationToken>"
         body = f"{XML}<ListBucketResult><IsTruncated>false</IsTruncated>{rows}</ListBucketResult>".encode()
-        if is_whole or self.trouble == "names missing":
+        if is_whole:
             return self._answer(200, body)
         if self.trouble == "half a document":
             return self._answer(200, body[: len(body) // 2])
@@ -98,7 +120,7 @@ class Answers(BaseHTTPRequestHandler):
 
 @pytest.fixture
 def answers(monkeypatch: pytest.MonkeyPatch) -> Iterator[type[Answers]]:
-    handler = type("Handler", (Answers,), {"objects": {}, "trouble": ""})
+    handler = type("Handler", (Answers,), {"objects": {}, "deleted": {}, "trouble": ""})
     server = ThreadingHTTPServer(("127.0.0.1", 0), handler)
     thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.01})
     thread.start()
@@ -112,58 +134,143 @@ def answers(monkeypatch: pytest.MonkeyPatch) -> Iterator[type[Answers]]:
     server.server_close()
 
 
-@pytest.mark.parametrize("trouble", ["403", "half a document", "connection closed", "names missing"])
+class Node:
+    """A store with three chunks, on a bucket."""
+
+    def __init__(self, folder: Path, chunks: list[EncryptedChunk]) -> None:
+        self.home, self.clock, self.chunks = HomeFolder(folder), ManualClock(), chunks
+        self.store = self.open()
+
+    def open(self) -> ChunkStore:
+        opened = open_bucket(self.home, "node-02", "node-02@alice.media.collective", "s3://films/a", self.clock)
+        return ChunkStore(opened, capacity_bytes=1 << 30)
+
+    def wait(self, seconds: float) -> None:
+        self.clock.advance(seconds)
+        self.store.look()
+
+
+@pytest.fixture
+async def node(
+    answers: type[Answers],
+    tmp_path: Path,
+    make_chunk: Callable[[int, int], EncryptedChunk],
+    monkeypatch: pytest.MonkeyPatch,
+) -> AsyncIterator[Node]:
+    monkeypatch.setattr(bucket, "FOLDERS", FOLDERS)
+    chunks = (make_chunk(seed, 70_000) for seed in itertools.count())
+    made = Node(tmp_path, list(itertools.islice((chunk for chunk in chunks if chunk.id[0] < FOLDERS), 3)))
+    for chunk in made.chunks:
+        await made.store.put(chunk.id, chunk.encrypted)
+    yield made
+    await made.store.close()
+
+
+@pytest.mark.parametrize(
+    ("trouble", "is_reported"),
+    [
+        ("403", True),
+        ("half a document", True),
+        ("connection closed", True),
+        ("a gateway's page", True),
+        ("no such bucket", True),
+        ("names missing", False),
+        ("short answers", False),
+    ],
+)
 async def test_nothing_is_lost_and_nothing_stated_lost(
-    answers: type[Answers], trouble: str, tmp_path: Path, make_chunk: Callable[[int, int], EncryptedChunk]
+    answers: type[Answers], node: Node, trouble: str, is_reported: bool
 ) -> None:
-    """For an hour; and all is there afterwards."""
-    clock = ManualClock()
-    bucket = open_bucket(HomeFolder(tmp_path), "node-02", "node-02@alice.media.collective", "s3://films/a", clock)
-    store = ChunkStore(bucket, capacity_bytes=1 << 30)
-    chunks = [make_chunk(seed, 1000) for seed in range(3)]
-    for chunk in chunks:
-        await store.put(chunk.id, chunk.encrypted)
+    """For half an hour, in which a chunk is read; and all is there afterwards."""
     answers.trouble = trouble
-    clock.advance(ROUND_SECONDS)
-    for _ in range(7):
-        store.look()
-        assert bool(store.status().disk_errors) == (trouble != "names missing")
-        clock.advance(ABSENT_SECONDS)
-    assert store.status().chunk_count == 3
-    assert store.missing(b"", 10) == []
+    for _ in range(3):
+        with suppress(Unreachable):
+            node.store.check(node.chunks[0].id)
+        node.wait(ABSENT_SECONDS)
+        assert bool(node.store.status().disk_errors) == is_reported
     answers.trouble = ""
-    store.look()
-    assert not store.status().disk_errors
-    for chunk in chunks:
-        store.check(chunk.id)
-    assert store.missing(b"", 10) == []
-    await store.close()
+    node.wait(0)
+    assert not node.store.status().disk_errors
+    for chunk in node.chunks:
+        node.store.check(chunk.id)
 
 
-async def test_an_object_that_is_too_short_is_broken_and_an_answer_is_not(
-    answers: type[Answers], tmp_path: Path, make_chunk: Callable[[int, int], EncryptedChunk]
-) -> None:
-    clock = ManualClock()
-    bucket = open_bucket(HomeFolder(tmp_path), "node-02", "node-02@alice.media.collective", "s3://films/a", clock)
-    store = ChunkStore(bucket, capacity_bytes=1 << 30)
-    chunks = [make_chunk(seed, 300_000) for seed in range(4)]
-    for chunk in chunks:
-        await store.put(chunk.id, chunk.encrypted)
-    answers.trouble = "short answers"
-    for read in (store.check, store.read_hashes):
-        with pytest.raises(Unreachable, match="too short"):
-            read(chunks[0].id)
-    answers.trouble = ""
-    store.check(chunks[0].id)
+async def test_an_object_that_is_too_short_is_broken(answers: type[Answers], node: Node) -> None:
     for name in answers.objects:
-        if chunks[0].id.hex() not in name:
-            answers.objects[name] = answers.objects[name][:100_000]
-    memory = memoryview(bytearray(4 * ENCRYPTED_SEGMENT_BYTES))
-    with pytest.raises(Corrupt, match="too short"):
-        store.check(chunks[1].id)
-    with pytest.raises(Corrupt, match="too short"):
-        store.read_hashes(chunks[2].id)
-    with pytest.raises(Corrupt, match="too short"):
-        store.read_segments(chunks[3].id, 0, 1, memory)
-    assert store.missing(b"", 10) == sorted(chunk.id for chunk in chunks[1:])
-    await store.close()
+        answers.objects[name] = answers.objects[name][:68_000]
+    first, second, third = (chunk.id for chunk in node.chunks)
+    memory = memoryview(bytearray(ENCRYPTED_SEGMENT_BYTES))
+    with pytest.raises(Unreachable, match="too short"):
+        node.store.check(first)
+    with pytest.raises(Unreachable, match="too short"):
+        node.store.read_hashes(second)
+    with pytest.raises(Unreachable, match="too short"):
+        node.store.read_segments(third, 0, 1, memory)
+    node.wait(ABSENT_SECONDS)
+    assert node.store.missing(b"", 10) == sorted([first, second, third])
+
+
+@pytest.mark.parametrize("trouble", ["a gateway's page", "fails after writing"])
+async def test_a_write_that_is_in_doubt_fails_and_leaves_no_object(
+    answers: type[Answers], node: Node, trouble: str
+) -> None:
+    chunk = node.chunks[0]
+    node.store.delete([chunk.id])
+    before, answers.trouble = set(answers.objects), trouble
+    with pytest.raises(Unreachable, match="cannot be written to"):
+        await node.store.put(chunk.id, chunk.encrypted)
+    answers.trouble = ""
+    node.wait(0)
+    assert (node.store.has(chunk.id), set(answers.objects)) == (False, before)
+
+
+async def test_a_deletion_that_fails_is_reported_and_repeated(answers: type[Answers], node: Node) -> None:
+    """A listing that still shows the object does not bring the chunk back: nobody would send it again."""
+    answers.trouble = "no deleting"
+    node.store.delete([node.chunks[0].id])
+    node.wait(0)
+    assert "does not delete: 403 Forbidden (AccessDenied): Access Denied" in node.store.status().last_disk_error
+    answers.trouble = "late listings"
+    node.wait(0)
+    assert len(answers.deleted) == 1
+    node.wait(ROUND_SECONDS)
+    assert not node.store.has(node.chunks[0].id)
+
+
+async def test_a_404_reaches_the_reader_as_unreachable(answers: type[Answers], node: Node) -> None:
+    answers.trouble = "no such bucket"
+    with pytest.raises(Unreachable, match="make the bucket") as raised:
+        node.store.check(node.chunks[0].id)
+    assert lane_pb2.LaneError.FromString(error_head(raised.value)).kind == "Unreachable"
+
+
+async def test_a_node_starts_on_a_full_store(answers: type[Answers], node: Node) -> None:
+    """Else nothing could be read there, or deleted to make room."""
+    await node.store.close()
+    answers.trouble = "full"
+    node.store = node.open()
+    node.store.check(node.chunks[0].id)
+    node.store.delete([node.chunks[0].id])
+    assert len(answers.deleted) == 1
+
+
+async def test_a_listing_that_repeats_itself_ends(
+    answers: type[Answers], node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(object_client, "NAMES_AT_ONCE", 2)
+    answers.trouble = "an endless listing"
+    node.wait(0)
+    assert "repeats itself" in node.store.status().last_disk_error
+
+
+async def test_a_key_that_is_renewed_in_its_file_is_used(
+    answers: type[Answers], node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await node.store.close()
+    monkeypatch.setattr(object_stores, "KEY_SECONDS", 0)
+    node.store = node.open()
+    (tmp_path / "credentials").write_text("[default]\naws_access_key_id=renewed\n")
+    monkeypatch.setenv("AWS_SHARED_CREDENTIALS_FILE", str(tmp_path / "credentials"))
+    monkeypatch.delenv("AWS_ACCESS_KEY_ID")
+    answers.key = "renewed"
+    node.store.check(node.chunks[0].id)

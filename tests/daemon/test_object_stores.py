@@ -6,6 +6,7 @@ from pathlib import Path
 
 import pytest
 
+from collective.core.errors import Misconfigured
 from collective.daemon.object_stores import s3_settings
 
 KEY = {"AWS_ACCESS_KEY_ID": "variable", "AWS_SECRET_ACCESS_KEY": "variable"}
@@ -24,3 +25,11 @@ def test_a_session_token_comes_from_where_its_key_does(
     files = {"AWS_SHARED_CREDENTIALS_FILE": str(file), "AWS_CONFIG_FILE": str(tmp_path / "config")}
     settings = s3_settings(files | variables)
     assert (settings["access_key_id"], settings.get("session_token")) == (key, token)
+
+
+def test_a_malformed_setting_is_named(tmp_path: Path) -> None:
+    """Space around a value, as from a file with Windows line ends, does not count."""
+    variables = KEY | {"AWS_SHARED_CREDENTIALS_FILE": str(tmp_path / "none"), "AWS_CONFIG_FILE": str(tmp_path / "none")}
+    assert s3_settings(variables | {"AWS_ENDPOINT_URL": "http://[::1]:8333\r"})["endpoint"] == "http://[::1]:8333"
+    with pytest.raises(Misconfigured, match="endpoint is malformed"):
+        s3_settings(variables | {"AWS_ENDPOINT_URL": "127.0.0.1:8333"})

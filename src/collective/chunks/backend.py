@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
+from dataclasses import dataclass, field
 from pathlib import Path
-from typing import NamedTuple, Protocol
+from typing import Protocol
 
 from collective.chunks.heads import FeedHeads
 from collective.core.errors import CollectiveError, Misconfigured
@@ -19,15 +20,18 @@ class ReadOnlyDisk(Misconfigured):
     """The disk takes nothing; what it has can be read."""
 
 
-class Changes(NamedTuple):
-    """What others changed: chunks (id, encrypted size) that are there too, and ids of chunks that are gone."""
+@dataclass(frozen=True)
+class Changes:
+    """What others changed: chunks (id, encrypted size) that are there too, and chunks (id, reason) that are gone or
+    broken. `errors`: what failed meanwhile."""
 
     found: list[tuple[bytes, int]]
-    gone: list[bytes]
+    lost: list[tuple[bytes, str]]
+    errors: list[CollectiveError] = field(default_factory=list)
 
 
 class StoredChunk(Protocol):
-    """A chunk while it is read, as `OpenFile` documents it. All raise BrokenFileError, which sets the chunk aside."""
+    """A chunk while it is read, as `OpenFile` documents it. A BrokenFileError sets the chunk aside."""
 
     hashes: bytes
     dropped: bool

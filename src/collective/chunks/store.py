@@ -18,7 +18,7 @@ from pathlib import Path
 
 from typing_extensions import Buffer
 
-from collective.chunks.backend import GONE, Backend, ReadOnlyDisk, StoredChunk
+from collective.chunks.backend import Backend, Changes, ReadOnlyDisk, StoredChunk
 from collective.chunks.chunk_file import BrokenFileError
 from collective.chunks.disk import FOLDERS, Disk
 from collective.chunks.encryption import HASH_BYTES, chunk_id, hash_segments, range_of
@@ -313,19 +313,19 @@ class ChunkStore:
         try:
             self._backend.ensure_ours()
             changes = self._backend.changes()
-        except (Unreachable, Full) as error:  # what is here can be read all the same
-            with self._lock:
-                self._note(error)
-            return
+        except Unreachable as error:  # what is here may be readable all the same
+            changes = Changes([], [], [error])
         with self._lock:
-            if isinstance(self._last_disk_error, Unreachable):  # until now
+            if changes.errors:
+                self._note(changes.errors[0])
+            elif isinstance(self._last_disk_error, Unreachable):  # until now
                 self._disk_errors, self._last_disk_error = 0, None
             for id_, size_bytes in changes.found:
                 self._index.add(id_, size_bytes)
                 self._missing.discard(id_)
-        for id_ in changes.gone:
+        for id_, reason in changes.lost:
             with contextlib.suppress(Full):  # seen again when it is read
-                self.quarantine(id_, GONE)
+                self.quarantine(id_, reason)
 
     def quarantine(self, id_: bytes, reason: str) -> None:
         """Set a chunk aside with its reason: from then on it counts as absent. An unknown chunk is ignored.
@@ -373,15 +373,16 @@ class ChunkStore:
     def status(self) -> StoreStatus:
         """Figures now. Raises: Misconfigured (the disk does not answer)."""
         try:
-            free_on_disk, is_read_only = self._backend.free_bytes(), False
-        except (Unreachable, ReadOnlyDisk) as error:
-            free_on_disk, is_read_only = 0, isinstance(error, ReadOnlyDisk)
+            free_on_disk, refusal = self._backend.free_bytes(), None
+        except (Unreachable, ReadOnlyDisk) as error:  # not full: that would have the home delete to make room
+            free_on_disk, refusal = 0, error.bare()
         with self._lock:
             with contextlib.suppress(OSError):  # the disk's owner may have emptied it
                 self._quarantined_count = self._backend.set_aside_count()
-            return self._status(free_on_disk, is_read_only=is_read_only)
+            return self._status(free_on_disk, refusal)
 
-    def _status(self, free_on_disk: int, *, is_read_only: bool = False) -> StoreStatus:
+    def _status(self, free_on_disk: int, refusal: CollectiveError | None = None) -> StoreStatus:
+        error = self._last_disk_error or refusal
         used = self._index.total_bytes
         capacity = min(self._capacity_bytes, used + max(0, free_on_disk - self._reserve_bytes))
         return StoreStatus(
@@ -392,9 +393,10 @@ class ChunkStore:
             quarantined_count=self._quarantined_count,
             reserve_bytes=self._reserve_bytes,
             disk_errors=self._disk_errors,
-            last_disk_error=self._last_disk_error.message if self._last_disk_error else "",
+            last_disk_error=error.message if error else "",
+            last_disk_hint=error.hint if error else "",
             lacks_inodes=not free_on_disk and lacks_inodes(self.directory),
-            is_read_only=is_read_only,
+            is_read_only=refusal is not None,
         )
 
     def _note(self, error: CollectiveError | None) -> None:

@@ -19,3 +19,4 @@ class StoreStatus:
     last_disk_error: str = ""
     lacks_inodes: bool = False  # it takes no more files, whatever is free
     is_read_only: bool = False
+    last_disk_hint: str = ""

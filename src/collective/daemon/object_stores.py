@@ -7,9 +7,12 @@ from __future__ import annotations
 
 import configparser
 import os
+import re
 from collections.abc import Mapping
-from datetime import timedelta
+from contextlib import suppress
+from datetime import UTC, datetime, timedelta
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from obstore.exceptions import BaseError
 from obstore.store import S3Store
@@ -19,9 +22,22 @@ from collective.core.clock import Clock
 from collective.core.errors import Misconfigured
 from collective.daemon.home_folder import HomeFolder, bucket_of
 
+if TYPE_CHECKING:
+    from obstore.store import S3Credential
+
 REQUEST_SECONDS = 120.0  # 8 MiB at 0.6 Mbit/s
 RETRY_SECONDS = 10.0
 RETRIES = 3
+KEY_SECONDS = 310.0  # the library asks for the key five minutes before its end: so every ten seconds
+FORMS = {  # the library ends in a panic at what does not fit into an address or a header
+    "endpoint": (
+        r"(?i)https?://[\w.:@%\[\]-]+(/[!-~]*)?",
+        "write AWS_ENDPOINT_URL as http://HOST:PORT or https://HOST",
+    ),
+    "region": (r"[\w.:-]+", "write AWS_REGION as one word, such as eu-central-1"),
+    "access_key_id": (r"[ -~]+", "write AWS_ACCESS_KEY_ID in one line"),
+    "session_token": (r"[ -~]+", "write AWS_SESSION_TOKEN in one line"),
+}
 
 
 def open_bucket(home: HomeFolder, node: str, address: str, url: str, clock: Clock) -> Bucket:
@@ -31,11 +47,26 @@ def open_bucket(home: HomeFolder, node: str, address: str, url: str, clock: Cloc
     settings = s3_settings(os.environ)
     endpoint = settings.get("endpoint", "")
     authorities = settings.pop("root_certificate", "")
+
+    def current_key() -> S3Credential:
+        """Another program renews temporary keys in the file."""
+        nonlocal settings
+        with suppress(Misconfigured):  # it is being rewritten
+            settings = s3_settings(os.environ)
+        return {
+            "access_key_id": settings["access_key_id"],
+            "secret_access_key": settings["secret_access_key"],
+            "token": settings.get("session_token"),
+            "expires_at": datetime.now(UTC) + timedelta(seconds=KEY_SECONDS),
+        }
+
     try:
         objects = S3Store(
             name,
             prefix=prefix or None,
             config=settings,  # type: ignore[arg-type]
+            credential_provider=current_key,
+            disable_bulk_delete=True,  # not every store has it, and chunks are deleted one by one
             client_options={
                 "allow_http": endpoint.startswith("http://"),
                 "timeout": timedelta(seconds=REQUEST_SECONDS),
@@ -51,7 +82,8 @@ def open_bucket(home: HomeFolder, node: str, address: str, url: str, clock: Cloc
 def s3_settings(environment: Mapping[str, str]) -> dict[str, str]:
     """Keys, region and endpoint: from variables, else from the files that `aws configure` writes.
 
-    Raises: Misconfigured without a key. Then the library would ask a machine of the network for one.
+    Raises: Misconfigured for a malformed setting, and without a key: the library would ask a machine of the network
+    for one.
     """
     profile = environment.get("AWS_PROFILE", "default")
     kept = configparser.ConfigParser(interpolation=None)
@@ -86,4 +118,8 @@ def s3_settings(environment: Mapping[str, str]) -> dict[str, str]:
             "the object store's key is not known",
             "set AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, or write them to ~/.aws/credentials",
         )
-    return {name: value for name, value in found.items() if value}
+    settings = {name: value.strip() for name, value in found.items() if value}
+    for name, (pattern, hint) in FORMS.items():
+        if name in settings and not re.fullmatch(pattern, settings[name], re.ASCII):
+            raise Misconfigured(f"the object store's {name.replace('_', ' ')} is malformed", hint)
+    return settings

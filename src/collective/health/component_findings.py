@@ -57,7 +57,7 @@ def node_findings(
             yield _node_down(node, start_error if is_own else None)
             continue
         yield from hold_findings(name, node.status.loop)
-        yield from _disk_findings(name, node.status)
+        yield from _disk_findings(name, node.status, is_bucket=node.is_bucket)
         if node.status.is_read_only:
             cause, mend = node.trouble
             if name not in draining:
@@ -91,21 +91,17 @@ def _node_down(node: NodeRecord, start_error: tuple[str, str] | None) -> Finding
     return Finding("error", f"{name} {what}", mend, "node-down", name)
 
 
-def _is_bucket(status: lane_pb2.NodeStatusReply) -> bool:
-    return status.storage_path.startswith("s3://")
-
-
-def _disk_findings(name: str, status: lane_pb2.NodeStatusReply) -> Iterable[Finding]:
+def _disk_findings(name: str, status: lane_pb2.NodeStatusReply, *, is_bucket: bool) -> Iterable[Finding]:
     """Errors of a node's disk or object store, and broken chunks on it."""
-    if _is_bucket(status):
+    if is_bucket:
         storage = "object store"
-        errors_mend = "look at the object store's servers and logs, and at the key in AWS_ACCESS_KEY_ID"
+        errors_mend = status.last_disk_hint or "look at the object store's servers and logs"
         broken_mend = "look at the disks of the object store; this ends when other homes have sent the chunks again"
     else:
         storage, quarantine = "disk", f"{status.storage_path}/quarantine"
         errors_mend = "look at dmesg and smartctl -a on its machine; after a repair, start the node again"
         broken_mend = f"look at the disk's health (smartctl -a); when all copies are there again, empty {quarantine}"
-    if status.disk_errors:
+    if status.disk_errors and not (is_bucket and status.is_read_only):  # else that finding has the same words
         failed = f"failed {status.disk_errors} times since the node started, last: {status.last_disk_error}"
         yield Finding("warning", f"the {storage} of {name} {failed}", errors_mend, "disk-errors", name)
     if status.quarantined_count:
@@ -115,12 +111,10 @@ def _disk_findings(name: str, status: lane_pb2.NodeStatusReply) -> Iterable[Find
 
 def _room_findings(name: str, status: lane_pb2.NodeStatusReply, offered_bytes: int) -> Iterable[Finding]:
     """A node that takes nothing more, or soon will not."""
-    # it reports no room while the object store fails, whatever there is
-    is_failing = _is_bucket(status) and status.disk_errors and not status.free_bytes
     if status.lacks_inodes:
         message = f"{name} takes no new files: no inodes are left on its disk, whatever space is free"
         yield Finding("warning", message, INODES_HINT, "disk-full", name)
-    elif status.free_bytes <= status.capacity_bytes // FULL_SHARE and not is_failing:
+    elif status.free_bytes <= status.capacity_bytes // FULL_SHARE:
         mend = "give up what was removed (`collective trash empty`), remove files, or add storage"
         if offered_bytes > status.capacity_bytes:
             reserve = format_size(status.reserve_bytes)

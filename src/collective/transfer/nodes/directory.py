@@ -63,6 +63,11 @@ class NodeRecord:
         return None if self.status is None or self.status.is_read_only else self.status
 
     @property
+    def is_bucket(self) -> bool:
+        """Whether its status names an object store."""
+        return self.status is not None and self.status.storage_path.startswith("s3://")
+
+    @property
     def data_addresses(self) -> list[str]:
         """Where other components may dial it; last the places that may be valid on this machine only."""
         return list(dict.fromkeys([*(endpoint.lane for endpoint in self.endpoints), *self.places]))
@@ -330,7 +335,9 @@ class NodeDirectory:
                 status.capacity_bytes, status.free_bytes = status.used_bytes, 0
             node.status = status
             node.is_reported_silent, node.trouble = False, ("", "")
-            if status.is_read_only:
+            if status.is_read_only and node.is_bucket:
+                node.trouble = status.last_disk_error, status.last_disk_hint
+            elif status.is_read_only:
                 refusal = disk_error(OSError(errno.EROFS, ""), f"{status.storage_path} cannot be written to")
                 node.trouble = refusal.message, refusal.hint
         except CollectiveError as error:

@@ -356,6 +356,7 @@ class NodeService:
             file_system=self.store.file_system,
             disk_errors=status.disk_errors,
             last_disk_error=status.last_disk_error,
+            last_disk_hint=status.last_disk_hint,
             lacks_inodes=status.lacks_inodes,
             is_read_only=status.is_read_only,
         )

@@ -1,0 +1,119 @@
+"""Requests to an object store, and what their failures mean.
+
+A status of 200 proves little: a gateway in front of the store may answer every request with a page of its own.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from typing import TYPE_CHECKING
+
+from obstore.exceptions import BaseError, GenericError
+
+from collective.core.errors import Unreachable
+
+if TYPE_CHECKING:
+    from obstore.store import MemoryStore, S3Store
+
+    Objects = S3Store | MemoryStore
+
+NAMES_AT_ONCE = 1000  # as many as one answer of S3 has
+SERVERS_HINT = "look at the object store's servers, and at what stands in front of them"
+HINTS = {  # by what the cause says; the first that fits
+    "NoSuchBucket": "make the bucket; its name, and AWS_ENDPOINT_URL, may be mistyped",
+    "TimeTooSkewed": "set the clock of this machine, or of the store",
+    "HeaderMalformed|PermanentRedirect|region": "set AWS_REGION to the bucket's region",
+    "ExpiredToken": "write a new key and session token to ~/.aws/credentials",
+    "Quota|StorageFull|Insufficient|cap exceeded": "raise the limit at the object store, or make room there",
+    "InvalidObjectState": "restore the archived objects, and remove the lifecycle rule that archives them",
+    "Object Lock": "use a bucket without Object Lock",
+    "InvalidCertificate": "look at the store's certificate; name your own authority's in AWS_CA_BUNDLE",
+    "InvalidMessage": "if the store has no TLS, begin AWS_ENDPOINT_URL with http://",
+    "^40[13]": "look at AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and what that key may do",
+}
+
+
+class NoObject(Unreachable):
+    """A 404, which a store without its disks, or a gateway without its store, answers too."""
+
+
+@dataclass(frozen=True)
+class ObjectClient:
+    """`objects` is the store below the bucket's prefix, `url` its address. Every method blocks, and raises
+    Unreachable."""
+
+    objects: Objects
+    url: str
+
+    def put(self, path: str, content: bytes) -> None:
+        """In one request, so that a repeated one writes the same object. Returns when the store shows the object."""
+        with self._asking("cannot be written to"):
+            self.objects.put(path, content, use_multipart=False)
+        if self.size_of(path) != len(content):
+            raise self.failure("cannot be written to", "it confirms an object that it does not have")
+
+    def size_of(self, path: str) -> int | None:
+        """None after a 404."""
+        with contextlib.suppress(NoObject), self._asking("does not say what it has"):
+            return self.objects.head(path)["size"]
+        return None
+
+    def get(self, path: str) -> memoryview:
+        with self._asking("cannot be read"):
+            return memoryview(self.objects.get(path).bytes())
+
+    def get_ranges(self, path: str, ranges: Sequence[tuple[int, int]]) -> list[memoryview]:
+        """What the store answers, which may be shorter."""
+        starts, ends = zip(*ranges, strict=True)
+        with self._asking("cannot be read"):
+            try:
+                parts = self.objects.get_ranges(path, starts=starts, ends=ends, coalesce=0)
+                return [memoryview(part) for part in parts]
+            except GenericError as error:
+                if "status code: 416" in str(error):  # the object ends before a range begins
+                    return []
+                if "non-partial" not in str(error):
+                    raise
+        whole = self.get(path)  # this server gives objects as a whole
+        return [whole[first:last] for first, last in ranges]
+
+    def delete(self, path: str) -> None:
+        """May be repeated."""
+        with contextlib.suppress(NoObject), self._asking("does not delete"):
+            self.objects.delete(path)
+
+    def sizes(self, folder: str) -> dict[str, int]:
+        """The listing of a folder, by path. It may be outdated, or lack names."""
+        sizes: dict[str, int] = {}
+        with self._asking("cannot be listed"):
+            for page in self.objects.list(folder, chunk_size=NAMES_AT_ONCE):
+                if all(found["path"] in sizes for found in page):
+                    raise OSError("its listing repeats itself")
+                sizes |= {found["path"]: found["size"] for found in page}
+        return sizes
+
+    def failure(self, what: str, cause: str, kind: type[Unreachable] = Unreachable) -> Unreachable:
+        hint = next((hint for words, hint in HINTS.items() if re.search(words, cause)), SERVERS_HINT)
+        return kind(f"the object store of {self.url} {what}: {cause}", hint).local()
+
+    @contextlib.contextmanager
+    def _asking(self, what: str) -> Iterator[None]:
+        try:
+            yield
+        except (BaseError, OSError) as error:
+            kind = NoObject if isinstance(error, FileNotFoundError) else Unreachable
+            raise self.failure(what, _cause(str(error)), kind) from error
+
+
+def _cause(text: str) -> str:
+    """The library's text is long: the store's status, code and message say enough."""
+    status = re.search(r"status code: (\d+ [A-Za-z ]+)", text)
+    if not status:
+        detail = re.search(r'(InvalidCertificate|InvalidMessage|TimedOut)|message: "(.+)"', text)
+        return text.partition("\n")[0].rpartition(" - ")[2] + (f" ({detail[1] or detail[2]})" if detail else "")
+    code = re.search(r"<Code>(\w+)</Code>", text)
+    message = re.search(r"<Message>([ -;=-~]{1,200})", text)  # printable ASCII up to the next tag
+    return status[1].strip() + (f" ({code[1]})" if code else "") + (f": {message[1]}" if message else "")
