@@ -151,6 +151,8 @@ async def test_a_broken_object_is_set_aside_and_comes_again_under_another_name(
     store.check(chunk.id)
     assert store.status().quarantined_count == 0
     assert len(world.names()) == 2
+    store.delete([chunk.id])
+    assert (store.status().quarantined_count, world.names()) == (0, [])
     await store.close()
 
 

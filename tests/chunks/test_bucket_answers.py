@@ -26,6 +26,7 @@ from collective.wire import lane_pb2
 FOLDERS = 16  # that are listed: each costs a request
 XML = '<?xml version="1.0" encoding="UTF-8"?>'
 DENIED = f"{XML}<Error><Code>AccessDenied</Code><Message>Access Denied</Message></Error>".encode()
+NO_BUCKET = f"{XML}<Error><Code>NoSuchBucket</Code></Error>".encode()
 PAGE = b"<html>" + b"Down for maintenance. " * 100 + b"</html>"
 
 
@@ -62,6 +63,8 @@ class Answers(BaseHTTPRequestHandler):
     def do_DELETE(self) -> None:
         if self.trouble == "no deleting":
             return self._answer(403, DENIED)
+        if self.trouble == "no such bucket":
+            return self._answer(404, NO_BUCKET)
         self.deleted[self._name()] = self.objects.pop(self._name(), b"")
         return self._answer(204)
 
@@ -80,7 +83,7 @@ class Answers(BaseHTTPRequestHandler):
         if "list-type" in query:
             return self._list(query["prefix"][0])
         if self.trouble == "no such bucket":
-            return self._answer(404, f"{XML}<Error><Code>NoSuchBucket</Code></Error>".encode())
+            return self._answer(404, NO_BUCKET)
         content = self.objects.get(self._name())
         if content is None:
             return self._answer(404, f"{XML}<Error><Code>NoSuchKey</Code></Error>".encode())
@@ -173,7 +176,7 @@ async def node(
         ("half a document", True),
         ("connection closed", True),
         ("a gateway's page", True),
-        ("no such bucket", True),
+        ("no such bucket", False),
         ("names missing", False),
         ("short answers", False),
     ],
@@ -230,6 +233,8 @@ async def test_a_deletion_that_fails_is_reported_and_repeated(answers: type[Answ
     node.store.delete([node.chunks[0].id])
     node.wait(0)
     assert "does not delete: 403 Forbidden (AccessDenied): Access Denied" in node.store.status().last_disk_error
+    answers.trouble = "no such bucket"
+    node.wait(0)
     answers.trouble = "late listings"
     node.wait(0)
     assert len(answers.deleted) == 1
@@ -238,8 +243,8 @@ async def test_a_deletion_that_fails_is_reported_and_repeated(answers: type[Answ
 
 
 async def test_a_404_reaches_the_reader_as_unreachable(answers: type[Answers], node: Node) -> None:
-    answers.trouble = "no such bucket"
-    with pytest.raises(Unreachable, match="make the bucket") as raised:
+    answers.objects.clear()
+    with pytest.raises(Unreachable, match="NoSuchKey") as raised:
         node.store.check(node.chunks[0].id)
     assert lane_pb2.LaneError.FromString(error_head(raised.value)).kind == "Unreachable"
 

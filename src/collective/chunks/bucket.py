@@ -315,15 +315,14 @@ class Bucket:
         return sum(reason != GONE and self._index.find(id_) is None for id_, reason in self._index.all_set_aside())
 
     def take_out(self, id_: bytes, size_bytes: int) -> Callable[[], None]:
-        name = self._index.find(id_)
-        if name is None:
-            return lambda: None
-        self._leaving.add(name)
+        names = self._index.names(id_)
+        self._leaving.update(names)
         self._forget(id_)
 
         def free() -> None:
-            with contextlib.suppress(Unreachable):  # `changes` tries again, and reports it
-                self._delete(name)
+            for name in names:
+                with contextlib.suppress(Unreachable):  # `changes` tries again, and reports it
+                    self._delete(name)
 
         return free
 

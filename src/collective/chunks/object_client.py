@@ -104,8 +104,9 @@ class ObjectClient:
         try:
             yield
         except (BaseError, OSError) as error:
-            kind = NoObject if isinstance(error, FileNotFoundError) else Unreachable
-            raise self.failure(what, _cause(str(error)), kind) from error
+            cause = _cause(str(error))
+            kind = NoObject if isinstance(error, FileNotFoundError) and "NoSuchBucket" not in cause else Unreachable
+            raise self.failure(what, cause, kind) from error
 
 
 def _cause(text: str) -> str:

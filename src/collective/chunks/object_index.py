@@ -122,6 +122,10 @@ class ObjectIndex:
         rows = self._run("SELECT id, size, suffix FROM objects WHERE id = ? AND reason = ''", (id_,))
         return ObjectName(*rows[0]) if rows else None
 
+    def names(self, id_: bytes) -> list[ObjectName]:
+        """All objects of a chunk, also those that were set aside."""
+        return [ObjectName(*row) for row in self._run("SELECT id, size, suffix FROM objects WHERE id = ?", (id_,))]
+
     def objects(self, folder: int) -> dict[ObjectName, str]:
         """All whose chunk's id begins with this byte, and why they were set aside ("" for those that are here)."""
         last = bytes([folder]) + b"\xff" * CHUNK_ID_BYTES
