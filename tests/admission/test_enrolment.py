@@ -131,7 +131,7 @@ async def test_the_name_of_a_machine_that_was_certified_by_hand_is_free_after_it
     """Its certificate still lies in the home."""
     certificate = await enrol(service, await code_for(service, "node-02"), tmp_path / "node")
     save_certificate(service.home.identity_directory / "node-04.crt", certificate)
-    with pytest.raises(Conflict, match="is a name of this home"):
+    with pytest.raises(Conflict, match="is a machine of this home"):
         await code_for(service, "node-04")
     revocation = feed_pb2.Revocation(public_key_hash=certified_key_hash(certificate))
     service.catalog.writer.append_member([feed_pb2.MemberOperation(id=operation_id(), revocation=revocation)])

@@ -85,6 +85,7 @@ def test_known_keys() -> None:
         "{code}\n@192.0.2.1:80\n02, home.example.org:8002",
         "\u201c{code}@192.0.2.1:8002,home.example.org:8002\u201d",
         "collective federation join --invite {code}@192.0.2.1:8002,home.example.org:8002 --member bob",
+        "collective recover --code {code}@192.0.2.1:8002,home.example.org:8002",
         "collective enroll --token={code}@192.0.2.1:8002,home.exam\u00adple.org:8002",
     ],
 )

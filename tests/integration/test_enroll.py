@@ -6,11 +6,13 @@ import json
 import os
 import subprocess
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 from support.homes import Federation, Home, free_ports, wait_for
 
+from collective.catalog import Reader
 from collective.daemon.home import Home as HomeFiles
 
 pytestmark = pytest.mark.timeout(300)
@@ -120,6 +122,7 @@ def test_clients_on_other_machines(alice: Home, tmp_path: Path) -> None:
 
     line = alice.ok("enroll", "token", "--as", "node-03", "--json").json["enroll"].split()[-1]
     assert "is node-03@" in Home(tmp_path / "one", "one").ok("enroll", "--token", line).out
+    assert "is enrolled as node-03 already" in Home(tmp_path / "one", "one").run("enroll", "--token", line).err
     second = Home(tmp_path / "two", "two").run("enroll", "--token", line)
     assert second.code == 1
     assert "used up" in second.err
@@ -179,6 +182,35 @@ def test_a_revoked_node_is_gone_at_once(
 
 
 @pytest.mark.long
+def test_machines_can_be_revoked_after_the_database_was_lost(
+    federation: Federation, alice: Home, tmp_path: Path, running: list[subprocess.Popen[bytes]]
+) -> None:
+    """A node that was lost with it would hold up every repair, and a stolen laptop would keep its rights."""
+    bob = federation.join("bob")
+    bob.start()
+    laptop, node = enrolled(alice, tmp_path, "laptop"), enrolled(alice, tmp_path, "node-02")
+    options = ["--lane", f"127.0.0.1:{free_ports(1)[0]}", "--storage", "1GB"]
+    running.append(subprocess.Popen(node.command("node", *options), stderr=subprocess.DEVNULL))
+    with closing(Reader.open(HomeFiles(bob.path).database, "bob.media.collective")) as reader:
+        wait_for(lambda: any(one.card and len(one.card.nodes) == 2 for one in reader.members()), "bob to know both")
+    running[0].terminate()
+    alice.kill()
+    for path in alice.path.glob("catalog.db*"):
+        path.unlink()
+    alice.start()
+    wait_for(lambda: alice.status()["doubt"] is None, "the database to be recovered")
+
+    assert "a machine of this home already" in alice.run("enroll", "token", "--as", "laptop").err
+    assert "further machines: laptop, node-02" in alice.run("enroll", "revoke", "labtop").err
+    laptop.ok("ls", "/")
+    for name in ("laptop", "node-02"):
+        assert not alice.ok("enroll", "revoke", name, "--yes", "--json").json["certificate_valid"]
+        alice.ok("enroll", "token", "--as", name)
+    assert laptop.run("ls", "/").code
+    assert "node-down" not in {finding["kind"] for finding in alice.status()["findings"]}
+
+
+@pytest.mark.long
 def test_the_coordinators_own_node_is_taken_out(alice: Home) -> None:
     """`status` names the node that the home waits for, and how to end that. It can be used again later."""
 
@@ -196,7 +228,8 @@ def test_the_coordinators_own_node_is_taken_out(alice: Home) -> None:
     (mend,) = nodes_down()
     assert mend.endswith("collective enroll revoke node-01")
     assert "/media/film" in alice.run("enroll", "revoke", "node-01").out
-    alice.ok("enroll", "revoke", "node-01", "--yes")
+    assert alice.ok("enroll", "revoke", "node-01", "--yes", "--json").json["certificate_valid"]
+    assert "taken out already" in alice.run("enroll", "revoke", "node-01").err
     assert not files.draining(), "it would take nothing after the next start"
     assert not nodes_down()
     wait_for(lambda: not alice.status()["returning_space"]["waits_for"], "deletion to go on")

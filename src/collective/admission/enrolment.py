@@ -9,13 +9,14 @@ from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePublicKey
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from collective.admission.admitting_home import AdmittingHome
+from collective.admission.machines import OWN_NAMES, machine_keys
 from collective.admission.offline_join import parse_form, read_csr
 from collective.catalog import Catalog
 from collective.catalog.enrolments import add_enrolment, find_enrolment, use_enrolment
 from collective.catalog.invites import Invitation
 from collective.core.address import parse_address
 from collective.core.errors import Conflict, Misconfigured, Refused
-from collective.identity import ComponentKind, MemberAuthority, load_certificate, read_identity
+from collective.identity import ComponentKind, MemberAuthority, read_identity
 from collective.identity.invite_code import check_join_signature, new_invite
 from collective.identity.renewal import can_renew, member_authority, renew_ended
 from collective.identity.trust import certified_key_hash
@@ -42,14 +43,19 @@ class EnrolmentService:
         if component.kind not in KINDS:
             raise Refused(f"a machine is enrolled as node or client, not as {component.kind!r}")
         name = parse_address(f"{component.name}@{self.catalog.own_domain}").local_part
-        if name in ("coord", "signing", "card") or self._is_certified(name):
+        if name in OWN_NAMES:
             raise Conflict(f"{name} is a name of this home already", "choose another name")
         terms = self.home.new_terms(self.catalog, LIFETIME_SECONDS)
         terms.component.CopyFrom(
             admission_pb2.ComponentTerms(name=name, kind=component.kind, capabilities=component.capabilities)
         )
         code, invite = new_invite(terms)
-        await self.catalog.change(add_enrolment, invite, name)
+
+        def keep() -> None:
+            self._check_free(name)
+            add_enrolment(self.catalog.writer, invite, name)
+
+        await self.catalog.write(keep)
         return self.home.code_reply(code, terms)
 
     def find(self, id_: bytes) -> Invitation | None:
@@ -94,10 +100,13 @@ class EnrolmentService:
             coordinator=self.home.endpoints(),
         )
 
-    def _is_certified(self, name: str) -> bool:
-        """Whether a machine that was certified by hand has that name, and was not revoked."""
-        path = self.home.identity_directory / f"{name}.crt"
-        return path.exists() and not self._is_revoked(load_certificate(path))
+    def _check_free(self, name: str) -> None:
+        """Raises: Conflict when a machine that was not revoked has that name."""
+        reader = self.catalog.reader
+        taken = {machine.name for machine in machine_keys(reader, self.home.identity_directory)}
+        if name in taken | {node.address.partition("@")[0] for node in reader.own_member_record().nodes}:
+            hint = f"choose another name, or end that one: collective enroll revoke {name}"
+            raise Conflict(f"{name} is a machine of this home already", hint)
 
     def _is_revoked(self, certificate: x509.Certificate) -> bool:
         return (self.catalog.own_domain, certified_key_hash(certificate)) in self.catalog.reader.revoked_keys()

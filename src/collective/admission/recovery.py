@@ -17,7 +17,7 @@ from collective.admission.admitting_home import AdmittingHome
 from collective.admission.key_backup import backed_up_keys, make_backup
 from collective.admission.offline_join import parse_form, read_csr
 from collective.catalog import Catalog, Member
-from collective.catalog.enrolments import add_enrolment, forget_enrolment, use_enrolment
+from collective.catalog.enrolments import add_enrolment, use_enrolment
 from collective.catalog.invites import Invitation
 from collective.catalog.key_backups import key_backup
 from collective.core.address import member_identity
@@ -69,12 +69,7 @@ class RecoveryService:
         terms = self.home.new_terms(self.catalog, LIFETIME_SECONDS)
         terms.recovery.CopyFrom(admission_pb2.RecoveryTerms(member_domain=member.domain, words_key=backup.words_key))
         code, invite = new_invite(terms)
-
-        def keep() -> None:
-            forget_enrolment(self.catalog.writer, member.domain)  # a code before this one ends
-            add_enrolment(self.catalog.writer, invite, member.domain)
-
-        await self.catalog.write(keep)
+        await self.catalog.change(add_enrolment, invite, member.domain)  # a code before this one ends
         await self._notify(member.domain)
         return self.home.code_reply(code, terms)
 

@@ -7,19 +7,18 @@ tickets and signatures, and the DataStores that it could read get new keys.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
 from google.protobuf.message import Message
 
 from collective.admission.admitting_home import AdmittingHome
+from collective.admission.machines import OWN_NAMES, machine_keys
 from collective.admission.offline_join import OfflineJoinService
 from collective.catalog import Catalog
-from collective.catalog.enrolments import enrolled_key, forget_enrolment
-from collective.core.errors import NotFound, Refused
-from collective.identity import load_certificate
-from collective.identity.trust import certified_key_hash, key_hash
+from collective.catalog.enrolments import forget_enrolment
+from collective.core.errors import CollectiveError, NotFound, Refused
 from collective.net.methods import Caller
 from collective.wire import control_pb2, feed_pb2
 
@@ -64,13 +63,18 @@ class RemovalService:
     ) -> control_pb2.RevokeMachineReply:
         """Void the key of one of this home's machines, everywhere and for good; its name is free again.
 
-        With `dry_run` only say which files a storage node takes with it. Raises: NotFound, Refused.
+        A storage node whose key is not known is only taken out. So is `node-01`, whose key the next start with storage
+        uses. With `dry_run` only say which files a storage node takes with it. Raises: NotFound, Refused.
         """
         address = f"{request.name}@{self.catalog.own_domain}"
         is_node = self.nodes.is_node(address)
-        # the key of the coordinator's own node stays good: it is used at the next start with storage
-        keeps_key = request.name == "node-01" and is_node and not self.nodes.is_carried(address)
-        voided = [] if keeps_key else [self._key_hash(request.name)]
+        machines = machine_keys(self.catalog.reader, self.home.identity_directory)
+        voided = [machine.public_key_hash for machine in machines if machine.name == request.name]
+        if self.nodes.is_carried(address):
+            hint = f"start the coordinator without --storage, then: collective enroll revoke {request.name}"
+            raise Refused(f"{request.name} is a part of the coordinator itself", hint)
+        if not (voided or is_node):
+            raise _no_machine(request.name, machines)
         if request.dry_run:
             return await self.nodes.consequences(address) if is_node else control_pb2.RevokeMachineReply()
         await self.catalog.write(lambda: self._revoke(request, voided, address))
@@ -78,7 +82,7 @@ class RemovalService:
         self.home.observer.info("machine.revoked", machine=request.name)
         if is_node:
             await self.nodes.withdraw(address)
-        return control_pb2.RevokeMachineReply()
+        return control_pb2.RevokeMachineReply(certificate_stays=not voided)
 
     def _revoke(self, request: control_pb2.RevokeMachineRequest, voided: list[bytes], address: str) -> None:
         changes: list[Message] = [feed_pb2.Revocation(public_key_hash=one, reason=request.reason) for one in voided]
@@ -89,7 +93,8 @@ class RemovalService:
             card.nodes.extend(others)
             changes.append(card)
         with self.catalog.database.change():
-            self.catalog.writer.publish(*changes)
+            if changes:
+                self.catalog.writer.publish(*changes)
             forget_enrolment(self.catalog.writer, request.name)
 
     def _domain(self, member: str) -> str:
@@ -124,18 +129,11 @@ class RemovalService:
             )
             self.catalog.writer.publish_root(removal)
 
-    def _key_hash(self, name: str) -> bytes:
-        """Of a machine that was enrolled, or whose certificate lies in this home. Raises: NotFound, Refused."""
-        if name in ("coord", "client", "node-01"):
-            hint = (
-                "start the coordinator without --storage, then: collective enroll revoke node-01"
-                if name == "node-01"
-                else ""
-            )
-            raise Refused(f"{name} is a part of the coordinator itself", hint)
-        if (key := enrolled_key(self.catalog.reader, name)) is not None:
-            return key_hash(key)
-        path = self.home.identity_directory / f"{name}.crt"
-        if not path.exists():
-            raise NotFound(f"this home has no machine {name}", "`collective status` lists its nodes")
-        return certified_key_hash(load_certificate(path))
+
+def _no_machine(name: str, machines: Sequence[feed_pb2.MachineKey]) -> CollectiveError:
+    if name == "node-01":
+        return NotFound(f"{name} is taken out already, or never ran", "this home does not wait for it")
+    if name in OWN_NAMES:
+        return Refused(f"{name} is a part of the coordinator itself")
+    names = ", ".join(sorted({machine.name for machine in machines})) or "none"
+    return NotFound(f"this home has no machine {name}, or it is revoked already", f"its further machines: {names}")

@@ -5,18 +5,13 @@ from __future__ import annotations
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.invites import Invitation
 from collective.catalog.queries.reader import Reader
-from collective.core.errors import Conflict, Refused
+from collective.core.errors import Refused
 from collective.wire import admission_pb2, feed_pb2
 
 
 def add_enrolment(writer: FeedWriter, invite: feed_pb2.Invite, name: str) -> None:
-    """Keep a code's public half. One for the same name that was not used gives way. Raises: Conflict (name in use)."""
+    """Keep a code's public half, in place of an earlier one for the same name."""
     with writer.database.change() as connection:
-        used = "SELECT 1 FROM enrolments WHERE name = ? AND public_key IS NOT NULL"
-        nodes = {node.address.partition("@")[0] for node in writer.reader.own_member_record().nodes}
-        if writer.database.has(used, name) or name in nodes:
-            hint = f"choose another name, or end that one: collective enroll revoke {name}"
-            raise Conflict(f"{name} is a machine of this home already", hint)
         connection.execute("DELETE FROM enrolments WHERE name = ?", (name,))
         connection.execute(
             "INSERT INTO enrolments VALUES (?, ?, ?, NULL)", (invite.id, name, invite.SerializeToString())
@@ -46,9 +41,14 @@ def use_enrolment(writer: FeedWriter, id_: bytes, public_key: bytes, now_millise
         connection.execute("UPDATE enrolments SET public_key = ? WHERE id = ?", (public_key, id_))
 
 
-def enrolled_key(reader: Reader, name: str) -> bytes | None:
-    """The public key (DER) of the machine that was enrolled under a name."""
-    return reader.database.value("SELECT public_key FROM enrolments WHERE name = ?", name)
+def enrolled_keys(reader: Reader) -> list[tuple[str, bytes]]:
+    """Name and public key (DER) of each machine that was enrolled here."""
+    rows = reader.database.rows("SELECT name, public_key, invite FROM enrolments WHERE public_key IS NOT NULL")
+    return [
+        (name, key)
+        for name, key, invite in rows
+        if admission_pb2.InviteTerms.FromString(feed_pb2.Invite.FromString(invite).terms).HasField("component")
+    ]
 
 
 def forget_enrolment(writer: FeedWriter, name: str) -> None:

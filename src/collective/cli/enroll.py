@@ -14,7 +14,6 @@ from collective.cli.printing import confirmed, json_option, print_json, print_re
 from collective.core.errors import Refused
 from collective.core.sizes import format_count
 from collective.daemon.home import Home
-from collective.daemon.home_folder import CARRIED_NODE
 from collective.daemon.joining import enrol
 from collective.daemon.runtime import SystemClock, run
 from collective.identity import ComponentKind, PeerIdentity
@@ -110,11 +109,11 @@ def revoke_command(name: str, reason: str, yes: bool, dry_run: bool) -> None:
         if is_risky and (wants_json() or not confirmed(f"Revoke {name}?")):
             raise Refused("nothing was done", f"if that is what you want: collective enroll revoke {name} --yes")
     request.dry_run = False
-    revoke_machine(folder, request)
+    stays = revoke_machine(folder, request).certificate_stays
     effect = "is revoked: its certificate is not accepted any more"
-    if name == CARRIED_NODE:
+    if stays:
         effect = "is taken out: this home does not wait for it any more. Its certificate stays valid"
-    print_result({"name": name, "revoked": True}, [f"{name} {effect}."])
+    print_result({"name": name, "revoked": True, "certificate_valid": stays}, [f"{name} {effect}."])
 
 
 def _print_consequences(name: str, found: control_pb2.RevokeMachineReply) -> None:

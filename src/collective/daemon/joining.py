@@ -28,7 +28,7 @@ from collective.admission.join_by_code import (
 from collective.catalog import Reader, maintenance
 from collective.core.backoff import Backoff
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Corrupt, Misconfigured, NotFound, Unreachable
+from collective.core.errors import CollectiveError, Corrupt, Misconfigured, NotFound, Refused, Unreachable
 from collective.core.observe import SILENT
 from collective.core.tasks import end_all
 from collective.core.whole_files import sync_files
@@ -196,7 +196,16 @@ async def enrol(home: Home, keys: InviteKeys, places: Sequence[str], clock: Cloc
     offer, place = await find_offer(keys, places, clock)
     ensure_private_directory(home.path)
     join = request_to_enrol(home.identity, keys, offer)
-    enrolment = (await send_request(place, admission_pb2.GuestRequest(join=join))).enrolment
+    try:
+        enrolment = (await send_request(place, admission_pb2.GuestRequest(join=join))).enrolment
+    except Refused as error:
+        name = offer.terms.component.name
+        if not (home.identity / f"{name}.crt").exists():
+            raise
+        raise Refused(
+            f"{error.message}, and {home.path} is enrolled as {name} already",
+            f"nothing is left to do, unless {name} was revoked since: then make a new code",
+        ) from error
     try:
         certificate = x509.load_der_x509_certificate(enrolment.certificate)
         authority = x509.load_der_x509_certificate(enrolment.member_ca_certificate)

@@ -3441,11 +3441,14 @@ class RevokeMachineReply(_message.Message):
     CONTENTS_LOST_FIELD_NUMBER: _builtins.int
     LOST_PATHS_FIELD_NUMBER: _builtins.int
     UNKNOWN_REASON_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_STAYS_FIELD_NUMBER: _builtins.int
     contents_elsewhere: _builtins.int
     """With `dry_run`, contents that no other node of this home has whole: those that other homes have too, and those that are lost."""
     contents_lost: _builtins.int
     unknown_reason: _builtins.str
     """why the counts are not known"""
+    certificate_stays: _builtins.bool
+    """without `dry_run`: the node was taken out, and no key was revoked"""
     @_builtins.property
     def lost_paths(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """of existing files, some of them"""
@@ -3457,10 +3460,11 @@ class RevokeMachineReply(_message.Message):
         contents_lost: _builtins.int = ...,
         lost_paths: _abc.Iterable[_builtins.bytes] | None = ...,
         unknown_reason: _builtins.str = ...,
+        certificate_stays: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["contents_elsewhere", b"contents_elsewhere", "contents_lost", b"contents_lost", "lost_paths", b"lost_paths", "unknown_reason", b"unknown_reason"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["certificate_stays", b"certificate_stays", "contents_elsewhere", b"contents_elsewhere", "contents_lost", b"contents_lost", "lost_paths", b"lost_paths", "unknown_reason", b"unknown_reason"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

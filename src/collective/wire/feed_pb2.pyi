@@ -678,6 +678,32 @@ class NodeCard(_message.Message):
 Global___NodeCard: _TypeAlias = NodeCard  # noqa: Y015
 
 @_typing.final
+class MachineKey(_message.Message):
+    """A further machine of the home, storage node or client."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    PUBLIC_KEY_HASH_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """node-02, laptop"""
+    public_key_hash: _builtins.bytes
+    """as a Revocation names it"""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        public_key_hash: _builtins.bytes = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "public_key_hash", b"public_key_hash"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MachineKey: _TypeAlias = MachineKey  # noqa: Y015
+
+@_typing.final
 class Card(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -687,6 +713,7 @@ class Card(_message.Message):
     PLEDGE_BYTES_FIELD_NUMBER: _builtins.int
     FREE_BYTES_FIELD_NUMBER: _builtins.int
     CHUNK_FORMAT_FIELD_NUMBER: _builtins.int
+    MACHINES_FIELD_NUMBER: _builtins.int
     wrapping_key: _builtins.bytes
     """X25519 public, 32 bytes: keys are wrapped to it"""
     pledge_bytes: _builtins.int
@@ -701,6 +728,10 @@ class Card(_message.Message):
 
     @_builtins.property
     def nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeCard]: ...
+    @_builtins.property
+    def machines(self) -> _containers.RepeatedCompositeFieldContainer[Global___MachineKey]:
+        """read by the home itself: it can revoke them after it has lost its database"""
+
     def __init__(
         self,
         *,
@@ -710,10 +741,11 @@ class Card(_message.Message):
         pledge_bytes: _builtins.int = ...,
         free_bytes: _builtins.int | None = ...,
         chunk_format: _builtins.int = ...,
+        machines: _abc.Iterable[Global___MachineKey] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "free_bytes", b"free_bytes"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "chunk_format", b"chunk_format", "endpoints", b"endpoints", "free_bytes", b"free_bytes", "nodes", b"nodes", "pledge_bytes", b"pledge_bytes", "wrapping_key", b"wrapping_key"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes", "chunk_format", b"chunk_format", "endpoints", b"endpoints", "free_bytes", b"free_bytes", "machines", b"machines", "nodes", b"nodes", "pledge_bytes", b"pledge_bytes", "wrapping_key", b"wrapping_key"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__free_bytes: _TypeAlias = _typing.Literal["free_bytes"]  # noqa: Y015
     _WhichOneofArgType__free_bytes: _TypeAlias = _typing.Literal["_free_bytes", b"_free_bytes"]  # noqa: Y015

@@ -8,6 +8,7 @@ from collections.abc import Iterable, Iterator
 from functools import partial
 
 from collective.admission.key_backup import backed_up_keys, is_of, make_backup
+from collective.admission.machines import machine_keys
 from collective.catalog import datastores, holdings, maintenance
 from collective.catalog.datastores import MADE_AT
 from collective.catalog.feeds.writer import FeedWriter
@@ -120,7 +121,7 @@ class Maintenance:
             self._catalog.notifier.notify()
 
     async def _update_member_record(self, keeps_absent: bool = True) -> None:
-        """State in the member feed which nodes this home has and where it can be reached, when that changed.
+        """State in the member feed which machines this home has and where it can be reached, when that changed.
 
         Separate nodes that have not registered since the start stay on the member record while `keeps_absent`: a
         coordinator that was just started does not know them yet, and looks for the heads that they keep at the
@@ -150,6 +151,7 @@ class Maintenance:
             pledge_bytes=pledge,
             free_bytes=self._free_bytes(told, pledge),
             chunk_format=NEWEST_CHUNK_FORMAT,
+            machines=machine_keys(self._catalog.reader, self._context.home.identity),
         )
         self._nodes.awaited = card.nodes
         if _nearly_equal(told, card):
