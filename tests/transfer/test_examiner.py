@@ -115,6 +115,17 @@ async def test_a_new_copy_counts_once_it_was_shown(world: World) -> None:
     assert not unproven_members(world.alice.writer), "what is not placed there is forgotten"
 
 
+async def test_a_copy_that_is_lost_before_it_was_shown_is_sent_again_at_once(world: World) -> None:
+    """The sender has passed its place in the list."""
+    await world.asks.rounds(1)
+    (version,) = world.bob_states(1)
+    _, passed = holdings.missing_copies(world.alice.writer, BOB, 0, 10)
+    holdings.lose(world.bob.writer, [(world.store, version)])
+    world.federation.sync()
+    assert [copy.version_id for copy in holdings.missing_copies(world.alice.writer, BOB, passed, 10)[0]] == [version]
+    assert world.holders(version) == [ALICE]
+
+
 async def test_many_new_copies_cost_few_questions_while_all_are_shown(world: World) -> None:
     await world.asks.rounds(1)
     versions = world.bob_states(60)

@@ -26,6 +26,14 @@ def apply_statement(connection: sqlite3.Connection, domain: str, change: feed_pb
         " WHERE s.domain = ?2 AND s.feed_id = ?3 AND s.version_id = ?4 AND s.held)",
         [(own, domain, change.feed_id, version) for version in change.gained_versions if domain != own],
     )
+    # A copy that was sent and not shown yet is still in the list, where the sender has passed it. When it is lost, the
+    # statement puts it at the end.
+    connection.executemany(
+        "DELETE FROM missing_copies WHERE domain = ?2 AND feed_id = ?1 AND version_id = ?3 AND seq = (SELECT v.seq"
+        " FROM versions v JOIN stated_copies s USING (feed_id, version_id) WHERE v.feed_id = ?1 AND v.version_id = ?3"
+        " AND s.domain = ?2 AND s.held)",
+        [(*key, version) for version in change.lost_versions if change.by_name],
+    )
     before = connection.execute("SELECT by_name FROM holdings WHERE feed_id = ? AND domain = ?", key).fetchone()
     goes_on = change.by_name and before is not None and before[0]
     if not goes_on:
