@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import os
 import socket
@@ -14,7 +15,7 @@ from google.protobuf.json_format import MessageToDict
 
 from collective.catalog import FolderHeadKeeper
 from collective.chunks.disk import MARKER
-from collective.core.errors import Conflict, Misconfigured
+from collective.core.errors import Conflict, Full, Misconfigured
 from collective.core.processes import process_start
 from collective.daemon import service_manager
 from collective.daemon.dashboard_link import dashboard_token, make_dashboard_token
@@ -105,6 +106,27 @@ def test_a_home_that_runs_is_not_made_again(tmp_path: Path) -> None:
     (home.identity / LAST_FILE).touch()
     with home.locked(), pytest.raises(Misconfigured, match="is the home of a member already"), home.being_made():
         pass
+
+
+def test_a_home_that_lost_its_keys_is_only_recovered(tmp_path: Path) -> None:
+    """A new home in its folder would replace its database, and delete its chunks."""
+    home = Home(tmp_path)
+    home.database.write_bytes(b"names")
+    home.note_listening(feed_pb2.Endpoint(grpc="127.0.0.1:1"))
+    with pytest.raises(Misconfigured, match="has lost its keys"):
+        home.check()
+    with pytest.raises(Misconfigured, match="has lost its keys"), home.being_made():
+        pass
+    with home.being_made(recovering=True) as made:
+        (made.identity / LAST_FILE).touch()
+    assert home.is_made
+    assert home.database.read_bytes() == b"names"
+
+
+def test_a_full_disk_leaves_no_half_of_a_home(tmp_path: Path) -> None:
+    with pytest.raises(Full, match="cannot be made"), Home(tmp_path).being_made():
+        raise OSError(errno.ENOSPC, "No space left on device")
+    assert [path.name for path in tmp_path.iterdir()] == ["lock"]
 
 
 def test_a_joining_that_was_given_up_is_forgotten(tmp_path: Path) -> None:

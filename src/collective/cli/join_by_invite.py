@@ -53,7 +53,8 @@ async def join_by_invite(
         identity = member_identity(domain) if domain else "a member"
         raise Misconfigured(
             f"{home.path} is the home of {identity} already, and a member needs no invite",
-            f"who sent it gives you rights with: collective datastore grant /media read {identity};"
+            f"it runs with: {home.start_line};"
+            f" who sent the invite gives you further rights with: collective datastore grant /media read {identity};"
             " for one more home name another folder with --home",
         )
     home.check_unused()

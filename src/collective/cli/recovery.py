@@ -27,6 +27,7 @@ from collective.cli.join_by_invite import read_code, search
 from collective.cli.printing import ask, confirmed, json_option, note, print_json, print_result, say, wants_json
 from collective.core.address import member_identity, validate_label
 from collective.core.errors import Corrupt, Misconfigured, NotFound, Refused
+from collective.core.whole_files import text_or_empty
 from collective.daemon.home import Home
 from collective.daemon.recovering import recover_home
 from collective.daemon.runtime import SystemClock, run
@@ -152,7 +153,10 @@ def recover(
     home = current_home()
     published = endpoints_to_publish(endpoints)
     if not stolen:
+        config_before = text_or_empty(home.config_path)
         domain = run(_recover(home, code, places, published, open_ports=open_ports))
+        if (endpoints or open_ports) and config_before == text_or_empty(home.config_path):
+            note(f"{home.config_path} is kept as it was: `network` there says where this home is reached")
         lines = [
             f"This home is {member_identity(domain)} again.",
             f"Next, and leave it running: {home.start_line}",
@@ -188,7 +192,7 @@ async def _recover(
     open_ports: bool,
 ) -> str:
     keys, listed = read_code(code)
-    home.check_unused()
+    home.check_unused(recovering=True)
     found = [*places, *listed] or await search(asks=sys.stdin.isatty())
 
     def ask_owner(offer: Offer) -> tuple[str, ...]:

@@ -84,26 +84,28 @@ class Home(HomeFolder):
         return storage_place(named or self.config().coordinator.storage_path, self.path / "storage")
 
     @contextlib.contextmanager
-    def being_made(self) -> Iterator[Home]:
+    def being_made(self, *, recovering: bool = False) -> Iterator[Home]:
         """A home inside this one that takes its place when the block ends well; until then there is none.
 
         What an interrupted attempt left is made anew; what `join --request` keeps here is taken along. Raises:
-        Misconfigured when this is a home already.
+        Misconfigured as `check_unused` does, Full.
         """
-        self.check_unused()  # before the lock, which its running coordinator holds
+        self.check_unused(recovering=recovering)  # before the lock, which its running coordinator holds
         ensure_private_directory(self.path)
         with self.locked():
-            self.check_unused()
+            self.check_unused(recovering=recovering)
             unfinished = Home(self.path / "unfinished")
             shutil.rmtree(unfinished.path, ignore_errors=True)
-            ensure_private_directory(unfinished.path)
-            ensure_private_directory(unfinished.identity)
-            if self.identity.exists():
-                shutil.copytree(self.identity, unfinished.identity, dirs_exist_ok=True)
             try:
+                ensure_private_directory(unfinished.path)
+                ensure_private_directory(unfinished.identity)
+                for path in filter(Path.is_file, self.identity.glob("*")):
+                    shutil.copy2(path, unfinished.identity)
                 yield unfinished
-            except BaseException:
+            except BaseException as error:
                 shutil.rmtree(unfinished.path, ignore_errors=True)
+                if isinstance(error, OSError):
+                    raise disk_error(error, f"the home {self.path} cannot be made") from error
                 raise
             self._take_over(unfinished)
 
@@ -214,12 +216,12 @@ class Home(HomeFolder):
         """Where this home's coordinator is reached from this machine, whatever it tells others. One that listens
         where it did before starts on a full disk too."""
         if self.listening() != [endpoint]:
-            replace_file(self.path / "listening.json", json.dumps(MessageToDict(endpoint)).encode() + b"\n")
+            replace_file(self.listening_file, json.dumps(MessageToDict(endpoint)).encode() + b"\n")
 
     def listening(self) -> list[feed_pb2.Endpoint]:
         """Where the coordinator listens, or listened last; empty when it never did."""
         try:
-            return [ParseDict(json.loads((self.path / "listening.json").read_text()), feed_pb2.Endpoint())]
+            return [ParseDict(json.loads(self.listening_file.read_text()), feed_pb2.Endpoint())]
         except (FileNotFoundError, ValueError, ParseError):  # a broken one is written anew when it next starts
             return []
 

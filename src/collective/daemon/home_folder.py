@@ -133,6 +133,15 @@ class HomeFolder:
         return self.path / "mounts"
 
     @property
+    def stolen(self) -> Path:
+        """The old member's home, while `recover --stolen` is not finished."""
+        return self.path / "stolen"
+
+    @property
+    def listening_file(self) -> Path:
+        return self.path / "listening.json"
+
+    @property
     def client_name(self) -> str:
         """The client that this folder belongs to, when its coordinator is on another machine; else ""."""
         try:
@@ -145,10 +154,30 @@ class HomeFolder:
         """Whether a member's home is whole here."""
         return (self.identity / LAST_FILE).exists()
 
-    def check_unused(self) -> None:
-        """Raises: Misconfigured when this is a member's home, or belongs to one of its other machines."""
+    @property
+    def has_lost_keys(self) -> bool:
+        """Whether a coordinator ran here, and its identity is gone."""
+        return not self.is_made and self.listening_file.exists() and self.database.exists()
+
+    def check_keys_not_lost(self) -> None:
+        """Raises: Misconfigured. Another member's home in this folder would delete the database and the chunks."""
+        if self.has_lost_keys:
+            raise Misconfigured(
+                f"the home {self.path} has lost its keys: {self.identity / LAST_FILE} is missing",
+                f"copy {self.identity} back from a backup, or use the recovery words: {self.command_line} recover;"
+                " for a new home name another folder with --home",
+            )
+
+    def check_unused(self, *, recovering: bool = False) -> None:
+        """Raises: Misconfigured when this is a member's home, or belongs to one of its other machines. One that has
+        lost its keys counts as unused only when `recovering`."""
+        if not recovering:
+            self.check_keys_not_lost()
         if self.is_made:
-            raise Misconfigured(f"{self.path} is the home of a member already", "choose another one with --home")
+            raise Misconfigured(
+                f"{self.path} is the home of a member already",
+                f"it runs with: {self.start_line}; for one more home name another folder with --home",
+            )
         if self.client_name or (self.path / "node.json").exists():
             raise Misconfigured(
                 f"{self.path} belongs to an enrolled machine, whose keys lie there", "choose another one with --home"
@@ -166,11 +195,12 @@ class HomeFolder:
                 f"{self.path} belongs to a storage node, which answers no commands",
                 f"ask where the coordinator is: collective status; this one runs with {self.command_line} node",
             )
+        self.check_keys_not_lost()
         if not self.is_made:
-            raise Misconfigured(
-                f"there is no home at {self.path}",
-                "make one with `collective federation init` or `federation join`, or name it with --home",
-            )
+            hint = "make one with `collective federation init`, `federation join` or `recover`, or name it with --home"
+            if HomeFolder(self.stolen).is_made:
+                hint = "`collective recover --stolen` is not finished here: type the same line again"
+            raise Misconfigured(f"there is no home at {self.path}", hint)
 
     @contextlib.contextmanager
     def locked(self, wait_seconds: float = LOCK_WAIT_SECONDS) -> Iterator[None]:

@@ -193,6 +193,7 @@ async def enrol(home: Home, keys: InviteKeys, places: Sequence[str], clock: Cloc
     """
     if home.is_made:
         raise Misconfigured(f"{home.path} is the home of a member", "choose another one with --home")
+    home.check_keys_not_lost()
     offer, place = await find_offer(keys, places, clock)
     ensure_private_directory(home.path)
     join = request_to_enrol(home.identity, keys, offer)

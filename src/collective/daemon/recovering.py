@@ -1,4 +1,4 @@
-"""Makes an empty folder the home of a member whose home was lost, with a friend's code and the recovery words.
+"""Makes a folder the home of a member whose home was lost, with a friend's code and the recovery words.
 
     the code --friend's home: whose keys, and the words' public key--> words checked --> key backup --> identity
 
@@ -34,15 +34,19 @@ async def recover_home(
     *,
     open_ports: bool,
 ) -> str:
-    """Make the home, and return its member's domain. `ask_words` gives the recovery words.
+    """Make the home, and return its member's domain. `ask_words` gives the recovery words. What the folder still has of
+    that member stays: database, storage, configuration.
 
     Raises: Misconfigured (a home already), Refused, Unreachable, Corrupt.
     """
-    home.check_unused()
+    home.check_unused(recovering=True)
     offer, place = await find_offer(keys, places, clock)
     terms = offer.terms.recovery
     if not offer.terms.HasField("recovery"):
         raise Refused("this code brings no lost home back", "a friend makes one: collective recovery allow NAME")
+    keeps_config = home.config_path.exists() and home.config().federation.member_domain == terms.member_domain
+    if home.config_path.exists() and not keeps_config:
+        home.check_keys_not_lost()  # another member's
     words_key = recovery_key(ask_words(offer))
     if words_key.public_key().public_bytes_raw() != terms.words_key:
         raise Refused(
@@ -54,11 +58,12 @@ async def recover_home(
         member_ca = x509.load_der_x509_certificate(recovery.member_ca_certificate)
     except ValueError as error:
         raise Corrupt("the certificate in the answer is broken", "ask for a new code, and try again") from error
-    with home.being_made() as made_home:
+    with home.being_made(recovering=True) as made_home:
         furnish_again(made_home.identity, backup, (offer.root, offer.current_root), member_ca, clock.wall())
-        made_home.save_config(
-            new_config(offer.terms.federation_domain, terms.member_domain, endpoints, [offer.server], open_ports)
-        )
+        if not keeps_config:
+            made_home.save_config(
+                new_config(offer.terms.federation_domain, terms.member_domain, endpoints, [offer.server], open_ports)
+            )
         made_home.save_peers({offer.server: [*recovery.endpoints, place_as_endpoint(place)]})
         made_home.note_lost_machine(backup.machine_keys)
         made_home.note_words_checked(clock.wall())

@@ -24,7 +24,7 @@ ALPHABET = "0123456789ABCDEFGHJKMNPQRSTVWXYZ"  # Crockford's: no I, L, O, U
 RANDOM_CHARACTERS = 15
 GROUP_CHARACTERS = 4
 MISREAD = str.maketrans({"O": "0", "I": "1", "L": "1"})
-OPTION = re.compile(r"(?:^|.*\s)-+(?:invite-code|invite|token|code)[\s=]", re.DOTALL)  # in the line that a person was sent
+OPTION = re.compile(r"(?:^|.*\s)-+(?:invite-code|invite|token|code)[\s=]", re.DOTALL)  # in a pasted command
 NEXT_OPTION = re.compile(r"\s-+[a-z]")
 TAG_CONTEXT = b"collective invite 1\0"
 JOIN_CONTEXT = b"collective join 1\0"
