@@ -14,10 +14,12 @@ from collective.admission import AdmittingHome, RecoveryService, open_home_keys
 from collective.admission.join_by_code import Offer, request_to_recover
 from collective.admission.key_backup import backed_up_keys, furnish_again, is_of, make_backup, open_backup
 from collective.admission.member_keys import furnish
+from collective.catalog import datastores
 from collective.catalog.enrolments import find_enrolment
 from collective.catalog.key_backups import homes_with_backup, key_backup, recovery_notices
 from collective.core.errors import Conflict, Corrupt, NotFound, Refused
 from collective.core.observe import SILENT
+from collective.health.key_safety import stolen_homes
 from collective.identity import MemberAuthority
 from collective.identity.invite_code import invite_keys, parse_invite_code
 from collective.identity.recovery_words import new_recovery_words, recovery_key
@@ -134,6 +136,22 @@ async def test_a_code_ends_after_an_hour_and_with_the_words(world: World) -> Non
     world.back_up()
     with pytest.raises(Refused, match="replaced"):
         await world.ask(code)
+
+
+def test_the_removal_of_a_stolen_home_is_asked_for_when_its_successor_has_the_keys(world: World) -> None:
+    """Nobody could open its private DataStores afterwards."""
+    carol = world.federation.add("carol")
+    datastores.create_datastore(world.bob.writer, b"/private", feed_pb2.MEDIA, 2, {})
+    world.bob.writer.publish(feed_pb2.RecoveryNotice(member_domain=BOB, successor=carol.own_domain))
+    world.federation.sync()
+    for home in (world.alice, carol):
+        (finding,) = stolen_homes(home.writer)
+        assert "lacks the keys of 1 DataStore" in finding.message
+        assert "federation remove" not in finding.mend
+    datastores.grant(world.bob.writer, b"/private", [feed_pb2.READ], "carol@media.collective")
+    world.federation.sync()
+    (finding,) = stolen_homes(world.alice.writer)
+    assert finding.mend.endswith("collective federation remove bob")
 
 
 def test_the_owner_sees_which_homes_have_the_backup(world: World) -> None:

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import os
+import shutil
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -69,7 +71,7 @@ def test_a_burnt_home_comes_back(federation: Federation, tmp_path: Path) -> None
         again.stop()
 
 
-@pytest.mark.parametrize("lost", ["database", "machine"])
+@pytest.mark.parametrize("lost", ["database", "keys", "machine"])
 def test_files_with_one_copy_outlive_the_database(federation: Federation, tmp_path: Path, lost: str) -> None:
     """No friend has their lists of chunks. The disk with the chunks has, also in a new machine."""
     alice = federation.found("alice", storage_path=tmp_path / "disk")
@@ -91,8 +93,14 @@ def test_files_with_one_copy_outlive_the_database(federation: Federation, tmp_pa
     again = alice
     if lost == "machine":
         again = Home(tmp_path / "again", "alice", storage_path=tmp_path / "disk")
+    if lost == "keys":
+        shutil.rmtree(alice.path / "identity")
+    with (alice.path / "config.json").open("a") as config:
+        config.write("\n\n")
+    if lost != "database":
         code = bob.ok("recovery", "allow", "alice", "--json").json["recover"].split()[-1]
         assert recover(again, code, " ".join(words)).code == 0
+    assert (alice.path / "config.json").read_text().endswith("\n\n"), "what the owner wrote there is kept"
     for path in alice.path.glob("catalog.db*"):
         path.unlink()
     try:
@@ -124,11 +132,21 @@ def test_a_stolen_home_goes_on_under_another_name(federation: Federation, tmp_pa
     wait_for(lambda: '"below_target": 1' not in alice.ok("datastore", "list", "--json").out, "all copies")
     alice.kill()
     before = chunks_of(bob)
+    too_early = carol.run("federation", "remove", "alice").out
+    assert "/private: no other member may read it" in too_early
+    assert "/media: nothing changes in it" in too_early
 
     code = bob.ok("recovery", "allow", "alice", "--json").json["recover"].split()[-1]
     new = Home(tmp_path / "new", "alice-2")
     stolen = ("--stolen", "alice-2", *new.endpoint_option)
-    said = new.run("recover", "--code", code, *stolen, input=" ".join(words), timeout=250)
+    with subprocess.Popen(new.command("recover", "--code", code, *stolen), stdin=subprocess.PIPE, text=True) as killed:
+        assert killed.stdin is not None
+        killed.stdin.write(" ".join(words))
+        killed.stdin.close()
+        wait_for((new.path / "stolen" / "control.sock").exists, "the old member's coordinator to run")
+        killed.kill()
+    assert "recover --stolen" in new.run("coordinator").err
+    said = new.run("recover", "--code", code, *stolen, timeout=250)
     assert said.code == 0, said.err
     assert "This home is alice-2@media.collective now" in said.out
     try:

@@ -18,6 +18,7 @@ from collective.admission.machines import OWN_NAMES, machine_keys
 from collective.admission.offline_join import OfflineJoinService
 from collective.catalog import Catalog
 from collective.catalog.enrolments import forget_enrolment
+from collective.catalog.feeds.store_keys import key_recipients
 from collective.core.errors import CollectiveError, NotFound, Refused
 from collective.net.methods import Caller
 from collective.wire import control_pb2, feed_pb2
@@ -109,7 +110,12 @@ class RemovalService:
         others = self.catalog.reader.active_members().keys() - {domain}
         for store in self.catalog.reader.datastores():
             path = store.path.decode(errors="replace")
-            if store.owner == domain:
+            if store.owner == domain and not (store.is_deleted or key_recipients(self.catalog.reader, store) & others):
+                yield (
+                    f"{path}: no other member may read it, so its files can never be fetched again; the owner of a lost"
+                    " or stolen home has to finish `collective recover` first"
+                )
+            elif store.owner == domain:
                 yield f"{path}: nothing changes in it any more; what others hold of it stays with them"
             elif store.owner == self.catalog.own_domain:
                 alone = self.catalog.file_counts.of(store.feed_id).versions_with_fewer(1, others)

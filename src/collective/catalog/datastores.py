@@ -388,6 +388,5 @@ def _maintain_own(writer: FeedWriter, store: DataStore, now: float) -> bool:
 
 def _somebody_lost_read(writer: FeedWriter, store: DataStore, now: float) -> bool:
     """Whether the current key was wrapped for a member that may not read any more."""
-    query = "SELECT DISTINCT recipient FROM wraps WHERE feed_id = ? AND key_name = ? AND recipient <> ?"
-    recipients = writer.database.column(query, store.feed_id, store.key_name, writer.own_domain)
+    recipients = store_keys.key_recipients(writer.reader, store)
     return not all(writer.reader.may_read(recipient, store.feed_id, now) for recipient in recipients)

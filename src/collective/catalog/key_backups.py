@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass
 
+from collective.catalog.feeds.store_keys import key_recipients
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.queries.reader import Reader
 from collective.wire import feed_pb2
@@ -37,6 +38,12 @@ def predecessors(reader: Reader) -> list[str]:
         for one in recovery_notices(reader)
         if one.asked == one.notice.member_domain and one.notice.successor == reader.own_domain
     ]
+
+
+def not_handed_over(reader: Reader, owner: str, successor: str) -> int:
+    """How many DataStores of a member have a key that it has not wrapped for its successor."""
+    owned = [store for store in reader.datastores() if store.owner == owner and not store.is_deleted]
+    return sum(successor not in key_recipients(reader, store) for store in owned)
 
 
 def homes_with_backup(writer: FeedWriter, before: Mapping[str, int]) -> dict[str, int]:

@@ -21,10 +21,17 @@ from collective.daemon.founding import found_by_environment
 from collective.daemon.home import Home
 from collective.daemon.home_folder import storage_place
 from collective.daemon.joining import finish_joining, kept_request
-from collective.daemon.runtime import LogObserver, SystemClock, raise_memory_thresholds, run, until_stopped
+from collective.daemon.runtime import (
+    LogObserver,
+    SystemClock,
+    die_with_parent,
+    raise_memory_thresholds,
+    run,
+    until_stopped,
+)
 from collective.net.endpoints import DEFAULT_PORT, join_host_port, parse_host_port
 
-ONE_START = ("without", "come_back", "debug")
+ONE_START = ("without", "come_back", "debug", "parent")
 PATHS = ("storage_path", "config_file")
 
 
@@ -85,6 +92,7 @@ PATHS = ("storage_path", "config_file")
 )
 @click.option("--come-back", is_flag=True, help="Start again after `federation leave`.")
 @click.option("--debug", is_flag=True, help="Also log every change, and every message exchanged with other members.")
+@click.option("--parent", type=int, default=0, hidden=True)
 @click.pass_context
 def coordinator(
     context: click.Context,
@@ -102,17 +110,22 @@ def coordinator(
     bwlimit: str,
     come_back: bool,
     debug: bool,
+    parent: int,
 ) -> None:
     """Run this home's coordinator, the process that other members and this home's mounts connect to.
 
     It stays in the foreground and prints `ready` when it answers. Ctrl-C or SIGTERM stops it; nothing is lost.
     """
+    if parent:
+        die_with_parent(parent)
     home = current_home(config_file)
     if (pending := kept_request(home)) is not None:
         joined = run(finish_joining(home, pending, SystemClock(), print_waiting))
         note(f"this home is {joined.member_domain} now")
     elif founded := found_by_environment(home, SystemClock(), home.storage_path(storage_path)):
         note(f"there was no home at {home.path}: founded that of {founded}, as FEDERATION_DOMAIN and MEMBER_DOMAIN say")
+    if not home.is_made:
+        home.check()
     config = home.config()
     section = config.coordinator
     grpc_address = _place(listen or section.listen or (EVERYWHERE_BY_DEFAULT if federation else "127.0.0.1"))

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import os
 import shutil
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import closing
@@ -20,7 +21,7 @@ from collective.admission.join_by_code import request_to_join
 from collective.catalog import Reader
 from collective.core.address import member_identity
 from collective.core.clock import Clock
-from collective.core.errors import NotFound, Unreachable
+from collective.core.errors import NotFound, Refused, Unreachable
 from collective.daemon.child_processes import start_process, stop_process
 from collective.daemon.commands.control import open_control
 from collective.daemon.coordinator_calls import CoordinatorCalls
@@ -53,7 +54,7 @@ async def succeed(
 
     Raises: Misconfigured (a home already), Refused, Unreachable, Corrupt.
     """
-    old = Home(home.path / "stolen")
+    old = Home(home.stolen)
     if not old.is_made:
         home.check_unused()
         ensure_private_directory(home.path)
@@ -62,7 +63,7 @@ async def succeed(
     gone = [word for member in without for word in ("--without", member)]
     quiet = ("--listen", "127.0.0.1:0", "--lane", "127.0.0.1:0", "--http", "none")
     log = old.path / "coordinator.log"
-    words = ("--home", str(old.path), "coordinator", *quiet, *gone)
+    words = ("--home", str(old.path), "coordinator", *quiet, *gone, "--parent", str(os.getpid()))
     process = await start_process(words, log, stdout=asyncio.subprocess.PIPE)
     try:
         assert process.stdout is not None
@@ -73,8 +74,7 @@ async def succeed(
             if pending is None:
                 async with open_control(old, clock, need_running=True) as control:
                     await _until_whole(old, control, waiting)
-                    request = admission_pb2.HandOverRequest(successor=successor)
-                    invite = await control.call(request, admission_pb2.CreateInviteReply)
+                    invite = await _hand_over(old, control, successor)
                 pending = await _ask(home, old, invite.code, successor, clock)
                 pending.endpoints_told, pending.open_ports = endpoints is not None, open_ports
                 pending.endpoints.extend(endpoints or ())
@@ -102,6 +102,15 @@ async def _until_whole(old: Home, control: CoordinatorCalls, waiting: Callable[[
         await asyncio.sleep(LOOK_SECONDS)
 
 
+async def _hand_over(old: Home, control: CoordinatorCalls, successor: str) -> admission_pb2.CreateInviteReply:
+    """The successor's invite. Raises: Conflict (a taken name), Refused, saying how the files can be fetched."""
+    try:
+        return await control.call(admission_pb2.HandOverRequest(successor=successor), admission_pb2.CreateInviteReply)
+    except Refused as error:
+        runs = f"{old.command_line} coordinator --federation"
+        raise Refused(error.message, f"{error.hint}. The old home is recovered, and runs with: {runs}") from error
+
+
 async def _ask(home: Home, old: Home, code: str, successor: str, clock: Clock) -> admission_pb2.PendingJoin:
     """The new member's request, for the first home that knows the invite. Raises: Unreachable, NotFound."""
     keys, deadline = invite_keys(parse_invite_code(code)), clock.monotonic() + SPREAD_SECONDS
@@ -119,8 +128,15 @@ async def _ask(home: Home, old: Home, code: str, successor: str, clock: Clock) -
 
 
 async def _until_readable(home: Home, old: Home, domain: str, clock: Clock, waiting: Callable[[str], None]) -> None:
-    """Until the new home has the keys of everything that the old member owned."""
+    """Until the new home has the keys of everything that the old member owned. Raises: Refused when that member
+    was removed before."""
     with closing(Reader.open(old.database, domain)) as reader:
         owned = {store.feed_id for store in reader.own_datastores() if not store.is_deleted}
     while owned and not owned <= (await meet_the_others(home, clock, wanted=owned)).keys():
+        with closing(Reader.open(home.database, home.config().federation.member_domain)) as reader:
+            if domain in reader.removed_members():
+                raise Refused(
+                    f"{member_identity(domain)} was removed before it had handed over the keys of all its DataStores",
+                    f"only what another member may read can be adopted; this home runs with: {home.start_line}",
+                )
         waiting("the keys of the DataStores")

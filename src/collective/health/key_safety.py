@@ -5,9 +5,10 @@ from __future__ import annotations
 from collections.abc import Collection, Iterator
 
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.key_backups import Notice, key_backup, recovery_notices
+from collective.catalog.key_backups import Notice, key_backup, not_handed_over, recovery_notices
 from collective.catalog.queries.reader import Reader
 from collective.core.address import member_identity
+from collective.core.sizes import format_count
 from collective.health.finding import Finding
 
 SHOWN_SECONDS = 7 * 86_400.0  # a notice: by then its owner has looked, or has not cared
@@ -66,7 +67,8 @@ def key_findings(reader: Reader, words_checked: float | None, now: float) -> Ite
 
 
 def stolen_homes(writer: FeedWriter) -> Iterator[Finding]:
-    """Members that are to be removed, since somebody else may have their keys."""
+    """Members that are to be removed, since somebody else may have their keys. Only the old member can hand the keys
+    of its DataStores over, so its removal has to wait for that."""
     there = writer.reader.active_members().keys()
     signs = writer.writes("root", "")
     for one in recovery_notices(writer.reader):
@@ -74,7 +76,18 @@ def stolen_homes(writer: FeedWriter) -> Iterator[Finding]:
         if one.asked != one.notice.member_domain or not {one.asked, new} <= there:  # a member may write any name
             continue
         name = one.asked.partition(".")[0]
-        if signs:
+        lacking = not_handed_over(writer.reader, one.asked, new)
+        if lacking and (signs or new == writer.own_domain):
+            yield Finding(
+                "warning",
+                f"{member_identity(new)} goes on in place of {old}, and lacks the keys of"
+                f" {format_count(lacking, 'DataStore')}",
+                f"unless `collective recover --stolen` still runs at {member_identity(new)}, stop the coordinator there"
+                f" and type it again. If {old} is removed before, files that nobody else may read are lost",
+                "stolen",
+                one.asked,
+            )
+        elif signs:
             what = f"the home of {old} was stolen, and {member_identity(new)} goes on in its place"
             mend = f"if that is so, shut the thief out: collective federation remove {name}"
             yield Finding("warning", what, mend, "stolen", one.asked)

@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from collective.catalog.entries.entry import key_name_of
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore
+from collective.catalog.queries.reader import Reader
 from collective.catalog.state.stores import note_joined
 from collective.core.errors import Corrupt
 from collective.identity import is_wrapping_key, unwrap_key, wrap_key
@@ -45,6 +46,12 @@ def readers_of(writer: FeedWriter, store: DataStore, now: float) -> Iterator[tup
         key = member.card.wrapping_key if member.card is not None else b""
         if is_wrapping_key(key) and writer.reader.may_read(domain, store.feed_id, now):
             yield domain, key
+
+
+def key_recipients(reader: Reader, store: DataStore) -> set[str]:
+    """The members besides its owner for whom a DataStore's current key was wrapped; every home knows them."""
+    query = "SELECT recipient FROM wraps WHERE feed_id = ? AND key_name = ? AND recipient <> ?"
+    return set(reader.database.column(query, store.feed_id, store.key_name, store.owner))
 
 
 def members_without_key(writer: FeedWriter) -> list[str]:
