@@ -18,10 +18,11 @@ PUBLIC = "7899dadeb548d11176c0d30f5620fb696759c6530a7305a8afeb7368e2b5b878"
     [
         " ".join(WORDS),
         "\n".join(f"{number}. {word.capitalize()}" for number, word in enumerate(WORDS, 1)),
+        "\n".join("".join(f"{at + 1:>2}. {WORDS[at]:<12}" for at in range(row, 12, 4)) for row in range(4)),
         ", ".join(word[:4] for word in WORDS),
         "\u200b" + "\u00a0".join(WORDS).upper() + "\r\n",
     ],
-    ids=["plain", "numbered lines", "first letters", "pasted"],
+    ids=["plain", "numbered lines", "columns, as shown", "first letters", "pasted"],
 )
 def test_words_are_read_as_people_write_them(typed: str) -> None:
     assert parse_recovery_words(typed) == WORDS

@@ -32,7 +32,13 @@ from collective.daemon.home import Home
 from collective.daemon.recovering import recover_home
 from collective.daemon.runtime import SystemClock, run
 from collective.daemon.succeeding import succeed
-from collective.identity.recovery_words import new_recovery_words, parse_recovery_words, recovery_key
+from collective.identity.recovery_words import (
+    WORD_COUNT,
+    new_recovery_words,
+    parse_recovery_words,
+    recovery_key,
+    typed_words,
+)
 from collective.wire import admission_pb2, feed_pb2
 
 COLUMNS = 3
@@ -213,7 +219,10 @@ def _ask_words(public_key: bytes) -> tuple[str, ...]:
         return parse_recovery_words(sys.stdin.read())
     while True:
         try:
-            words = parse_recovery_words(str(ask("The twelve recovery words")))
+            text = str(ask("The twelve recovery words"))
+            while (count := len(typed_words(text))) < WORD_COUNT:  # a pasted list has several lines
+                text += f"\n{ask(f'The other {WORD_COUNT - count}')}"
+            words = parse_recovery_words(text)
             if _public_key(words) == public_key:
                 return words
             note("these are words of another list; only the last one that was made counts")

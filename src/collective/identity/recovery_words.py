@@ -30,14 +30,24 @@ def new_recovery_words() -> tuple[str, ...]:
 
 def parse_recovery_words(text: str) -> tuple[str, ...]:
     """The words as a person types or pastes them: in any case, numbered, on several lines, or their first four letters.
-    Raises: Refused, naming what is wrong."""
-    typed = re.findall(r"[^\W\d_]+", Mnemonic.normalize_string(text).lower())
-    words = tuple(map(_listed, typed))
+    Where each has its number, the numbers give the order: the list is shown in columns. Raises: Refused, naming what is
+    wrong."""
+    typed = typed_words(text)
+    if sorted(number for number, _ in typed) == list(range(1, WORD_COUNT + 1)):
+        typed.sort()
+    words = tuple(_listed(word) for _, word in typed)
     if len(words) != WORD_COUNT:
         raise Refused(f"there are {WORD_COUNT} recovery words, these are {len(words)}", "type all of them, in order")
     if not _list().check(" ".join(words)):
-        raise Refused("these words do not belong together", "one of them is another, or two have changed places")
+        hint = "one of them is another, or they are out of order: go by their numbers, down each column"
+        raise Refused("these words do not belong together", hint)
     return words
+
+
+def typed_words(text: str) -> list[tuple[int, str]]:
+    """The words in a text, each with the number before it; 0 where there is none."""
+    plain = Mnemonic.normalize_string(text).lower()
+    return [(int(number or 0), word) for number, word in re.findall(r"(?:(\d{1,2})\W*)?([^\W\d_]+)", plain)]
 
 
 def recovery_key(words: tuple[str, ...]) -> X25519PrivateKey:
