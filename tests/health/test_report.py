@@ -69,6 +69,20 @@ def test_a_datastore_survives_as_many_homes_as_its_rarest_file_has_copies(federa
     assert assessed(alice, store_id, [BOB]).survives == "any one home except its owner's"
 
 
+def test_no_loss_is_said_to_be_survived_while_own_copies_are_being_checked(federation: TestFederation) -> None:
+    """A recovered home states all that its lost disks had."""
+    alice, bob, _ = federation.catalogs.values()
+    store_id = backup(alice)
+    versions = put_versions(alice, store_id, 1, [ALICE, BOB])
+    federation.sync()
+    holdings.hold(bob.writer, store_id, versions)
+    federation.sync()
+    service: Any = status_service(alice)
+    assert service.document([], {})["datastores"][0]["survives"]
+    service.chunk_repair.unchecked = lambda: {store_id: 1}
+    assert not service.document([], {})["datastores"][0]["survives"]
+
+
 @pytest.mark.parametrize("strategy", [feed_pb2.BACKUP, feed_pb2.MEDIA])
 def test_a_backup_is_as_old_as_its_newest_change_with_all_copies(federation: TestFederation, strategy: int) -> None:
     """Whatever the strategy: photos are backups too when their owner asks to be warned."""

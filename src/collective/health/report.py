@@ -245,7 +245,7 @@ class StatusService:
             "available": safety.available,
             "availability_30_days": self.history.availability(store.feed_id.hex()),
             "watched_seconds": self.history.watched_seconds(store.feed_id.hex()),
-            "survives": safety.survives,
+            "survives": "" if being_checked else safety.survives,  # a copy that is being checked may be gone
             "files_by_copies": {str(copies): files for copies, files in sorted(safety.files_by_copies.items())},
             "copies_by_member": safety.copies_by_member,
             "moved_files": moved.files,
