@@ -47,7 +47,7 @@ def test_a_burnt_home_comes_back(federation: Federation, tmp_path: Path) -> None
     wrong = recover(again, code, " ".join([*words[1:], words[0]]))
     assert wrong.code != 0
     assert not again.path.exists()
-    assert recover(again, code, " ".join(words)).code == 0
+    assert f"--listen 0.0.0.0:{again.ports[0]}" in recover(again, code, " ".join(words)).out
     used = recover(Home(tmp_path / "thief", "alice"), code, " ".join(words))
     assert "has been used" in used.err
     try:

@@ -229,6 +229,14 @@ def _new_file(path: Path) -> Iterator[IO[bytes]]:
         raise
 
 
+def next_start(home: Home, endpoints: Sequence[feed_pb2.Endpoint] | None) -> str:
+    """The line that tells how to start a new home's coordinator at the port that its endpoints name."""
+    ports = {parse_host_port(one.grpc)[1] for one in endpoints or () if one.type != "direct"}  # no router is between
+    has_own_port = ports and DEFAULT_PORT not in ports and " --listen " not in home.start_line
+    listen = f" --listen 0.0.0.0:{min(ports)}" if has_own_port else ""
+    return f"Next, and leave it running: {home.start_line}{listen}"
+
+
 def _print_next_steps(home: Home, endpoints: Sequence[feed_pb2.Endpoint] | None, *, open_ports: bool) -> None:
     """Say what a new home needs so that homes elsewhere reach it, unless its owner named an address; then what to type
     next."""
@@ -239,7 +247,5 @@ def _print_next_steps(home: Home, endpoints: Sequence[feed_pb2.Endpoint] | None,
             "Homes elsewhere reach this one when its router lets them: add --open-ports to the line below, or forward"
             " port 8001 and set `network.endpoints`. One home of a federation is enough."
         )
-    ports = {parse_host_port(one.grpc)[1] for one in endpoints or () if one.type != "direct"}  # no router is between
-    listen = f" --listen 0.0.0.0:{min(ports)}" if ports and DEFAULT_PORT not in ports else ""
-    say(f"Next, and leave it running: {home.start_line}{listen}")
+    say(next_start(home, endpoints))
     say(f"Then, elsewhere: {home.command_line} recovery setup  (twelve words that bring this home back after a loss)")

@@ -22,6 +22,7 @@ from collective.cli.arguments import (
     open_ports_option,
 )
 from collective.cli.calls import call
+from collective.cli.founding import next_start
 from collective.cli.invites import code_with_places
 from collective.cli.join_by_invite import read_code, search
 from collective.cli.printing import ask, confirmed, json_option, note, print_json, print_result, say, wants_json
@@ -165,7 +166,7 @@ def recover(
             note(f"{home.config_path} is kept as it was: `network` there says where this home is reached")
         lines = [
             f"This home is {member_identity(domain)} again.",
-            f"Next, and leave it running: {home.start_line}",
+            next_start(home, published),
             "Names come back first. Films play from your friends' homes at once, while copies return to this one.",
         ]
         print_result({"member": domain, "home": str(home.path)}, lines)
@@ -183,7 +184,7 @@ def recover(
         f"This home is {member_identity(new)} now, and reads all that {member_identity(old)} had.",
         "Whoever admits members is asked to remove the old one; its DataStores are yours then, by themselves:",
         f"  collective federation remove {old.partition('.')[0]}",
-        f"Next, and leave it running: {home.start_line}",
+        next_start(home, published),
         "Make new recovery words too: collective recovery setup",
     ]
     print_result({"member": new, "in_place_of": old, "home": str(home.path)}, lines)

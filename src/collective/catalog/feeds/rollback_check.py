@@ -201,7 +201,7 @@ def mend(writer: FeedWriter) -> str:
             " begin anew in another folder, with collective --home FOLDER federation init"
         )
     if not writer.own_is_admitted():
-        return "start the coordinator; its feeds come back as soon as another member is reached"
+        return "start the coordinator, or leave it running: it goes on as soon as another home is reached"
     if lists_no_others(writer):
         return (
             "leave the coordinator running until a friend's home connects; only if there never was one, start it"
