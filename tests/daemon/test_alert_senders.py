@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import datetime
 import http.server
 import ipaddress
@@ -40,6 +41,8 @@ class Receiver(socketserver.ThreadingTCPServer):
     allow_reuse_address = True
     got: list[Any]
     answer = 200
+    mechanism = "PLAIN"
+    farewell = "221 bye"
     tls: ssl.SSLContext
 
 
@@ -88,7 +91,13 @@ class Mailbox(socketserver.StreamRequestHandler):
             word = line.split()[0].upper() if line.split() else b""
             said.append(line.strip().decode())
             if word == b"EHLO":
-                self.say("250-here\r\n250 STARTTLS" if not isinstance(self.request, ssl.SSLSocket) else "250 here")
+                offer = f"AUTH {self.server.mechanism}" if isinstance(self.request, ssl.SSLSocket) else "STARTTLS"
+                self.say(f"250-here\r\n250 {offer}")
+            elif word == b"AUTH":
+                for _ in range(2 if b"LOGIN" in line else 1):
+                    self.say("334 ")
+                    said += base64.b64decode(self.rfile.readline()).decode().split("\0")
+                self.say("235 welcome")
             elif word == b"STARTTLS":
                 self.say("220 go on")
                 self.request = self.server.tls.wrap_socket(self.request, server_side=True)
@@ -101,7 +110,7 @@ class Mailbox(socketserver.StreamRequestHandler):
             elif word == b"RCPT" and b"<gone@" in line:
                 self.say("550 no such mailbox")
             elif word == b"QUIT":
-                self.say("221 bye")
+                self.say(self.server.farewell)
                 return
             else:
                 self.say("250 fine")
@@ -136,9 +145,9 @@ def trusted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> ssl.SSLContext:
     return context
 
 
-def email_to(server: Receiver, *to: str) -> AlertsSection:
+def email_to(server: Receiver, *to: str, **more: str) -> AlertsSection:
     place = f"127.0.0.1:{server.server_address[1]}"
-    return AlertsSection.model_validate({"email": {"to": to or ["alice@example.org"], "server": place}})
+    return AlertsSection.model_validate({"email": {"to": to or ["alice@example.org"], "server": place, **more}})
 
 
 @pytest.mark.parametrize("receiver", [Mailbox], indirect=True)
@@ -152,6 +161,57 @@ def test_a_mail_arrives_encrypted_and_whole(receiver: Receiver, trusted: ssl.SSL
     assert mail["Bcc"] is None
     assert "[collective] x\\r\\nBcc:" in mail["Subject"]
     assert "QUIT cannot be read" in mail.get_content()
+
+
+@pytest.mark.parametrize("mechanism", ["PLAIN", "LOGIN"])
+@pytest.mark.parametrize("receiver", [Mailbox], indirect=True)
+def test_a_password_may_have_any_letters(
+    receiver: Receiver, trusted: ssl.SSLContext, tmp_path: Path, mechanism: str
+) -> None:
+    receiver.tls, receiver.mechanism = trusted, mechanism
+    (tmp_path / "password").write_bytes("Grüße€".encode())
+    (sender,) = alert_senders(email_to(receiver, user="alice", password_file=str(tmp_path / "password")))
+    sender.send(ALERT)
+    ((said, _),) = receiver.got
+    assert {f"AUTH {mechanism}", "alice", "Grüße€"} <= set(said)
+
+
+@pytest.mark.parametrize("receiver", [Mailbox], indirect=True)
+def test_a_mail_is_sent_however_the_server_ends_the_session(receiver: Receiver, trusted: ssl.SSLContext) -> None:
+    """Else its reader would get it again every hour."""
+    receiver.tls, receiver.farewell = trusted, "421 closing"
+    (sender,) = alert_senders(email_to(receiver))
+    assert sender.send(ALERT) == ""
+
+
+@pytest.mark.parametrize("receiver", [Hook], indirect=True)
+@pytest.mark.parametrize(
+    ("kind", "written", "asked"),
+    [
+        ("gotify", "/message?token=A1", "/message?token=A1"),
+        ("gotify", "/push/?token=A1", "/push/message?token=A1"),
+        ("ntfy", "/alarms?auth=A1", "/?auth=A1"),
+        ("json", "/küche/a%20b?x=ü", "/k%C3%BCche/a%20b?x=%C3%BC"),
+    ],
+)
+def test_every_part_of_a_url_arrives(receiver: Receiver, kind: str, written: str, asked: str) -> None:
+    """The password stays out of the name, which stands in logs and in other alerts."""
+    hook = {"type": kind, "url": f"http://alice:se%40cret@127.0.0.1:{receiver.server_address[1]}{written}"}
+    (sender,) = alert_senders(AlertsSection.model_validate({"webhooks": [hook]}))
+    assert "cret" not in sender.name
+    sender.send(ALERT)
+    ((path, headers, _),) = receiver.got
+    assert (path, base64.b64decode(headers["Authorization"].removeprefix("Basic "))) == (asked, b"alice:se@cret")
+
+
+@pytest.mark.parametrize("receiver", [Hook], indirect=True)
+async def test_two_receivers_at_one_server_get_every_alert(receiver: Receiver) -> None:
+    url = f"http://127.0.0.1:{receiver.server_address[1]}/message?token="
+    config = AlertsSection.model_validate({"webhooks": [{"type": "gotify", "url": url + token} for token in "AB"]})
+    service = AlertService("alice.media.collective", list(alert_senders(config)), {}, 600, SILENT)
+    await service.look([HOSTILE], 0)
+    await service.look([HOSTILE], 600)
+    assert [path[-1] for path, _, _ in receiver.got] == ["A", "B"]
 
 
 @pytest.mark.parametrize("receiver", [Mailbox], indirect=True)

@@ -7,24 +7,28 @@ from __future__ import annotations
 
 import smtplib
 import ssl
+from base64 import b64encode
+from collections import Counter
 from collections.abc import Iterator, Mapping
+from contextlib import closing, suppress
 from dataclasses import dataclass
 from email.message import EmailMessage
 from email.utils import formatdate, make_msgid
 from typing import Protocol
+from urllib.parse import urlsplit
 
 from collective.core.errors import Refused
-from collective.daemon.config_notify import AlertsSection, EmailConfig, WebhookConfig
+from collective.daemon.config_notify import TLS_PORT, AlertsSection, EmailConfig, WebhookConfig
 from collective.daemon.web_requests import TIMEOUT_SECONDS, call_web, read_secret, unreachable
 from collective.health.alert_messages import Alert, write_webhook
 from collective.net.endpoints import parse_host_port
 
-SMTPS_PORT = 465
+SMTP_AUTHENTICATED, SMTP_CONTINUE = 235, 334
 HTTP_NO_CONTENT, HTTP_REDIRECT = 204, 300  # and above: nothing was done
 
 
 class AlertSender(Protocol):
-    """One way out. `name` stays the same over restarts, and holds no secret."""
+    """One way out. `name` is unique, stays the same over restarts, and holds no password or token."""
 
     @property
     def name(self) -> str: ...
@@ -37,8 +41,12 @@ def alert_senders(config: AlertsSection) -> Iterator[AlertSender]:
     """All that are configured."""
     if config.email is not None:
         yield _Email(config.email)
+    taken: Counter[str] = Counter()  # receivers may differ in their tokens alone
     for webhook in config.webhooks:
-        yield _Webhook(webhook)
+        host = urlsplit(webhook.url).netloc
+        name = f"{webhook.type} at {webhook.url.partition('?')[0].replace(host, host.rpartition('@')[2], 1)}"
+        taken[name] += 1
+        yield _Webhook(webhook, name if taken[name] == 1 else f"{name} ({taken[name]})")
 
 
 @dataclass(frozen=True)
@@ -61,16 +69,18 @@ class _Email:
         host, port = parse_host_port(self.config.server)
         trusted = ssl.create_default_context()
         try:
-            if port == SMTPS_PORT or self.config.security == "tls":
+            if port == TLS_PORT or self.config.security == "tls":
                 server: smtplib.SMTP = smtplib.SMTP_SSL(host, port, timeout=TIMEOUT_SECONDS, context=trusted)
             else:
                 server = smtplib.SMTP(host, port, timeout=TIMEOUT_SECONDS)
-            with server:
+            with closing(server):
                 if not isinstance(server, smtplib.SMTP_SSL):
                     server.starttls(context=trusted)
                 if self.config.user:
-                    server.login(self.config.user, read_secret(self.config.password_file))
+                    _log_in(server, self.config.user, read_secret(self.config.password_file))
                 refused = server.send_message(message, from_addr=sender, to_addrs=list(self.config.to))
+                with suppress(OSError):  # the server has accepted the mail, however it ends the session
+                    server.quit()
         except smtplib.SMTPException as error:
             raise Refused(f"{self.config.server} did not take the mail: {_words(error)}") from error
         except OSError as error:
@@ -81,10 +91,7 @@ class _Email:
 @dataclass(frozen=True)
 class _Webhook:
     config: WebhookConfig
-
-    @property
-    def name(self) -> str:
-        return f"{self.config.type} at {self.config.url.partition('?')[0]}"
+    name: str
 
     def send(self, alert: Alert) -> str:
         token = read_secret(self.config.token_file) if self.config.token_file else ""
@@ -97,6 +104,21 @@ class _Webhook:
         if answer.status == HTTP_NO_CONTENT and not wanted.no_content:
             raise Refused("it has no addresses to send to", "save a configuration under that key there")
         return ""
+
+
+def _log_in(server: smtplib.SMTP, user: str, password: str) -> None:
+    """smtplib encodes credentials as ASCII only; others are sent as UTF-8. Source: RFC 4616, RFC 4954."""
+    if (user + password).isascii():
+        server.login(user, password)
+        return
+    server.ehlo()
+    offers_plain = "PLAIN" in server.esmtp_features.get("auth", "").upper().split()
+    code, words = server.docmd("AUTH", "PLAIN" if offers_plain else "LOGIN")
+    for response in [f"\0{user}\0{password}"] if offers_plain else [user, password]:
+        if code == SMTP_CONTINUE:
+            code, words = server.docmd(b64encode(response.encode()).decode())
+    if code != SMTP_AUTHENTICATED:
+        raise smtplib.SMTPAuthenticationError(code, words)
 
 
 def _words(error: smtplib.SMTPException) -> str:

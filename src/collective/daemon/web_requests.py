@@ -8,11 +8,14 @@ from __future__ import annotations
 import http.client
 import json
 import ssl
+import string
 import urllib.error
 import urllib.request
+from base64 import b64encode
 from collections.abc import Mapping
 from pathlib import Path
 from typing import NamedTuple
+from urllib.parse import quote, unquote_to_bytes, urlsplit, urlunsplit
 
 from collective.core.errors import CollectiveError, Misconfigured, Refused, Unreachable
 
@@ -39,11 +42,17 @@ _OPENER = urllib.request.build_opener(_NoRedirect())
 
 
 def call_web(url: str, headers: Mapping[str, str], document: object = None) -> WebAnswer:
-    """POST the document as JSON, or GET without one. Raises: Unreachable, Refused (it is no web server), Misconfigured
-    (a header, mostly the token, that cannot be sent)."""
+    """POST the document as JSON, or GET without one. `USER:PASSWORD@` in the URL is sent as basic authentication.
+
+    Raises: Unreachable, Refused (it is no web server), Misconfigured (a host name or a token that cannot be sent).
+    """
     content = {} if document is None else {"Content-Type": "application/json"}
+    scheme, place, path, query, _ = urlsplit(url)
+    login, _, host = place.rpartition("@")
+    if login:
+        content["Authorization"] = f"Basic {b64encode(unquote_to_bytes(login)).decode()}"
     request = urllib.request.Request(  # http and https alone: the configuration checks it
-        url,
+        urlunsplit((scheme, host, quote(path, string.punctuation), quote(query, string.punctuation), "")),
         None if document is None else json.dumps(document).encode(),
         {**content, "User-Agent": "collective", **headers},
     )
@@ -59,7 +68,7 @@ def call_web(url: str, headers: Mapping[str, str], document: object = None) -> W
         raise unreachable("it", error) from error
     except ValueError:  # its text has the header, and so the token
         raise Misconfigured(
-            "the token cannot be sent", "token_file names a file that holds it alone, in one line"
+            "the host name or the token cannot be sent", "check the URL; token_file holds the token alone, in one line"
         ) from None
 
 
@@ -77,6 +86,8 @@ def unreachable(where: str, error: OSError) -> CollectiveError:
     cause = error.reason if isinstance(error, urllib.error.URLError) else error
     if isinstance(cause, ssl.SSLCertVerificationError):
         reason = f"its certificate is not trusted ({cause.verify_message})"
+    elif isinstance(cause, ssl.SSLError) and cause.reason == "WRONG_VERSION_NUMBER":
+        reason = "it does not begin with TLS at this port"
     else:
         reason = getattr(cause, "strerror", None) or str(cause)
     return Unreachable(f"{where} cannot be reached: {reason}")

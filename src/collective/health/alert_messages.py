@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import asdict, dataclass
 from typing import Any
-from urllib.parse import urlsplit, urlunsplit
+from urllib.parse import urlsplit
 
 from collective.core.errors import Misconfigured
 from collective.core.printable import printable
@@ -76,11 +76,11 @@ def _lines(home: str, due: Due) -> Iterator[str]:
 
 def write_webhook(kind: str, url: str, token: str, alert: Alert) -> WebRequest:
     """For a receiver of this kind. Raises: Misconfigured (no topic in the URL of an ntfy)."""
+    parts = urlsplit(url)
     if kind == "ntfy":
-        parts = urlsplit(url)
         server, _, topic = parts.path.rstrip("/").rpartition("/")
         if not topic:
-            raise Misconfigured(f"{url} names no topic", "write it as https://ntfy.sh/TOPIC")
+            raise Misconfigured("its URL names no topic", "write it as https://ntfy.sh/TOPIC")
         document: dict[str, Any] = {
             "topic": topic,
             "title": alert.title,
@@ -88,12 +88,12 @@ def write_webhook(kind: str, url: str, token: str, alert: Alert) -> WebRequest:
             "priority": 4 if alert.urgent else 3,
             "tags": ["warning" if alert.due.new else "white_check_mark"],
         }
-        return WebRequest(urlunsplit((*parts[:2], server or "/", "", "")), document, _bearer(token))
+        return WebRequest(parts._replace(path=server or "/").geturl(), document, _bearer(token))
     if kind == "gotify":
-        where = url.rstrip("/")
+        path = f"{parts.path.rstrip('/').removesuffix('/message')}/message"
         document = {"title": alert.title, "message": alert.text, "priority": 8 if alert.urgent else 5}
         headers = {"X-Gotify-Key": token} if token else {}
-        return WebRequest(where if where.endswith("/message") else f"{where}/message", document, headers)
+        return WebRequest(parts._replace(path=path).geturl(), document, headers)
     if kind == "apprise":
         state = "failure" if alert.urgent else "warning" if alert.due.new else "success"
         document = {"title": alert.title, "body": alert.text, "type": state, "format": "text"}
