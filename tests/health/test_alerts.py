@@ -64,6 +64,25 @@ def test_all_that_is_due_goes_in_one_message_that_is_repeated_until_it_is_accept
     assert len(live(book, [(24, [away(BOB), away(CAROL)])])) == 1
 
 
+def test_a_problem_that_ended_while_no_message_arrived_is_reported_as_over() -> None:
+    """Such as an outage of the home's own line. That message also ends the warning that alerts do not arrive."""
+    book = AlertBook()
+    assert live(book, [(3, [away(BOB)])], accepts=False)
+    assert live(book, [(2, [])]) == [Due((), (away(BOB),))]
+
+
+def test_a_problem_that_is_there_most_of_the_time_is_reported() -> None:
+    """A process that crashes again and again; one that is away for a minute in five causes no alert."""
+    assert len(live(AlertBook(), [(4 / 60, [away(BOB)]), (1 / 60, [])] * 50)) == 1
+    assert live(AlertBook(), [(1 / 60, [away(BOB)]), (4 / 60, [])] * 50) == []
+
+
+def test_a_warning_that_becomes_an_error_is_reported_again_once() -> None:
+    little, nothing = (Finding(severity, severity, "", "home-disk-full") for severity in ("warning", "error"))
+    sent = live(AlertBook(), [(1, [little]), (1, [nothing])] * 3)
+    assert [due.new for due in sent] == [(little,), (nothing,)]
+
+
 def test_a_machine_that_is_not_always_on_raises_no_alarm() -> None:
     """Nor does what follows: copies that cannot be read while it sleeps. A file that another home lacks still does."""
     own = FederatedAddress("coord", "alice.media.collective")

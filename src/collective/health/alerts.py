@@ -1,8 +1,9 @@
 """Which problems the owner is notified of, and when: logic without I/O, with one `AlertBook` for each way of sending.
 
 seen for 10 minutes        -->  sent, in one message with everything else that is due
-gone again before that     -->  forgotten: a router that reconnects every night causes no alert
-gone for 10 minutes        -->  reported as over, and forgotten
+gone again before that     -->  that time is subtracted: a nightly reconnect causes no alert, a crash loop does
+a warning becomes an error -->  sent again
+gone for 10 minutes        -->  reported as over, also when no message about it was accepted, and forgotten
 message not accepted       -->  due again, after a pause that doubles
 
 All times are running time of this home: a home that sleeps or restarts causes no alerts.
@@ -23,12 +24,21 @@ MOST_PROBLEMS = 1000  # hostile members may cause many
 
 @dataclass
 class Problem:
-    """`finding` as it was seen last. Times in seconds of running."""
+    """`finding` as it was seen last; an error that was sent stays one. Times in seconds of running."""
 
     finding: Finding
     lasted_seconds: float = 0.0
     gone_seconds: float = 0.0
     told: bool = False
+
+    def see(self, finding: Finding, elapsed_seconds: float) -> None:
+        """It is present, so long after the last look."""
+        if finding.severity == "error" and self.finding.severity != "error":
+            self.told = False
+        if finding.severity == self.finding.severity or not self.told:
+            self.finding = finding
+        self.lasted_seconds += elapsed_seconds
+        self.gone_seconds = 0.0
 
 
 @dataclass(frozen=True)
@@ -56,14 +66,15 @@ class AlertBook:
         for name, finding in present.items():
             known = self.problems.get(name)
             if known is not None:
-                known.finding = finding
-                known.lasted_seconds += elapsed_seconds
-                known.gone_seconds = 0.0
+                known.see(finding, elapsed_seconds)
             elif len(self.problems) < MOST_PROBLEMS:
                 self.problems[name] = Problem(finding)
         for name in self.problems.keys() - present.keys():
-            if self.problems[name].told:
-                self.problems[name].gone_seconds += elapsed_seconds
+            gone = self.problems[name]
+            if gone.told or gone.lasted_seconds >= after_seconds:
+                gone.gone_seconds += elapsed_seconds
+            elif gone.lasted_seconds > elapsed_seconds:
+                gone.lasted_seconds -= elapsed_seconds
             else:
                 del self.problems[name]
         self._silent_seconds = max(0.0, self._silent_seconds - elapsed_seconds)
@@ -84,10 +95,10 @@ class AlertBook:
         self._silent_seconds = self._pause.next()
 
     def _due(self, after_seconds: float) -> Due:
-        problems = list(self.problems.values())
+        unsent = [each for each in self.problems.values() if not each.told and not each.gone_seconds]
         return Due(
-            new=tuple(each.finding for each in problems if not each.told and each.lasted_seconds >= after_seconds),
-            over=tuple(each.finding for each in problems if each.told and each.gone_seconds >= after_seconds),
+            new=tuple(each.finding for each in unsent if each.lasted_seconds >= after_seconds),
+            over=tuple(each.finding for each in self.problems.values() if each.gone_seconds >= after_seconds),
         )
 
     def to_document(self) -> list[dict[str, Any]]:
