@@ -7,6 +7,7 @@ import re
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Any
+from urllib.parse import urljoin
 
 import pytest
 from aiohttp import ClientResponse, ClientSession, CookieJar
@@ -62,9 +63,21 @@ async def test_it_changes_nothing_and_loads_nothing_from_elsewhere() -> None:
         parts = re.findall(r"(?:src|href)=\"([^\"]*)\"", page)
         assert parts
         for part in parts:
-            async with browser.get(url + part) as answer:
+            async with browser.get(f"{url}/{part}") as answer:
                 assert answer.status == 200
                 assert not re.search(r"https?://(?!www\.w3\.org/2000/svg)", await answer.text())
+
+
+async def test_no_link_leaves_the_path_that_a_reverse_proxy_gives_it() -> None:
+    served, outside = Served(), "https://nas.example.org/collective/"
+    async with visited(served) as (browser, url):
+        async with browser.get(f"{url}/?token={served.token}", allow_redirects=False) as answer:
+            links = [answer.headers["Location"]]
+        for page in ("/", "/dashboard/script.js"):
+            async with browser.get(url + page) as answer:
+                links += re.findall(r"(?:src=|href=|EventSource\()\"([^\"]*)\"", await answer.text())
+    assert len(links) == 5
+    assert all(urljoin(outside, link).startswith(outside) for link in links)
 
 
 async def test_names_stay_text() -> None:

@@ -24,7 +24,7 @@ def greet(request: web.Request, token: str) -> web.Response | None:
     """Give a visitor with the right link the cookie, and redirect to the address without the token."""
     if not token or not _same(request.query.get("token", ""), token):
         return None
-    answer = web.Response(status=303, headers={"Location": "/"})
+    answer = web.Response(status=303, headers={"Location": "./"})  # relative, as all links: a proxy may add a path
     answer.set_cookie(_cookie_name(token), _cookie_value(token), max_age=COOKIE_SECONDS, httponly=True, samesite="Lax")
     return answer
 

@@ -12,7 +12,7 @@ function say(text, broken) {
 
 function connect() {
   if (source) return;
-  source = new EventSource("/dashboard/events");
+  source = new EventSource("dashboard/events");
   source.addEventListener("sections", (event) => {
     const sections = JSON.parse(event.data);
     for (const [name, html] of Object.entries(sections)) {
