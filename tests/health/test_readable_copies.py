@@ -88,8 +88,16 @@ def test_own_nodes_count_as_they_answer(alice: Catalog) -> None:
     """With one of two silent nobody knows which files are left: none is called unreadable, none has its copies."""
     one_of_two = counted(alice, [ANSWERS, SILENT_NODE], bob=State.DEAD, carol=State.ALIVE)
     assert figures(one_of_two) == (0, 12, 0, (ALICE, BOB))
+    (finding,) = copy_findings(one_of_two, {}, 3, set())
+    assert finding.message == "/media: 10 files may lie on a silent storage node alone"
     none = counted(alice, [SILENT_NODE], bob=State.DEAD, carol=State.ALIVE)
     assert figures(none) == (0, 12, 10, (ALICE, BOB))
+
+
+def test_one_copy_is_named_in_the_singular() -> None:
+    assert _describe_copies({"replicas": 1, "below_target": 1}, is_running=True) == "1 file below 1 copy"
+    perhaps = _describe_copies({"replicas": 1, "below_target_now": 2}, is_running=True)
+    assert perhaps == "all copies made, 2 files that may lie on a silent storage node alone"
 
 
 def test_while_nobody_looks_nothing_is_said_of_now(alice: Catalog) -> None:

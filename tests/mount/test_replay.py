@@ -401,7 +401,7 @@ async def test_a_content_whose_chunks_are_gone_is_uploaded_once_more(world: Worl
             version = staged.layout.version_id
             if version and version in (refused or [version]):
                 refused.append(version)
-                raise Conflict("1 chunks are not on this home's nodes any more")
+                raise Conflict("1 chunk is not on this home's nodes any more")
             return False
 
         mount.committer.never = never

@@ -734,7 +734,7 @@ async def test_fsync_of_a_backup_waits_for_the_second_home_and_says_when_there_i
     assert mount.writing.trouble == ""
     level = "local"
     await save(b"alone", 100)
-    assert mount.writing.trouble == "the last 1 fsyncs in /backups found no second home"
+    assert mount.writing.trouble == "the last fsync in /backups found no second home"
     opened, _ = await mount.files.create(folder, b"away", file(), os.O_WRONLY)
     home.coordinator.reachable = False
     await mount.files.write(opened.handle, 0, b"x")

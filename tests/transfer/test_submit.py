@@ -129,7 +129,7 @@ async def test_a_content_is_committed_only_while_its_chunks_are_there(members: W
     staged = await _of_one_chunk(alice, store, b"film")
     alice.gone.add(CHUNK)
     for compare_and_set in (True, False):
-        with pytest.raises(Conflict, match="1 chunks are not on this home's nodes"):
+        with pytest.raises(Conflict, match="1 chunk is not on this home's nodes"):
             await alice.submit.submit(store.feed_id, [staged], compare_and_set=compare_and_set)
     assert alice.names(b"/shared") == []
     alice.gone.clear()

@@ -94,8 +94,9 @@ def _own_words(stores: Iterable[HeldHere]) -> Iterator[str]:
         path = held.path.decode(errors="replace")
         if held.alone:
             yield (
-                f"{path}: {held.alone} of your {held.versions} files here ({format_size(held.alone_bytes)}) are in no"
-                " other home: they cannot be read until you come back"
+                f"{path}: {held.alone} of your {format_count(held.versions, 'file')} here"
+                f" ({format_size(held.alone_bytes)}) {'is' if held.alone == 1 else 'are'} in no other home, and cannot"
+                " be read until you come back"
             )
         else:
             files = format_count(held.versions, "file")
@@ -105,6 +106,6 @@ def _own_words(stores: Iterable[HeldHere]) -> Iterator[str]:
 def _foreign_words(stores: Iterable[HeldHere]) -> Iterator[str]:
     for held in stores:
         whose = f"{held.path.decode(errors='replace')} of {member_identity(held.owner)}"
-        alone = f"; {held.alone} of them are in no other home" if held.alone else ""
+        alone = f"; {held.alone} of them {'is' if held.alone == 1 else 'are'} in no other home" if held.alone else ""
         size = format_size(held.size_bytes)
         yield f"{whose}: copies of {format_count(held.versions, 'file')} lie here ({size}) and cannot be reached{alone}"

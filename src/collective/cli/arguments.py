@@ -14,7 +14,7 @@ from collective.cli.printing import note
 from collective.core.address import path_and_owner
 from collective.core.pasted import as_typed
 from collective.core.printable import printable
-from collective.core.sizes import format_size
+from collective.core.sizes import format_count, format_size
 from collective.daemon.home_folder import HomeFolder, default_home
 from collective.net.endpoints import parse_endpoint
 from collective.wire import feed_pb2
@@ -81,7 +81,7 @@ def unsent_lines(journal: UnsentJournal) -> Iterator[str]:
         yield f"  unsent  {one.change:<8} {shown_name(one.path.encode())}@{one.owner}{size}  {one.reason}".rstrip()
     more = journal.changes - len(journal.listed)
     if more > 0 or not journal.changes:
-        yield f"  unsent  {f'{more} more changes' if more > 0 else 'changes that are not counted yet'}"
+        yield f"  unsent  {format_count(more, 'more change') if more > 0 else 'changes that are not counted yet'}"
     yield f"    {journal.reason}; {journal.hint or 'they are sent as soon as that is possible'}"
 
 

@@ -12,7 +12,7 @@ from collective.cli.arguments import current_folder
 from collective.cli.calls import own_domain
 from collective.cli.printing import json_option, note, print_result
 from collective.core.errors import Corrupt
-from collective.core.sizes import parse_duration
+from collective.core.sizes import format_count, parse_duration
 from collective.daemon.audit_log import read_audit, verify_audit
 from collective.daemon.runtime import SystemClock
 
@@ -33,7 +33,7 @@ def audit(member: str, path: str, since: str, verify: bool) -> None:
         count, broken = verify_audit(read_audit(home.path))
         if broken:
             raise Corrupt(f"the audit log was changed: {broken}", "compare it with a backup of the home")
-        note(f"{count} lines, each as it was written")
+        note(f"{format_count(count, 'line')}, each as it was written")
         print_result({"verified_lines": count}, [])
         return
     if "@" in path:

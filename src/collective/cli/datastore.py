@@ -15,6 +15,7 @@ from collective.cli.datastore_limits import limit_lines, limit_options, limits_a
 from collective.cli.datastore_rights import access_lines, grant, grant_dict, grant_line, revoke, why
 from collective.cli.legacy_addresses import full_address
 from collective.cli.printing import confirmed, json_option, note, print_json, print_result, say, wants_json
+from collective.cli.times import shown_duration
 from collective.core.errors import Conflict, NotFound, Refused
 from collective.core.sizes import format_count, format_size, parse_duration
 from collective.daemon.commands.control import list_path
@@ -267,7 +268,7 @@ def delete(path: str, recursive: bool, dry_run: bool, undo: bool) -> None:
     note(*call(home, control_pb2.DeleteDataStoreRequest(path=plain), control_pb2.DataStoreReply).notes)
     say(f"Deleted {shown}: {holds}")
     if inside:
-        note(f"its files are kept for {info.limits.keep_seconds // 86_400} days; --undo brings {shown} back")
+        note(f"its files are kept for {shown_duration(info.limits.keep_seconds)}; --undo brings {shown} back")
 
 
 def _overflow_note(overflow: bool | None) -> dict[str, str]:

@@ -11,7 +11,7 @@ from collective.cli.legacy_addresses import full_address
 from collective.cli.times import shown_duration
 from collective.core.address import member_identity
 from collective.core.errors import Misconfigured
-from collective.core.sizes import format_size, parse_duration, parse_size
+from collective.core.sizes import format_count, format_size, parse_duration, parse_size
 from collective.daemon.home import Home
 from collective.wire import control_pb2
 
@@ -82,7 +82,8 @@ def _quota(text: str) -> int:
 def limit_lines(info: control_pb2.DataStoreInfo) -> Iterator[str]:
     """What `datastore show` says of them."""
     limits = info.limits
-    versions = f", and {limits.keep_versions} versions of each file for longer" if limits.keep_versions else ""
+    count = limits.keep_versions
+    versions = f", and {format_count(count, 'version')} of each file for longer" if count else ""
     yield f"keeps what is removed or overwritten for {shown_duration(limits.keep_seconds)}{versions}"
     if limits.append_only:
         kept = shown_duration(limits.keep_seconds)

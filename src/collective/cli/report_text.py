@@ -133,7 +133,7 @@ def _in(seconds: float) -> str:
     if seconds < 3600:
         return "within the hour"
     days, hours = seconds // 86_400, max(1, round(seconds / 3600))
-    return f"after {days:.0f} more days of running" if days > 1 else f"after {hours} more hours of running"
+    return f"after {format_count(int(days), 'more day') if days > 1 else format_count(hours, 'more hour')} of running"
 
 
 def describe_peer(peer: dict[str, Any]) -> str:

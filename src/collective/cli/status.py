@@ -112,16 +112,16 @@ def _authority_line(document: dict[str, Any]) -> str:
 def _node_line(node: dict[str, Any]) -> str:
     if not node["answers"]:
         return f"node {node['address']}  does not answer"
+    chunks = format_count(node["chunks"], "chunk")
     if node.get("read_only") or node.get("draining"):  # it has no size to speak of
         state = "being emptied" if node["draining"] else "read-only"
-        chunks = format_count(node["chunks"], "chunk")
         return f"node {node['address']}  {state}, {format_size(node['used_bytes'])} in {chunks}"
     pledge = node["pledged_bytes"]
     pledged = f" ({format_size(pledge)} offered, the disk is smaller)" if pledge > node["capacity_bytes"] else ""
     broken = f", {node['quarantined']} broken" if node["quarantined"] else ""
     return (
         f"node {node['address']}  {format_size(node['used_bytes'])} used of {format_size(node['capacity_bytes'])}"
-        f"{pledged}, {format_size(node['free_bytes'])} free, {node['chunks']} chunks{broken},"
+        f"{pledged}, {format_size(node['free_bytes'])} free, {chunks}{broken},"
         f" served {format_size(node['served_bytes'])}"
     )
 
@@ -139,20 +139,21 @@ def _describe_copies(store: dict[str, Any], is_running: bool) -> str:
     """Those that exist, and what can be read of them now; a coordinator of an older version says nothing of that."""
     below, now, unreadable = (store.get(key) or 0 for key in ("below_target", "below_target_now", "unreadable_now"))
     unchecked = store.get("being_checked") or 0
+    lacking = f"{format_count(below, 'file')} below {format_count(store['replicas'], 'copy', 'copies')}"
     if unchecked:
         what = format_count(unchecked, "copy", "copies")
         checked = f"{what} being checked" if is_running else f"{what} to be checked at the next start"
-        return f"{checked}, {format_count(below, 'file')} below {store['replicas']} copies" if below else checked
+        return f"{checked}, {lacking}" if below else checked
     if not below and not now:
         return "all copies there"
-    made = f"{format_count(below, 'file')} below {store['replicas']} copies" if below else "all copies made"
+    made = lacking if below else "all copies made"
     if unreadable:
         return f"{made}, {format_count(unreadable, 'file')} that cannot be read now"
-    return (
-        f"{made}, {format_count(now, 'file')} with fewer than {store['replicas']} that can be read now"
-        if now > below
-        else made
-    )
+    if now <= below:
+        return made
+    if store["replicas"] == 1:
+        return f"{made}, {format_count(now, 'file')} that may lie on a silent storage node alone"
+    return f"{made}, {format_count(now, 'file')} with fewer than {store['replicas']} that can be read now"
 
 
 @click.group()

@@ -16,7 +16,7 @@ from collective.core.disk_errors import INODES_HINT
 from collective.core.errors import CollectiveError
 from collective.core.layout import CHACHA20_POLY1305
 from collective.core.processes import continue_line
-from collective.core.sizes import format_count, format_size
+from collective.core.sizes import format_count, format_size, format_span
 from collective.gossip import State
 from collective.health.event_loop_lag import hold_findings
 from collective.health.finding import CHECKING, Finding
@@ -102,7 +102,8 @@ def _disk_findings(name: str, status: lane_pb2.NodeStatusReply, *, is_bucket: bo
         errors_mend = "look at dmesg and smartctl -a on its machine; after a repair, start the node again"
         broken_mend = f"look at the disk's health (smartctl -a); when all copies are there again, empty {quarantine}"
     if status.disk_errors and not (is_bucket and status.is_read_only):  # else that finding has the same words
-        failed = f"failed {status.disk_errors} times since the node started, last: {status.last_disk_error}"
+        times = format_count(status.disk_errors, "time")
+        failed = f"failed {times} since the node started, last: {status.last_disk_error}"
         yield Finding("warning", f"the {storage} of {name} {failed}", errors_mend, "disk-errors", name)
     if status.quarantined_count:
         broken = format_count(status.quarantined_count, "broken chunk")
@@ -153,10 +154,10 @@ def overflow_notes(reader: Reader, stuck: Mapping[bytes, int]) -> Iterable[Findi
     """For a home that is nearly full, by DataStore: how many other homes its files need to move."""
     for store_id, homes in stuck.items():
         path = reader.store(store_id).path.decode(errors="replace")
+        few = "no other home answers and has" if homes == 1 else f"fewer than {homes} other homes answer and have"
         yield Finding(
             "note",
-            f"this home is nearly full, and files of {path} cannot move: fewer than {homes} other homes answer and have"
-            " room",
+            f"this home is nearly full, and files of {path} cannot move: {few} room",
             f"invite another home, or ask for fewer copies: collective datastore set {shlex.quote(path)} --replicas N",
             "overflow-stuck",
             path,
@@ -376,7 +377,7 @@ def certificate_findings(left_seconds: float) -> Iterable[Finding]:
     elif left_seconds < CERTIFICATE_WARNING_SECONDS:
         yield Finding(
             "warning",
-            f"the coordinator's certificate ends in {int(left_seconds // 86400)} days",
+            f"the coordinator's certificate ends in {format_span(left_seconds)}",
             "it renews itself where identity/member-ca.key lies in this home; the log says what failed",
             "certificate",
         )

@@ -57,6 +57,7 @@ class StoreSafety:
     copies_by_member: Mapping[str, int]  # versions, old ones included
     backup_at: float | None  # seconds since 1970; None: no backup
     owner_returns: bool  # the owner's keys are backed up at other homes
+    unreadable_at_most: int  # `unreadable_now`, and files that may lie on a silent node of this home alone
 
     @property
     def path(self) -> str:
@@ -119,6 +120,7 @@ def assess(catalog: Catalog, store: DataStore, reach: Reach | None, history: Hea
         copies_by_member=held,
         backup_at=counts.newest_complete(store.replicas, heard_lately) if holds_backups else None,
         owner_returns=bool(history.key_backups) if is_own else key_backup(reader, store.owner) is not None,
+        unreadable_at_most=counts.versions_with_fewer(1, reach.surely) if reach and below_now else 0,
     )
 
 
@@ -128,6 +130,7 @@ def copy_findings(
     """Of an own DataStore. `reasons`: why copies could not be made, by member; `homes`: how many there are;
     `silent_members`: who does not answer, and so may be gone for good."""
     store, path = safety.store, safety.path
+    too_few = "no copy" if store.replicas == 1 else f"fewer than {store.replicas} copies"
     if safety.below_target:
         mend = "; ".join(f"{member}: {reason}" for member, reason in sorted(reasons.items()))
         if lost := reasons.keys() & silent_members:
@@ -138,7 +141,7 @@ def copy_findings(
             mend = f"{there}: collective federation invite create brings another, or {fewer} asks for less"
         yield Finding(
             "warning",
-            f"{path}: {_files_have(safety.below_target)} fewer than {store.replicas} copies",
+            f"{path}: {_files_have(safety.below_target)} {too_few}",
             mend or "copies are being made; add a member with room if this stays",
             "copies-missing",
             path,
@@ -148,11 +151,14 @@ def copy_findings(
         waiting = f"{format_count(safety.unreadable_now, 'file')} can be read again when {' or '.join(silent)} answers"
         mend = "what lies there alone is not lost: start that machine, or wait for it"
         yield Finding("error", f"{path}: {waiting}", mend, "unreadable", path)
+    elif safety.away and safety.unreadable_at_most:
+        perhaps = f"{format_count(safety.unreadable_at_most, 'file')} may lie on a silent storage node alone"
+        mend = "such files cannot be read now, and are not lost: start that node, or wait for it"
+        yield Finding("warning", f"{path}: {perhaps}", mend, "copies-away", path)
     elif safety.away and (safety.below_target_now or 0) > safety.below_target:
         yield Finding(
             "warning",
-            f"{path}: {_files_have(safety.below_target_now or 0)} fewer than {store.replicas} copies"
-            " that can be read now",
+            f"{path}: {_files_have(safety.below_target_now or 0)} {too_few} that can be read now",
             f"the files can be read; their other copies are back when {' or '.join(silent)} answers",
             "copies-away",
             path,

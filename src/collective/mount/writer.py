@@ -126,7 +126,8 @@ class Writer:
     def trouble(self) -> str:
         """Why changes stay in the journal, or are on this home's disks alone after an fsync; "" when all is well."""
         alone = [
-            f"the last {count} fsyncs in {path} found no second home" for path, count in self._contents.alone.items()
+            f"the last {'fsync' if count == 1 else f'{count} fsyncs'} in {path} found no second home"
+            for path, count in self._contents.alone.items()
         ]
         return next(iter([*filter(None, [self.write_back.trouble]), *alone]), "")
 

@@ -17,6 +17,7 @@ from collective.catalog.queries.past_tree import place_in_feed
 from collective.catalog.queries.reader import Reader
 from collective.catalog.state.epochs import seq_of_age
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
+from collective.core.sizes import format_count
 
 YOUNG_SECONDS = 600.0
 _BORG = re.compile(
@@ -118,7 +119,7 @@ def _repository(place: tuple[int, bytes], place_of: Callable[[int], tuple[int, b
 def refusal(store: DataStore) -> str:
     """The error for an attempt."""
     days, rest = divmod(store.limits.keep_seconds, 86_400)
-    time = f"{days} days" if days and not rest else f"{store.limits.keep_seconds} seconds"
+    time = format_count(days, "day") if days and not rest else format_count(store.limits.keep_seconds, "second")
     return (
         f"{store.path.decode(errors='replace')} is append-only: no file can be changed or removed before {time} have"
         " passed since it was written"

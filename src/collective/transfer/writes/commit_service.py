@@ -26,6 +26,7 @@ from collective.catalog.commit.batch import commit_operations, within_rights
 from collective.catalog.retention.unneeded_chunks import deleted_among
 from collective.core.errors import CollectiveError, Conflict, NotFound, Refused, Unreachable
 from collective.core.halving import in_halves
+from collective.core.sizes import format_count
 from collective.core.tasks import Tasks
 from collective.transfer.content.upload import SEND_AGAIN
 from collective.transfer.nodes.chunk_guard import ChunkGuard
@@ -144,7 +145,8 @@ class CommitService:
             except Unreachable:  # they were there a moment ago: a node that is off must not hold up names
                 missing = len(deleted_among(self.catalog.writer, chunk_ids))
             if missing:
-                raise Conflict(f"{missing} chunks are not on this home's nodes any more", SEND_AGAIN)
+                chunks_are = format_count(missing, "chunk is", "chunks are")
+                raise Conflict(f"{chunks_are} not on this home's nodes any more", SEND_AGAIN)
             yield chunk_ids
 
     async def _keep_refused(self, store_id: bytes, operations: Sequence[Staged], reply: Reply) -> None:
