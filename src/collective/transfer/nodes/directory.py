@@ -55,6 +55,7 @@ class NodeRecord:
     reads_many_layouts: bool = False  # of one ticket
     gate: asyncio.Lock = field(default_factory=asyncio.Lock)
     is_reported_silent: bool = False
+    is_reported_without_heads: bool = False
     trouble: tuple[str, str] = ("", "")  # why it takes nothing though it answers, and the remedy
 
     @property

@@ -80,7 +80,7 @@ class NodeHeads(FolderHeadKeeper):
             try:
                 await nodes.call(node, KEEP_HEAD, request, CALL_SECONDS)
             except CollectiveError as error:
-                self._observer.warning("heads.node_away", node=str(node.address), reason=error.message)
+                _report_failure(node, error, self._observer)
 
         await asyncio.gather(*(one(node) for node in connected))
 
@@ -105,10 +105,18 @@ async def compare_heads(writer: FeedWriter, nodes: NodeDirectory, observer: Obse
             for feed_id, here in writer.own_heads().items():
                 if feed_id not in doubtful and kept.get(feed_id) != here:
                     await nodes.call(node, KEEP_HEAD, _keep_request(feed_id, here))
+            node.is_reported_without_heads = False
         except (CollectiveError, DecodeError) as error:
-            observer.warning("heads.node_away", node=str(node.address), reason=str(error))
+            _report_failure(node, error, observer)
 
     await asyncio.gather(*(one(node) for node in nodes.all()))
+
+
+def _report_failure(node: NodeRecord, error: Exception, observer: Observer) -> None:
+    """Once, until the node has all heads again: a full disk refuses them every few seconds."""
+    if not node.is_reported_without_heads:
+        observer.warning("heads.node_away", node=str(node.address), reason=str(error))
+    node.is_reported_without_heads = True
 
 
 def _keep_request(feed_id: bytes, position: feed_pb2.Position) -> lane_pb2.KeepHeadRequest:

@@ -1,0 +1,33 @@
+"""What the coordinator logs about a node that does not keep the heads of its feeds."""
+
+from __future__ import annotations
+
+from types import SimpleNamespace
+from typing import Any, cast
+
+from collective.core.address import FederatedAddress
+from collective.core.errors import Full
+from collective.transfer.nodes.directory import NodeRecord
+from collective.transfer.nodes.head_backup import compare_heads
+from collective.wire import lane_pb2
+
+
+async def test_a_node_that_refuses_heads_is_logged_once_for_each_outage() -> None:
+    node = NodeRecord(FederatedAddress("node-02", "alice.media.collective"), 0, {}, [], [])
+    logged: list[str] = []
+
+    async def call(*arguments: object) -> lane_pb2.HeadsReply:
+        if is_full:
+            raise Full("the disk is full")
+        return lane_pb2.HeadsReply()
+
+    async def write(change: Any) -> Any:
+        return change()
+
+    home = cast(
+        Any,
+        SimpleNamespace(all=lambda: [node], call=call, own_heads=dict, warning=lambda name, **_: logged.append(name)),
+    )
+    for is_full in (True, True, True, False, True, True):  # noqa: B007
+        await compare_heads(home, home, home, write)
+    assert logged == ["heads.node_away"] * 2
