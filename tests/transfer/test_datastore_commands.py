@@ -52,6 +52,20 @@ async def test_who_gives_read_is_told_of_the_history(members: World) -> None:
     assert "files since removed" not in await grant(members, b"/media", feed_pb2.WRITE)
 
 
+async def test_a_grant_that_has_expired_is_not_listed(members: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    await create(members, "alice", b"/media")
+    commands = service(members, "alice")
+    end = commands.catalog.clock.wall() + 3600
+    request = control_pb2.GrantRightsRequest(
+        path=b"/media", rights=[feed_pb2.READ], subject="bob@media.collective", valid_until_milliseconds=int(end * 1000)
+    )
+    await commands.grant_rights(HERE, request)
+    store = commands.datastore_named(b"/media", "")
+    assert len(commands.info(store).grants) == 1
+    monkeypatch.setattr(type(commands.catalog.clock), "wall", lambda _: end + 1)
+    assert not commands.info(store).grants
+
+
 @pytest.mark.parametrize(
     ("subject", "allowed"),
     [

@@ -134,7 +134,8 @@ class InviteCommands:
         coordinator = parse_address(f"coord@{guest}")
         for store in self.catalog.reader.datastores():
             for grant in self.catalog.reader.grants(store.feed_id):
-                if "*" in grant.subject and parse_pattern(grant.subject).matches(coordinator):
+                has_expired = 0 < grant.valid_until_milliseconds <= self.catalog.clock.wall() * 1000
+                if not has_expired and "*" in grant.subject and parse_pattern(grant.subject).matches(coordinator):
                     rights = ", ".join(feed_pb2.Right.Name(right).lower() for right in grant.rights)
                     where = grant.path.decode(errors="replace")
                     yield f"{member_identity(store.owner)} gives {grant.subject} {rights} in {where}: the newcomer too"

@@ -194,7 +194,6 @@ class ControlService:
             (store.feed_id, grant.id): grant
             for store in live_datastores(self.catalog.writer)
             for grant in self._grants(store)
-            if not self._has_ended(grant)
         }
 
     def grant_notes(self, before: StandingGrants, store: DataStore) -> list[str]:
@@ -217,9 +216,10 @@ class ControlService:
         return list(dict.fromkeys(notes))
 
     def _grants(self, store: DataStore) -> list[feed_pb2.Grant]:
-        """A DataStore's grants, except those to removed members: these have no effect."""
+        """A DataStore's grants, except those that have expired or are to removed members: these have no effect."""
         removed = set(map(member_identity, self.catalog.reader.removed_members()))
-        return [grant for grant in self.catalog.reader.grants(store.feed_id) if grant.subject not in removed]
+        grants = self.catalog.reader.grants(store.feed_id)
+        return [grant for grant in grants if grant.subject not in removed and not self._has_ended(grant)]
 
     def _has_ended(self, grant: feed_pb2.Grant) -> bool:
         return 0 < grant.valid_until_milliseconds <= self.catalog.clock.wall() * 1000
