@@ -122,3 +122,12 @@ def test_why_a_process_ended(tmp_path: Path) -> None:
     with log.open("a") as file:
         file.write('{"event": "node.started"}\ncollective: no disk\n{"event": "debug.gone"}\n')
     assert last_error(log, since) == ("no disk", "")
+
+
+def test_a_log_that_was_emptied_in_place_is_followed_on(tmp_path: Path) -> None:
+    """Also past a line that is JSON and no event."""
+    log = tmp_path / "node.log"
+    tail = LogTail(log, "node")
+    for text in ("a long first line", "137"):
+        log.write_text(f"{text}\n")
+        assert [logged.text for logged in tail.new()] == [text]

@@ -120,6 +120,8 @@ class LogTail:
     def _read(self, path: Path) -> Iterator[Logged]:
         try:
             with path.open("rb") as file:
+                if file.seek(0, os.SEEK_END) < self._offset:  # emptied in place, as logrotate's copytruncate does
+                    self._offset, self._rest = 0, b""
                 file.seek(self._offset)
                 added = file.read()
         except OSError:
@@ -132,7 +134,7 @@ class LogTail:
 
     def _parse(self, line: bytes) -> Logged:
         text = line.decode(errors="replace")
-        with contextlib.suppress(ValueError, TypeError, KeyError):
+        with contextlib.suppress(ValueError, TypeError, KeyError, AttributeError):
             fields = json.loads(text)
             self._time, event = str(fields.pop("time")), str(fields.pop("event"))
             return Logged(self._time, self.process, event, fields)
