@@ -65,7 +65,11 @@ groups:
           summary: "The disk of {{ $labels.node }} returned broken chunks or errors ({{ $value }})"
           remedy: "Look at the disk's health: smartctl -a; copies repair the chunks"
       - alert: CollectiveDiskFull
-        expr: collective_node_free_bytes < 0.05 * collective_node_capacity_bytes or predict_linear(collective_node_free_bytes[1d], 4 * 86400) < 0
+        # a node that is read-only or being emptied has no free bytes either, and is not full
+        expr: >-
+          label_replace(collective_problem{kind="disk-full"}, "node", "$1", "subject", "(.*)")
+          or predict_linear(collective_node_free_bytes[1d], 4 * 86400) < 0
+          and collective_node_free_bytes > 0.05 * collective_node_capacity_bytes
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -90,3 +94,18 @@ groups:
         annotations:
           summary: "{{ $labels.datastore }} could be read {{ $value | humanizePercentage }} of 30 days, less than 99.9 %"
           remedy: "collective datastore set --replicas makes one copy more"
+      # Every problem without a rule above, such as disk-read-only, home-disk-full or mount-ended.
+      - alert: CollectiveError
+        expr: collective_problem{severity="error", kind!~"unreadable|files-lost|node-down"} == 1
+        for: 10m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.instance }} reports {{ $labels.kind }}{{ with $labels.subject }} of {{ . }}{{ end }}"
+          remedy: "collective health check names the cause and the remedy"
+      - alert: CollectiveWarning
+        expr: collective_problem{severity="warning", kind!~"member-down|member-slow|copies-missing|backup-old|disk-errors|chunks-broken|disk-full|certificate"} == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.instance }} reports {{ $labels.kind }}{{ with $labels.subject }} of {{ . }}{{ end }}"
+          remedy: "collective health check names the cause and the remedy"

@@ -32,3 +32,31 @@ tests:
         exp_alerts:
           - exp_labels: {instance: alice, datastore: /backups, owner: alice, severity: warning}
             exp_annotations: {summary: The newest whole backup in /backups is 50m 0s old, remedy: Look at the backup program}
+  # Problems without a rule of their own; a read-only disk is not called full.
+  - interval: 1m
+    input_series:
+      - {series: 'collective_problem{instance="alice", kind="disk-read-only", subject="n2", severity="error"}', values: 1x90}
+      - {series: 'collective_problem{instance="alice", kind="home-disk-full", severity="warning"}', values: 1x90}
+      - {series: 'collective_problem{instance="alice", kind="disk-full", subject="n1", severity="warning"}', values: 1x90}
+      - {series: 'collective_node_free_bytes{instance="alice", node="n2"}', values: 900x5 0x85}
+      - {series: 'collective_node_capacity_bytes{instance="alice", node="n2"}', values: 1000x5 100x85}
+    alert_rule_test:
+      - eval_time: 15m
+        alertname: CollectiveError
+        exp_alerts:
+          - exp_labels: {instance: alice, kind: disk-read-only, subject: n2, severity: critical}
+            exp_annotations:
+              summary: alice reports disk-read-only of n2
+              remedy: collective health check names the cause and the remedy
+      - eval_time: 80m
+        alertname: CollectiveWarning
+        exp_alerts:
+          - exp_labels: {instance: alice, kind: home-disk-full, severity: warning}
+            exp_annotations:
+              summary: alice reports home-disk-full
+              remedy: collective health check names the cause and the remedy
+      - eval_time: 80m
+        alertname: CollectiveDiskFull
+        exp_alerts:
+          - exp_labels: {instance: alice, kind: disk-full, subject: n1, node: n1, severity: warning}
+            exp_annotations: {summary: "n1 is full, or will be within four days", remedy: Add storage or remove files}

@@ -50,6 +50,12 @@ def test_every_metric_that_is_asked_for_exists(file: Path) -> None:
     assert named <= set(samples())
 
 
+def test_changes_that_wait_in_several_mounts_are_added_up() -> None:
+    pending = [{"owner": "alice", "state": "unsent", "changes": changes} for changes in (3, 4)]
+    found = {metric.name: metric for metric in families({**REPORT, "pending": pending}, {}, [], {})}
+    assert [sample.value for sample in found["collective_pending_changes"].samples] == [7]
+
+
 def test_panels_do_not_overlap() -> None:
     """Grafana would move them apart, one below the other."""
     taken = set()

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import hmac
 import secrets
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import accumulate
@@ -144,8 +145,10 @@ def _home(report: Report) -> Iterator[Metric]:
     yield _counter(
         "relayed_bytes", "Passed on between other homes and this home's nodes", (), [((), report["relayed_bytes"])]
     )
-    waiting = [((row["owner"], row["state"]), row["changes"]) for row in report["pending"]]
-    yield _gauge("pending_changes", "Changes of this home that are not settled", ("owner", "state"), waiting)
+    waiting: Counter[tuple[str, str]] = Counter()
+    for row in report["pending"]:  # each mount has a row of its own
+        waiting[row["owner"], row["state"]] += row["changes"]
+    yield _gauge("pending_changes", "Changes of this home that are not settled", ("owner", "state"), waiting.items())
 
 
 def _nodes(report: Report) -> Iterator[Metric]:
