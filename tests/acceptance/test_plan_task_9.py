@@ -109,6 +109,8 @@ def test_the_five_cases_of_the_plan(tmp_path: Path, phone: Phone) -> None:
         killed = time.monotonic()
         wait_for(lambda: alice.run("health", "check").code == 2, "the dead node to be noticed")
         assert time.monotonic() - killed < DETECTED_SECONDS
+        # a scrape does not wait for the node: Prometheus would give up, and report the coordinator as down
+        assert b'kind="node-down"' in urllib.request.urlopen(named, timeout=3).read()
         os.kill(alice.node_pid(), signal.SIGCONT)
 
         bob.start()

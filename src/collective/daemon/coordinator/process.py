@@ -270,7 +270,8 @@ def _sources(parts: CoordinatorServices, server: RpcServer) -> Sources:
         return {**document, "mounts": context.home.read_mounts()}
 
     return Sources(
-        report=SharedReport(parts.status.look, context.clock),
+        # with the nodes' last answers: waiting for one that hangs takes longer than Prometheus waits for a scrape
+        report=SharedReport(partial(parts.status.look, fresh=False), context.clock),
         not_ready=not_ready,
         token=lambda: dashboard_token(context.home),
         access=SharedReport(access, context.clock),
