@@ -94,6 +94,12 @@ def test_own_nodes_count_as_they_answer(alice: Catalog) -> None:
     assert figures(none) == (0, 12, 10, (ALICE, BOB))
 
 
+def test_no_copies_are_promised_of_files_that_no_home_holds(alice: Catalog) -> None:
+    whole = counted(alice, [ANSWERS], bob=State.ALIVE, carol=State.ALIVE)
+    (finding,) = copy_findings(replace(whole, below_target=2, files_by_copies={0: 2, 2: 10}), {}, 3, set())
+    assert "no copies can be made" in finding.mend
+
+
 def test_one_copy_is_named_in_the_singular() -> None:
     assert _describe_copies({"replicas": 1, "below_target": 1}, is_running=True) == "1 file below 1 copy"
     perhaps = _describe_copies({"replicas": 1, "below_target_now": 2}, is_running=True)

@@ -133,6 +133,8 @@ def copy_findings(
     too_few = "no copy" if store.replicas == 1 else f"fewer than {store.replicas} copies"
     if safety.below_target:
         mend = "; ".join(f"{member}: {reason}" for member, reason in sorted(reasons.items()))
+        if not mend and safety.files_by_copies.get(0, 0) >= safety.below_target:
+            mend = "no home that answers is known to hold them, so no copies can be made"
         if lost := reasons.keys() & silent_members:
             mend += f"; if a home is gone for good: collective federation remove {min(lost)}, and others get its copies"
         if homes < store.replicas:  # no waiting helps
