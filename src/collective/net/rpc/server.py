@@ -22,7 +22,7 @@ from google.protobuf.descriptor import MethodDescriptor
 from google.protobuf.message import Message
 
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Full, Misconfigured, Refused, codes_of
+from collective.core.errors import CollectiveError, Full, Misconfigured, Refused, codes_of, kind_name
 from collective.core.observe import SILENT, Observer
 from collective.core.sizes import MIB
 from collective.identity import TrustStore
@@ -207,7 +207,7 @@ async def _abort(context: grpc.aio.ServicerContext[Any, Any], error: CollectiveE
     while raised is not None:
         raised.__traceback__, raised = None, raised.__context__
     error = error.for_others() if outside else error
-    parts = [type(error).__name__, error.message[:2000], error.hint[:500]]
+    parts = [kind_name(error), error.message[:2000], error.hint[:500]]
     codes = {code.value[0]: code for code in grpc.StatusCode}
     await context.abort(
         codes[codes_of(error).grpc_status],
