@@ -15,7 +15,7 @@ import pytest
 
 from collective.catalog.database.connection import Database, database_error, open_for_writing
 from collective.core.disk_errors import disk_error
-from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, Unreachable
+from collective.core.errors import CollectiveError, Full, Misconfigured, Unreachable
 
 
 @pytest.fixture
@@ -55,9 +55,9 @@ def test_a_full_and_a_read_only_disk_are_two_things(small_disk: Path) -> None:
     assert "dmesg" in read_only.hint
 
 
-def test_a_broken_file_is_corrupt(tmp_path: Path) -> None:
+def test_a_broken_file_is_named(tmp_path: Path) -> None:
     (tmp_path / "catalog.db").write_bytes(b"no database" * 1000)
-    with pytest.raises(Corrupt, match="is broken"):
+    with pytest.raises(Misconfigured, match="is broken"):
         open_for_writing(tmp_path / "catalog.db")
 
 

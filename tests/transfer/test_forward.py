@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import sqlite3
 
 import pytest
 from support.writing import FOLDER, SYSTEM, World, WritingMember
@@ -11,10 +12,11 @@ from support.writing import FOLDER, SYSTEM, World, WritingMember
 from collective.catalog import DataStore, datastores
 from collective.catalog.commit import inode_numbers, outbox
 from collective.catalog.commit.outbox import keep_refused
+from collective.catalog.database.connection import database_error
 from collective.catalog.tree.overlay import Overlay
 from collective.core.errors import Unreachable
 from collective.mount.changes.committed_changes import CommittedChanges
-from collective.transfer.writes import outbox_sender
+from collective.transfer.writes import commit_service, outbox_sender
 from collective.transfer.writes.number_stock import NumberStock
 from collective.wire import feed_pb2, submit_pb2
 
@@ -99,6 +101,26 @@ async def test_an_answer_that_was_lost_does_nothing_twice(
         while sum(method == "Submit" for method, _ in alice.calls) < 2:
             await asyncio.sleep(0.01)
     alice.answer_lost = False
+    await settled(members, bob)
+    assert alice.names(b"/media") == bob.names(b"/media") == [b"film"]
+
+
+async def test_changes_wait_while_the_owners_database_fails(
+    members: World, media: DataStore, bob: WritingMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """SQLite calls a database malformed whose disk answers a read with EIO."""
+    monkeypatch.setattr(outbox_sender, "ANSWER_SECONDS", 0.1)
+    alice = members.members["alice"]
+    film = await bob.make(media.feed_id, b"film", b"content")
+
+    def fail(*asked: object, **named: object) -> None:
+        error = sqlite3.DatabaseError("database disk image is malformed")
+        error.sqlite_errorcode = sqlite3.SQLITE_CORRUPT
+        raise database_error(error, alice.catalog.database.path)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(commit_service, "commit_operations", fail)
+        assert words(await bob.submit.submit(media.feed_id, [film], compare_and_set=False)) == ["STAGED"]
     await settled(members, bob)
     assert alice.names(b"/media") == bob.names(b"/media") == [b"film"]
 

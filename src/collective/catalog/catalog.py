@@ -54,7 +54,7 @@ class Catalog:
         observer: Observer = SILENT,
         choose_hosts: ChooseHosts = lambda feed, replicas, others: list(others),
     ) -> None:
-        """Raises: Misconfigured, Corrupt, Full, Unreachable (another program locks the file)."""
+        """Raises: Misconfigured, Full, Unreachable (another program locks the file)."""
         self.own_domain = own.member_domain
         self.clock = clock
         self.observer = observer

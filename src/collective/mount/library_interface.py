@@ -48,7 +48,7 @@ class Names(Protocol):
     """The joined tree of one federation as one home knows it. Every call is local and quick (well under 10 ms).
 
     Raises (each call): NotFound only when the names are known and this one is not among them; Refused for a folder
-    whose key has not reached this home (never an empty listing); Corrupt.
+    whose key has not reached this home (never an empty listing); Misconfigured (the database fails).
     """
 
     def root(self) -> Node: ...

@@ -27,7 +27,7 @@ from typing import Any
 
 from collective.catalog.database.migrations import SCHEMA_VERSION, migrate
 from collective.core.disk_errors import disk_error
-from collective.core.errors import CollectiveError, Corrupt, Misconfigured, Unreachable
+from collective.core.errors import CollectiveError, Misconfigured, Unreachable
 from collective.core.observe import SILENT, Observer
 
 BUSY_MILLISECONDS = 10_000
@@ -46,7 +46,7 @@ class Database:
     """One database file: each thread reads on its own connection, and its owner has one that writes. Thread-safe."""
 
     def __init__(self, path: Path, *, writable: bool = False) -> None:
-        """Raises: Misconfigured, Corrupt (`writable`; a reader's connections open at their first use)."""
+        """Raises: Misconfigured (`writable`; a reader's connections open at their first use)."""
         self.path = path
         self.unfinished_trees: set[int] = set()  # being built: not garbage, though no feed shows them
         self._local = threading.local()
@@ -222,7 +222,7 @@ class Database:
 def open_for_writing(path: Path, observer: Observer = SILENT) -> sqlite3.Connection:
     """The one connection that changes the file; made and migrated when needed, reported to `observer`.
 
-    Raises: Misconfigured, Corrupt, Full, Unreachable (another program locks it).
+    Raises: Misconfigured, Full, Unreachable (another program locks it).
     """
     try:
         connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False)
@@ -251,7 +251,7 @@ def _store_log(connection: sqlite3.Connection) -> None:
 
 
 def open_for_reading(path: Path) -> sqlite3.Connection:
-    """A connection that cannot write. Raises: Misconfigured, Corrupt."""
+    """A connection that cannot write. Raises: Misconfigured."""
     try:
         # not mode=ro: a reader of a WAL file whose writer died must be able to make the shared memory file
         uri = f"{path.absolute().as_uri()}?mode=rw"
@@ -316,7 +316,11 @@ def _kind_of(error: sqlite3.Error | OSError, path: Path) -> CollectiveError:
         case sqlite3.SQLITE_FULL:
             return disk_error(OSError(errno.ENOSPC, ""), what)
         case sqlite3.SQLITE_CORRUPT | sqlite3.SQLITE_NOTADB:
-            return Corrupt(f"the database {path} is broken: {error}", "restore it; the feeds are with other members")
+            # Not Corrupt, which blames the entry or change at hand. SQLite also says this of a read that met EIO.
+            if (refusal := _refusal_of_disk(path)) is not None and refusal.errno == errno.EIO:
+                return disk_error(refusal, what)
+            mend = "restore it; the feeds are with other members"
+            return Misconfigured(f"the database {path} is broken: {error}", mend)
         case sqlite3.SQLITE_BUSY | sqlite3.SQLITE_LOCKED:
             return Unreachable(
                 f"the database {path} is locked by another program",

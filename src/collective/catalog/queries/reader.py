@@ -60,7 +60,7 @@ class Reader:
 
     @classmethod
     def open(cls, path: Path, own_domain: str) -> Self:
-        """Open a database for reading only. Raises: Misconfigured, Corrupt."""
+        """Open a database for reading only. Raises: Misconfigured."""
         database = RememberingDatabase(path)
         database.connection()
         database.watch_index()

@@ -23,7 +23,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 import pyfuse3
 
 from collective.catalog.models import Node
-from collective.core.errors import CollectiveError, NotFound, codes_of
+from collective.core.errors import CollectiveError, Misconfigured, NotFound, codes_of
 from collective.core.observe import Observer
 from collective.mount.changes.operations import AttributeChange, NewInode
 from collective.mount.files.file_system import MOST_IN_REPLY, FileSystem
@@ -89,7 +89,7 @@ def _answering(handler: Handler[P, T]) -> Handler[P, T]:
 
 def _errno_of(error: Exception) -> int:
     if isinstance(error, CollectiveError):
-        return codes_of(error).errno
+        return errno.EIO if error.is_local and isinstance(error, Misconfigured) else codes_of(error).errno  # a disk
     return (isinstance(error, OSError) and error.errno) or errno.EIO  # a TimeoutError has no number
 
 

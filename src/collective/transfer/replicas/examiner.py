@@ -14,6 +14,7 @@ import asyncio
 import contextlib
 from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence, Set
+from contextlib import suppress
 from dataclasses import dataclass, field
 from itertools import chain
 from random import Random
@@ -23,7 +24,7 @@ from collective.catalog.holdings import is_wanted_at
 from collective.catalog.queries.copy_totals import totals_at
 from collective.catalog.retention.surplus_copies import Version
 from collective.chunks import chunk_id, hash_segments
-from collective.core.errors import CollectiveError, Corrupt, NotFound
+from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, NotFound
 from collective.core.layout import (
     CHUNKS_PER_PAGE,
     ENCRYPTED_SEGMENT_BYTES,
@@ -125,8 +126,10 @@ class Examiner:
         try:
             await work(domain)
         except CollectiveError as error:
-            await self._fell_silent(domain)
             self.catalog.observer.warning("questions.failed", member=domain, reason=error.message)
+            if not error.is_local:  # else this home's own disk is to blame
+                with suppress(Full, Misconfigured):
+                    await self._fell_silent(domain)
         finally:
             del self._busy[domain, kind]
 
