@@ -33,6 +33,26 @@ def film(federation: Federation, tmp_path: Path) -> bytes:
 
 
 @pytest.mark.long
+def test_a_file_is_not_moved_onto_chunks_that_are_broken_or_gone(federation: Federation, tmp_path: Path) -> None:
+    """The node has not noticed yet, and lists them still."""
+    alice, content = federation.found("alice"), os.urandom(SIZE_BYTES)
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    alice.start()
+    (tmp_path / "film").write_bytes(content)
+    alice.ok("put", tmp_path / "film", "/media/film")
+    alice.ok("get", "/media/film", tmp_path / "got")  # now the node has the files open
+    gone, broken, _ = (alice.path / "storage" / "chunks").rglob("*-*")
+    gone.unlink()
+    with broken.open("r+b") as file:
+        file.write(bytes(100))
+    alice.ok("put", "--move", tmp_path / "film", "/media/film")
+    alice.stop()
+    alice.start()
+    alice.ok("get", "/media/film", tmp_path / "film")
+    assert (tmp_path / "film").read_bytes() == content
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("whose", ["alice", "bob"])
 def test_a_flipped_byte_is_found_and_made_good(federation: Federation, film: bytes, tmp_path: Path, whose: str) -> None:
     """The scrub finds it; the owner's comes back from the host, the host's from the owner."""

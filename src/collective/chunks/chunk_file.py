@@ -207,6 +207,7 @@ class OpenFile:
     def check(self, id_: bytes) -> None:
         """Read all of it from the disk, not from its cache, and check every segment. Raises: BrokenFileError,
         OSError."""
+        os.stat(self._path)  # a descriptor still reads a file that was deleted
         size = self.size_bytes
         buffer = memoryview(bytearray(min(size, CHECK_SEGMENTS * ENCRYPTED_SEGMENT_BYTES)))
         self.uncache()

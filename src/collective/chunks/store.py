@@ -266,6 +266,13 @@ class ChunkStore:
         with self._reading(id_, self.size_of(id_)) as file:
             file.check(id_)
 
+    def set_aside_broken(self, ids: Iterable[bytes]) -> None:
+        """`check` these chunks, unless an object store has them: it checks its own disks, and reads cost money there.
+        Raises: Misconfigured."""
+        for id_ in ids if self.is_scrubbed else ():
+            with contextlib.suppress(NotFound, Corrupt):
+                self.check(id_)
+
     def uncache(self, ids: Iterable[bytes]) -> None:
         """Let the kernel forget the pages of these chunks; they are read from the disk next time. May be repeated."""
         for id_ in ids:

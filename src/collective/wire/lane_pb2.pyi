@@ -843,10 +843,13 @@ class HasRequest(_message.Message):
     SEALED_SIZES_FIELD_NUMBER: _builtins.int
     STORE_ID_FIELD_NUMBER: _builtins.int
     SENDER_FIELD_NUMBER: _builtins.int
+    CHECK_FIELD_NUMBER: _builtins.int
     handle: _builtins.int
     store_id: _builtins.bytes
     sender: _builtins.str
     """own coordinator only: a member; the answer also tells who sent the chunks lately"""
+    check: _builtins.bool
+    """this member's programs only: a chunk counts once it was read from the disk whole"""
     @_builtins.property
     def chunk_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     @_builtins.property
@@ -859,10 +862,11 @@ class HasRequest(_message.Message):
         sealed_sizes: _abc.Iterable[_builtins.int] | None = ...,
         store_id: _builtins.bytes = ...,
         sender: _builtins.str = ...,
+        check: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["chunk_ids", b"chunk_ids", "handle", b"handle", "sealed_sizes", b"sealed_sizes", "sender", b"sender", "store_id", b"store_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "chunk_ids", b"chunk_ids", "handle", b"handle", "sealed_sizes", b"sealed_sizes", "sender", b"sender", "store_id", b"store_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

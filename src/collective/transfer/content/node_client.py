@@ -67,9 +67,9 @@ class NodeClient:
         """Not `is_own`: the nodes are another member's."""
         self._nodes = [_Node(node, plan.signed_ticket, dial, SharedSender(works=is_own)) for node in plan.nodes]
 
-    async def present(self, ids: Sequence[bytes], encrypted_sizes: Sequence[int]) -> list[bool]:
-        """Which chunks are there, whole. What only a silent node has counts as missing, unless all are silent.
-        Raises: Unreachable and others."""
+    async def present(self, ids: Sequence[bytes], encrypted_sizes: Sequence[int], *, check: bool = False) -> list[bool]:
+        """Which chunks are there; with `check` the nodes read them first. What only a silent node has counts as
+        missing, unless all are silent. Raises: Unreachable and others."""
         found = [False] * len(ids)
         failure: CollectiveError | None = None
         answered = not ids
@@ -77,7 +77,7 @@ class NodeClient:
             missing = [index for index, there in enumerate(found) if not there]
             try:
                 there = await node.present(
-                    [ids[index] for index in missing], [encrypted_sizes[index] for index in missing]
+                    [ids[index] for index in missing], [encrypted_sizes[index] for index in missing], check=check
                 )
             except Unreachable as error:
                 failure = failure or error.bare()
@@ -96,7 +96,8 @@ class NodeClient:
 
     async def send_many(self, chunks: Mapping[bytes, memoryview]) -> set[bytes]:
         """As `send`, for encrypted bytes by id; the ids of what was sent."""
-        there = await self.present(list(chunks), [len(encrypted) for encrypted in chunks.values()])
+        # checked, since these may be the last good bytes: the file that they are from is often removed next
+        there = await self.present(list(chunks), [len(encrypted) for encrypted in chunks.values()], check=True)
         missing = [
             (id_, len(encrypted)) for (id_, encrypted), known in zip(chunks.items(), there, strict=True) if not known
         ]
@@ -153,11 +154,13 @@ class _Node:
         self._gate = asyncio.Lock()
         self._silent_until = 0.0
 
-    async def present(self, ids: Sequence[bytes], encrypted_sizes: Sequence[int]) -> list[bool]:
-        """Which chunks the node has, whole. Raises: Unreachable and others."""
+    async def present(self, ids: Sequence[bytes], encrypted_sizes: Sequence[int], *, check: bool = False) -> list[bool]:
+        """As `ask_present`."""
         found: list[bool] = []
         for part in by_count(list(zip(ids, encrypted_sizes, strict=True)), IDS_PER_QUESTION):
-            found += await self._call(partial(ask_present, chunks=part, timeout_seconds=WRITE_TIMEOUT_SECONDS))
+            found += await self._call(
+                partial(ask_present, chunks=part, timeout_seconds=WRITE_TIMEOUT_SECONDS, check=check)
+            )
         return found
 
     async def write(self, chunks: Mapping[bytes, memoryview]) -> set[bytes]:

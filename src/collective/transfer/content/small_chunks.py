@@ -38,11 +38,11 @@ def bundles(chunks: Iterable[Chunk], takes_many: bool = True) -> Iterator[list[C
 
 
 async def ask_present(
-    connection: DataConnection, handle: int, chunks: Sequence[Chunk], timeout_seconds: float
+    connection: DataConnection, handle: int, chunks: Sequence[Chunk], timeout_seconds: float, *, check: bool = False
 ) -> list[bool]:
-    """Which of the chunks the node has, whole. Raises: Corrupt, Unreachable and others."""
+    """Which of the chunks the node has; with `check` it reads them first. Raises: Corrupt, Unreachable and others."""
     request = lane_pb2.HasRequest(
-        handle=handle, chunk_ids=[id_ for id_, _ in chunks], sealed_sizes=[size for _, size in chunks]
+        handle=handle, chunk_ids=[id_ for id_, _ in chunks], sealed_sizes=[size for _, size in chunks], check=check
     )
     return _one_each((await HAS.ask(connection, request, timeout_seconds)).present, chunks)
 

@@ -263,6 +263,10 @@ class NodeService:
             self._own_coordinator(caller)
         if request.sealed_sizes and len(request.sealed_sizes) != len(request.chunk_ids):
             raise Refused("there are not as many sizes as chunks")
+        is_own = caller.peer.member_domain == self.policy.member_domain
+        if request.check and is_own and (listed := [*filter(self.store.has, request.chunk_ids)]):
+            async with self.limits.reading:
+                await asyncio.to_thread(self.store.set_aside_broken, listed)
         present = []
         sizes: list[int | None] = list(request.sealed_sizes) or [None] * len(request.chunk_ids)
         for id_, size in zip(request.chunk_ids, sizes, strict=True):
