@@ -105,7 +105,8 @@ def two_machines(tmp_path: Path, kind: str) -> Iterator[tuple[Machine, Machine]]
         machines = Machine(alice, disks[:2], tmp_path / "at-alice"), Machine(bob, disks[2:], tmp_path / "at-bob")
         for machine in machines:
             machine.switch_on()
-        wait_for(lambda: is_shown(tmp_path / "at-bob" / "media" / "."), "bob to see /media")
+        alice.ok("mkdir", "/media/shown")
+        wait_for(lambda: is_shown(tmp_path / "at-bob" / "media" / "shown"), "bob to read /media")
         yield machines
 
 
@@ -135,7 +136,8 @@ def cut_again_and_again(tmp_path: Path, kind: str, cuts: int, seed: int) -> None
                 for number, kind_of_writer in enumerate((SyncingWriter, Writer, Appender))
             ]
             stopping = threading.Event()
-            putting = threading.Thread(target=put_until, args=(stopping, machines[0].home, tmp_path / "new", expected))
+            arguments = stopping, machines[0].home, tmp_path / "new", expected
+            putting = threading.Thread(target=put_until, args=arguments, daemon=True)
             for thread in *writers, putting:
                 thread.start()
             wait_for(lambda writers=writers: all(writer.has_begun() for writer in writers), "all programs to write")
