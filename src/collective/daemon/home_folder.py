@@ -15,6 +15,7 @@ from collections.abc import Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 
+from collective.core.disk_errors import disk_error
 from collective.core.errors import Conflict, Misconfigured
 from collective.core.processes import continue_line, is_suspended, process_start
 from collective.core.whole_files import text_or_empty
@@ -209,7 +210,12 @@ class HomeFolder:
             raise Misconfigured(
                 f"there is no home at {self.path}", "make one with `collective federation init`, or name it with --home"
             )
-        descriptor = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            descriptor = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        except PermissionError:
+            raise  # the command says whose files they are
+        except OSError as error:
+            raise disk_error(error, f"the home {self.path} cannot be locked") from error
         try:
             deadline = time.monotonic() + wait_seconds
             while not _try_lock(descriptor):
