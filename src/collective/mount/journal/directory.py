@@ -110,8 +110,11 @@ MOST_JOURNALS = 256  # mounts of one home at one time
 
 def unfinished_journals(folder: Path) -> Mapping[int, bool]:
     """The journals that may hold something unsent, by number: whether a process has each. Raises: Unreachable."""
-    unfinished = {path.parent for path in folder.glob(f"{PREFIX}[0-9]*/*{SUFFIX}")}
-    return {_number(path): is_locked(path) for path in unfinished}
+    try:
+        unfinished = {path.parent for path in folder.glob(f"{PREFIX}[0-9]*/*{SUFFIX}")}
+        return {_number(path): is_locked(path) for path in unfinished}
+    except OSError as error:
+        raise disk_failure(error, f"the journals in {folder} cannot be listed") from error
 
 
 def journal_path(folder: Path, number: int) -> Path:
