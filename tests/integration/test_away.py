@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 import os
+import signal
 from pathlib import Path
 
 import pytest
@@ -115,6 +116,39 @@ def test_copies_at_a_home_that_does_not_come_back(federation: Federation, tmp_pa
     alice.stop()
     left.ok("get", "/shared/film", tmp_path / "back")
     assert (tmp_path / "back").read_bytes() == film.read_bytes()
+
+
+def test_new_files_get_their_second_copy_elsewhere_when_the_chosen_home_dies(
+    federation: Federation, tmp_path: Path
+) -> None:
+    """bob's machine hangs, so that he is still chosen for about half of the new files. What he holds is not copied."""
+    alice = federation.found("alice")
+    alice.start()
+    bob, carol = (federation.join(name) for name in ("bob", "carol"))
+    for home in (bob, carol):
+        home.start()
+    federation.connected()
+    alice.ok("datastore", "create", "/saved", "--strategy", "backup", "--replicas", "2")
+    source = tmp_path / "files"
+    source.mkdir()
+
+    def holders(folder: str) -> list[list[str]]:
+        return [sorted(listed["holders"]) for listed in alice.ok("ls", "--json", folder).json["files"]]
+
+    def save(folder: str) -> list[list[str]]:
+        for number in range(16):
+            (source / str(number)).write_bytes(os.urandom(10_000))
+        alice.ok("put", source, folder)
+        return holders(folder)
+
+    before = save("/saved/before")
+    assert bob.coordinator is not None
+    bob.coordinator.send_signal(signal.SIGSTOP)
+    try:
+        assert save("/saved/after") == [["alice.media.collective", "carol.media.collective"]] * 16
+        assert holders("/saved/before") == before
+    finally:
+        bob.kill()
 
 
 def test_films_avoid_a_home_that_is_often_away(federation: Federation, tmp_path: Path) -> None:

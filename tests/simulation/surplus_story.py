@@ -51,7 +51,7 @@ class SurplusStory(StorageStory):
 
         silent = {domain for domain, state in life.gossiping.states().items() if not state.connected}
         gone = frozenset(domain for domain in sorted(silent) if self.random.random() < 0.5)  # for long enough
-        again = PlacementRetry(life.catalog, choose, lambda: self._in_step(life), gone=lambda: gone)
+        again = PlacementRetry(life.catalog, choose, lambda: self._in_step(life), gone=lambda: gone, silent=silent)
         with suppress(CollectiveError):
             if await again.tick(life.clock.monotonic()):
                 life.notifier.notify()

@@ -199,6 +199,24 @@ async def test_what_a_home_without_a_disk_lacks_goes_to_another(world: World) ->
     assert {tuple(world.alice.reader.placed_members(world.store, one)) for one in others} == {(ALICE, BOB)}
 
 
+async def test_what_a_silent_home_lacks_goes_at_once_to_one_that_answers(world: World) -> None:
+    """What it holds stays there alone, and no silent home takes the place of another."""
+    world.ask_for(2)
+    await world.place()
+    (new,) = put_versions(world.alice, world.store, 1, [ALICE, BOB])
+    silent: set[str] = set()
+    again = PlacementRetry(world.alice, lambda *wanted: [ALICE, BOB, CAROL], silent=silent)
+    assert not await again.tick(0.0)
+    silent |= {BOB, CAROL}
+    assert not await again.tick(1.0)
+    silent.remove(CAROL)
+    assert await again.tick(2.0)
+    assert world.alice.reader.placed_members(world.store, new) == [ALICE, CAROL]
+    assert world.placed() == {(ALICE, BOB)}
+    silent.clear()
+    assert not await again.tick(3.0)
+
+
 async def test_nobody_is_left_to_take_what_lies_at_homes_that_are_gone(world: World) -> None:
     again = PlacementRetry(world.alice, lambda *wanted: [ALICE, BOB], frozenset, gone=lambda: frozenset({BOB, CAROL}))
     assert not await again.tick(0.0)

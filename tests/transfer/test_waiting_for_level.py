@@ -9,10 +9,11 @@ from typing import Any, cast
 from support.catalogs import FEDERATION, TestFederation, a_layout
 
 from collective.catalog import datastores, holdings
+from collective.catalog.proofs import place_anew
 from collective.transfer.writes.upload_service import UploadService
 from collective.wire import control_pb2, feed_pb2
 
-ALICE, BOB = (f"{name}.{FEDERATION}" for name in ("alice", "bob"))
+ALICE, BOB, CAROL = (f"{name}.{FEDERATION}" for name in ("alice", "bob", "carol"))
 
 
 async def test_nobody_waits_for_homes_that_cannot_answer(tmp_path: Path) -> None:
@@ -49,6 +50,38 @@ async def test_nobody_waits_for_homes_that_cannot_answer(tmp_path: Path) -> None
     federation.sync()
     alice.notifier.notify()
     assert [(await task).level for task in (insisting, waiting)] == ["two", "two"]
+    federation.close()
+
+
+async def test_an_fsync_waits_for_a_host_with_room_to_replace_one_that_is_away(tmp_path: Path) -> None:
+    federation = TestFederation(tmp_path)
+    alice, _, carol = (federation.add(name) for name in ("alice", "bob", "carol"))
+    unused = cast(Any, None)
+    service = UploadService(alice, unused, unused, unused, {BOB})
+    store_id = datastores.create_datastore(alice.writer, b"/backups", feed_pb2.BACKUP, 2, {}).feed_id
+    layout = a_layout(members=[ALICE, BOB])
+    alice.writer.append_store(store_id, layouts=[layout])
+    request = control_pb2.AwaitLevelRequest(
+        store_id=store_id, version_id=layout.version_id, level="two", timeout_milliseconds=10_000, unless_away=True
+    )
+
+    def offer(free_bytes: int) -> None:
+        card = carol.reader.own_member_record()
+        carol.writer.publish(feed_pb2.Card(wrapping_key=card.wrapping_key, pledge_bytes=1 << 30, free_bytes=free_bytes))
+        federation.sync()
+
+    offer(layout.size_bytes - 1)
+    assert (await service.await_level(request)).level == "local"
+    offer(1 << 30)
+    waiting = asyncio.create_task(service.await_level(request))
+    await asyncio.sleep(0)
+    assert not waiting.done()
+    place_anew(alice.writer, store_id, [feed_pb2.Placement(version_id=layout.version_id, members=[ALICE, CAROL])])
+    federation.sync()
+    holdings.hold(carol.writer, store_id, [layout.version_id])
+    federation.sync()
+    alice.notifier.notify()
+    assert list((await waiting).holders) == [ALICE, CAROL]
     federation.close()
 
 

@@ -180,6 +180,7 @@ class CoordinatorServices:
             lambda: context.history.gone(after_seconds) | failed_members(context.catalog.writer),
             lambda: context.history.gone_lately(after_seconds),
             storage.overflow.leaving,
+            context.book.away,
         )
         return Maintenance(context, storage.relay.policy, placement)
 

@@ -124,8 +124,8 @@ class PlacementRetry:
 
     A member that is `gone` keeps what is placed on it, and another one gets a copy too. When it is back there is a copy
     too many, which is its own: who is away every weekend costs one transfer, and no file was on too few homes. What a
-    member lacks that takes nothing now, since its disk is missing or full, goes to another in its place; so does what
-    it could not show.
+    member lacks that takes nothing now, since it does not answer or its disk is missing or full, goes to another in its
+    place; so does what it could not show.
 
     It goes through all of them, in portions: those that no home has room for hold up no other.
     """
@@ -137,10 +137,11 @@ class PlacementRetry:
     gone: Callable[[], Set[str]] = frozenset  # members that have not answered for so long that they may be lost
     restless: Callable[[], Set[str]] = frozenset  # members that were gone lately: of copies too many theirs go first
     leaving: Container[bytes] = ()  # versions that are on one member more until they left this home
+    silent: Set[str] = frozenset()  # members that gossip counts as dead now
     _left: deque[bytes] = field(default_factory=deque)  # DataStores still to be gone through
     _after: bytes = b""  # the version reached in the first of them
     _full: Set[str] = frozenset()  # members that take nothing now
-    _defined: tuple[object, ...] = ()  # the counter of definitions and members, who was gone, and who was full …
+    _defined: tuple[object, ...] = ()  # the counter of definitions and members, who was gone, full and silent …
     _looked: float = -LOOK_SECONDS  # … at the last look
     _with_surplus: bool = True
     _surplus_looked: float = -SURPLUS_SECONDS
@@ -148,7 +149,7 @@ class PlacementRetry:
     async def tick(self, now: float) -> bool:
         """One portion, `now` in monotonic seconds; whether anything was placed."""
         gone, self._full = frozenset(self.gone()), members_without_room(self.catalog.reader)
-        defined = self.catalog.reader.counters().joined, gone, self._full
+        defined = self.catalog.reader.counters().joined, gone, self._full, frozenset(self.silent)
         if not self._left:
             pause = LEAST_SECONDS if defined != self._defined else LOOK_SECONDS
             if now - self._looked < pause:
@@ -161,7 +162,8 @@ class PlacementRetry:
             self._left.extend(store.feed_id for store in self.catalog.reader.own_datastores())
         while self._left:
             store_id = self._left[0]
-            look = partial(versions_off_target, with_surplus=self._with_surplus, gone=gone, full=self._full)
+            full = self._full | self._replaceable(store_id)
+            look = partial(versions_off_target, with_surplus=self._with_surplus, gone=gone, full=full)
             short = await asyncio.to_thread(look, self.catalog.writer, store_id, self._after, PLACED_AT_ONCE)
             if len(short) < PLACED_AT_ONCE:
                 self._left.popleft()
@@ -172,6 +174,12 @@ class PlacementRetry:
                 return True
         return False
 
+    def _replaceable(self, store_id: bytes) -> Set[str]:
+        """The silent members, if another host may stand in. Else all that they lack would be looked at each minute."""
+        store = self.catalog.reader.store(store_id)
+        hosts = set(store.hosts)
+        return self.silent if len(hosts) >= store.replicas and hosts - self.silent - self._full else frozenset()
+
     def _place(self, store_id: bytes, short: Sequence[tuple[bytes, int, list[str]]]) -> bool:
         if self.catalog.writer.is_unverified(store_id):
             return False  # nothing is signed there now
@@ -179,13 +187,13 @@ class PlacementRetry:
         placements, in_step, is_compared = [], self.in_step(), self.own_is_compared()
         gone, restless, own = self.gone(), self.restless(), self.catalog.own_domain
         here = copy_totals(self.catalog.reader, "domain", domain=own, store_id=store_id).get(own, CopyTotals())
-        may_come = FETCHED_AT_MOST - here.missing
+        may_come, silent = FETCHED_AT_MOST - here.missing, frozenset(self.silent)
         for version_id, size_bytes, standing in short:
             author = writer = next(iter(self.catalog.reader.layout(store_id, version_id).members), "")
             if author not in standing and author != self.catalog.own_domain:  # whose copies may have left this home
                 author = standing[0] if standing else ""
             idle = missed_members(self.catalog.writer, (store_id, version_id))
-            if full := self._full & {*standing}:
+            if full := (self._full | silent) & {*standing}:
                 idle |= full - {*self.catalog.reader.holders(store_id, version_id)}
             idle -= {author, self.catalog.own_domain}  # its writer and this home stay, whatever they have
             there = [one for one in standing if one not in gone and one not in idle]
@@ -203,7 +211,9 @@ class PlacementRetry:
                     chosen.sort(key=own.__eq__)  # what left this home goes from one of the others to the next
                 wanted = max(len(there), store.replicas) + len(away)
                 kept = [one for one in standing if one not in idle]
-                members = list(dict.fromkeys([*kept, *(one for one in chosen if one not in idle), *standing]))[:wanted]
+                able = [one for one in chosen if one not in idle]
+                answering = [one for one in able if one not in silent]  # no silent member replaces another
+                members = list(dict.fromkeys([*kept, *answering, *standing, *able]))[:wanted]
             if standing and own in members and own not in standing:
                 if may_come <= 0:
                     continue  # when others have arrived

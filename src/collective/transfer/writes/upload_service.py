@@ -14,6 +14,8 @@ from shlex import quote
 
 from collective.catalog import Catalog, DataStore
 from collective.catalog.commit import outbox
+from collective.catalog.hosted import offered_by
+from collective.catalog.proofs import failed_members
 from collective.core.address import member_identity
 from collective.core.errors import Refused
 from collective.core.layout import CHACHA20_POLY1305, INLINE_LIMIT_BYTES, VersionLayout
@@ -98,12 +100,18 @@ class UploadService:
             await self.catalog.notifier.wait_past(counter, min(left, LOOK_SECONDS))
 
     def _expected(self, request: control_pb2.AwaitLevelRequest) -> Set[str]:
-        """The other members that are to hold the version or entry."""
-        placed = self.catalog.reader.placed_members(request.store_id, request.version_id) if request.version_id else ()
+        """The other members that are to hold the version or entry. A version of an own DataStore is about to be placed
+        on a host with room instead of one that is away (`PlacementRetry`)."""
+        reader, own = self.catalog.reader, self.catalog.own_domain
+        store, members = reader.store(request.store_id), reader.active_members()
+        placed = reader.placed_members(request.store_id, request.version_id) if request.version_id else []
         if not placed:
-            store = self.catalog.reader.store(request.store_id)
             placed = [store.owner, *store.hosts]
-        return (self.catalog.reader.active_members().keys() & placed) - {self.catalog.own_domain}
+        elif store.owner == own and not self.away.isdisjoint(placed):
+            size_bytes = reader.layout(request.store_id, request.version_id).size_bytes
+            able = (members.keys() & store.hosts) - failed_members(self.catalog.writer)
+            placed = [*placed, *(host for host in able if offered_by(reader, members[host]) >= size_bytes)]
+        return (members.keys() & placed) - {own}
 
     def _last_entry(self, store_id: bytes) -> feed_pb2.Position:
         """The entry that carries the last change made here; an empty one while changes wait for their owner."""
