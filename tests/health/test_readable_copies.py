@@ -15,6 +15,7 @@ from support.reports import status_service
 from collective.catalog import Catalog, DataStore, datastores, holdings
 from collective.cli.status import _describe_copies
 from collective.gossip import State
+from collective.health.finding import exit_code, summary
 from collective.health.history import HealthHistory
 from collective.health.store_safety import StoreSafety, assess, copy_findings, reach_of
 from collective.transfer.feeds.gossip_view import PeerState
@@ -51,7 +52,7 @@ def peers(**states: State) -> dict[str, PeerState]:
 
 
 def counted(alice: Catalog, nodes: list[NodeRecord], **states: State) -> StoreSafety:
-    return assess(alice, store_of(alice), reach_of(ALICE, nodes, peers(**states)), HealthHistory())
+    return assess(alice, store_of(alice), reach_of(alice.reader, nodes, peers(**states)), HealthHistory())
 
 
 def figures(safety: StoreSafety) -> tuple[object, ...]:
@@ -92,6 +93,38 @@ def test_own_nodes_count_as_they_answer(alice: Catalog) -> None:
     assert finding.message == "/media: 10 files may lie on a silent storage node alone"
     none = counted(alice, [SILENT_NODE], bob=State.DEAD, carol=State.ALIVE)
     assert figures(none) == (0, 12, 10, (ALICE, BOB))
+
+
+@pytest.mark.parametrize(
+    ("silent", "sleepers", "code", "words"),
+    [
+        ((False, False), (), 0, "Everything can be read"),
+        ((False, True), (), 1, "What lies on it alone cannot be read now"),
+        ((True, True), (), 2, "Some files can be read again"),
+        ((False, True), (BOB,), 0, ""),
+        ((False, True), (f"node-01@{BOB}",), 0, ""),
+    ],
+)
+@pytest.mark.parametrize("owner", ["alice", "bob"])
+def test_nodes_of_another_home_count_as_its_member_record_says(
+    tmp_path: Path, owner: str, silent: tuple[bool, ...], sleepers: tuple[str, ...], code: int, words: str
+) -> None:
+    """Files lie at bob's alone, whose coordinator answers. It is no problem that a node is off which may be."""
+    federation = TestFederation(tmp_path)
+    alice, bob = (federation.add(name) for name in ("alice", "bob"))
+    home = federation.catalogs[owner]
+    store_id = datastores.create_datastore(home.writer, b"/media", feed_pb2.MEDIA, 1, {}).feed_id
+    datastores.grant(home.writer, b"/media", [feed_pb2.READ], "*@media.collective")
+    versions = put_versions(home, store_id, 2, [BOB])
+    federation.sync()
+    holdings.hold(bob.writer, store_id, versions)
+    nodes = [feed_pb2.NodeCard(address=f"node-0{number}@{BOB}", silent=one) for number, one in enumerate(silent)]
+    bob.writer.publish(feed_pb2.Card(wrapping_key=bob.reader.own_member_record().wrapping_key, nodes=nodes))
+    federation.sync()
+    service = replace(status_service(alice), sleepers=frozenset(sleepers))
+    report: Any = service.document([], peers(bob=State.ALIVE))
+    assert (exit_code(report), words in summary(report)) == (code, True), report["findings"]
+    federation.close()
 
 
 def test_no_copies_are_promised_of_files_that_no_home_holds(alice: Catalog) -> None:

@@ -151,6 +151,27 @@ def test_new_files_get_their_second_copy_elsewhere_when_the_chosen_home_dies(
         bob.kill()
 
 
+def test_a_home_learns_that_the_storage_node_of_a_friend_is_down(federation: Federation, tmp_path: Path) -> None:
+    """bob's coordinator answers all the while, and his film lies on that node alone."""
+    alice, bob = federation.found("alice"), federation.join("bob")
+    for home in (alice, bob):
+        home.start()
+    federation.connected()
+    bob.ok("datastore", "create", "/films", "--replicas", "1")
+    bob.ok("datastore", "grant", "/films", "read", "alice@media.collective")
+    (tmp_path / "film").write_bytes(os.urandom(100_000))
+    bob.ok("put", tmp_path / "film", "/films/film")
+    bob.stop()
+    storage, bob.storage = bob.storage, ""
+    bob.start()
+    wait_for(lambda: "node-01@bob" in alice.run("health", "check").out, "alice to name the node")
+    assert alice.run("health", "check").code == 2
+    bob.stop()
+    bob.storage = storage
+    bob.start()
+    wait_for(lambda: alice.run("health", "check").code == 0, "the film to count as readable again")
+
+
 def test_films_avoid_a_home_that_is_often_away(federation: Federation, tmp_path: Path) -> None:
     """bob answers now, but alice's home has seen him off every night for two weeks. Backups go to him all the same."""
     alice = federation.found("alice")

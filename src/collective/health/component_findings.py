@@ -19,7 +19,7 @@ from collective.core.processes import continue_line
 from collective.core.sizes import format_count, format_size, format_span
 from collective.gossip import State
 from collective.health.event_loop_lag import hold_findings
-from collective.health.finding import CHECKING, Finding
+from collective.health.finding import CHECKING, MEMBER_NODE_DOWN, Finding
 from collective.transfer.feeds.gossip_view import PeerState
 from collective.transfer.nodes.directory import NodeRecord
 from collective.transfer.peers.answer_times import PathTimes
@@ -224,6 +224,14 @@ def peer_findings(reader: Reader, peers: Mapping[str, PeerState], invited: Set[s
                 "member-left",
                 domain,
             )
+
+
+def member_node_findings(silent_nodes: Mapping[str, Sequence[str]]) -> Iterable[Finding]:
+    """`silent_nodes`: addresses by member, of other homes that hold copies and say that these do not answer."""
+    for domain, addresses in sorted(silent_nodes.items()):
+        mend = f"ask {member_identity(domain)} to start it; `collective status` there names the cause"
+        for address in addresses:
+            yield Finding("warning", f"{address} does not answer, as its home reports", mend, MEMBER_NODE_DOWN, address)
 
 
 def invited_notes(writer: FeedWriter, invited: Set[str]) -> Iterable[Finding]:

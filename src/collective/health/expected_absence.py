@@ -6,9 +6,9 @@ from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import replace
 
 from collective.core.address import FederatedAddress
-from collective.health.finding import Finding
+from collective.health.finding import NODES_DOWN, Finding
 
-AWAY = ("member-down", "node-down", "changes-waiting")
+AWAY = ("member-down", *NODES_DOWN, "changes-waiting")
 COPIES_AWAY = ("unreadable", "copies-away")
 
 

@@ -9,6 +9,8 @@ from typing import Any, Self
 from collective.core.sizes import format_count
 
 CHECKING = "copies-checked"  # the kind of a problem that may be none: copies are being compared with the disks
+MEMBER_NODE_DOWN = "member-node-down"  # a storage node of another home
+NODES_DOWN = ("node-down", MEMBER_NODE_DOWN)
 HEALTHY, DEGRADED, UNAVAILABLE, UNKNOWN = range(4)
 
 
@@ -64,7 +66,7 @@ def summary(report: Mapping[str, Any]) -> str:
     match exit_code(report):
         case 0:
             return f"Everything can be read, and {copies}."
-        case 1 if "node-down" in kinds:
+        case 1 if kinds.intersection(NODES_DOWN):
             return "A storage node does not answer. What lies on it alone cannot be read now, everything else can."
         case 1:
             return f"Everything can be read, and {copies}; something needs your attention."

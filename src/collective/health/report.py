@@ -22,6 +22,7 @@ from collective.health.component_findings import (
     full_member_notes,
     invited_notes,
     lost_file_findings,
+    member_node_findings,
     node_findings,
     peer_findings,
     slow_findings,
@@ -106,6 +107,7 @@ class StatusService:
         unchecked, moved = self.chunk_repair.unchecked(), elsewhere(writer)
         stores = self._assess(nodes, peers)
         own_stores = [safety for safety in stores if safety.store.owner == reader.own_domain]
+        silent_nodes = {domain: names for safety in stores for domain, names in safety.silent_nodes.items()}
         found = [  # the gravest first
             *unverified_findings(writer),
             *returned_rights_findings(reader, now),
@@ -113,10 +115,12 @@ class StatusService:
             *self._store_findings(own_stores, peers),
             *checking_findings(sum(unchecked.values())),
             *self._member_findings(peers, invited),
+            *member_node_findings(silent_nodes),
             *changes.findings(now),
             *self._own_findings(),
         ]
-        findings, notes = without_expected(found, self._asleep(nodes), {one.path: one.away for one in own_stores})
+        asleep = self._asleep(nodes, silent_nodes)
+        findings, notes = without_expected(found, asleep, {one.path: one.away for one in own_stores})
         ends = self.credentials.ends()
         return {
             "health": verdict(findings),
@@ -148,14 +152,16 @@ class StatusService:
 
     def _assess(self, nodes: Sequence[NodeRecord], peers: Mapping[str, PeerState]) -> list[StoreSafety]:
         """Every DataStore that is not deleted."""
-        stores, reach = self.catalog.reader.datastores(), reach_of(self.catalog.own_domain, nodes, peers)
+        stores, reach = self.catalog.reader.datastores(), reach_of(self.catalog.reader, nodes, peers)
         self.catalog.file_counts.forget(store.feed_id for store in stores)
         return [assess(self.catalog, store, reach, self.history) for store in stores if not store.is_deleted]
 
-    def _asleep(self, nodes: Sequence[NodeRecord]) -> frozenset[str]:
-        """The machines that may be off at times, and this home itself while only such nodes of it are off."""
-        silent = {str(node.address) for node in nodes if node.status is None}
-        return self.sleepers | ({self.own.member_domain} if silent and silent <= self.sleepers else frozenset())
+    def _asleep(self, nodes: Sequence[NodeRecord], of_others: Mapping[str, Sequence[str]]) -> frozenset[str]:
+        """The machines that may be off at times, the silent nodes of such members, and each home while only such nodes
+        of it are off. `of_others`: addresses of silent nodes by member."""
+        asleep = self.sleepers.union(*(names for domain, names in of_others.items() if domain in self.sleepers))
+        silent = {**of_others, self.own.member_domain: [str(node.address) for node in nodes if node.status is None]}
+        return asleep.union(domain for domain, names in silent.items() if names and asleep.issuperset(names))
 
     # ------------------------------------------------------------ parts of the document
 

@@ -7,7 +7,7 @@ import shlex
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
 
-from collective.catalog import Catalog, DataStore
+from collective.catalog import Catalog, DataStore, Reader
 from collective.catalog.key_backups import key_backup
 from collective.catalog.proofs import failed_members
 from collective.catalog.queries.copy_totals import copy_totals
@@ -24,21 +24,29 @@ BACKUP_WITHIN = "backup_within"  # in a DataStore's metadata: how old its newest
 
 @dataclass(frozen=True)
 class Reach:
-    """Members whose copies can be read now. One's own home is in both while all of its nodes answer, in `perhaps` alone
-    while only some do: which node has a file is not known here."""
+    """Members whose copies can be read now. A home is in both while all of its nodes answer, in `perhaps` alone while
+    only some do: which node has a file is not known here."""
 
     surely: frozenset[str]
     perhaps: frozenset[str]
+    silent_nodes: Mapping[str, Sequence[str]]  # of the other members that answer and have such: addresses by member
 
 
-def reach_of(own_domain: str, nodes: Sequence[NodeRecord], peers: Mapping[str, PeerState]) -> Reach | None:
-    """None when there is no node and no peer answers, as while no coordinator runs."""
+def reach_of(reader: Reader, nodes: Sequence[NodeRecord], peers: Mapping[str, PeerState]) -> Reach | None:
+    """None when there is no node and no peer answers, as while no coordinator runs. Of other members' nodes their
+    member records tell."""
     answering = [node.status is not None for node in nodes]
     others = frozenset(domain for domain, state in peers.items() if state.connected)
-    own = frozenset({own_domain})
     if not others and not nodes:
         return None
-    return Reach(others | own if all(answering) and nodes else others, others | own if any(answering) else others)
+    cards = {domain: one.card.nodes for domain, one in reader.active_members().items() if domain in others and one.card}
+    silent = {domain: names for domain in cards if (names := [one.address for one in cards[domain] if one.silent])}
+    surely = others.difference(silent)
+    perhaps = surely.union(domain for domain, names in silent.items() if len(names) < len(cards[domain]))
+    own = {reader.own_domain}
+    return Reach(
+        surely | own if all(answering) and nodes else surely, perhaps | own if any(answering) else perhaps, silent
+    )
 
 
 @dataclass(frozen=True)
@@ -52,12 +60,13 @@ class StoreSafety:
     below_target: int  # files with fewer copies than asked for
     below_target_now: int | None  # the same at homes that answer now; None when it is not known: no home answers
     unreadable_now: int | None  # files without a copy there
-    away: tuple[str, ...]  # members that hold some and do not answer
+    away: tuple[str, ...]  # members that hold some and do not answer, or have a node that does not
     files_by_copies: Mapping[int, int]  # without the copies at members that were silent for long
     copies_by_member: Mapping[str, int]  # versions, old ones included
     backup_at: float | None  # seconds since 1970; None: no backup
     owner_returns: bool  # the owner's keys are backed up at other homes
-    unreadable_at_most: int  # `unreadable_now`, and files that may lie on a silent node of this home alone
+    unreadable_at_most: int  # `unreadable_now`, and files that may lie on a silent node alone
+    silent_nodes: Mapping[str, Sequence[str]]  # as `Reach` has them, of the members that are `away`
 
     @property
     def path(self) -> str:
@@ -121,6 +130,7 @@ def assess(catalog: Catalog, store: DataStore, reach: Reach | None, history: Hea
         backup_at=counts.newest_complete(store.replicas, heard_lately) if holds_backups else None,
         owner_returns=bool(history.key_backups) if is_own else key_backup(reader, store.owner) is not None,
         unreadable_at_most=counts.versions_with_fewer(1, reach.surely) if reach and below_now else 0,
+        silent_nodes={domain: reach.silent_nodes[domain] for domain in away if reach and domain in reach.silent_nodes},
     )
 
 
@@ -148,7 +158,9 @@ def copy_findings(
             "copies-missing",
             path,
         )
-    silent = ["each storage node of this home" if domain == store.owner else domain for domain in safety.away]
+    waited_for = {domain: f"each storage node of {domain}" for domain in safety.silent_nodes}
+    waited_for[store.owner] = "each storage node of this home"
+    silent = [waited_for.get(domain, domain) for domain in safety.away]
     if safety.away and safety.unreadable_now:
         waiting = f"{format_count(safety.unreadable_now, 'file')} can be read again when {' or '.join(silent)} answers"
         mend = "what lies there alone is not lost: start that machine, or wait for it"

@@ -4,7 +4,8 @@ its keys, the configured DataStores."""
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
+from copy import copy
 from functools import partial
 
 from collective.admission.key_backup import backed_up_keys, is_of, make_backup
@@ -32,6 +33,7 @@ FURTHER_SECONDS = 10.0  # … and of those hosts for which no writer waits
 NODE_STATUS_SECONDS = 10.0
 OPENED_SECONDS = 1.0  # how often others hear of entries that are being opened
 NO_ROOM_SECONDS = 60.0  # a node that is started anew is away for a moment
+SILENT_SECONDS = 5.0  # before others are told of a silent node: at the second look, so that a restart costs no entry
 LEAST_ROOM_BYTES = 2 * MAX_ENCRYPTED_CHUNK_BYTES
 FORGET_NODES_SECONDS = 86400.0  # of running without a node that the member record names
 
@@ -51,6 +53,7 @@ class Maintenance:
         self._further_statement_due = 0.0
         self._no_room_since: float | None = None  # since when no node takes chunks
         self._less_room_since: float | None = None  # since when there is less room than the member record states
+        self._silent_since: dict[str, float] = {}  # by address, of the nodes that do not answer
         self._identity_stamp = 0  # the identity folder's time of change when the keys were last read
 
     async def begin(self) -> None:
@@ -135,7 +138,8 @@ class Maintenance:
         told, cards = self._catalog.reader.own_member_record(), self._nodes.cards()
         if keeps_absent:
             known = {card.address for card in cards} | self._nodes.withdrawn
-            cards += [card for card in told.nodes if card.address not in known]
+            cards += [copy(card) for card in told.nodes if card.address not in known]
+        self._mark_silent(cards, told)
         offered = self._context.storage_bytes or sum(card.capacity_bytes for card in cards)
         pledge = offered if self._context.pledged_bytes is None else self._context.pledged_bytes
         if any(node.status is not None and _takes_chunks(node.status) for node in self._nodes.all()):
@@ -158,6 +162,17 @@ class Maintenance:
             return
         await self._catalog.write(lambda: self._catalog.writer.publish(card))
         self._catalog.notifier.notify()
+
+    def _mark_silent(self, cards: Sequence[feed_pb2.NodeCard], told: feed_pb2.Card) -> None:
+        """Say which nodes do not answer: other homes learn from nothing else that their copies cannot be read."""
+        now, answering = self._now(), {str(node.address) for node in self._nodes.all() if node.status is not None}
+        stated = {card.address for card in told.nodes if card.silent}
+        self._silent_since = {
+            card.address: self._silent_since.get(card.address, now) for card in cards if card.address not in answering
+        }
+        for card in cards:
+            since = self._silent_since.get(card.address)
+            card.silent = since is not None and (card.address in stated or now - since >= SILENT_SECONDS)
 
     def _free_bytes(self, card: feed_pb2.Card, pledge_bytes: int) -> int | None:
         """What the next member record is to say of the room for others; None: that is not known yet. Nodes that are
@@ -251,9 +266,8 @@ def _nearly_equal(one: feed_pb2.Card, other: feed_pb2.Card) -> bool:
     too."""
     if len(one.nodes) != len(other.nodes):
         return False
-    copy = feed_pb2.Card()
-    copy.CopyFrom(other)
-    for reported, now in zip(one.nodes, copy.nodes, strict=True):
+    adjusted = copy(other)
+    for reported, now in zip(one.nodes, adjusted.nodes, strict=True):
         if abs(reported.capacity_bytes - now.capacity_bytes) * 20 <= reported.capacity_bytes:
             now.capacity_bytes = reported.capacity_bytes
-    return one == copy
+    return one == adjusted

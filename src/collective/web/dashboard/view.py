@@ -145,7 +145,7 @@ def _answer(report: Report) -> tuple[str, str, str]:
     if unreadable or report["available"] is False:
         what = count(unreadable, "file") if unreadable else "Some files"
         return "bad", f"{what} can be read again when a home or disk answers that is off now.", WHAT_HELPS
-    if any(finding["kind"] == "node-down" for finding in findings):
+    if any(finding["kind"] in ("node-down", "member-node-down") for finding in findings):
         return "bad", "A storage node does not answer. What lies on it alone cannot be read now.", WHAT_HELPS
     if any(finding["severity"] == "error" for finding in findings):
         return "bad", "Your files can be read, but something is broken.", WHAT_HELPS
