@@ -142,7 +142,7 @@ def test_a_home_of_which_identity_alone_is_left(three: Federation, tmp_path: Pat
     shutil.copytree(tmp_path / "lost" / "identity", alice.path / "identity")
     refused = alice.run("federation", "bundle", "--member", "dave", "--out", tmp_path / "dave.bundle")
     assert refused.code == 1
-    assert "another member is reached" in refused.err
+    assert "another home is reached" in refused.err
 
     alice.start()
     wait_for(lambda: names(alice) == {"film"} and alice.status()["doubt"] is None, "alice to have her files again")
