@@ -195,9 +195,13 @@ def test_machines_can_be_revoked_after_the_database_was_lost(
         wait_for(lambda: any(one.card and len(one.card.nodes) == 2 for one in reader.members()), "bob to know both")
     running[0].terminate()
     alice.kill()
+    bob.stop()
     for path in alice.path.glob("catalog.db*"):
         path.unlink()
     alice.start()
+    for name in ("laptop", "node-02"):  # neither "revoked already" nor "no file is lost" can be known yet
+        assert "as soon as another home is reached" in alice.run("enroll", "revoke", name, "--dry-run").err
+    bob.start()
     wait_for(lambda: alice.status()["doubt"] is None, "the database to be recovered")
 
     assert "a machine of this home already" in alice.run("enroll", "token", "--as", "laptop").err

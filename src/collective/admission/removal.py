@@ -65,8 +65,10 @@ class RemovalService:
         """Void the key of one of this home's machines, everywhere and for good; its name is free again.
 
         A storage node whose key is not known is only taken out. So is `node-01`, whose key the next start with storage
-        uses. With `dry_run` only say which files a storage node takes with it. Raises: NotFound, Refused.
+        uses. With `dry_run` only say which files a storage node takes with it. Raises: NotFound, Refused;
+        Misconfigured while the database is being recovered, since it may lack machines and files.
         """
+        self.catalog.writer.check_rights_verified()
         address = f"{request.name}@{self.catalog.own_domain}"
         is_node = self.nodes.is_node(address)
         machines = machine_keys(self.catalog.reader, self.home.identity_directory)
