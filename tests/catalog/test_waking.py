@@ -170,7 +170,7 @@ def test_who_can_bring_a_deleted_database_back(federation: TestFederation, frien
         federation.add("bob")
         federation.exchange("alice", "bob")
     federation.restart("alice")
-    assert ("another member" in rollback_check.mend(federation.restart("alice", {}).writer)) == bool(friends)
+    assert ("another home" in rollback_check.mend(federation.restart("alice", {}).writer)) == bool(friends)
     assert ("backup" in rollback_check.mend(federation.restart("alice").writer)) == (not friends)
 
 

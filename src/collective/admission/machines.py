@@ -23,12 +23,13 @@ def machine_keys(reader: Reader, identity_directory: Path) -> list[feed_pb2.Mach
     or whose certificates lie in the identity folder. One name can have several."""
     known = {(machine.name, machine.public_key_hash) for machine in reader.own_member_record().machines}
     known.update((name, key_hash(key)) for name, key in enrolled_keys(reader))
-    known.update(_certified_by_hand(identity_directory, reader.own_domain))
+    known.update(certified_by_hand(identity_directory, reader.own_domain))
     revoked = {key for domain, key in reader.revoked_keys() if domain == reader.own_domain}
     return [feed_pb2.MachineKey(name=name, public_key_hash=key) for name, key in sorted(known) if key not in revoked]
 
 
-def _certified_by_hand(identity_directory: Path, own_domain: str) -> Iterator[tuple[str, bytes]]:
+def certified_by_hand(identity_directory: Path, own_domain: str) -> Iterator[tuple[str, bytes]]:
+    """Name and key hash of each machine whose certificate lies in the identity folder, revoked or not."""
     for path in identity_directory.glob("*.crt"):
         if path.stem in OWN_NAMES or path.stem in AUTHORITIES:
             continue

@@ -14,7 +14,7 @@ from typing import Protocol
 from google.protobuf.message import Message
 
 from collective.admission.admitting_home import AdmittingHome
-from collective.admission.machines import OWN_NAMES, machine_keys
+from collective.admission.machines import OWN_NAMES, certified_by_hand, machine_keys
 from collective.admission.offline_join import OfflineJoinService
 from collective.catalog import Catalog
 from collective.catalog.enrolments import forget_enrolment
@@ -77,6 +77,8 @@ class RemovalService:
             hint = f"start the coordinator without --storage, then: collective enroll revoke {request.name}"
             raise Refused(f"{request.name} is a part of the coordinator itself", hint)
         if not (voided or is_node):
+            if request.name in dict(certified_by_hand(self.home.identity_directory, self.catalog.own_domain)):
+                return control_pb2.RevokeMachineReply()  # it is revoked already
             raise _no_machine(request.name, machines)
         if request.dry_run:
             return await self.nodes.consequences(address) if is_node else control_pb2.RevokeMachineReply()
