@@ -42,7 +42,7 @@ def test_a_member_leaves_and_comes_back(three: Federation) -> None:
     alice, bob, carol = three.homes.values()
     asked = carol.run("federation", "leave")
     assert asked.code == 1
-    assert "/c: 1 of your 1 files here" in asked.out
+    assert "/c: 1 of your 1 file here" in asked.out
     assert "--yes" in asked.err
     assert state_at(alice, "carol") == "alive"
     bob.stop()
