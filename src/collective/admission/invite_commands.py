@@ -9,6 +9,7 @@ from collective.admission.admitting_home import AdmittingHome
 from collective.admission.bootstrap import name_is_taken
 from collective.catalog import Catalog
 from collective.catalog.invites import Invitation, confirm_member, invites_of, unconfirmed_members, withdraw
+from collective.catalog.permissions import has_expired
 from collective.core.address import member_identity, parse_address, parse_pattern
 from collective.core.errors import Conflict, Refused
 from collective.identity import check_member_domain
@@ -134,8 +135,8 @@ class InviteCommands:
         coordinator = parse_address(f"coord@{guest}")
         for store in self.catalog.reader.datastores():
             for grant in self.catalog.reader.grants(store.feed_id):
-                has_expired = 0 < grant.valid_until_milliseconds <= self.catalog.clock.wall() * 1000
-                if not has_expired and "*" in grant.subject and parse_pattern(grant.subject).matches(coordinator):
+                is_valid = not has_expired(grant, self.catalog.clock.wall())
+                if is_valid and "*" in grant.subject and parse_pattern(grant.subject).matches(coordinator):
                     rights = ", ".join(feed_pb2.Right.Name(right).lower() for right in grant.rights)
                     where = grant.path.decode(errors="replace")
                     yield f"{member_identity(store.owner)} gives {grant.subject} {rights} in {where}: the newcomer too"

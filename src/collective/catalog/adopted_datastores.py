@@ -21,6 +21,7 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.grant_paths import check_nothing_opens
 from collective.catalog.holdings import lose
 from collective.catalog.models import DataStore
+from collective.catalog.permissions import has_expired
 from collective.catalog.state.validation import check_datastore_path
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import member_identity, parse_address, parse_pattern
@@ -145,7 +146,7 @@ def _check_may_adopt(writer: FeedWriter, old: DataStore, now: float) -> None:
 def _lasting_grants(writer: FeedWriter, old: DataStore, now: float) -> Iterator[feed_pb2.Grant]:
     """What the owner before let others do, they may go on doing. What a member passed on still depends on its right."""
     for given in writer.reader.grants(old.feed_id):
-        ended = 0 < given.valid_until_milliseconds <= now * 1000
+        ended = has_expired(given, now)
         is_own = "*" not in given.subject and parse_pattern(given.subject).matches(writer.own.coordinator_address)
         if given.granted_by and parse_address(given.granted_by).domain == old.owner:
             given.granted_by = ""

@@ -23,6 +23,11 @@ class Verdict:
     reason: str
 
 
+def has_expired(grant: feed_pb2.Grant, now: float) -> bool:
+    """`now` in seconds since 1970."""
+    return 0 < grant.valid_until_milliseconds <= now * 1000
+
+
 def path_covers(path: bytes, below: bytes) -> bool:
     """Whether `below` is the path or lies under it."""
     return below == path or below.startswith(path.rstrip(b"/") + b"/")
@@ -76,7 +81,7 @@ def judge(
             continue  # a pattern of a later version gives nothing
         if not matches:
             continue
-        if grant.valid_until_milliseconds and grant.valid_until_milliseconds <= now * 1000:
+        if has_expired(grant, now):
             ended = True
             continue
         return Verdict(True, f"{grant.subject} may {name} in {where.decode(errors='replace')}")

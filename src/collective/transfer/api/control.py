@@ -17,7 +17,7 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.grant_paths import live_datastores
 from collective.catalog.invites import is_promised
 from collective.catalog.limits import limits_message
-from collective.catalog.permissions import path_covers, rights_text
+from collective.catalog.permissions import has_expired, path_covers, rights_text
 from collective.catalog.queries.reader import Reader
 from collective.catalog.queries.space_used import earlier_bytes
 from collective.core.address import FederatedAddress, member_domain, member_identity, parse_address, parse_pattern
@@ -155,7 +155,7 @@ class ControlService:
         """Whether all that a grant is for can be read by whom it is for, by this grant or by others."""
 
         def includes(other: feed_pb2.Grant) -> bool:
-            if feed_pb2.READ not in other.rights or self._has_ended(other):
+            if feed_pb2.READ not in other.rights or has_expired(other, self.catalog.clock.wall()):
                 return False
             if "*" in given.subject:
                 return other.subject == given.subject
@@ -218,11 +218,8 @@ class ControlService:
     def _grants(self, store: DataStore) -> list[feed_pb2.Grant]:
         """A DataStore's grants, except those that have expired or are to removed members: these have no effect."""
         removed = set(map(member_identity, self.catalog.reader.removed_members()))
-        grants = self.catalog.reader.grants(store.feed_id)
-        return [grant for grant in grants if grant.subject not in removed and not self._has_ended(grant)]
-
-    def _has_ended(self, grant: feed_pb2.Grant) -> bool:
-        return 0 < grant.valid_until_milliseconds <= self.catalog.clock.wall() * 1000
+        grants, now = self.catalog.reader.grants(store.feed_id), self.catalog.clock.wall()
+        return [grant for grant in grants if grant.subject not in removed and not has_expired(grant, now)]
 
     def info(self, store: DataStore) -> control_pb2.DataStoreInfo:
         """In a thread: files and copies are counted."""
