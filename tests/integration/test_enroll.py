@@ -211,6 +211,8 @@ def test_machines_can_be_revoked_after_the_database_was_lost(
         assert not alice.ok("enroll", "revoke", name, "--yes", "--json").json["certificate_valid"]
         alice.ok("enroll", "token", "--as", name)
     assert laptop.run("ls", "/").code
+    (alice.path / "identity" / "laptop.crt").write_bytes((laptop.path / "identity" / "laptop.crt").read_bytes())
+    alice.ok("enroll", "revoke", "laptop", "--yes")  # may be repeated for a certificate that lies in the home
     assert "node-down" not in {finding["kind"] for finding in alice.status()["findings"]}
 
 

@@ -69,7 +69,7 @@ class RecoveryService:
         terms = self.home.new_terms(self.catalog, LIFETIME_SECONDS)
         terms.recovery.CopyFrom(admission_pb2.RecoveryTerms(member_domain=member.domain, words_key=backup.words_key))
         code, invite = new_invite(terms)
-        await self.catalog.change(add_enrolment, invite, member.domain)  # a code before this one ends
+        await self.catalog.change(add_enrolment, invite, member.domain)  # replaces the member's unused code
         await self._notify(member.domain)
         return self.home.code_reply(code, terms)
 

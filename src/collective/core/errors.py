@@ -116,7 +116,7 @@ def codes_of(error: CollectiveError) -> ErrorCodes:
 
 
 def kind_name(error: CollectiveError) -> str:
-    """What another process is told: it knows the kinds, and not their subclasses."""
+    """The name to send to another process, which knows the kinds and not their subclasses."""
     return next((kind for kind in type(error).__mro__ if kind in ERROR_CODES), CollectiveError).__name__
 
 

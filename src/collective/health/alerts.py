@@ -24,7 +24,8 @@ MOST_PROBLEMS = 1000  # hostile members may cause many
 
 @dataclass
 class Problem:
-    """`finding` as it was seen last; an error that was sent stays one. Times in seconds of running."""
+    """`finding` as it was seen last; an error that was sent stays one. Times in seconds of running. `told`, a stored
+    key: the receiver has accepted a message about it."""
 
     finding: Finding
     lasted_seconds: float = 0.0

@@ -67,7 +67,7 @@ def key_findings(reader: Reader, words_checked: float | None, now: float) -> Ite
 
 
 def stolen_homes(writer: FeedWriter) -> Iterator[Finding]:
-    """Members that are to be removed, since somebody else may have their keys. Only the old member can hand the keys
+    """Members that are to be removed, since a thief may have their keys. Only the old member can hand the keys
     of its DataStores over, so its removal has to wait for that."""
     there = writer.reader.active_members().keys()
     signs = writer.writes("root", "")
@@ -83,7 +83,7 @@ def stolen_homes(writer: FeedWriter) -> Iterator[Finding]:
                 f"{member_identity(new)} goes on in place of {old}, and lacks the keys of"
                 f" {format_count(lacking, 'DataStore')}",
                 f"unless `collective recover --stolen` still runs at {member_identity(new)}, stop the coordinator there"
-                f" and type it again. If {old} is removed before, files that nobody else may read are lost",
+                f" and type it again. If {old} is removed before, files that only it may read are lost",
                 "stolen",
                 one.asked,
             )

@@ -33,7 +33,7 @@ FURTHER_SECONDS = 10.0  # … and of those hosts for which no writer waits
 NODE_STATUS_SECONDS = 10.0
 OPENED_SECONDS = 1.0  # how often others hear of entries that are being opened
 NO_ROOM_SECONDS = 60.0  # a node that is started anew is away for a moment
-SILENT_SECONDS = 5.0  # before others are told of a silent node: at the second look, so that a restart costs no entry
+SILENT_SECONDS = 5.0  # the member record marks a node at its second missed request, so a restart costs no entry
 LEAST_ROOM_BYTES = 2 * MAX_ENCRYPTED_CHUNK_BYTES
 FORGET_NODES_SECONDS = 86400.0  # of running without a node that the member record names
 
@@ -135,11 +135,11 @@ class Maintenance:
         """
         if self._catalog.writer.own_feed_is_unverified():
             return  # nothing is signed now; it is stated when the feed is verified
-        told, cards = self._catalog.reader.own_member_record(), self._nodes.cards()
+        published, cards = self._catalog.reader.own_member_record(), self._nodes.cards()
         if keeps_absent:
             known = {card.address for card in cards} | self._nodes.withdrawn
-            cards += [copy(card) for card in told.nodes if card.address not in known]
-        self._mark_silent(cards, told)
+            cards += [copy(card) for card in published.nodes if card.address not in known]
+        self._mark_silent(cards, published)
         offered = self._context.storage_bytes or sum(card.capacity_bytes for card in cards)
         pledge = offered if self._context.pledged_bytes is None else self._context.pledged_bytes
         if any(node.status is not None and _takes_chunks(node.status) for node in self._nodes.all()):
@@ -147,26 +147,26 @@ class Maintenance:
         else:
             if self._no_room_since is None:
                 self._no_room_since = self._now()
-            pledge = told.pledge_bytes if self._now() - self._no_room_since < NO_ROOM_SECONDS else 0
+            pledge = published.pledge_bytes if self._now() - self._no_room_since < NO_ROOM_SECONDS else 0
         card = feed_pb2.Card(
             wrapping_key=self._context.home_keys.keys.wrapping_key.public_key().public_bytes_raw(),
             endpoints=self._context.endpoints,
             nodes=sorted(cards, key=lambda card: card.address),
             pledge_bytes=pledge,
-            free_bytes=self._free_bytes(told, pledge),
+            free_bytes=self._free_bytes(published, pledge),
             chunk_format=NEWEST_CHUNK_FORMAT,
             machines=machine_keys(self._catalog.reader, self._context.home.identity),
         )
         self._nodes.awaited = card.nodes
-        if _nearly_equal(told, card):
+        if _nearly_equal(published, card):
             return
         await self._catalog.write(lambda: self._catalog.writer.publish(card))
         self._catalog.notifier.notify()
 
-    def _mark_silent(self, cards: Sequence[feed_pb2.NodeCard], told: feed_pb2.Card) -> None:
+    def _mark_silent(self, cards: Sequence[feed_pb2.NodeCard], published: feed_pb2.Card) -> None:
         """Say which nodes do not answer: other homes learn from nothing else that their copies cannot be read."""
         now, answering = self._now(), {str(node.address) for node in self._nodes.all() if node.status is not None}
-        stated = {card.address for card in told.nodes if card.silent}
+        stated = {card.address for card in published.nodes if card.silent}
         self._silent_since = {
             card.address: self._silent_since.get(card.address, now) for card in cards if card.address not in answering
         }
