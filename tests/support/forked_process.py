@@ -28,6 +28,8 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import IO, Any, NoReturn
 
+from collective.core.system_calls import pidfd_open
+
 MESSAGE_BYTES = 200_000  # arguments and environment; the kernel takes no more in one message
 FORKER = "forker"  # the name of the process that forks for a coordinator
 PROGRAM = (sys.executable, "-m", "collective.cli.main")
@@ -71,7 +73,7 @@ def _fork_for_parent() -> int:
         os.waitpid(between, 0)
         with os.fdopen(reading) as told:
             return int(told.read())
-    between = os.pidfd_open(os.getpid())
+    between = pidfd_open(os.getpid())
     if pid := os.fork():
         os.write(writing, str(pid).encode())
         os._exit(0)
@@ -165,7 +167,7 @@ class _Child:
 
     async def wait(self) -> int:
         ended = asyncio.Event()
-        descriptor = os.pidfd_open(self.pid)
+        descriptor = pidfd_open(self.pid)
         asyncio.get_running_loop().add_reader(descriptor, ended.set)
         try:
             await ended.wait()

@@ -73,14 +73,10 @@ async def test_a_node_that_does_not_see_the_memory_is_tried_once(
 async def test_a_sender_that_gets_no_such_memory_sends_all(
     world: World, sent: list[int], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    create = os.memfd_create
+    def refuse(name: str) -> int:
+        raise OSError(errno.ENOMEM, "no memory")
 
-    def refuse(name: str, flags: int) -> int:
-        if name.startswith("collective-"):
-            raise OSError(errno.ENOMEM, "no memory")
-        return create(name, flags)
-
-    monkeypatch.setattr(os, "memfd_create", refuse)
+    monkeypatch.setattr(shared_memory, "memfd_create", refuse)
     await stores_and_reads(world)
     assert len(sent) == 10
 
@@ -127,7 +123,7 @@ class Sender:
 @pytest.fixture
 async def sender(world: World) -> AsyncIterator[Sender]:
     chunk = encrypt_chunk(derive_chunk_key(SECRET, b"plain"), b"plain")
-    file = os.memfd_create(f"collective-{NAME.hex()}")
+    file = shared_memory.memfd_create(f"collective-{NAME.hex()}")
     os.write(file, chunk.encrypted)
     yield Sender(world, await world.node("alice"), chunk, file)
     os.close(file)

@@ -190,6 +190,8 @@ class OpenFile:
 
     def is_there(self, out: memoryview, offset: int) -> bool:
         """Fill `out` if all of it lies in the page cache."""
+        if not hasattr(os, "RWF_NOWAIT"):  # a Python built for an old C library
+            return False
         try:
             return os.preadv(self.descriptor, [out], offset, os.RWF_NOWAIT) == len(out)
         except OSError:

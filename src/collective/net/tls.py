@@ -18,6 +18,7 @@ from typing import Any, cast
 from cryptography import x509
 
 from collective.core.errors import CollectiveError, Refused, Unreachable
+from collective.core.system_calls import memfd_create
 from collective.identity import Credentials, TrustStore
 from collective.net.endpoints import join_host_port
 from collective.net.processor import lacks_aes
@@ -90,7 +91,7 @@ class _QuickObject(ssl.SSLObject):
 
 def _load_chain(context: ssl.SSLContext, credentials: Credentials) -> None:
     """The ssl module reads keys from files only; an anonymous file in memory keeps the key off every disk."""
-    descriptor = os.memfd_create("chain", os.MFD_CLOEXEC)
+    descriptor = memfd_create("chain")
     with os.fdopen(descriptor, "wb") as memory:
         memory.write(credentials.chain_pem + credentials.key_pem)
         memory.flush()

@@ -16,6 +16,7 @@ from shlex import quote
 
 from collective.core.errors import Misconfigured, NotFound, Unreachable
 from collective.core.processes import continue_line, is_suspended, process_start
+from collective.core.system_calls import pidfd_open
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.unsent_changes import UnsentJournal, read_unsent
 from collective.mount import MountSettings, clean_stale, find_mount, real_directory
@@ -140,7 +141,7 @@ def _check_continued(pids: Iterable[int], directory: Path) -> None:
 def _end_process(pid: int, *, waits: bool) -> None:
     """Return when a mount's process has ended, which it does by itself when it was just unmounted (`waits`)."""
     with suppress(ProcessLookupError):
-        process = os.pidfd_open(pid)
+        process = pidfd_open(pid)
         try:
             ended = select.poll()
             ended.register(process, select.POLLIN)

@@ -25,6 +25,7 @@ from collective.core.buffers import fresh_buffer
 from collective.core.errors import NotFound, Refused
 from collective.core.layout import MAX_ENCRYPTED_CHUNK_BYTES
 from collective.core.sizes import MIB
+from collective.core.system_calls import memfd_create
 from collective.core.tasks import finish
 from collective.net.calls import WRITE_SHARED
 from collective.net.data.connection import DataConnection
@@ -69,7 +70,7 @@ class SharedSender:
 
     def __init__(self, *, works: bool) -> None:
         self._name = secrets.token_bytes(NAME_BYTES)
-        self._files = _Pool(lambda: os.memfd_create(_file_name(self._name), os.MFD_CLOEXEC), os.close)
+        self._files = _Pool(lambda: memfd_create(_file_name(self._name)), os.close)
         self._works = works
 
     async def write(
