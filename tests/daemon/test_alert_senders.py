@@ -157,7 +157,7 @@ def test_a_mail_arrives_encrypted_and_whole(receiver: Receiver, trusted: ssl.SSL
     (sender,) = alert_senders(email_to(receiver))
     sender.send(ALERT)
     ((said, mail),) = receiver.got
-    assert [line for line in said if line.lower().startswith("rcpt")] == ["rcpt TO:<alice@example.org>"]
+    assert [line.lower() for line in said if line.lower().startswith("rcpt")] == ["rcpt to:<alice@example.org>"]
     assert mail["Bcc"] is None
     assert "[collective] x\\r\\nBcc:" in mail["Subject"]
     assert "QUIT cannot be read" in mail.get_content()

@@ -122,7 +122,8 @@ async def test_whoever_lists_renames_creates_and_removes_at_once_each_file_keeps
 
 
 HANDLES = """
-import ctypes, os, subprocess, sys
+import ctypes, os, sys
+MS_NOSUID, MS_NODEV, MS_REMOUNT = 2, 4, 32
 libc = ctypes.CDLL(None, use_errno=True)
 top, paths = os.open(sys.argv[1], os.O_RDONLY), sys.argv[2:]
 
@@ -134,7 +135,9 @@ def handle(path):
     return made
 
 handles = [handle(path) for path in paths]
-subprocess.run(["mount", "-i", "-o", "remount", sys.argv[1]], check=True)  # the kernel forgets all names
+# the kernel forgets all names; FUSE refuses the newer calls with which mount(8) remounts
+if libc.mount(None, sys.argv[1].encode(), None, ctypes.c_ulong(MS_REMOUNT | MS_NOSUID | MS_NODEV), None):
+    raise OSError(ctypes.get_errno(), "remount")
 for path, made in zip(paths, handles):
     opened = libc.open_by_handle_at(top, made, os.O_RDONLY)
     if opened < 0:
