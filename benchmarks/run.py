@@ -26,7 +26,7 @@ from types import FrameType
 from typing import Any
 
 import checkout  # noqa: F401  # first: it finds everything below
-from contenders import Collective, CollectiveAtHome, Contender, Rclone, Sshfs, rclone_program
+from contenders import Collective, CollectiveAtHome, Contender, Rclone, Sshfs
 from glusterfs import Gluster
 from measures import (
     BIG_BYTES,
@@ -271,7 +271,7 @@ def tell(document: dict[str, Any]) -> None:
 def machine() -> str:
     """Cores, kernel and the versions of those compared."""
     cores = len([line for line in Path("/proc/cpuinfo").read_text().splitlines() if line.startswith("processor")])
-    versions = [_version(rclone_program() or "rclone", "version"), _version("sshfs", "--version")]
+    versions = [_version("rclone", "version"), _version("sshfs", "--version")]
     versions += [_version("ssh", "-V").split(",")[0], _version("glusterfsd", "--version")]
     return f"{cores} cores, Linux {platform.release()}, Python {platform.python_version()}, {', '.join(versions)}"
 

@@ -31,9 +31,10 @@ class SeaweedFS:
 
     def start(self) -> None:
         """Return when it answers."""
-        program = Path(sys.executable).with_name("weed")
-        if not program.exists() and shutil.which("weed") is None:
-            unavailable("SeaweedFS is not installed")
+        program = shutil.which("weed") or Path(sys.prefix, "seaweedfs", "bin", "weed")  # where bin/test installs it
+        if not Path(program).exists():
+            unavailable("SeaweedFS is missing: put `weed` in PATH, or `micromamba` for bin/test --long to fetch it")
+        usage = subprocess.run([program, "server", "-h"], capture_output=True, text=True, check=False).stderr
         (self._folder / "data").mkdir(parents=True, exist_ok=True)
         keys = {"accessKey": KEY["AWS_ACCESS_KEY_ID"], "secretKey": KEY["AWS_SECRET_ACCESS_KEY"]}
         home = {"name": "home", "credentials": [keys], "actions": ["Admin", "Read", "Write", "List"]}
@@ -41,7 +42,7 @@ class SeaweedFS:
         names = ("master.port", "master.port.grpc", "volume.port", "volume.port.grpc", "filer.port", "filer.port.grpc")
         ports = [f"-{name}={port}" for name, port in zip((*names, "s3.port.grpc"), self._ports, strict=True)]
         command = [
-            str(program) if program.exists() else "weed",
+            str(program),
             "server",
             f"-dir={self._folder / 'data'}",
             "-ip=127.0.0.1",
@@ -51,8 +52,9 @@ class SeaweedFS:
             f"-s3.config={self._folder / 's3.json'}",
             f"-master.volumeSizeLimitMB={self._size_megabytes // VOLUMES}",
             f"-volume.max={VOLUMES}",
-            "-s3.port.iceberg=0",  # these two would take ports that another such server has
-            "-s3.port.lance=0",
+            "-master.telemetry=false",
+            # these would take ports that another such server has
+            *(f"{option}=0" for option in ("-s3.port.iceberg", "-s3.port.lance") if option in usage),
             *ports,
         ]
         with (self._folder / "log").open("ab") as log:
