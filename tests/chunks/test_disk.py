@@ -94,7 +94,7 @@ async def test_heads_are_kept_replaced_and_found_again(tmp_path: Path) -> None:
     store.keep_head(one, b"new")
     assert store.heads() == {one: b"new", two: b"other"}
     await store.close()
-    (tmp_path / "heads" / f"{one.hex()}.new").write_bytes(b"half")  # killed while it wrote the next
+    (tmp_path / "heads" / f".{one.hex()}.from-node").write_bytes(b"half")  # killed while it wrote the next
     for name in ("contacts", "recovered"):  # the coordinator keeps its heads in the same folder
         (tmp_path / "heads" / name).write_text("alice.media.collective")
     again = ChunkStore.open(tmp_path, capacity_bytes=1)

@@ -40,7 +40,7 @@ def test_what_cannot_be_logged_ends_no_process(monkeypatch: pytest.MonkeyPatch) 
 def test_a_home_starts_again_where_it_was(tmp_path: Path) -> None:
     home, here = Home(tmp_path), feed_pb2.Endpoint(type="lan", grpc="127.0.0.1:8001")
     home.note_listening(here)
-    for name in ("listening.json.new", "gossip.state.new"):  # nothing can be written there
+    for name in (".listening.json.new", ".gossip.state.new"):  # nothing can be written there
         (tmp_path / name).mkdir()
     home.note_listening(here)
     assert home.listening() == [here]
@@ -52,7 +52,7 @@ async def test_a_mount_goes_on_when_its_figures_cannot_be_kept(tmp_path: Path, m
     monkeypatch.setattr(process, "STATISTICS_SECONDS", 0.0)
     record = tmp_path / "1.json"
     record.write_text("{}")
-    record.with_suffix(".json.new").mkdir()  # so that nothing can be written there
+    record.with_name(".1.json.new").mkdir()  # so that nothing can be written there
     again, asked = asyncio.Event(), Counter[str]()
 
     def bytes_by_member() -> Counter[str]:

@@ -12,6 +12,7 @@ from pathlib import Path
 
 import pytest
 from google.protobuf.json_format import MessageToDict
+from support.power import synced_inodes
 
 from collective.catalog import FolderHeadKeeper
 from collective.chunks.disk import MARKER
@@ -192,8 +193,7 @@ async def test_a_power_failure_leaves_nothing_to_repair_by_hand(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, left: bytes
 ) -> None:
     """It leaves nothing, or zeros, of each small file that was not synced."""
-    home, disk, synced = Home(tmp_path), tmp_path / "disk", set[int]()
-    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.add(os.fstat(descriptor).st_ino))
+    home, disk, synced = Home(tmp_path), tmp_path / "disk", synced_inodes(monkeypatch)
     settings = NodeSettings("node-01", "", "", disk, storage_bytes=1)
     await (await _open_disk(home, settings, KEY)).close()
     home.save_peers(book("192.0.2.1:8001"))
@@ -205,8 +205,10 @@ async def test_a_power_failure_leaves_nothing_to_repair_by_hand(
     for path in tmp_path.rglob("*"):
         if path.is_file() and path.stat().st_ino not in synced:
             path.write_bytes(left)
-    assert (home.saved_peers(), home.draining(), dashboard_token(home)) == ({}, ["node-02"], token)
-    assert home.start_line.isprintable()
+    assert (home.saved_peers(), home.draining(), dashboard_token(home)) == (book("192.0.2.1:8001"), ["node-02"], token)
+    assert home.start_line.endswith("--storage 1GB")
+    (tmp_path / "peers.json").write_bytes(left)  # by an earlier release
+    assert home.saved_peers() == {}
     assert not home.read_mounts()
     assert not list(home.mounts.iterdir())
     await (await _open_disk(home, settings, KEY)).close()

@@ -10,12 +10,20 @@ import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
+import pytest
 from support.poor_machine import unavailable
 
 SHUTDOWN = 0x8004587D  # EXT4_IOC_SHUTDOWN, XFS_IOC_GOINGDOWN
 KEEP_NAMES = 1  # the journal is written and the data is not: new files are empty, or have zeros
 KEEP_NOTHING = 2
 OPTIONS = {"ext4": "data=writeback,noauto_da_alloc", "xfs": "nouuid"}  # with these ext4 keeps only what was synced
+
+
+def synced_inodes(monkeypatch: pytest.MonkeyPatch) -> set[int]:
+    """For tests without such a disk: fills with the files and folders that this process syncs from now on."""
+    synced = set[int]()
+    monkeypatch.setattr(os, "fsync", lambda descriptor: synced.add(os.fstat(descriptor).st_ino))
+    return synced
 
 
 @dataclass

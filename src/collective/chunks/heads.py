@@ -2,17 +2,14 @@
 
 from __future__ import annotations
 
-import os
 import re
 import threading
 from collections.abc import Callable
 from pathlib import Path
 
-from collective.chunks.file_sync import syncs_as_one
 from collective.core.disk_errors import disk_error
-from collective.core.whole_files import sync_folder
+from collective.core.whole_files import replacing_file
 
-_UNFINISHED = ".new"
 _FEED_NAME = re.compile("[0-9a-f]{64}")
 
 
@@ -27,18 +24,10 @@ class FeedHeads:
     def keep(self, feed_id: bytes, head: bytes) -> None:
         """Keep a signed feed head, synced, in place of the one before. Raises: Full, Misconfigured."""
         self._ensure_ours()
-        path = self._folder / feed_id.hex()
-        unfinished = path.with_suffix(_UNFINISHED)
         try:
-            with self._lock:
-                with unfinished.open("wb") as file:
-                    file.write(head)
-                    file.flush()
-                    os.fsync(file.fileno())
-                    unfinished.replace(path)
-                    if not syncs_as_one(file.fileno()):
-                        os.fsync(file.fileno())  # under its new name
-                sync_folder(self._folder)
+            # a coordinator on this machine replaces the same files
+            with self._lock, replacing_file(self._folder / feed_id.hex(), ending="from-node") as file:
+                file.write(head)
         except OSError as error:
             raise disk_error(error, "a feed head cannot be kept") from error
 

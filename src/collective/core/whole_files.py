@@ -2,8 +2,12 @@
 
 from __future__ import annotations
 
+import errno
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from pathlib import Path
+from typing import BinaryIO
 
 
 def text_or_empty(path: Path) -> str:
@@ -15,39 +19,49 @@ def text_or_empty(path: Path) -> str:
         return ""
 
 
-def replace_file(path: Path, content: bytes) -> None:
-    """Not synced: a power cut may leave the content of before, nothing, or zeros. Raises: OSError."""
-    temporary = path.with_name(f"{path.name}.new")
-    temporary.write_bytes(content)
-    temporary.replace(path)
+@contextmanager
+def replacing_file(path: Path, mode: int = 0o666, *, synced: bool = True, ending: str = "new") -> Iterator[BinaryIO]:
+    """A new file, which takes the place of `path` when the block ends well, and is durable then.
 
-
-def replace_synced(path: Path, content: bytes, mode: int) -> None:
-    """Durable when it returns; a link that was laid in the way is not followed. Raises: OSError."""
-    temporary = path.with_name(f".{path.name}.new")
+    Unless `synced`, a power cut may leave the content of before, nothing, or zeros: that is for figures that are
+    written again and again. It is made as `.NAME.ENDING`, so writers that may meet need an `ending` each. A link that
+    was laid there is not followed. Raises: OSError.
+    """
+    temporary = path.with_name(f".{path.name}.{ending}")
     temporary.unlink(missing_ok=True)
     descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, mode)
-    with os.fdopen(descriptor, "wb") as file:
-        os.fchmod(descriptor, mode)
+    try:
+        with os.fdopen(descriptor, "wb") as file:
+            yield file
+            file.flush()
+            if synced:
+                os.fsync(descriptor)
+            temporary.replace(path)
+            if synced:
+                os.fsync(descriptor)  # under its new name: mergerfs does not pass on the sync of a folder
+                sync_folder(path.parent)
+    except BaseException:
+        with suppress(OSError):
+            temporary.unlink()
+        raise
+
+
+def replace_file(path: Path, content: bytes, mode: int = 0o666, *, synced: bool = True) -> None:
+    """As `replacing_file`, with all of the content at hand."""
+    with replacing_file(path, mode, synced=synced) as file:
         file.write(content)
-        file.flush()
-        os.fsync(descriptor)
-    temporary.replace(path)
-    sync_folder(path.parent)
 
 
 def sync_folder(folder: Path) -> None:
-    """Make the names in a folder durable, where the file system can. Raises: OSError."""
-    descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    """Make the names in a folder durable, where the file system can and the folder may be read. Raises: OSError."""
+    try:
+        descriptor = os.open(folder, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
+    except PermissionError:
+        return
     try:
         os.fsync(descriptor)
+    except OSError as error:
+        if error.errno != errno.EINVAL:  # Source: fsync(2)
+            raise
     finally:
         os.close(descriptor)
-
-
-def sync_files(folder: Path) -> None:
-    """Make the files in a folder durable; sync(2) would wait for every disk of the machine. Raises: OSError."""
-    for path in filter(Path.is_file, folder.iterdir()):
-        with path.open("rb") as file:
-            os.fsync(file.fileno())
-    sync_folder(folder)

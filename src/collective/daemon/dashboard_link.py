@@ -6,7 +6,7 @@ import secrets
 from pathlib import Path
 
 from collective.core.errors import Misconfigured
-from collective.core.whole_files import replace_synced, text_or_empty
+from collective.core.whole_files import replace_file, text_or_empty
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.own_addresses import own_addresses
 from collective.net.endpoints import EVERYWHERE, join_host_port, parse_host_port
@@ -27,7 +27,7 @@ def make_dashboard_token(home: HomeFolder) -> str:
     """A new one, which ends what the old one opened. Raises: Misconfigured."""
     token = secrets.token_urlsafe(TOKEN_BYTES)
     try:
-        replace_synced(_path(home), f"{token}\n".encode(), 0o600)
+        replace_file(_path(home), f"{token}\n".encode(), 0o600)
     except OSError as error:
         raise Misconfigured(f"{_path(home)} cannot be written: {error.strerror}") from error
     return token

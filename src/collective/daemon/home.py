@@ -18,7 +18,7 @@ from collective.core.clock import Clock
 from collective.core.disk_errors import disk_error
 from collective.core.errors import Misconfigured
 from collective.core.observe import SILENT, Observer
-from collective.core.whole_files import replace_file, replace_synced, text_or_empty
+from collective.core.whole_files import replace_file, text_or_empty
 from collective.daemon.home_folder import CARRIED_NODE, LAST_FILE, HomeFolder, is_folder, storage_place
 from collective.health.history import HealthHistory
 from collective.identity import ensure_private_directory
@@ -100,7 +100,7 @@ class Home(HomeFolder):
                 ensure_private_directory(unfinished.path)
                 ensure_private_directory(unfinished.identity)
                 for path in filter(Path.is_file, self.identity.glob("*")):
-                    shutil.copy2(path, unfinished.identity)
+                    replace_file(unfinished.identity / path.name, path.read_bytes(), path.stat().st_mode & 0o777)
                 yield unfinished
             except BaseException as error:
                 shutil.rmtree(unfinished.path, ignore_errors=True)
@@ -120,8 +120,8 @@ class Home(HomeFolder):
             if path.name == LAST_FILE:
                 os.sync()
             path.replace(self.identity / path.name)
-        os.sync()
         shutil.rmtree(unfinished.path)
+        os.sync()
 
     def head_folders(self, storage_path: str = "") -> tuple[list[Path], Callable[[], bool]]:
         """Where this machine keeps the signed heads: the home's own folder and its node's disk; and whether that is
@@ -193,7 +193,7 @@ class Home(HomeFolder):
 
     def note_left(self) -> None:
         """Durable: no start of the coordinator, by a service manager for one, undoes it."""
-        replace_synced(self.path / "left", b"", 0o600)
+        replace_file(self.path / "left", b"", 0o600)
 
     def come_back(self) -> None:
         (self.path / "left").unlink(missing_ok=True)
@@ -203,7 +203,7 @@ class Home(HomeFolder):
     def note_draining(self, nodes: Sequence[str]) -> None:
         """What `NodeDrain` resumes at the next start. Raises: Full, Misconfigured."""
         try:
-            replace_synced(self.path / "draining", "".join(f"{node}\n" for node in nodes).encode(), 0o600)
+            replace_file(self.path / "draining", "".join(f"{node}\n" for node in nodes).encode(), 0o600)
         except OSError as error:
             raise disk_error(error, f"{self.path / 'draining'} cannot be written") from error
 
@@ -255,7 +255,7 @@ class Home(HomeFolder):
 
     def save_health(self, history: HealthHistory) -> None:
         """Replace it. Not synced: after a crash of the machine an older one serves."""
-        replace_file(self.path / "health.json", json.dumps(history.to_document()).encode() + b"\n")
+        replace_file(self.path / "health.json", json.dumps(history.to_document()).encode() + b"\n", synced=False)
 
     # ------------------------------------------------------------ gossip.state
 
@@ -269,14 +269,14 @@ class Home(HomeFolder):
     def save_gossip(self, state: bytes) -> None:
         """Replace it. Not synced: an older one, after a crash or on a full disk, costs one round of questions."""
         with contextlib.suppress(OSError):
-            replace_file(self.path / "gossip.state", state)
+            replace_file(self.path / "gossip.state", state, synced=False)
 
     # ------------------------------------------------------------ peers.json
 
     def saved_peers(self) -> dict[str, list[feed_pb2.Endpoint]]:
         """Endpoints learned earlier. Raises: Misconfigured when the file is broken."""
         try:
-            # it is not synced, so a power failure may leave nothing, or zeros
+            # earlier releases do not sync it, so a power failure may have left nothing, or zeros
             document = json.loads((self.path / "peers.json").read_text().strip("\0") or "{}")
             return {
                 domain: [ParseDict(endpoint, feed_pb2.Endpoint(), ignore_unknown_fields=True) for endpoint in endpoints]
@@ -322,5 +322,6 @@ class Home(HomeFolder):
         return found.st_ino, found.st_mtime_ns
 
     def save_peers(self, book: Mapping[str, Iterable[feed_pb2.Endpoint]]) -> None:
+        """Durable: the address at which this home joined may be the only one that it knows."""
         document = {domain: [MessageToDict(endpoint) for endpoint in ends] for domain, ends in book.items()}
         replace_file(self.path / "peers.json", json.dumps(document, indent=2).encode() + b"\n")

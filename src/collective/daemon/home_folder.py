@@ -18,7 +18,7 @@ from pathlib import Path
 from collective.core.disk_errors import disk_error
 from collective.core.errors import Conflict, Misconfigured
 from collective.core.processes import continue_line, is_suspended, process_start
-from collective.core.whole_files import text_or_empty
+from collective.core.whole_files import replace_file, text_or_empty
 
 CARRIED_NODE = "node-01"  # the one that a coordinator starts itself
 LAST_FILE = "coord.crt"  # a folder is a home when its identity has this
@@ -120,7 +120,7 @@ class HomeFolder:
         """Keep what started the coordinator: `coordinator` with its options, or a service manager's command."""
         if line and line != self._kept_start_line():
             with contextlib.suppress(OSError):  # a full disk, say: the line is only a help
-                (self.path / "start-line").write_text(f"{line}\n")
+                replace_file(self.path / "start-line", os.fsencode(f"{line}\n"))
 
     def _kept_start_line(self) -> str:
         return text_or_empty(self.path / "start-line").strip()

@@ -31,7 +31,7 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, Misconfigured, NotFound, Refused, Unreachable
 from collective.core.observe import SILENT
 from collective.core.tasks import end_all
-from collective.core.whole_files import sync_files
+from collective.core.whole_files import replace_file
 from collective.daemon.config import NodeConfig, NodeSection, save_config
 from collective.daemon.coordinator.context import open_context
 from collective.daemon.coordinator.wiring import CoordinatorServices
@@ -226,7 +226,6 @@ async def enrol(home: Home, keys: InviteKeys, places: Sequence[str], clock: Cloc
         )
         save_config(home.path / "node.json", NodeConfig(node=section))
     else:
-        (home.path / "client").write_text(f"{identity.address.local_part}\n")
-    sync_files(home.path)  # nothing writes them again
+        replace_file(home.path / "client", f"{identity.address.local_part}\n".encode())
     save_certificate(home.identity / f"{identity.address.local_part}.crt", certificate)  # last: now it is enrolled
     return identity

@@ -14,7 +14,7 @@ from collective.core.clock import Clock
 from collective.core.errors import Misconfigured
 from collective.core.full_seconds import sleep_about
 from collective.core.observe import Observer
-from collective.core.whole_files import replace_file, replace_synced, text_or_empty
+from collective.core.whole_files import replace_file, text_or_empty
 from collective.daemon.certificates import stay_renewed
 from collective.daemon.event_loop_monitor import LoopWatch
 from collective.daemon.home_folder import HomeFolder, bucket_of
@@ -133,7 +133,7 @@ async def _scrub(store: ChunkStore, note: Path, clock: Clock, observer: Observer
 
     def keep_position() -> None:
         with suppress(OSError):  # on a full disk it stays as it was
-            replace_file(note, f"{scrubber.position.hex()} {scrubber.wait_seconds:.0f}".encode())
+            replace_file(note, f"{scrubber.position.hex()} {scrubber.wait_seconds:.0f}".encode(), synced=False)
 
     try:
         while True:
@@ -213,7 +213,7 @@ async def _open_disk(home: HomeFolder, settings: NodeSettings, ca_key_hash: byte
         gone = f"rm {shlex.quote(str(remembered))}"
         raise Misconfigured(error.message, f"{mend}; if that disk is gone for good: {gone}") from error
     if expected is None:
-        replace_synced(remembered, f"{store.marker}\n".encode(), 0o600)
+        replace_file(remembered, f"{store.marker}\n".encode(), 0o600)
     note_disk(home, settings.name, folder)
     note_owner(folder, ca_key_hash)
     return store

@@ -9,7 +9,7 @@ from pathlib import Path
 from collective.chunks import DiskReader
 from collective.chunks.disk import MARKER
 from collective.core.errors import Misconfigured
-from collective.core.whole_files import text_or_empty
+from collective.core.whole_files import replace_file, text_or_empty
 from collective.daemon.home_folder import HomeFolder
 
 SUFFIX = ".folder"
@@ -19,8 +19,8 @@ OWNER = "collective-home"  # on a disk: whose it is, as the hash of the member C
 def note_owner(folder: Path, ca_key_hash: bytes) -> None:
     """Note on a disk whose chunks it has, unless it says so. A full disk works without."""
     with contextlib.suppress(OSError):
-        if not text_or_empty(folder / OWNER):  # empty after a power failure
-            (folder / OWNER).write_text(ca_key_hash.hex() + "\n")
+        if not text_or_empty(folder / OWNER):
+            replace_file(folder / OWNER, f"{ca_key_hash.hex()}\n".encode())
 
 
 def refuse_other_owner(folder: Path, ca_key_hash: bytes) -> None:
@@ -37,7 +37,7 @@ def note_disk(home: HomeFolder, node: str, folder: Path) -> None:
     """Note the folder of a node's chunks. The node works also where the note cannot be written, as on a full disk."""
     if noted_disk(home, node) != str(folder.absolute()):
         with contextlib.suppress(OSError):
-            (home.path / f"{node}{SUFFIX}").write_text(f"{folder.absolute()}\n")
+            replace_file(home.path / f"{node}{SUFFIX}", bytes(folder.absolute()) + b"\n")
 
 
 def noted_disk(home: HomeFolder, node: str) -> str:

@@ -48,7 +48,7 @@ class PathBlocks:
         if not left:
             self._file.unlink(missing_ok=True)
             return
-        replace_file(self._file, json.dumps(left).encode() + b"\n")
+        replace_file(self._file, json.dumps(left).encode() + b"\n", synced=False)
 
     def _read(self) -> dict[str, dict[str, float]]:
         """A file that cannot be read blocks nothing."""

@@ -76,7 +76,7 @@ class UnsentRecord:
                 return
             document = vars(self._recorded) | {"pid": os.getpid(), "started": process_start(os.getpid())}
             document["listed"] = [vars(one) for one in self._recorded.listed]
-            replace_file(self._path, json.dumps(document).encode() + b"\n")
+            replace_file(self._path, json.dumps(document).encode() + b"\n", synced=False)
             self._written = self._recorded
 
 

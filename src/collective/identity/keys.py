@@ -19,7 +19,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption,
 
 from collective.core.disk_errors import disk_error
 from collective.core.errors import Misconfigured
-from collective.core.whole_files import replace_synced
+from collective.core.whole_files import replacing_file
 
 SECRETS = ("*.key", "*.secret")  # in a folder of keys
 FIRST_ROOT = "root-ca.crt"  # names the federation and its feeds, and stays
@@ -168,6 +168,8 @@ def load_trust_anchor(directory: Path) -> x509.Certificate:
 
 def _replace(path: Path, content: bytes, mode: int) -> None:
     try:
-        replace_synced(path, content, mode)
+        with replacing_file(path, mode) as file:
+            os.fchmod(file.fileno(), mode)  # whatever the umask
+            file.write(content)
     except OSError as error:
         raise disk_error(error, f"cannot write {path}") from error

@@ -19,7 +19,7 @@ from google.protobuf.message import DecodeError
 
 from collective.catalog.entries.folder_mark import is_copy, mark_place
 from collective.core.disk_errors import disk_error
-from collective.core.whole_files import replace_synced
+from collective.core.whole_files import replace_file
 from collective.wire import feed_pb2
 
 RECOVERED_NAME = "recovered"
@@ -116,4 +116,4 @@ class FolderHeadKeeper:
 
 def _write(folder: Path, name: str, content: bytes) -> None:
     folder.mkdir(mode=0o700, exist_ok=True)  # not a home that was moved away: it could not be put back then
-    replace_synced(folder / name, content, 0o600)
+    replace_file(folder / name, content, 0o600)

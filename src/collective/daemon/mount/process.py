@@ -328,7 +328,7 @@ def _figures(parts: _Parts, bytes_by_member: dict[str, int], paths: dict[str, st
 
 def _write_record(record: Path, figures: dict[str, object]) -> None:
     document = {"pid": os.getpid(), "started": process_start(os.getpid())} | figures
-    replace_file(record, json.dumps(document).encode() + b"\n")
+    replace_file(record, json.dumps(document).encode() + b"\n", synced=False)
 
 
 async def _changes(side: ReadSide, changed: Callable[[], None]) -> AsyncIterator[int]:

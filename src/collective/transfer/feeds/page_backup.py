@@ -33,7 +33,7 @@ from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError
 from collective.core.sizes import KIB, MIB
 from collective.core.tasks import finish
-from collective.core.whole_files import sync_folder
+from collective.core.whole_files import replacing_file
 
 MAGIC = b"collective pages 1\n"
 PAGES_AT_ONCE = 256  # 4.5 MiB at most
@@ -133,16 +133,10 @@ class PageBackup:
         return longer
 
     def _replace(self) -> _State:
-        temporary, file_id = self._path.with_name(f"{self._path.name}.new"), secrets.token_bytes(_NUMBER_BYTES)
-        try:
-            with open(temporary, "wb", opener=partial(os.open, mode=0o600)) as file:
-                file.write(MAGIC + file_id)
-                state = self._append(file, _State(_number(file_id)))
-            temporary.replace(self._path)
-        finally:
-            temporary.unlink(missing_ok=True)
-        sync_folder(self._path.parent)
-        return state
+        file_id = secrets.token_bytes(_NUMBER_BYTES)
+        with replacing_file(self._path, 0o600) as file:
+            file.write(MAGIC + file_id)
+            return self._append(file, _State(_number(file_id)))
 
     def _append(self, file: BinaryIO, state: _State) -> _State:
         query = f"SELECT rowid, name, page FROM pages WHERE rowid > ? ORDER BY rowid LIMIT {PAGES_AT_ONCE}"
