@@ -16,6 +16,7 @@ from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner, Result
+from support.power import synced_inodes
 
 from collective.catalog import Reader
 from collective.catalog.queries.joined_tree import JoinedTree
@@ -78,6 +79,18 @@ def shape(top: Path) -> dict[bytes, tuple[object, ...]]:
             inside = path.read_bytes(), first_names.setdefault(status.st_ino, name)
         found[name] = (oct(status.st_mode), status.st_mtime_ns, inside)
     return found
+
+
+def test_what_get_has_fetched_survives_a_power_cut(
+    library: Library, source: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A small file too, which would else be empty in the place of the one before; and all names."""
+    (source / "letters").mkdir()
+    (source / "letters" / "first").write_text("Dear Bob")
+    library.run("put", source, "/media/all")
+    synced = synced_inodes(monkeypatch)
+    library.run("get", "/media/all", tmp_path / "back")
+    assert {path.stat().st_ino for path in (tmp_path, tmp_path / "back", *(tmp_path / "back").rglob("*"))} <= synced
 
 
 def test_a_folder_comes_back_as_it_was(library: Library, source: Path, tmp_path: Path) -> None:

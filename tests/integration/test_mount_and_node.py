@@ -283,15 +283,17 @@ def test_backups_wait_for_a_second_home(federation: Federation, tmp_path: Path) 
 
 
 def test_a_broken_get_goes_on(federation: Federation, tmp_path: Path) -> None:
-    """What an interrupted fetch left is not fetched again."""
+    """What an interrupted fetch left is not fetched again, up to the zeros that a power cut has left in it."""
     alice = federation.found("alice")
     alice.ok("datastore", "create", "/media")
     alice.start()
-    content = os.urandom(40 << 20)
+    content = bytes(8 << 20) + os.urandom(32 << 20)
     (tmp_path / "film").write_bytes(content)
     alice.ok("put", tmp_path / "film", "/media/film")
     version = alice.ok("ls", "/media/film", "--json").json["files"][0]["version"]
-    (tmp_path / f".back.part-{version[:12]}").write_bytes(content[: 17 << 20])
+    (tmp_path / f".back.part-{version[:12]}").write_bytes(
+        content[: 17 << 20] + bytes(4096) + content[(17 << 20) + 4096 : 33 << 20]
+    )
     got = alice.ok("get", "/media/film", tmp_path / "back", "--json").json
     assert got["resumed_bytes"] == 16 << 20
     assert (tmp_path / "back").read_bytes() == content

@@ -6,7 +6,8 @@ import asyncio
 import os
 from collections.abc import Awaitable, Callable
 
-from collective.core.layout import SEGMENT_BYTES, Run, runs_of
+from collective.chunks.encryption import encrypt_chunk
+from collective.core.layout import CHUNKS_PER_PAGE, SEGMENT_BYTES, ChunkReference, Run, runs_of
 from collective.core.tasks import end_all, finish
 from collective.transfer.content.download import VersionSource
 
@@ -57,6 +58,30 @@ async def write_version(
             await write_first()
     finally:
         await end_all(pending)
+
+
+async def verified_bytes(source: VersionSource, descriptor: int, advance: Callable[[int], None]) -> int:
+    """How much of a file is the beginning of this version, in whole chunks. Its length does not tell: after a power cut
+    it has zeros where the kernel had not written yet.
+
+    Raises: as `VersionSource.chunks`; OSError, of the descriptor alone.
+    """
+    done, chunk_bytes = 0, source.layout.chunk_size_bytes
+    for index in range(min(os.fstat(descriptor).st_size, source.layout.size_bytes) // chunk_bytes):
+        page, inside = divmod(index, CHUNKS_PER_PAGE)
+        chunks, keys = await source.chunks(page)
+        if not await asyncio.to_thread(_has_chunk, descriptor, done, chunks[inside], keys[inside]):
+            break
+        done += chunk_bytes
+        advance(done)
+    return done
+
+
+def _has_chunk(descriptor: int, offset: int, chunk: ChunkReference, key: bytes | None) -> bool:
+    plain = os.pread(descriptor, chunk.size_bytes, offset)
+    if key is None or not plain:
+        return chunk.id is None and plain == bytes(chunk.size_bytes)
+    return encrypt_chunk(key, plain).id == chunk.id  # the key may meet other content here: the result is only hashed
 
 
 def write_all(descriptor: int, content: bytes | memoryview) -> None:

@@ -1,4 +1,5 @@
-"""One file of the library onto this machine: into a hidden partial file, which takes its name when it is whole."""
+"""One file of the library onto this machine: into a hidden partial file, which takes its name when it is whole
+and synced."""
 
 from __future__ import annotations
 
@@ -19,7 +20,7 @@ from collective.catalog.queries.past_tree import PastTree
 from collective.core.errors import CollectiveError, Conflict, Full, Misconfigured
 from collective.daemon.library_client import ReadSide
 from collective.transfer.content.download import VersionSource
-from collective.transfer.version_stream import write_all, write_version
+from collective.transfer.version_stream import verified_bytes, write_all, write_version
 
 NAME_BYTES = 255  # the longest name on Linux's file systems
 SET_ID_BITS = stat.S_ISUID | stat.S_ISGID
@@ -131,14 +132,13 @@ async def _fetch_into(
     xattrs: Mapping[bytes, bytes],
     advance: Callable[[int], None],
 ) -> int:
-    """Into a partial file named after the version; what it holds already is not fetched again."""
+    """Into a partial file named after the version; what is right in it already is not fetched again."""
     partial = _partial_name(target, f".part-{content.version_id.hex()[:12]}")
     try:
         descriptor = _open_partial(partial)
         try:
             _lock(descriptor, target)
-            have = min(os.fstat(descriptor).st_size, node.size_bytes)
-            start = have - have % source.layout.chunk_size_bytes
+            start = await verified_bytes(source, descriptor, advance)
             os.ftruncate(descriptor, start)
             os.lseek(descriptor, start, os.SEEK_SET)
             await write_version(source, descriptor, start, advance)
@@ -163,6 +163,7 @@ def _write_inline(target: Path, content: bytes, node: Node, xattrs: Mapping[byte
         try:
             write_all(descriptor, content)
             _set_attributes(descriptor, node, xattrs)
+            os.fsync(descriptor)
         finally:
             os.close(descriptor)
 

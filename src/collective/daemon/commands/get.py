@@ -1,6 +1,7 @@
 """`get`: copies files and folders of the library onto this machine, as `cp -a` does.
 
 names from the database -> folders, links -> contents, several small ones at once -> the folders' own times
+-> the names are synced
 """
 
 from __future__ import annotations
@@ -19,6 +20,7 @@ from collective.catalog.queries.past_tree import PastTree
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Full, Misconfigured, Refused
 from collective.core.layout import SEGMENT_BYTES
+from collective.core.whole_files import sync_folder
 from collective.daemon.commands.fetch_file import (
     SET_ID_BITS,
     STDOUT,
@@ -124,6 +126,7 @@ class _Copy:
             await self._link(child, target, progress)
         for folder, target in reversed(self._folders):  # last: what is made in a folder changes its time
             self._finish_folder(folder, target, is_top=target == destination)
+        await asyncio.to_thread(self._sync_names, destination)
         if not node.is_directory and self._result.failures.errors:
             raise self._result.failures.errors[0][1]
 
@@ -233,6 +236,14 @@ class _Copy:
             os.utime(target, ns=(folder.mtime_ns, folder.mtime_ns))
         except OSError as error:
             self._result.failures.add(target, cannot_write(target, error))
+
+    def _sync_names(self, destination: Path) -> None:
+        """Who is told that the files are here may remove them from the library next."""
+        for folder in *(target for _, target in self._folders), destination.parent:
+            try:
+                sync_folder(folder)
+            except OSError as error:
+                self._result.failures.add(folder, cannot_write(folder, error))
 
 
 def _is_stream(destination: Path) -> bool:
