@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 from google.protobuf.message import Message
 from support.clocks import ManualClock
+from support.power import synced_inodes
 
 from collective.core.address import FederatedAddress
 from collective.core.errors import NotFound
@@ -105,7 +106,9 @@ def test_what_is_not_here_was_not_refused(tmp_path: Path, error: NotFound, lines
 
 def test_the_chain_goes_on_after_a_full_file_and_a_restart(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(audit_log, "FILE_BYTES", 1)
+    synced = synced_inodes(monkeypatch)
     AuditLog(tmp_path, ManualClock()).note("fills the file")
+    assert {path.stat().st_ino for path in tmp_path.iterdir()} <= synced, "or a power cut breaks the chain"
     assert not (tmp_path / "audit.jsonl").exists()
     monkeypatch.undo()
     AuditLog(tmp_path, ManualClock()).note("after the restart")

@@ -131,6 +131,7 @@ class AuditLog:
             full = file.tell() >= FILE_BYTES
         self._previous = previous
         if full:
+            self.sync()  # no later one reaches this file
             self._path.rename(self.folder / f"audit-{int(self.clock.wall() * 1000)}.jsonl")
             for old in _old_files(self.folder)[:-FILES_KEPT]:
                 old.unlink()
