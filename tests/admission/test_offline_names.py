@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from cryptography.hazmat.primitives.serialization import Encoding
 from support.catalogs import FEDERATION, TestFederation
 
-from collective.admission.offline_join import join_with_bundle, make_join_request, parse_form
+from collective.admission.offline_join import join_with_bundle, make_join_request, parse_form, read_csr
 from collective.catalog import Catalog
 from collective.cli.main import collective
 from collective.core.errors import Corrupt, Refused
@@ -22,6 +22,12 @@ def test_a_name_that_cannot_be_one_comes_with_another(tmp_path: Path) -> None:
         make_join_request(tmp_path / "identity", "Bob Müller", [])
     assert refused.value.hint == "write it as bob-mueller"
     assert make_join_request(tmp_path / "identity", "bob-mueller", []).member_name == "bob-mueller"
+
+
+def test_an_interrupted_request_can_be_repeated(tmp_path: Path) -> None:
+    """With the key of the first attempt, for which a bundle may be on its way."""
+    first, again = (read_csr(make_join_request(tmp_path / "identity", "bob", [])) for _ in range(2))
+    assert first.public_key() == again.public_key()
 
 
 def test_another_file_is_no_bundle() -> None:

@@ -14,19 +14,18 @@ from pathlib import Path
 from cryptography import x509
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives.asymmetric.ec import EllipticCurvePrivateKey
-from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import NameOID
 from google.protobuf.message import DecodeError
 
+from collective.admission.member_keys import request_member_ca
 from collective.admission.offline_join import FORMAT
 from collective.core.address import named_member
 from collective.core.errors import CollectiveError, Corrupt, Misconfigured, NotFound, Refused, error_named
 from collective.core.sizes import format_span
 from collective.identity import (
     ComponentKind,
-    MemberAuthority,
     TrustStore,
     ensure_private_directory,
     generate_leaf_key,
@@ -141,15 +140,7 @@ def request_to_join(directory: Path, keys: InviteKeys, offer: Offer, member: str
             f"this invite is for {offer.terms.for_domain}, not for {domain}",
             "if that is you, leave the name out; else ask who sent it for a code of your own",
         )
-    ensure_private_directory(directory)
-    path = directory / "member-ca.key"
-    key = load_private_key(path) if path.exists() else None
-    if key is not None and not isinstance(key, Ed25519PrivateKey):
-        raise Misconfigured(f"{path} is not the key of a member CA", "choose another --home")
-    made, csr = MemberAuthority.create_request(domain, key)
-    if key is None:
-        save_private_key(path, made)
-    return _signed(keys, offer, csr, domain)
+    return _signed(keys, offer, request_member_ca(directory, domain), domain)
 
 
 def request_to_enrol(directory: Path, keys: InviteKeys, offer: Offer) -> admission_pb2.SignedJoin:

@@ -6,6 +6,7 @@ import os
 from dataclasses import dataclass
 from pathlib import Path
 
+from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
@@ -53,6 +54,20 @@ class MemberSecrets:
     signing_key: Ed25519PrivateKey
     wrapping_key: X25519PrivateKey
     chunk_secret: bytes
+
+
+def request_member_ca(directory: Path, domain: str) -> x509.CertificateSigningRequest:
+    """The certificate request of a new home's CA. Its key is made unless an earlier attempt has left one, which may
+    be admitted already. Raises: Misconfigured."""
+    ensure_private_directory(directory)
+    path = directory / "member-ca.key"
+    key = load_private_key(path) if path.exists() else None
+    if key is not None and not isinstance(key, Ed25519PrivateKey):
+        raise Misconfigured(f"{path} is not the key of a member CA", "choose another --home")
+    made, csr = MemberAuthority.create_request(domain, key)
+    if key is None:
+        save_private_key(path, made)
+    return csr
 
 
 def furnish(directory: Path, authority: MemberAuthority, now: float, secrets: MemberSecrets | None = None) -> None:

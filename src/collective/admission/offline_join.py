@@ -23,7 +23,7 @@ from google.protobuf.message import DecodeError
 
 from collective.admission.admitting_home import AdmittingHome
 from collective.admission.bootstrap import OpenCatalog, admit, begin_member_feed, name_is_taken
-from collective.admission.member_keys import furnish, open_home_keys
+from collective.admission.member_keys import furnish, open_home_keys, request_member_ca
 from collective.catalog import Catalog
 from collective.core.address import member_identity, named_member, validate_label
 from collective.core.errors import Corrupt, Misconfigured, Refused
@@ -32,9 +32,7 @@ from collective.identity import (
     RootAuthority,
     TrustStore,
     check_member_domain,
-    ensure_private_directory,
     load_private_key,
-    save_private_key,
 )
 from collective.net.methods import Caller
 from collective.wire import admission_pb2, control_pb2, feed_pb2
@@ -51,19 +49,15 @@ MADE_BY = {
 def make_join_request(
     directory: Path, member: str, endpoints: Iterable[feed_pb2.Endpoint]
 ) -> admission_pb2.JoinRequest:
-    """Make the member CA's key in a new home and the request for its certificate.
+    """The request of a new home for its member CA's certificate. May be repeated.
 
     `member` is a whole domain, or a name that the issuer's federation completes. Raises: Misconfigured.
     """
-    ensure_private_directory(directory)
-    if (directory / "member-ca.key").exists():
-        raise Misconfigured(f"{directory.parent} has a member CA already", "choose another --home")
     whole = "." in member
     domain = named_member(member, "") if whole else ""
     if not whole:
         validate_label(member)
-    key, csr = MemberAuthority.create_request(domain or f"{member}.invalid")
-    save_private_key(directory / "member-ca.key", key)
+    csr = request_member_ca(directory, domain or f"{member}.invalid")
     return admission_pb2.JoinRequest(
         format=FORMAT,
         member_domain=domain,

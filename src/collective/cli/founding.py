@@ -5,7 +5,7 @@ from __future__ import annotations
 import errno
 import os
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager
 from pathlib import Path
 from shlex import quote
 from typing import IO
@@ -18,6 +18,7 @@ from collective.cli.calls import call
 from collective.cli.printing import json_option, note, print_json, print_result, say, wants_json
 from collective.core.address import member_identity, named_member, validate_domain
 from collective.core.errors import Conflict, Misconfigured, NotFound
+from collective.core.whole_files import replacing_file
 from collective.daemon.founding import DEFAULT_DATASTORES, admitted_home, found_home
 from collective.daemon.home import Home
 from collective.daemon.runtime import SystemClock, run
@@ -203,30 +204,25 @@ def _read(path: Path) -> bytes:
 
 @contextmanager
 def _new_file(path: Path) -> Iterator[IO[bytes]]:
-    """A private file for a reply that is given only once: it is created, with room, before the request is sent. It is
-    synced when the block ends, and removed when that fails.
+    """A private file for a reply that is given only once: room is reserved before the request is sent. It gets its name
+    when the block ends well.
 
     Raises: Conflict (there already), Misconfigured (no such folder, no right, no room).
     """
-    try:
-        descriptor = os.open(path, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-    except FileExistsError:
-        raise Conflict(f"{path} is there already", "name another file") from None
-    except OSError as error:
-        raise Misconfigured(f"{path} cannot be written: {error.strerror}") from error
-    try:
-        with open(descriptor, "wb") as file:
-            try:
-                os.posix_fallocate(descriptor, 0, ROOM_BYTES)
-            except OSError as error:
-                if error.errno in (errno.ENOSPC, errno.EDQUOT):
-                    raise Misconfigured(f"{path} cannot be written: {error.strerror}", "make room") from error
-            yield file
-            file.truncate()
-            os.fsync(descriptor)
-    except BaseException:
-        path.unlink(missing_ok=True)
-        raise
+    if os.path.lexists(path):
+        raise Conflict(f"{path} is there already", "name another file")
+    with ExitStack() as stack:
+        try:
+            file = stack.enter_context(replacing_file(path, 0o600))
+        except OSError as error:
+            raise Misconfigured(f"{path} cannot be written: {error.strerror}") from error
+        try:
+            os.posix_fallocate(file.fileno(), 0, ROOM_BYTES)
+        except OSError as error:
+            if error.errno in (errno.ENOSPC, errno.EDQUOT):
+                raise Misconfigured(f"{path} cannot be written: {error.strerror}", "make room") from error
+        yield file
+        file.truncate()
 
 
 def next_start(home: Home, endpoints: Sequence[feed_pb2.Endpoint] | None) -> str:
