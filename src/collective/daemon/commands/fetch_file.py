@@ -1,5 +1,4 @@
-"""One file of the library onto this machine: into a hidden partial file, which takes its name when it is whole
-and synced."""
+"""One file of the library onto this machine: into a hidden partial file, which takes its name when it is whole."""
 
 from __future__ import annotations
 
@@ -18,12 +17,14 @@ from collective.catalog import Inline, Node, VersionReference
 from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.queries.past_tree import PastTree
 from collective.core.errors import CollectiveError, Conflict, Full, Misconfigured
+from collective.core.tasks import finish
 from collective.daemon.library_client import ReadSide
 from collective.transfer.content.download import VersionSource
 from collective.transfer.version_stream import verified_bytes, write_all, write_version
 
 NAME_BYTES = 255  # the longest name on Linux's file systems
 SET_ID_BITS = stat.S_ISUID | stat.S_ISGID
+OWN_BITS = stat.S_IRUSR | stat.S_IWUSR
 STDOUT = 1
 PAGE_NAMES = 1000
 PARTIAL = ".part-collective"  # other programs make .NAME.part
@@ -144,11 +145,10 @@ async def _fetch_into(
             await write_version(source, descriptor, start, advance)
             os.ftruncate(descriptor, node.size_bytes)
             try:
-                await asyncio.to_thread(os.fsync, descriptor)
+                await finish(asyncio.get_running_loop().run_in_executor(None, _complete, descriptor, node, xattrs))
             except OSError:
                 partial.unlink()  # the kernel takes what it dropped for written: the next attempt could not tell
                 raise
-            _set_attributes(descriptor, node, xattrs)  # last: a read-only partial file could not be continued
         finally:
             os.close(descriptor)
         partial.replace(target)
@@ -162,8 +162,7 @@ def _write_inline(target: Path, content: bytes, node: Node, xattrs: Mapping[byte
         descriptor = _open_partial(partial)
         try:
             write_all(descriptor, content)
-            _set_attributes(descriptor, node, xattrs)
-            os.fsync(descriptor)
+            _complete(descriptor, node, xattrs)
         finally:
             os.close(descriptor)
 
@@ -196,9 +195,14 @@ def _lock(descriptor: int, target: Path) -> None:
             raise Conflict(f"another get is fetching {target}", "wait for it, or end it") from None
 
 
-def _set_attributes(descriptor: int, node: Node, xattrs: Mapping[bytes, bytes]) -> None:
+def _complete(descriptor: int, node: Node, xattrs: Mapping[bytes, bytes]) -> None:
+    """Give a whole file its attributes, and make both durable. Raises: OSError."""
     for name, value in xattrs.items():
         with contextlib.suppress(OSError):  # a file system without them, such as a USB stick's
             os.setxattr(descriptor, name, value)
-    os.fchmod(descriptor, stat.S_IMODE(node.mode) & ~SET_ID_BITS)
+    mode = stat.S_IMODE(node.mode) & ~SET_ID_BITS
     os.utime(descriptor, ns=(node.mtime_ns, node.mtime_ns))
+    if mode & OWN_BITS != OWN_BITS:
+        os.fsync(descriptor)  # the long wait comes first: a read-only partial file could not be continued
+    os.fchmod(descriptor, mode)
+    os.fsync(descriptor)
