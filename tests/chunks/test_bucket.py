@@ -378,3 +378,34 @@ async def test_a_chunk_with_two_objects_is_one_chunk(world: World, make_chunk: M
         world.clock.advance(ROUND_SECONDS)
         store.look()
     await store.close()
+
+
+@pytest.mark.parametrize("damage", ["is gone", "was cut off", "was found broken"])
+async def test_a_chunk_that_is_offered_again_replaces_its_object_at_once(
+    world: World, make_chunk: MakeChunk, damage: str
+) -> None:
+    """Who offers it may remove the source next. A store that is empty for a while loses nothing by the question."""
+    store = world.open()
+    chunk = make_chunk(1, 1000)
+    await store.put(chunk.id, chunk.encrypted)
+    store.set_aside_broken([chunk.id])
+    assert store.has(chunk.id)
+    (name,) = world.names()
+    if damage == "is gone":
+        world.objects.delete(name)
+    elif damage == "was cut off":
+        world.objects.put(name, chunk.encrypted[:500], use_multipart=False)
+    else:
+        world.objects.put(name, bytes(world.objects.head(name)["size"]), use_multipart=False)
+        with pytest.raises(Unreachable):
+            store.check(chunk.id)
+    world.objects.rename(f"owner/{store.marker}", "away")
+    with pytest.raises(Unreachable, match="lacks this node's marker"):
+        store.set_aside_broken([chunk.id])
+    world.objects.rename("away", f"owner/{store.marker}")
+    store.look()
+    assert store.has(chunk.id)
+    store.set_aside_broken([chunk.id])
+    assert await store.put(chunk.id, chunk.encrypted) is False
+    store.check(chunk.id)
+    await store.close()

@@ -273,3 +273,13 @@ async def test_a_node_takes_what_fits_of_a_portion(home: Home) -> None:
     home.drain.begin("node-01")
     await home.drain.tick(0.0)
     assert home.second.store.status().chunk_count >= 3
+
+
+async def test_bytes_that_are_sent_unasked_replace_a_broken_chunk(home: Home) -> None:
+    """As after a check that failed or took too long."""
+    ((id_, path),) = (await fill(home.first, 1)).items()
+    encrypted = memoryview(path.read_bytes())[: home.first.store.size_of(id_)]
+    path.write_bytes(bytes(path.stat().st_size))
+    signed, _ = home.first.office.upload(OWN, b"", len(encrypted))
+    await home.nodes.store_chunk(home.nodes.all()[0], signed, id_, encrypted, 10)
+    home.first.store.check(id_)

@@ -83,6 +83,9 @@ class Backend(Protocol):
     ) -> StoredChunk | None:
         """Fill `out`, and know the hash list if `hashes` are wanted; None where that takes more than a moment."""
 
+    def fault_of(self, id_: bytes) -> str:
+        """Why a chunk is gone or broken, as far as that shows without scrubbing; else "". Raises: Unreachable."""
+
     def set_aside(self, id_: bytes, size_bytes: int, reason: str) -> bool:
         """Move a broken chunk to the quarantine; False when it is missing, or the disk is read-only."""
 

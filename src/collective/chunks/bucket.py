@@ -4,8 +4,8 @@
     owner/<number>-<random>          marker of the node that has the bucket: the last one
 
 The index lies on the node's machine and says what is here. Listings add to it. A chunk is lost when its object was
-missing or broken twice, ten minutes apart, while the marker was there. All other errors mean that the store cannot be
-reached.
+missing or broken twice while the marker was there: ten minutes apart, or at once when a caller offers its bytes. All
+other errors mean that the store cannot be reached.
 
 Source: docs/protocol/chunks.md.
 """
@@ -302,6 +302,13 @@ class Bucket:
             if (chunk := self._read_lately.pop(id_, None)) is not None:
                 chunk.dropped = True
 
+    def fault_of(self, id_: bytes) -> str:
+        """Reads only an object that is missing, has another size, or was found broken before."""
+        name = self._index.find(id_)
+        if name is None or (name not in self._suspects and self._is_stored(name)):
+            return ""
+        return self._judge(name, self._list)
+
     def set_aside(self, id_: bytes, size_bytes: int, reason: str) -> bool:
         self._index.set_aside(id_, reason)
         self._forget(id_)
@@ -373,15 +380,19 @@ class Bucket:
         now, listing = self._clock.monotonic(), cache(self._list)
         for name in sorted(name for name, since in self._suspects.copy().items() if now - since >= ABSENT_SECONDS):
             self._suspects[name] = now  # if the store fails on this one, the others come first
-            if self._index.find(name.id) == name and (fault := self._fault_of(name, listing)):
-                self._find_marker(Unreachable)
-                if self._index.find(name.id) == name:
-                    seen.lost.append((name.id, fault))
+            if self._index.find(name.id) == name and (fault := self._judge(name, listing)):
+                seen.lost.append((name.id, fault))
             del self._suspects[name]
             yield
 
-    def _fault_of(self, name: ObjectName, listing: Callable[[int], dict[ObjectName, int]]) -> str:
-        """Read an object whole; "" if it is intact. Raises: Unreachable, also where the answer may be a gateway's."""
+    def _judge(self, name: ObjectName, listing: Callable[[int], dict[ObjectName, int]]) -> str:
+        """Why the object's chunk is lost, or "". Raises: Unreachable."""
+        if fault := self._read_whole(name, listing):
+            self._find_marker(Unreachable)
+        return fault if self._index.find(name.id) == name else ""
+
+    def _read_whole(self, name: ObjectName, listing: Callable[[int], dict[ObjectName, int]]) -> str:
+        """What is wrong with an object, or "". Raises: Unreachable, also where the answer may be a gateway's."""
         try:
             whole = self._client.get(str(name))
         except NoObject as error:

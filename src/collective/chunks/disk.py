@@ -152,6 +152,10 @@ class Disk:
                 what = "was away and is back" if file.read().strip() == self.marker.encode() else "was swapped"
                 raise Misconfigured(f"the disk of {self.directory} {what}", "start the node again").local()
 
+    def fault_of(self, id_: bytes) -> str:
+        """Only reading shows one."""
+        return ""
+
     def changes(self) -> Changes:
         """Nobody else changes a disk's chunks."""
         return Changes([], [])

@@ -267,11 +267,14 @@ class ChunkStore:
             file.check(id_)
 
     def set_aside_broken(self, ids: Iterable[bytes]) -> None:
-        """`check` these chunks, unless an object store has them: it checks its own disks, and reads cost money there.
-        Raises: Misconfigured."""
-        for id_ in ids if self.is_scrubbed else ():
-            with contextlib.suppress(NotFound, Corrupt):
-                self.check(id_)
+        """`check` these chunks. An object store is only asked for them: it checks its own disks, and reads cost money
+        there. Raises: Full, Misconfigured, Unreachable."""
+        for id_ in ids:
+            if self.is_scrubbed:
+                with contextlib.suppress(NotFound, Corrupt):
+                    self.check(id_)
+            elif fault := self._backend.fault_of(id_):
+                self.quarantine(id_, fault)
 
     def uncache(self, ids: Iterable[bytes]) -> None:
         """Let the kernel forget the pages of these chunks; they are read from the disk next time. May be repeated."""

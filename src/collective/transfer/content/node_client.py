@@ -68,7 +68,7 @@ class NodeClient:
         self._nodes = [_Node(node, plan.signed_ticket, dial, SharedSender(works=is_own)) for node in plan.nodes]
 
     async def present(self, ids: Sequence[bytes], encrypted_sizes: Sequence[int], *, check: bool = False) -> list[bool]:
-        """Which chunks are there; with `check` the nodes read them first. What only a silent node has counts as
+        """Which chunks are there; with `check` the nodes check them first. What only a silent node has counts as
         missing, unless all are silent. Raises: Unreachable and others."""
         found = [False] * len(ids)
         failure: CollectiveError | None = None

@@ -40,7 +40,7 @@ def bundles(chunks: Iterable[Chunk], takes_many: bool = True) -> Iterator[list[C
 async def ask_present(
     connection: DataConnection, handle: int, chunks: Sequence[Chunk], timeout_seconds: float, *, check: bool = False
 ) -> list[bool]:
-    """Which of the chunks the node has; with `check` it reads them first. Raises: Corrupt, Unreachable and others."""
+    """Which of the chunks the node has; with `check` it checks them first. Raises: Corrupt, Unreachable and others."""
     request = lane_pb2.HasRequest(
         handle=handle, chunk_ids=[id_ for id_, _ in chunks], sealed_sizes=[size for _, size in chunks], check=check
     )

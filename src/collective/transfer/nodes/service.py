@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 
 from google.protobuf.message import DecodeError, Message
@@ -202,6 +202,7 @@ class NodeService:
     async def _keep(self, caller: DataCaller, handle: int, chunks: Sequence[tuple[bytes, memoryview]]) -> list[bool]:
         """Store what is not here, or was not shown by this member yet; which chunks were here."""
         scope = self.shown.upload_scope(caller, handle)
+        await self._check(caller, [id_ for id_, _ in chunks])  # a client sends also what it could not have checked
         while again := {task for id_, _ in chunks if (task := self._storing.get((scope.upload_id, id_)))}:
             await asyncio.wait(again)  # sent twice, since the line broke: it counts once
         taken, member = self._written.get(scope.upload_id, 0), caller.peer.member_domain
@@ -263,10 +264,8 @@ class NodeService:
             self._own_coordinator(caller)
         if request.sealed_sizes and len(request.sealed_sizes) != len(request.chunk_ids):
             raise Refused("there are not as many sizes as chunks")
-        is_own = caller.peer.member_domain == self.policy.member_domain
-        if request.check and is_own and (listed := [*filter(self.store.has, request.chunk_ids)]):
-            async with self.limits.reading:
-                await asyncio.to_thread(self.store.set_aside_broken, listed)
+        if request.check:
+            await self._check(caller, request.chunk_ids)
         present = []
         sizes: list[int | None] = list(request.sealed_sizes) or [None] * len(request.chunk_ids)
         for id_, size in zip(request.chunk_ids, sizes, strict=True):
@@ -279,6 +278,12 @@ class NodeService:
             reply.sent.extend(member in sent for sent in senders)
             reply.sent_by_others.extend(bool(sent) and member not in sent for sent in senders)
         return reply
+
+    async def _check(self, caller: DataCaller, ids: Iterable[bytes]) -> None:
+        """Set aside what is broken or gone, before a program of this member relies on it and drops its own bytes."""
+        if caller.peer.member_domain == self.policy.member_domain and (listed := [*filter(self.store.has, ids)]):
+            async with self.limits.reading:
+                await asyncio.to_thread(self.store.set_aside_broken, listed)
 
     # ------------------------------------------------------------ own coordinator
 
