@@ -283,3 +283,17 @@ async def test_bytes_that_are_sent_unasked_replace_a_broken_chunk(home: Home) ->
     signed, _ = home.first.office.upload(OWN, b"", len(encrypted))
     await home.nodes.store_chunk(home.nodes.all()[0], signed, id_, encrypted, 10)
     home.first.store.check(id_)
+
+
+async def test_a_chunk_is_copied_again_where_the_other_node_lists_a_broken_one(home: Home) -> None:
+    await fill(home.first, 2)
+    (gone, gone_file), (broken, broken_file) = (await fill(home.second, 2)).items()
+    gone_file.unlink()
+    broken_file.write_bytes(bytes(broken_file.stat().st_size))
+    await home.nodes.refresh()
+    home.drain.begin("node-01")
+    await home.drain.tick(0.0)
+    await home.drain.tick(CLOCK.monotonic() + ROUND_SECONDS)
+    assert home.first.store.status().chunk_count == 0
+    home.second.store.check(gone)
+    home.second.store.check(broken)

@@ -36,7 +36,7 @@ HAS_PER_CALL = 512
 PUSH_TIMEOUT_SECONDS = 900.0  # up to 512 chunks of 8 MiB over a thin line
 CHUNKS_PER_CALL = 8192
 CHUNK_ROW = struct.Struct(">32sI")
-DELETE_TIMEOUT_SECONDS = 60.0  # a slow disk takes a while for many large files
+DISK_TIMEOUT_SECONDS = 120.0  # a slow disk takes a while to read or delete many large files
 STATUS_SECONDS = 1.0  # what a node said of its free space is good for so long
 
 
@@ -259,13 +259,16 @@ class NodeDirectory:
             raise silent  # it may have what the others do not have
         return found
 
-    async def present_on(self, node: NodeRecord, store_id: bytes, chunks: Sequence[tuple[bytes, int]]) -> set[bytes]:
-        """Which of these chunks (id, encrypted size) one node has. Raises: Unreachable."""
+    async def present_on(
+        self, node: NodeRecord, store_id: bytes, chunks: Sequence[tuple[bytes, int]], *, check: bool = False
+    ) -> set[bytes]:
+        """Which of these chunks (id, encrypted size) one node has; with `check` it does not trust its index. Raises:
+        Unreachable; with `check` also the errors of its disk."""
         found: set[bytes] = set()
         for some in by_count(chunks, HAS_PER_CALL):
             ids, sizes = zip(*some, strict=True)
-            request = lane_pb2.HasRequest(store_id=store_id, chunk_ids=ids, sealed_sizes=sizes)
-            reply = await self.call(node, HAS, request)
+            request = lane_pb2.HasRequest(store_id=store_id, chunk_ids=ids, sealed_sizes=sizes, check=check)
+            reply = await self.call(node, HAS, request, DISK_TIMEOUT_SECONDS if check else CALL_TIMEOUT_SECONDS)
             found.update(id_ for id_, there in zip(ids, reply.present, strict=True) if there)
         return found
 
@@ -380,7 +383,7 @@ class NodeDirectory:
     async def delete_chunks(self, node: NodeRecord, chunk_ids: Sequence[bytes]) -> int:
         """Remove chunks for good; the encrypted bytes they had there. Raises: Unreachable, Refused, Misconfigured."""
         request = lane_pb2.DeleteRequest(chunk_ids=chunk_ids)
-        return (await self.call(node, DELETE, request, DELETE_TIMEOUT_SECONDS)).freed_bytes
+        return (await self.call(node, DELETE, request, DISK_TIMEOUT_SECONDS)).freed_bytes
 
     async def store_chunk(
         self, node: NodeRecord, signed_ticket: bytes, chunk_id: bytes, encrypted: memoryview, timeout_seconds: float

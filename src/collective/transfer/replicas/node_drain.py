@@ -1,6 +1,6 @@
 """Empties storage nodes that are to be removed: their chunks move to this home's other nodes.
 
-    copied by the node itself -> the other node says that it has them, a minute later -> deleted here
+    copied by the node itself -> the other node checks them, a minute later -> deleted here
 
 In that minute a reader that asks one node after the other for a chunk finds it on one of them. After `--undo`, one more
 round deletes from the node what other nodes have received by then.
@@ -143,14 +143,15 @@ class NodeDrain:
             draining, known = self.nodes.draining, self.nodes.all()  # by now: a move of many films takes hours
             staying = [one for one in others if one.room and one in known and str(one.address) not in draining]
             here = await self.nodes.present_on(node, b"", chunks)
-            there = [await self.nodes.present_on(other, b"", chunks) for other in staying]
-            elsewhere = here.intersection(set[bytes]().union(*there))
-            if elsewhere:
+            left = {id_: size for id_, size in chunks if id_ in here}
+            for other in staying:
+                for id_ in await self.nodes.present_on(other, b"", [*left.items()], check=True):
+                    del left[id_]
+            if elsewhere := here - left.keys():
                 await self.nodes.delete_chunks(node, sorted(elsewhere))
-        left = here - elsewhere
         if target is None or target in staying:
-            await self._copy(node, [chunk for chunk in chunks if chunk[0] in left], target)
-        return {id_ for id_, _ in chunks} - left
+            await self._copy(node, [*left.items()], target)
+        return {id_ for id_, _ in chunks} - left.keys()
 
     async def _copy(self, node: NodeRecord, chunks: Chunks, wanted: NodeRecord | None) -> None:
         """Have the node send chunks to another one; what cannot be read stays, and what is broken is set aside."""
