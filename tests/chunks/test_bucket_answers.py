@@ -31,7 +31,8 @@ PAGE = b"<html>" + b"Down for maintenance. " * 100 + b"</html>"
 
 
 class Answers(BaseHTTPRequestHandler):
-    """As much of S3 as a node asks for, over a dict. `trouble`: how the store answers now."""
+    """As much of S3 as a node asks for, over a dict. `trouble`: how the store answers now, or the one object that it
+    does not delete."""
 
     disable_nagle_algorithm = True  # else each listing waits 40 ms for an acknowledgement
 
@@ -61,7 +62,7 @@ class Answers(BaseHTTPRequestHandler):
         return self._answer(400 if self.trouble == "fails after writing" else 200, ETag='"1"')
 
     def do_DELETE(self) -> None:
-        if self.trouble == "no deleting":
+        if self.trouble in ("no deleting", self._name()):
             return self._answer(403, DENIED)
         if self.trouble == "no such bucket":
             return self._answer(404, NO_BUCKET)
@@ -84,6 +85,8 @@ class Answers(BaseHTTPRequestHandler):
             return self._list(query["prefix"][0])
         if self.trouble == "no such bucket":
             return self._answer(404, NO_BUCKET)
+        if self.trouble == "no reading" and self.command == "GET":
+            return self._answer(403, DENIED)
         content = self.objects.get(self._name())
         if content is None:
             return self._answer(404, f"{XML}<Error><Code>NoSuchKey</Code></Error>".encode())
@@ -176,7 +179,8 @@ async def node(
         ("half a document", True),
         ("connection closed", True),
         ("a gateway's page", True),
-        ("no such bucket", False),
+        ("no such bucket", True),
+        ("no reading", True),
         ("names missing", False),
         ("short answers", False),
     ],
@@ -240,6 +244,19 @@ async def test_a_deletion_that_fails_is_reported_and_repeated(answers: type[Answ
     assert len(answers.deleted) == 1
     node.wait(ROUND_SECONDS)
     assert not node.store.has(node.chunks[0].id)
+
+
+@pytest.mark.parametrize("locked", range(3))
+async def test_an_object_that_cannot_be_deleted_holds_up_no_other(
+    answers: type[Answers], node: Node, locked: int
+) -> None:
+    answers.trouble = "no deleting"
+    node.store.delete(chunk.id for chunk in node.chunks)
+    answers.trouble = [name for name in answers.objects if "chunks/" in name][locked]
+    for _ in range(2):
+        node.wait(0)
+        assert "does not delete" in node.store.status().last_disk_error
+    assert len(answers.deleted) == 2
 
 
 async def test_a_404_reaches_the_reader_as_unreachable(answers: type[Answers], node: Node) -> None:

@@ -48,6 +48,7 @@ LISTS_KEPT = 1024  # hash lists in memory: 4 MiB
 JOINED_BYTES = 64 * KIB  # ranges that lie closer are fetched as one
 
 Fetch = Callable[[Sequence[tuple[int, int]]], list[memoryview]]
+Retries = dict[ObjectName, None]  # a queue that threads can add to and remove from
 
 
 class StoredObject:
@@ -128,7 +129,8 @@ class Bucket:
         self._index = ObjectIndex(directory / "index.db")
         self._gate = threading.Lock()  # held while objects are deleted, and while a listing is compared
         self._arriving: set[ObjectName] = set()  # being written, not yet in the index
-        self._leaving: set[ObjectName] = set()  # out of the index, not yet deleted
+        self._leaving: Retries = {}  # out of the index, not yet deleted
+        self._unread: Retries = {}  # the store did not give them
         self._unlisted: set[ObjectName] = set()  # in the index, and not as a listing shows them
         self._suspects: dict[ObjectName, float] = {}  # missing or broken once, and when
         self._reads_lock = threading.Lock()
@@ -254,7 +256,7 @@ class Bucket:
             self._index.add(name)
         except CollectiveError as error:
             refusal = error.bare()
-            self._leaving.add(name)  # the store may have it all the same, and the next attempt takes another name
+            self._leaving[name] = None  # the store may have it all the same, and the next attempt takes another name
             self._failures += 1
             if self._failures >= MOST_FAILURES and isinstance(error, Unreachable):
                 self._refusal = error.bare()
@@ -286,8 +288,10 @@ class Bucket:
         asked = [(start, ranges[-1][1])] if are_close else ranges
         try:
             parts = self._client.get_ranges(str(name), asked)
-        except NoObject:
-            self._suspects.setdefault(name, self._clock.monotonic())
+        except Unreachable as error:
+            self._unread[name] = None
+            if isinstance(error, NoObject):
+                self._suspects.setdefault(name, self._clock.monotonic())
             raise
         if [len(part) for part in parts] != [last - first for first, last in asked]:
             raise BrokenFileError("an answer was too short")
@@ -323,7 +327,7 @@ class Bucket:
 
     def take_out(self, id_: bytes, size_bytes: int) -> Callable[[], None]:
         names = self._index.names(id_)
-        self._leaving.update(names)
+        self._leaving |= dict.fromkeys(names)
         self._forget(id_)
 
         def free() -> None:
@@ -339,7 +343,7 @@ class Bucket:
         self._forget(name.id)  # it may have come again, under another name
         with self._gate:
             self._client.delete(str(name))
-            self._leaving.discard(name)
+            self._leaving.pop(name, None)
 
     # ------------------------------------------------------------ what the bucket has
 
@@ -354,8 +358,8 @@ class Bucket:
         Raises: Misconfigured (this machine's disk).
         """
         seen = Changes([], [])
-        tasks = self._resume_writing(), self._judge_suspects(seen), self._compare_all(seen), self._delete_leaving()
-        for steps in tasks:
+        retries = _retry(self._leaving, self._delete), _retry(self._unread, self._read_again)
+        for steps in (self._resume_writing(), self._judge_suspects(seen), self._compare_all(seen), *retries):
             until = self._clock.monotonic() + LOOK_SECONDS
             try:
                 for _ in steps:
@@ -371,10 +375,10 @@ class Bucket:
             self._failures, self._refusal = 0, None
             yield
 
-    def _delete_leaving(self) -> Iterator[None]:
-        for name in self._leaving.copy():
-            self._delete(name)
-            yield
+    def _read_again(self, name: ObjectName) -> None:
+        """No other request shows whether the store still refuses reads. Raises: Unreachable."""
+        if self._index.find(name.id) == name:
+            self._client.get_ranges(str(name), [(0, 1)])
 
     def _judge_suspects(self, seen: Changes) -> Iterator[None]:
         now, listing = self._clock.monotonic(), cache(self._list)
@@ -435,7 +439,7 @@ class Bucket:
             sizes = self._list(folder)
             listed = sizes.keys() - self._arriving.copy()  # before the index is read: what left these is in it
             known = self._index.objects(folder)
-            listed -= self._leaving.copy()  # after the index was read: what left that since is among them
+            listed -= set(self._leaving)  # after the index was read: what left that since is among them
             here = {name.id for name, reason in known.items() if not reason and name in sizes}
             for name in listed:
                 if known.get(name, GONE) != GONE or name.id in here:
@@ -445,6 +449,16 @@ class Bucket:
                     here.add(name.id)
                     seen.found.append((name.id, name.size_bytes))
         self._unlisted = {name for name, why in known.items() if not why and sizes.get(name) != _object_bytes(name)}
+
+
+def _retry(names: Retries, attempt: Callable[[ObjectName], None]) -> Iterator[None]:
+    """Stops at the first failure and puts that object last: a store that refuses all gets one request, and one object
+    holds up no other."""
+    for name in list(names):
+        names[name] = names.pop(name, None)
+        attempt(name)
+        names.pop(name, None)
+        yield
 
 
 def _object_bytes(name: ObjectName) -> int:
