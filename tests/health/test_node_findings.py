@@ -50,7 +50,7 @@ def test_a_read_only_node_that_is_being_emptied_is_not_to_be_drained_again() -> 
     node = NodeRecord(parse_address(address), OFFERED, {}, [], [], status=status)
     (found,) = node_findings([node], {}, "", ("", ""))
     assert found.mend.endswith("collective node drain node-02")
-    (found,) = node_findings([node], {address: ""}, "", ("", ""))
+    (found,) = node_findings([node], {address: None}, "", ("", ""))
     assert "drain" not in found.mend
 
 

@@ -17,6 +17,7 @@ from collective.core.address import FederatedAddress
 from collective.core.errors import Misconfigured, NotFound, Refused, Unreachable
 from collective.core.observe import SILENT
 from collective.daemon.home import Home as HomeFiles
+from collective.health.component_findings import node_findings
 from collective.identity import ComponentKind
 from collective.net.data.connection import DataConnection
 from collective.transfer.nodes.directory import NodeDirectory
@@ -234,14 +235,33 @@ async def test_nor_does_one_that_an_object_store_withholds(home: Home, monkeypat
 
     def withhold(disk: Disk, id_: bytes, size_bytes: int) -> object:
         if id_ == bad:
-            raise Unreachable("InvalidObjectState")
+            raise Unreachable("InvalidObjectState", "restore it")
         return reading(disk, id_, size_bytes)
 
     monkeypatch.setattr(Disk, "reading", withhold)
     home.drain.begin("node-01")
     await home.drain.tick(0.0)
     assert all(map(home.second.store.has, whole))
-    assert home.nodes.draining == {f"node-01@{OWN}": "InvalidObjectState"}
+    assert obstacle(home).startswith("InvalidObjectState; restore it; or use node-01 again")
+
+
+def obstacle(home: Home) -> str:
+    """What `status` says: the cause, and the remedy."""
+    findings = node_findings(home.nodes.all(), home.nodes.draining, "", ("", ""))
+    (found,) = (one for one in findings if one.kind == "node-stays-full")
+    return f"{found.message.partition(': ')[2]}; {found.mend}"
+
+
+async def test_room_is_the_remedy_only_where_it_is_lacking(home: Home) -> None:
+    await fill(home.first, 1)
+    home.nodes.promised_bytes = lambda: 1 << 40
+    home.drain.begin("node-01")
+    await home.drain.tick(0.0)
+    assert "make room" in obstacle(home)
+    await home.second.server.stop()
+    await home.nodes.refresh()
+    await home.drain.tick(CLOCK.monotonic() + ROUND_SECONDS)
+    assert obstacle(home).startswith("no other storage node answers and takes data; start, repair or add one")
 
 
 async def test_what_was_copied_before_an_undo_takes_its_room_once(home: Home) -> None:

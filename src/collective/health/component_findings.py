@@ -38,7 +38,10 @@ REPLACED_MEND = "use the other, and stop this one; before that, `collective get`
 
 
 def node_findings(
-    nodes: Sequence[NodeRecord], draining: Mapping[str, str], starting_log: str, start_error: tuple[str, str]
+    nodes: Sequence[NodeRecord],
+    draining: Mapping[str, CollectiveError | None],
+    starting_log: str,
+    start_error: tuple[str, str],
 ) -> Iterable[Finding]:
     """`draining`: addresses of those that are being emptied, and why one is not. `starting_log`: of the node that the
     coordinator starts itself, "" when it has none. `start_error`: why that does not work, and the remedy."""
@@ -66,8 +69,9 @@ def node_findings(
         elif name not in draining:
             yield from _room_findings(name, node.status, node.capacity_bytes)
         if obstacle := draining.get(name):
-            mend = f"add room, or use it again: collective node drain {node.address.local_part} --undo"
-            yield Finding("warning", f"{name} cannot be emptied: {obstacle}", mend, "node-stays-full", name)
+            mend = obstacle.hint or "it is tried again every minute"
+            mend += f"; or use {node.address.local_part} again: collective node drain {node.address.local_part} --undo"
+            yield Finding("warning", f"{name} cannot be emptied: {obstacle.message}", mend, "node-stays-full", name)
 
 
 def unregistered_findings(addresses: Iterable[str]) -> Iterable[Finding]:

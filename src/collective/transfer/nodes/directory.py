@@ -108,7 +108,7 @@ class NodeDirectory:
         self._nodes: dict[str, NodeRecord] = {}
         self.withdrawn: set[str] = set()
         """Addresses of nodes that were revoked, until another machine registers under the name."""
-        self.draining: dict[str, str] = {}
+        self.draining: dict[str, CollectiveError | None] = {}
         """Addresses of nodes that are being emptied, and why one is not. They take nothing new."""
         self.awaited: Sequence[feed_pb2.NodeCard] = ()
         """This home's nodes as its member record lists them: some may not have registered since the start."""

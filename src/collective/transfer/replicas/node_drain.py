@@ -52,7 +52,7 @@ class NodeDrain:
         """Go on a round later: the last copies may have been made just before the start."""
         self._kept = sorted(kept)
         self._due = {name.removeprefix(UNDONE): self.clock.monotonic() + ROUND_SECONDS for name in kept}
-        self.nodes.draining = {name: "" for name in kept if not name.startswith(UNDONE)}
+        self.nodes.draining = {name: None for name in kept if not name.startswith(UNDONE)}
 
     async def answer(self, caller: Caller, request: control_pb2.DrainNodeRequest) -> control_pb2.DrainNodeReply:
         """To the owner's command. Raises: as `begin`."""
@@ -73,7 +73,7 @@ class NodeDrain:
             raise Refused(f"{name} is the only storage node that is left", hint)
         else:
             self._keep({*self.nodes.draining, address})
-            self.nodes.draining.setdefault(address, "")
+            self.nodes.draining.setdefault(address)
             self._due.setdefault(address, 0.0)
         self.nodes.refresh_soon()
 
@@ -104,11 +104,11 @@ class NodeDrain:
             is_leaving = address in self.nodes.draining
             if now < self._due.get(address, math.inf):
                 continue
-            reason = ""
+            reason = None
             try:
                 await self._move_all(node, is_leaving=is_leaving)
             except CollectiveError as error:
-                reason = error.message
+                reason = error.bare()
             if address in self.nodes.draining:
                 self.nodes.draining[address] = reason
             if is_leaving or reason or address in self.nodes.draining:
@@ -159,9 +159,7 @@ class NodeDrain:
             return
         size_bytes = sum(size for _, size in chunks)
         try:
-            target = wanted or await self.nodes.for_writing(chunks[0][0], size_bytes)
-            if target is node:
-                raise Full("the other storage nodes do not answer, or have no room")
+            target = wanted or await self._best_other(node, chunks[0][0], size_bytes)
             signed, _ = self.tickets.upload(self.own_domain, b"", size_bytes, everything=True)
             request = lane_pb2.PushRequest(
                 node_address=str(target.address),
@@ -184,6 +182,13 @@ class NodeDrain:
                 return  # it counts as lost and is fetched from another home, or among the errors of its disk
             if not isinstance(error, Corrupt | NotFound):
                 raise  # of the other nodes
+
+    async def _best_other(self, node: NodeRecord, key: bytes, size_bytes: int) -> NodeRecord:
+        """Raises: Full, Unreachable."""
+        with suppress(Unreachable):
+            if (target := await self.nodes.for_writing(key, size_bytes)) is not node:
+                return target
+        raise Unreachable("no other storage node answers and takes data", "start, repair or add one")
 
     async def _copy_each(self, node: NodeRecord, chunks: Chunks, wanted: NodeRecord | None) -> None:
         """Raises: UnreadableChunks after the last; Unreachable if the store gave none of a whole portion."""
