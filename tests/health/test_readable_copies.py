@@ -5,8 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
-from typing import Any, cast
+from typing import Any
 
 import pytest
 from support.catalogs import TestFederation, put_versions
@@ -14,16 +13,18 @@ from support.reports import status_service
 
 from collective.catalog import Catalog, DataStore, datastores, holdings
 from collective.cli.status import _describe_copies
+from collective.core.address import parse_address
 from collective.gossip import State
 from collective.health.finding import exit_code, summary
 from collective.health.history import HealthHistory
 from collective.health.store_safety import StoreSafety, assess, copy_findings, reach_of
 from collective.transfer.feeds.gossip_view import PeerState
 from collective.transfer.nodes.directory import NodeRecord
-from collective.wire import feed_pb2
+from collective.wire import feed_pb2, lane_pb2
 
 ALICE, BOB, CAROL = (f"{name}.media.collective" for name in ("alice", "bob", "carol"))
-ANSWERS, SILENT_NODE = (cast(NodeRecord, SimpleNamespace(status=status)) for status in (object(), None))
+SILENT_NODE = NodeRecord(parse_address(f"node-01@{ALICE}"), 0, {}, [], [])
+ANSWERS = replace(SILENT_NODE, status=lane_pb2.NodeStatusReply())
 
 
 @pytest.fixture
@@ -91,6 +92,8 @@ def test_own_nodes_count_as_they_answer(alice: Catalog) -> None:
     assert figures(one_of_two) == (0, 12, 0, (ALICE, BOB))
     (finding,) = copy_findings(one_of_two, {}, 3, set())
     assert finding.message == "/media: 10 files may lie on a silent storage node alone"
+    empty = counted(alice, [ANSWERS, replace(SILENT_NODE, is_empty=True)], bob=State.ALIVE, carol=State.ALIVE)
+    assert figures(empty) == (0, 0, 0, ())
     none = counted(alice, [SILENT_NODE], bob=State.DEAD, carol=State.ALIVE)
     assert figures(none) == (0, 12, 10, (ALICE, BOB))
 

@@ -317,3 +317,14 @@ async def test_a_chunk_is_copied_again_where_the_other_node_lists_a_broken_one(h
     assert home.first.store.status().chunk_count == 0
     home.second.store.check(gone)
     home.second.store.check(broken)
+
+
+async def test_a_node_is_not_empty_once_a_commit_has_found_a_chunk_there(home: Home) -> None:
+    """Also when it stops before its next status."""
+    await home.nodes.refresh()
+    (id_,) = await fill(home.first, 1)
+    await home.nodes.holding(b"", [(id_, home.first.store.size_of(id_))])
+    for node in (home.first, home.second):
+        await node.server.stop()
+    await home.nodes.refresh()
+    assert [node.withholds_chunks for node in home.nodes.all()] == [True, False]

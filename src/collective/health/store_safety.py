@@ -24,8 +24,8 @@ BACKUP_WITHIN = "backup_within"  # in a DataStore's metadata: how old its newest
 
 @dataclass(frozen=True)
 class Reach:
-    """Members whose copies can be read now. A home is in both while all of its nodes answer, in `perhaps` alone while
-    only some do: which node has a file is not known here."""
+    """Members whose copies can be read now. A home is in both while all of its nodes with chunks answer, in `perhaps`
+    alone while only some do: which node has a file is not known here."""
 
     surely: frozenset[str]
     perhaps: frozenset[str]
@@ -35,7 +35,6 @@ class Reach:
 def reach_of(reader: Reader, nodes: Sequence[NodeRecord], peers: Mapping[str, PeerState]) -> Reach | None:
     """None when there is no node and no peer answers, as while no coordinator runs. Of other members' nodes their
     member records tell."""
-    answering = [node.status is not None for node in nodes]
     others = frozenset(domain for domain, state in peers.items() if state.connected)
     if not others and not nodes:
         return None
@@ -43,10 +42,11 @@ def reach_of(reader: Reader, nodes: Sequence[NodeRecord], peers: Mapping[str, Pe
     silent = {domain: names for domain in cards if (names := [one.address for one in cards[domain] if one.silent])}
     surely = others.difference(silent)
     perhaps = surely.union(domain for domain, names in silent.items() if len(names) < len(cards[domain]))
-    own = {reader.own_domain}
-    return Reach(
-        surely | own if all(answering) and nodes else surely, perhaps | own if any(answering) else perhaps, silent
-    )
+    if any(node.status is not None for node in nodes):
+        perhaps |= {reader.own_domain}
+        if not any(node.withholds_chunks for node in nodes):
+            surely |= {reader.own_domain}
+    return Reach(surely, perhaps, silent)
 
 
 @dataclass(frozen=True)

@@ -165,10 +165,10 @@ class Maintenance:
 
     def _mark_silent(self, cards: Sequence[feed_pb2.NodeCard], published: feed_pb2.Card) -> None:
         """Say which nodes do not answer: other homes learn from nothing else that their copies cannot be read."""
-        now, answering = self._now(), {str(node.address) for node in self._nodes.all() if node.status is not None}
+        now, readable = self._now(), {str(node.address) for node in self._nodes.all() if not node.withholds_chunks}
         stated = {card.address for card in published.nodes if card.silent}
         self._silent_since = {
-            card.address: self._silent_since.get(card.address, now) for card in cards if card.address not in answering
+            card.address: self._silent_since.get(card.address, now) for card in cards if card.address not in readable
         }
         for card in cards:
             since = self._silent_since.get(card.address)

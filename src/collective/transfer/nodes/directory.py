@@ -54,6 +54,7 @@ class NodeRecord:
     missing: frozenset[bytes] = frozenset()  # ids of chunks it set aside as broken and does not have again
     reads_many_layouts: bool = False  # of one ticket
     gate: asyncio.Lock = field(default_factory=asyncio.Lock)
+    is_empty: bool = False  # by all that it has answered
     is_reported_silent: bool = False
     is_reported_without_heads: bool = False
     trouble: tuple[str, str] = ("", "")  # why it takes nothing though it answers, and the remedy
@@ -62,6 +63,11 @@ class NodeRecord:
     def room(self) -> lane_pb2.NodeStatusReply | None:
         """Its status while its disk can be written to: a read-only one is not full, and no safe place for a chunk."""
         return None if self.status is None or self.status.is_read_only else self.status
+
+    @property
+    def withholds_chunks(self) -> bool:
+        """Whether it does not answer, and may have some."""
+        return self.status is None and not self.is_empty
 
     @property
     def is_bucket(self) -> bool:
@@ -270,6 +276,7 @@ class NodeDirectory:
             request = lane_pb2.HasRequest(store_id=store_id, chunk_ids=ids, sealed_sizes=sizes, check=check)
             reply = await self.call(node, HAS, request, DISK_TIMEOUT_SECONDS if check else CALL_TIMEOUT_SECONDS)
             found.update(id_ for id_, there in zip(ids, reply.present, strict=True) if there)
+            node.is_empty &= not found
         return found
 
     async def senders(self, member: str, chunk_ids: Sequence[bytes]) -> tuple[set[bytes], set[bytes]]:
@@ -337,7 +344,7 @@ class NodeDirectory:
             status, node.missing = await self._ask_status(node)
             if str(node.address) in self.draining:
                 status.capacity_bytes, status.free_bytes = status.used_bytes, 0
-            node.status = status
+            node.status, node.is_empty = status, not status.chunk_count
             node.is_reported_silent, node.trouble = False, ("", "")
             if status.is_read_only and node.is_bucket:
                 node.trouble = status.last_disk_error, status.last_disk_hint
@@ -395,6 +402,7 @@ class NodeDirectory:
             shown = await PRESENT.ask(connection, ticket, CALL_TIMEOUT_SECONDS)
             request = lane_pb2.WriteRequest(handle=shown.handle, chunk_id=chunk_id)
             await WRITE.ask(connection, request, timeout_seconds, encrypted)
+            node.is_empty = False
 
     async def call(
         self,
