@@ -195,10 +195,10 @@ def test_a_mail_is_sent_however_the_server_ends_the_session(receiver: Receiver, 
     ],
 )
 def test_every_part_of_a_url_arrives(receiver: Receiver, kind: str, written: str, asked: str) -> None:
-    """The password stays out of the name, which stands in logs and in other alerts."""
+    """Password, path and query stay out of the name, which stands in logs and in other alerts."""
     hook = {"type": kind, "url": f"http://alice:se%40cret@127.0.0.1:{receiver.server_address[1]}{written}"}
     (sender,) = alert_senders(AlertsSection.model_validate({"webhooks": [hook]}))
-    assert "cret" not in sender.name
+    assert sender.name == f"{kind} at http://127.0.0.1:{receiver.server_address[1]}"
     sender.send(ALERT)
     ((path, headers, _),) = receiver.got
     assert (path, base64.b64decode(headers["Authorization"].removeprefix("Basic "))) == (asked, b"alice:se@cret")

@@ -28,7 +28,7 @@ HTTP_NO_CONTENT, HTTP_REDIRECT = 204, 300  # and above: nothing was done
 
 
 class AlertSender(Protocol):
-    """One way out. `name` is unique, stays the same over restarts, and holds no password or token."""
+    """One way out. `name` is unique, stays the same over restarts, and holds no secret."""
 
     @property
     def name(self) -> str: ...
@@ -41,10 +41,10 @@ def alert_senders(config: AlertsSection) -> Iterator[AlertSender]:
     """All that are configured."""
     if config.email is not None:
         yield _Email(config.email)
-    taken: Counter[str] = Counter()  # receivers may differ in their tokens alone
+    taken: Counter[str] = Counter()  # receivers may differ in their secrets alone
     for webhook in config.webhooks:
-        host = urlsplit(webhook.url).netloc
-        name = f"{webhook.type} at {webhook.url.partition('?')[0].replace(host, host.rpartition('@')[2], 1)}"
+        url = urlsplit(webhook.url)  # its path may be all that a stranger needs: ntfy's topic, apprise's key
+        name = f"{webhook.type} at {url.scheme}://{url.netloc.rpartition('@')[2]}"
         taken[name] += 1
         yield _Webhook(webhook, name if taken[name] == 1 else f"{name} ({taken[name]})")
 

@@ -50,8 +50,11 @@ class AlertService:
     _missed: dict[str, str] = field(default_factory=dict)  # whom the last accepted message did not reach
 
     def __post_init__(self) -> None:
-        for gone in self.books.keys() - {sender.name for sender in self.senders}:
-            del self.books[gone]
+        names = {sender.name for sender in self.senders}
+        for gone in self.books.keys() - names:
+            book = self.books.pop(gone)
+            if (name := "/".join(gone.split("/")[:3])) in names:  # earlier releases stored the path of a URL too
+                self.books.setdefault(name, book)
 
     async def look(self, findings: Sequence[Finding], elapsed_seconds: float) -> bool:
         """Take the findings of now, so long after the last look, and send what is due. Whether a message was
