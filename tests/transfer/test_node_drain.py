@@ -328,3 +328,6 @@ async def test_a_node_is_not_empty_once_a_commit_has_found_a_chunk_there(home: H
         await node.server.stop()
     await home.nodes.refresh()
     assert [node.withholds_chunks for node in home.nodes.all()] == [True, False]
+    with pytest.raises(Unreachable):  # a commit goes on then
+        await home.nodes.holding(b"", [(bytes(32), 1016)])
+    assert [node.withholds_chunks for node in home.nodes.all()] == [True, True]

@@ -68,7 +68,7 @@ def node_findings(
             yield Finding("error", f"{name} takes nothing new: {cause}", mend, "disk-read-only", name)
         elif name not in draining:
             yield from _room_findings(name, node.status, node.capacity_bytes)
-        if obstacle := draining.get(name):
+        if (obstacle := draining.get(name)) and not node.is_empty:
             mend = obstacle.hint or "it is tried again every minute"
             mend += f"; or use {node.address.local_part} again: collective node drain {node.address.local_part} --undo"
             yield Finding("warning", f"{name} cannot be emptied: {obstacle.message}", mend, "node-stays-full", name)

@@ -254,15 +254,17 @@ class NodeDirectory:
         Raises: Unreachable when something is on none that answers, and one does not answer.
         """
         found: dict[bytes, NodeRecord] = {}
-        silent: Unreachable | None = None
+        silent: list[tuple[NodeRecord, Unreachable]] = []
         for node in self.all():
             try:
                 there = await self.present_on(node, store_id, [chunk for chunk in chunks if chunk[0] not in found])
                 found.update(dict.fromkeys(there, node))
             except Unreachable as error:
-                silent = error
-        if silent is not None and len(found) < len({id_ for id_, _ in chunks}):
-            raise silent  # it may have what the others do not have
+                silent.append((node, error.bare()))
+        if silent and len(found) < len({id_ for id_, _ in chunks}):
+            for node, _ in silent:
+                node.is_empty = False  # it may have what the others do not have
+            raise silent.pop()[1]
         return found
 
     async def present_on(
