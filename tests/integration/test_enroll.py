@@ -201,6 +201,7 @@ def test_machines_can_be_revoked_after_the_database_was_lost(
     alice.start()
     for name in ("laptop", "node-02"):  # neither "revoked already" nor "no file is lost" can be known yet
         assert "as soon as another home is reached" in alice.run("enroll", "revoke", name, "--dry-run").err
+    assert "as soon as another home is reached" in alice.run("enroll", "token", "--as", "laptop").err
     bob.start()
     wait_for(lambda: alice.status()["doubt"] is None, "the database to be recovered")
 

@@ -101,7 +101,9 @@ class EnrolmentService:
         )
 
     def _check_free(self, name: str) -> None:
-        """Raises: Conflict when a machine that was not revoked has that name."""
+        """Raises: Conflict when a machine that was not revoked has that name, Misconfigured while the database is being
+        recovered, since it may lack machines."""
+        self.catalog.writer.check_rights_verified()
         reader = self.catalog.reader
         taken = {machine.name for machine in machine_keys(reader, self.home.identity_directory)}
         if name in taken | {node.address.partition("@")[0] for node in reader.own_member_record().nodes}:
