@@ -331,3 +331,15 @@ async def test_a_node_is_not_empty_once_a_commit_has_found_a_chunk_there(home: H
     with pytest.raises(Unreachable):  # a commit goes on then
         await home.nodes.holding(b"", [(bytes(32), 1016)])
     assert [node.withholds_chunks for node in home.nodes.all()] == [True, True]
+
+
+async def test_a_buckets_broken_chunk_counts_only_until_it_is_repaired(home: Home) -> None:
+    """A disk's counts until its owner empties the quarantine."""
+    home.second.service.storage_path = "s3://films/alice"
+    for node in (home.first, home.second):
+        (id_,) = await fill(node, 1)
+        node.store.quarantine(id_, "broken")
+    for unrepaired, counts in (({id_}, [1, 1]), (set(), [1, 0])):
+        home.nodes.unrepaired = unrepaired
+        await home.nodes.refresh()
+        assert [node.status and node.status.quarantined_count for node in home.nodes.all()] == counts

@@ -256,6 +256,20 @@ def repair(world: World) -> Repair:
     return Repair(world.alice, disk, nothing, nothing)
 
 
+async def test_a_chunk_is_unrepaired_until_any_node_has_it(world: World) -> None:
+    """The node that set it aside reports it as missing for ever."""
+    disk: Any = world.disks[ALICE]
+    id_, size_bytes = disk.chunks.popitem()
+    disk.all()[0].missing = frozenset({id_})
+    care = repair(world)
+    await care.tick(1.0)
+    assert disk.unrepaired == {id_}
+    disk.chunks[id_] = size_bytes
+    for now in (100.0, 101.0):
+        await care.tick(now)
+    assert disk.unrepaired == set()
+
+
 async def test_an_owner_with_a_new_disk_gives_up_no_copy(world: World) -> None:
     """What it wrote counts as held there until its nodes were compared."""
     world.ask_for(1)

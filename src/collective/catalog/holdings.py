@@ -230,6 +230,11 @@ def versions_stated_here(
     )
 
 
+def all_lost_here(writer: FeedWriter) -> set[tuple[bytes, bytes]]:
+    """(store, version) that are to be here and are not whole, whoever is to repair them."""
+    return set(writer.database.rows(f"SELECT v.feed_id, v.version_id FROM {_LOST_HERE}", writer.own_domain))
+
+
 def versions_lost(writer: FeedWriter, left_out: int = 0) -> list[tuple[bytes, bytes]]:
     """(store, version) that are to be here, are not whole, and are wanted from other holders; first those that one has.
     They are what this home wrote, and in its own DataStores what the writer does not have, who would else send it.

@@ -116,6 +116,8 @@ class NodeDirectory:
         """Addresses of nodes that were revoked, until another machine registers under the name."""
         self.draining: dict[str, CollectiveError | None] = {}
         """Addresses of nodes that are being emptied, and why one is not. They take nothing new."""
+        self.unrepaired: set[bytes] = set()
+        """Chunks that a node set aside, of copies that are not whole again."""
         self.awaited: Sequence[feed_pb2.NodeCard] = ()
         """This home's nodes as its member record lists them: some may not have registered since the start."""
         self._in_use: list[DataConnection] = []  # once for each call under way
@@ -348,6 +350,8 @@ class NodeDirectory:
                 status.capacity_bytes, status.free_bytes = status.used_bytes, 0
             node.status, node.is_empty = status, not status.chunk_count
             node.is_reported_silent, node.trouble = False, ("", "")
+            if node.is_bucket:  # nobody empties its quarantine, and it does not see repairs on other nodes
+                status.quarantined_count = min(status.quarantined_count, len(node.missing & self.unrepaired))
             if status.is_read_only and node.is_bucket:
                 node.trouble = status.last_disk_error, status.last_disk_hint
             elif status.is_read_only:

@@ -152,6 +152,8 @@ class ChunkRepair:
         if lost:
             await self.catalog.change(holdings.lose, lost)
             self.catalog.observer.error("refetch.lost", versions=len(lost), chunks=len(missing))
+        waiting = await asyncio.to_thread(holdings.all_lost_here, self.catalog.writer) if suspects else set()
+        self.nodes.unrepaired = {id_ for id_, versions in self._affected.items() if versions & waiting}
 
     async def _compare_some(self, now: float) -> None:
         """A portion of what this home says it holds; what is not on its nodes is stated as lost."""
