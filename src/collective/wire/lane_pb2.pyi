@@ -849,7 +849,7 @@ class HasRequest(_message.Message):
     sender: _builtins.str
     """own coordinator only: a member; the answer also tells who sent the chunks lately"""
     check: _builtins.bool
-    """this member's programs only: a chunk counts once it was read from the disk whole"""
+    """this member's programs only: a chunk counts once the node has checked it"""
     @_builtins.property
     def chunk_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]: ...
     @_builtins.property
