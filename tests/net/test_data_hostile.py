@@ -266,10 +266,18 @@ async def answer_with(park, first: bytes) -> int:
 async def listen(park, arrived: Callable[[asyncio.StreamReader, asyncio.StreamWriter], Awaitable[None]]) -> int:
     """The port of a server that is alice's node by its certificate."""
     context = server_context(park.federation.credentials("alice", "node-01"))
-    server = await asyncio.start_server(arrived, "127.0.0.1", 0, ssl=context)
+    writers = []
+
+    async def serve(reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
+        writers.append(writer)
+        await arrived(reader, writer)
+
+    server = await asyncio.start_server(serve, "127.0.0.1", 0, ssl=context)
 
     async def close() -> None:
         server.close()
+        for writer in writers:
+            writer.transport.abort()
 
     park._closers.append(close)
     return server.sockets[0].getsockname()[1]

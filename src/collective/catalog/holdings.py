@@ -231,7 +231,7 @@ def versions_stated_here(
 
 
 def all_lost_here(writer: FeedWriter) -> set[tuple[bytes, bytes]]:
-    """(store, version) that are to be here and are not whole, whoever is to repair them."""
+    """(store, version) that are to be here and are not whole, also those that other homes repair."""
     return set(writer.database.rows(f"SELECT v.feed_id, v.version_id FROM {_LOST_HERE}", writer.own_domain))
 
 

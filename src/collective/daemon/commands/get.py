@@ -238,7 +238,7 @@ class _Copy:
             self._result.failures.add(target, cannot_write(target, error))
 
     def _sync_names(self, destination: Path) -> None:
-        """Who is told that the files are here may remove them from the library next."""
+        """The user may remove the files from the library as soon as `get` has ended."""
         for folder in *(target for _, target in self._folders), destination.parent:
             try:
                 sync_folder(folder)

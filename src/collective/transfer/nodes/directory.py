@@ -350,7 +350,7 @@ class NodeDirectory:
                 status.capacity_bytes, status.free_bytes = status.used_bytes, 0
             node.status, node.is_empty = status, not status.chunk_count
             node.is_reported_silent, node.trouble = False, ("", "")
-            if node.is_bucket:  # nobody empties its quarantine, and it does not see repairs on other nodes
+            if node.is_bucket:  # its quarantine is never emptied, and it does not see repairs on other nodes
                 status.quarantined_count = min(status.quarantined_count, len(node.missing & self.unrepaired))
             if status.is_read_only and node.is_bucket:
                 node.trouble = status.last_disk_error, status.last_disk_hint
