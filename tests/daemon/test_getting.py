@@ -43,11 +43,12 @@ async def test_an_interrupted_read_only_file_can_be_continued(tmp_path: Path, mo
     """Its owner can still write to the partial file after Ctrl-C during the sync, which is long for a film."""
     node = Mock(mode=stat.S_IFREG | 0o444, size_bytes=0, mtime_ns=0)
     tree = Mock(**{"content.return_value.version_id": bytes(32)})
-    side = AsyncMock(**{"open.return_value.layout.chunk_size_bytes": 1})
+    side = AsyncMock(**{"open.return_value.layout": Mock(chunk_size_bytes=1, size_bytes=0)})
     monkeypatch.setattr("collective.daemon.commands.fetch_file.write_version", AsyncMock())
-    monkeypatch.setattr("asyncio.to_thread", AsyncMock(side_effect=asyncio.CancelledError))
+    fetching = asyncio.create_task(fetch_file(side, tree, node, tmp_path / "film", {}, lambda done: None))
+    monkeypatch.setattr(os, "fsync", lambda descriptor: fetching.get_loop().call_soon_threadsafe(fetching.cancel))
     with pytest.raises(asyncio.CancelledError):
-        await fetch_file(side, tree, node, tmp_path / "film", {}, lambda done: None)
+        await fetching
     monkeypatch.undo()
     (partial,) = tmp_path.iterdir()
     assert partial.stat().st_mode & stat.S_IWUSR
@@ -59,7 +60,7 @@ async def test_a_second_get_leaves_the_partial_file_of_the_first_alone(
     """It would cut off the chunk that was begun, and the first would go on behind a hole."""
     node = Mock(mode=stat.S_IFREG | 0o644, size_bytes=6, mtime_ns=0)
     tree = Mock(**{"content.return_value.version_id": bytes(32)})
-    side = AsyncMock(**{"open.return_value.layout.chunk_size_bytes": 4})
+    side = AsyncMock(**{"open.return_value.layout": Mock(chunk_size_bytes=4, size_bytes=6)})
 
     async def write(source: object, descriptor: int, *more: object) -> None:
         os.write(descriptor, b"abc")

@@ -149,6 +149,9 @@ async def _fetch_into(
             except OSError:
                 partial.unlink()  # the kernel takes what it dropped for written: the next attempt could not tell
                 raise
+            except asyncio.CancelledError:
+                os.fchmod(descriptor, OWN_BITS)  # so that it can be continued
+                raise
         finally:
             os.close(descriptor)
         partial.replace(target)
