@@ -14,7 +14,7 @@ from random import Random
 
 import pytest
 from served_mount import away, serving
-from support.poor_machine import unavailable
+from support.poor_machine import needs_io_flags, unavailable
 
 from collective.core.sizes import MIB
 from collective.mount.kernel.direct_io import LEAST_KERNEL, kernel_version
@@ -58,6 +58,7 @@ async def test_only_what_is_just_written_stays_out_of_the_page_cache(media: Path
 
 
 @pytest.mark.parametrize("flags", [NEW, NEW | os.O_DSYNC, NEW | os.O_SYNC, os.O_RDWR | os.O_CREAT])
+@needs_io_flags
 async def test_a_write_that_asks_to_be_synced_is_synced_once(need_fuse: None, tmp_path: Path, flags: int) -> None:
     """Past the cache the kernel leaves that to the mount; an NFS server writes so."""
 
