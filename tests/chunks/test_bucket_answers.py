@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import itertools
+import os
 import threading
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import suppress
@@ -27,6 +28,8 @@ FOLDERS = 16  # that are listed: each costs a request
 XML = '<?xml version="1.0" encoding="UTF-8"?>'
 DENIED = f"{XML}<Error><Code>AccessDenied</Code><Message>Access Denied</Message></Error>".encode()
 NO_BUCKET = f"{XML}<Error><Code>NoSuchBucket</Code></Error>".encode()
+QUOTA = f"{XML}<Error><Code>AccessDenied</Code><Message>Bucket size quota is reached</Message></Error>".encode()
+LIMITS = {"Garage's quota": (403, QUOTA), "nginx's limit": (413, b"<html>Too large</html>")}  # small objects pass
 PAGE = b"<html>" + b"Down for maintenance. " * 100 + b"</html>"
 
 
@@ -57,6 +60,8 @@ class Answers(BaseHTTPRequestHandler):
         content = self.rfile.read(int(self.headers["Content-Length"]))
         if self.trouble in ("403", "full"):
             return self._answer(403, DENIED)
+        if self.trouble in LIMITS and len(content) > 60_000:
+            return self._answer(*LIMITS[self.trouble])
         if self.trouble != "a gateway's page":
             self.objects[self._name()] = content
         return self._answer(400 if self.trouble == "fails after writing" else 200, ETag='"1"')
@@ -274,6 +279,31 @@ async def test_a_node_starts_on_a_full_store(answers: type[Answers], node: Node)
     node.store.check(node.chunks[0].id)
     node.store.delete([node.chunks[0].id])
     assert len(answers.deleted) == 1
+
+
+@pytest.mark.parametrize(("trouble", "remedy"), [("Garage's quota", "make room"), ("nginx's limit", "max_body_size")])
+async def test_a_store_that_takes_only_small_objects_is_reported_until_it_takes_chunks(
+    answers: type[Answers], node: Node, trouble: str, remedy: str
+) -> None:
+    chunk = node.chunks[0]
+    node.store.delete([chunk.id])
+    before, answers.trouble = set(answers.objects), trouble
+    with pytest.raises(Unreachable):
+        await node.store.put(chunk.id, chunk.encrypted)
+    for _ in range(2):
+        node.wait(0)
+        assert node.store.status().is_read_only
+        assert remedy in node.store.status().last_disk_hint
+    answers.trouble = ""
+    node.wait(0)
+    assert (node.store.status().last_disk_error, set(answers.objects)) == ("", before)
+    await node.store.put(chunk.id, chunk.encrypted)
+
+
+async def test_the_endpoint_may_be_written_in_capitals(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    await node.store.close()
+    monkeypatch.setenv("AWS_ENDPOINT_URL", os.environ["AWS_ENDPOINT_URL"].upper())
+    node.store = node.open()
 
 
 async def test_a_listing_that_repeats_itself_ends(

@@ -2,6 +2,7 @@
 
     chunks/ab/<id>-<size>-<random>   encrypted bytes and trailer, as in a disk's file
     owner/<number>-<random>          marker of the node that has the bucket: the last one
+    trial                            zeros, written and deleted to learn whether the store takes chunks again
 
 The index lies on the node's machine and says what is here. Listings add to it. A chunk is lost when its object was
 missing or broken twice while the marker was there: ten minutes apart, or at once when a caller offers its bytes. All
@@ -42,7 +43,9 @@ LISTINGS_AT_ONCE = 8  # of a new index
 ABSENT_SECONDS = 600.0  # between the two times that an object is missing or broken
 ROUND_SECONDS = 86_400.0  # between two comparisons of the index with the bucket
 LOOK_SECONDS = 3.0  # that one call of `changes` spends on each of its tasks, about
-MOST_FAILURES = 3  # writes in a row; then the bucket takes no chunk until its marker can be written
+MOST_FAILURES = 3  # writes in a row; then the bucket takes no chunk until a trial write succeeds
+TRIAL_PAUSE_FACTOR = 10  # times as long as a failed trial took, so that trials leave a thin line to others
+LONGEST_TRIAL_PAUSE_SECONDS = 300.0
 NO_LIMIT_BYTES = 1 << 62  # an object store does not say what is free: the pledge alone counts
 LISTS_KEPT = 1024  # hash lists in memory: 4 MiB
 JOINED_BYTES = 64 * KIB  # ranges that lie closer are fetched as one
@@ -136,6 +139,7 @@ class Bucket:
         self._reads_lock = threading.Lock()
         self._read_lately = BoundedMap[bytes, StoredObject](LISTS_KEPT)
         self._failures = 0
+        self._trial_bytes, self._trial_due = 0, clock.monotonic()  # the size is that of the largest failed write
         self._refusal: CollectiveError | None = None  # why it takes nothing
         self._next_folder, self._round_began = 0, clock.monotonic()
         self.marker = self._node = ""
@@ -167,7 +171,7 @@ class Bucket:
             self._refuse_another_members(markers[-1])
         number = int(markers[-1].partition("-")[0]) + 1 if markers else 1
         self.marker = f"{number:08}-{secrets.token_hex(8)}"
-        self._write_marker()
+        self._client.put(f"owner/{self.marker}", node.encode())
         with ThreadPoolExecutor(LISTINGS_AT_ONCE) as pool:
             listings = pool.map(self._list, range(FOLDERS))
             found = {name.id: name for sizes in listings for name in sizes if sizes[name] == _object_bytes(name)}
@@ -182,10 +186,6 @@ class Bucket:
                 "give each home a prefix of its own: s3://BUCKET/HOME; if that home is gone for good, delete what is"
                 " below owner/ there",
             ).local()
-
-    def _write_marker(self) -> None:
-        """Also shows whether this node may write. Raises: Unreachable."""
-        self._client.put(f"owner/{self.marker}", self._node.encode())
 
     def close(self) -> None:
         self._index.close()
@@ -236,7 +236,7 @@ class Bucket:
         return self._url.encode()
 
     def free_bytes(self) -> int:
-        """Raises: Unreachable, from several failed writes in a row or a missing marker until that can be written."""
+        """Raises: Unreachable, from several failed writes in a row or a missing marker until a trial succeeds."""
         if self._refusal is not None:
             raise self._refusal.bare()
         return NO_LIMIT_BYTES
@@ -258,8 +258,10 @@ class Bucket:
             refusal = error.bare()
             self._leaving[name] = None  # the store may have it all the same, and the next attempt takes another name
             self._failures += 1
-            if self._failures >= MOST_FAILURES and isinstance(error, Unreachable):
-                self._refusal = error.bare()
+            if isinstance(error, Unreachable):
+                self._trial_bytes = max(self._trial_bytes, _object_bytes(name))
+                if self._failures >= MOST_FAILURES:
+                    self._refusal = error.bare()
         self._arriving.discard(name)
         settle(refusal)
 
@@ -370,9 +372,18 @@ class Bucket:
         return seen
 
     def _resume_writing(self) -> Iterator[None]:
-        if self._refusal is not None:
-            self._write_marker()
-            self._failures, self._refusal = 0, None
+        """A smaller write than the one that failed would pass a quota, or a proxy's limit, that still refuses chunks."""
+        began = self._clock.monotonic()
+        if (self._refusal or self._trial_bytes) and began >= self._trial_due:
+            try:
+                self._client.put("trial", bytes(self._trial_bytes))
+            except Unreachable as error:
+                self._refusal = error.bare()
+                now = self._clock.monotonic()
+                self._trial_due = now + min(TRIAL_PAUSE_FACTOR * (now - began), LONGEST_TRIAL_PAUSE_SECONDS)
+                raise
+            self._failures, self._trial_bytes, self._refusal = 0, 0, None
+            self._client.delete("trial")
             yield
 
     def _read_again(self, name: ObjectName) -> None:

@@ -27,11 +27,14 @@ HINTS = {  # by what the cause says; the first that fits
     "TimeTooSkewed": "set the clock of this machine, or of the store",
     "HeaderMalformed|PermanentRedirect|region": "set AWS_REGION to the bucket's region",
     "ExpiredToken": "write a new key and session token to ~/.aws/credentials",
-    "Quota|StorageFull|Insufficient|cap exceeded": "raise the limit at the object store, or make room there",
+    "[Qq]uota|StorageFull|Insufficient|cap exceeded": "raise the limit at the object store, or make room there",
     "InvalidObjectState": "restore the archived objects, and remove the lifecycle rule that archives them",
     "Object Lock": "use a bucket without Object Lock",
+    "CaUsedAsEndEntity": "give the store a certificate with CA:FALSE, and name it or its authority in AWS_CA_BUNDLE",
     "InvalidCertificate": "look at the store's certificate; name your own authority's in AWS_CA_BUNDLE",
     "InvalidMessage": "if the store has no TLS, begin AWS_ENDPOINT_URL with http://",
+    "^413": "let the proxy in front of the store pass requests of 9 MB (nginx: client_max_body_size)",
+    "SignatureDoesNotMatch|Invalid signature": "look at AWS_SECRET_ACCESS_KEY; a proxy must pass on the Host header",
     "^40[13]": "look at AWS_ACCESS_KEY_ID, AWS_SECRET_ACCESS_KEY and what that key may do",
 }
 
@@ -113,8 +116,9 @@ def _cause(text: str) -> str:
     """The library's text is long: the store's status, code and message say enough."""
     status = re.search(r"status code: (\d+ [A-Za-z ]+)", text)
     if not status:
-        detail = re.search(r'(InvalidCertificate|InvalidMessage|TimedOut)|message: "(.+)"', text)
-        return text.partition("\n")[0].rpartition(" - ")[2] + (f" ({detail[1] or detail[2]})" if detail else "")
+        known = re.search("CaUsedAsEndEntity", text) or re.search("InvalidCertificate|InvalidMessage|TimedOut", text)
+        detail = known or re.search('(?<=message: ").+(?=")', text)
+        return text.partition("\n")[0].rpartition(" - ")[2] + (f" ({detail[0]})" if detail else "")
     code = re.search(r"<Code>(\w+)</Code>", text)
     message = re.search(r"<Message>([ -;=-~]{1,200})", text)  # printable ASCII up to the next tag
     return status[1].strip() + (f" ({code[1]})" if code else "") + (f": {message[1]}" if message else "")

@@ -68,7 +68,7 @@ def open_bucket(home: HomeFolder, node: str, address: str, url: str, clock: Cloc
             credential_provider=current_key,
             disable_bulk_delete=True,  # not every store has it, and chunks are deleted one by one
             client_options={
-                "allow_http": endpoint.startswith("http://"),
+                "allow_http": endpoint.lower().startswith("http://"),
                 "timeout": timedelta(seconds=REQUEST_SECONDS),
                 **({"root_certificate": Path(authorities).read_bytes()} if authorities else {}),
             },
