@@ -13,6 +13,7 @@ from collective.catalog.commit import inode_numbers, outbox
 from collective.catalog.commit.batch import commit_operations
 from collective.catalog.recovery.late_answers import note_unanswered
 from collective.catalog.requests import versions
+from collective.catalog.requests.removed import list_removed
 from collective.catalog.retention import release
 from collective.catalog.retention.needed_chunks import Unneeded, find_unneeded
 from collective.catalog.retention.release import GivenUp, Rule
@@ -128,6 +129,17 @@ def test_only_removed_files_when_that_is_asked_for(federation: TestFederation, s
     remove(alice, b"/media/goes")
     assert give_up(alice, store, Rule(release.ALL_OF_THEM), removed_only=True).contents == 2
     assert len(versions.list_versions(alice.writer, b"/media/stays")) == 2
+
+
+def test_folders_do_not_count_as_files(federation: TestFederation, store: bytes) -> None:
+    alice = federation.catalogs["alice"]
+    put(alice, b"/media/film/subtitles/en", b"words")
+    put(alice, b"/media/film/empty", b"")
+    commit_path(alice, operation_id(), control_pb2.MakeDirectory(path=b"/media/film/extras", mode=0o755), ACTOR)
+    remove(alice, b"/media/film")
+    assert [item.files for item in list_removed(alice.writer, b"/media", "")] == [2]
+    assert release.would_end(alice.writer, alice.reader.store(store), None, removed_only=True).contents == 2
+    assert give_up(alice, store, Rule(release.ALL_OF_THEM)).contents == 2
 
 
 def _anew(alice: Catalog, store: bytes, version: bytes) -> submit_pb2.OperationOutcome:

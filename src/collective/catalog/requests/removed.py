@@ -26,9 +26,10 @@ from collective.catalog.requests.planner import (
     shown_path,
 )
 from collective.catalog.requests.second_names import PAUSE_NS, bring_names_alone, bring_second_names
+from collective.catalog.tree.inode_tables import COUNTED_BY, count_files, is_removed_folder
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.errors import Conflict, NotFound
-from collective.wire import control_pb2, feed_pb2
+from collective.wire import control_pb2
 
 MAX_LISTED = 10_000
 
@@ -71,7 +72,7 @@ def _removed_of(writer: FeedWriter, store: DataStore, shown: bytes, path: bytes)
         if item in seen:
             continue
         seen.add(item)
-        directory = stat.S_ISDIR(feed_pb2.Content.FromString(stored or b"").removed.mode)
+        directory = is_removed_folder(stored)
         if not path_covers(path, item) or not (size or directory):
             continue
         files, size_bytes = _below(writer, store, number)
@@ -137,16 +138,15 @@ def _path_in(writer: FeedWriter, store: DataStore, folder: int) -> bytes:
 
 def _below(writer: FeedWriter, store: DataStore, number: int) -> tuple[int, int]:
     """(files, plain bytes) that went with an inode, itself included."""
-    ((files, size_bytes),) = writer.database.rows(
+    groups = writer.database.rows(
         "WITH RECURSIVE below(n) AS (VALUES(?3) UNION SELECT g.inode FROM gone g JOIN below ON g.parent = n"
-        " WHERE g.store = ?1) SELECT count(*), coalesce(sum(h.size_bytes), 0) FROM below JOIN gone g"
-        f" ON g.store = ?1 AND g.inode = n {_KEPT}"
-        " WHERE h.size_bytes OR NOT EXISTS (SELECT 1 FROM gone i WHERE i.store = ?1 AND i.parent = n)",
+        f" WHERE g.store = ?1) SELECT {COUNTED_BY}, count(*), sum(h.size_bytes) FROM below JOIN gone g"
+        f" ON g.store = ?1 AND g.inode = n {_KEPT} GROUP BY 1",
         store.store_number,
         store.feed_id,
         number,
     )
-    return files, size_bytes
+    return count_files(groups)
 
 
 # ---------------------------------------------------------------- bringing back

@@ -19,7 +19,7 @@ from collective.catalog.queries.past_tree import inodes_at
 from collective.catalog.retention.conditions import rollback_waits_for
 from collective.catalog.retention.running_time import DAY_SECONDS
 from collective.catalog.state.epochs import seq_of_age
-from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
+from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ, COUNTED_BY, count_files, is_removed_folder
 from collective.wire import feed_pb2
 
 AT_ONCE = 256  # contents in one entry and one turn of the writer thread: 20 ms here, and at every follower
@@ -39,7 +39,8 @@ class Rule:
 
 @dataclass(frozen=True)
 class GivenUp:
-    """Contents that went, the plain bytes of versions released, and up to which change was looked."""
+    """Contents that went (a folder has none), the plain bytes of versions released, and up to which change was
+    looked."""
 
     contents: int = 0
     size_bytes: int = 0
@@ -131,18 +132,18 @@ def inodes_below(writer: FeedWriter, store: DataStore, path: bytes) -> Iterator[
 
 def would_end(writer: FeedWriter, store: DataStore, inodes: Sequence[int] | None, *, removed_only: bool) -> GivenUp:
     """What giving up all earlier contents of these inodes (None: of all) would bring; about, where copies share one."""
-    ((contents, size_bytes),) = writer.database.rows(
-        "SELECT count(*), coalesce(sum(CASE WHEN h.version_id IS NOT NULL"
+    groups = writer.database.rows(
+        f"SELECT {COUNTED_BY}, count(*), sum(CASE WHEN h.version_id IS NOT NULL"
         " AND NOT EXISTS (SELECT 1 FROM inodes i WHERE i.version_id = h.version_id AND i.store = ?1)"
         " AND NOT EXISTS (SELECT 1 FROM history o WHERE o.version_id = h.version_id AND o.store = ?1"
-        " AND (o.replaced_change, o.inode) > (h.replaced_change, h.inode)) THEN h.size_bytes END), 0)"
+        " AND (o.replaced_change, o.inode) > (h.replaced_change, h.inode)) THEN h.size_bytes END)"
         " FROM history h WHERE h.store = ?1 AND (?2 IS NULL OR h.inode IN (SELECT value FROM json_each(?2)))"
-        " AND (NOT ?3 OR NOT EXISTS (SELECT 1 FROM inodes i WHERE i.store = ?1 AND i.number = h.inode))",
+        " AND (NOT ?3 OR NOT EXISTS (SELECT 1 FROM inodes i WHERE i.store = ?1 AND i.number = h.inode)) GROUP BY 1",
         store.store_number,
         json.dumps(inodes) if inodes is not None else None,
         removed_only,
     )
-    return GivenUp(contents, size_bytes)
+    return GivenUp(*count_files(groups))
 
 
 # ---------------------------------------------------------------- giving up
@@ -195,13 +196,13 @@ def give_up(writer: FeedWriter, store: DataStore, going: Iterable[Ended]) -> Giv
     contents = 0
     versions: dict[bytes, None] = {}
     for inode, change in last.items():
-        for (version,) in writer.database.rows(
-            "SELECT version_id FROM history WHERE store = ? AND inode = ? AND replaced_change <= ?",
+        for version, content in writer.database.rows(
+            "SELECT version_id, content FROM history WHERE store = ? AND inode = ? AND replaced_change <= ?",
             store.store_number,
             inode,
             change,
         ):
-            contents += 1
+            contents += not is_removed_folder(content)
             if version is not None:
                 versions[version] = None
     released = [version for version in versions if not _is_named(writer, store, version, last)]

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import sqlite3
 import stat
+from collections.abc import Sequence
 from typing import Any
 
 from collective.catalog.tree.operations import ROOT_NUMBER, Attributes, Inode, StoredContent, apply_operation, bounded
@@ -19,6 +20,19 @@ from collective.wire import feed_pb2
 # A change's place in its store: seq of the entry times this, plus its place in the entry (at most 1,024 operations).
 CHANGES_PER_SEQ = 1024
 _RESTORABLE = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK)
+# Groups rows `h` of `history` for `count_files`; a row with bytes is no folder's.
+COUNTED_BY = "CASE WHEN NOT h.size_bytes THEN h.content END"
+
+
+def is_removed_folder(content: bytes | None) -> bool:
+    """Of `history.content`."""
+    return stat.S_ISDIR(feed_pb2.Content.FromString(content or b"").removed.mode)
+
+
+def count_files(groups: Sequence[tuple[Any, ...]]) -> tuple[int, int]:
+    """(files, bytes) of groups (`COUNTED_BY`, rows, bytes), without folders."""
+    files = sum(rows for content, rows, _ in groups if not is_removed_folder(content))
+    return files, sum(size_bytes or 0 for _, _, size_bytes in groups)
 
 
 def make_root(connection: sqlite3.Connection, store: int, time_ns: int) -> None:

@@ -162,13 +162,12 @@ class Deletion:
 
     async def release_portions(self, store_id: bytes, rule: Rule, *, removed_only: bool = False) -> GivenUp:
         """Give up what ended by a rule in an own DataStore, one change of the catalogue after the other."""
-        portion = partial(release.release_ended, self.catalog.writer, store_id, rule, removed_only=removed_only)
         total, after = GivenUp(), 0
         while True:
-            given_up = await self.catalog.write(partial(portion, after))
+            given_up = await self.catalog.change(
+                release.release_ended, store_id, rule, after, removed_only=removed_only
+            )
             total += given_up
-            if given_up.contents or given_up.size_bytes:
-                self.catalog.notifier.notify()
             after = given_up.looked_up_to
             if not after:
                 return total
