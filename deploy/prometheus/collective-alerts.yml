@@ -62,8 +62,8 @@ groups:
         expr: collective_node_broken_chunks > 0 or collective_node_disk_errors_total > 0
         labels: {severity: warning}
         annotations:
-          summary: "The disk of {{ $labels.node }} returned broken chunks or errors ({{ $value }})"
-          remedy: "Look at the disk's health: smartctl -a; copies repair the chunks"
+          summary: "The disk or object store of {{ $labels.node }} returned broken chunks or errors ({{ $value }})"
+          remedy: "collective health check names the cause and the remedy; copies repair the chunks"
       - alert: CollectiveDiskFull
         # a node that is read-only or being emptied has no free bytes either, and is not full
         expr: >-

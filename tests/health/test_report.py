@@ -205,6 +205,13 @@ def test_a_silent_node_is_not_called_fine() -> None:
     assert "What lies on it alone cannot be read now" in summary(report)
 
 
+@pytest.mark.parametrize(("path", "words"), [("s3://films/a", "may be out of reach"), ("/mnt", "Everything can")])
+def test_a_failing_object_store_is_not_called_readable(path: str, words: str) -> None:
+    """Its node answers all the same. A disk's errors are counted since the start, a store's while they last."""
+    nodes = [{"disk_errors": 1, "storage_path": path}]
+    assert words in summary({"available": True, "healthy": True, "findings": [{"kind": "disk-errors"}], "nodes": nodes})
+
+
 def commands_named(text: str) -> Iterator[list[str]]:
     for found in re.finditer(r"\bcollective ((?:[a-z-]+ ?)+)", text):
         yield found.group(1).split()

@@ -144,6 +144,11 @@ async def test_it_costs_nothing_while_nobody_looks() -> None:
         ({"datastores": [store("/m", unreadable_now=None)], "available": None}, "quiet", "The state is not known yet."),
         ({"datastores": []}, "good", "Everything is safe."),
         (
+            {"nodes": [node("node-01", storage_path="s3://films/a", disk_errors=1)]},
+            "bad",
+            "An object store reports errors. What lies in it alone may be out of reach now.",
+        ),
+        (
             {"datastores": [store("/m", unreadable_now=1)], "notes": [finding("note", "a", "b", "unreadable")]},
             "quiet",
             "All is well. A machine is off that is not always on.",
