@@ -372,7 +372,7 @@ class Bucket:
         return seen
 
     def _resume_writing(self) -> Iterator[None]:
-        """A smaller write than the one that failed would pass a quota, or a proxy's limit, that still refuses chunks."""
+        """A write smaller than the failed one would pass a quota, or a proxy's limit, that still refuses chunks."""
         began = self._clock.monotonic()
         if (self._refusal or self._trial_bytes) and began >= self._trial_due:
             try:
