@@ -62,7 +62,7 @@ async def test_a_second_get_leaves_the_partial_file_of_the_first_alone(
     tree = Mock(**{"content.return_value.version_id": bytes(32)})
     side = AsyncMock(**{"open.return_value.layout": Mock(chunk_size_bytes=4, size_bytes=6)})
 
-    async def write(source: object, descriptor: int, *more: object) -> None:
+    async def write(source: object, descriptor: int, *more: object, sparse: bool) -> None:
         os.write(descriptor, b"abc")
         monkeypatch.setattr(
             "collective.daemon.commands.fetch_file.write_version", AsyncMock(side_effect=Unreachable(""))

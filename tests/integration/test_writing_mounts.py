@@ -462,3 +462,15 @@ def test_a_sparse_file_takes_no_room_and_says_so(alice: Home, tmp_path: Path) ->
     with image.open("rb") as file:
         file.seek(20 * GIB)
         assert file.read(12) == b"superblock\0\0"
+
+
+def test_get_leaves_the_holes_of_a_disk_image(alice: Home, tmp_path: Path) -> None:
+    """Also those at its beginning and its end."""
+    image, fetched = tmp_path / "disk.img", tmp_path / "fetched.img"
+    with image.open("wb", buffering=0) as file:
+        file.truncate(3 * CHUNK_SIZE_BYTES + 5)
+        os.pwrite(file.fileno(), b"superblock", CHUNK_SIZE_BYTES + 100)
+    alice.ok("put", image, "/media/disk.img")
+    alice.ok("get", "/media/disk.img", fetched)
+    assert fetched.read_bytes() == image.read_bytes()
+    assert fetched.stat().st_blocks * 512 < CHUNK_SIZE_BYTES

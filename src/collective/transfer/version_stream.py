@@ -13,6 +13,7 @@ from collective.transfer.content.download import VersionSource
 
 RUN_SEGMENTS = 16  # 1 MiB a fetch …
 RUNS_AT_ONCE = 8  # … and 8 MiB on the way
+ZEROS = bytes(RUN_SEGMENTS * SEGMENT_BYTES)
 
 
 async def write_version(
@@ -21,8 +22,11 @@ async def write_version(
     start: int = 0,
     advance: Callable[[int], None] = lambda done: None,
     keeps_up: Callable[[], Awaitable[None]] | None = None,
+    *,
+    sparse: bool = False,
 ) -> None:
-    """Write what follows `start` to where the descriptor stands. `keeps_up`: awaited after each megabyte.
+    """Write what follows `start` to where the descriptor stands. `keeps_up`: awaited after each megabyte. `sparse`:
+    megabytes of zeros are skipped, so the file must end where the descriptor stands, and the caller sets its size.
 
     Raises: as `VersionSource.fill`; OSError, of the descriptor alone.
     """
@@ -41,7 +45,10 @@ async def write_version(
         nonlocal done
         view = await pending[0]
         del pending[0]
-        await finish(asyncio.get_running_loop().run_in_executor(None, write_all, descriptor, view))
+        if sparse and ZEROS.startswith(view):
+            os.lseek(descriptor, len(view), os.SEEK_CUR)
+        else:
+            await finish(asyncio.get_running_loop().run_in_executor(None, write_all, descriptor, view))
         spare.append(view.obj)  # type: ignore[arg-type]  # the bytearray it was made from
         done += len(view)
         advance(done)

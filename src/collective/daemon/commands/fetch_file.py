@@ -142,7 +142,7 @@ async def _fetch_into(
             start = await verified_bytes(source, descriptor, advance)
             os.ftruncate(descriptor, start)
             os.lseek(descriptor, start, os.SEEK_SET)
-            await write_version(source, descriptor, start, advance)
+            await write_version(source, descriptor, start, advance, sparse=True)
             os.ftruncate(descriptor, node.size_bytes)
             try:
                 await finish(asyncio.get_running_loop().run_in_executor(None, _complete, descriptor, node, xattrs))
