@@ -29,8 +29,6 @@ from typing import TextIO
 
 from support import forked_process
 
-from collective.core.system_calls import pidfd_open
-
 READ_AT_START = ("LD_PRELOAD=", "PYTHONPATH=", "OPENSSL_")
 
 
@@ -54,7 +52,7 @@ class Command:
         self.stdout: TextIO | None = None
         self.returncode: int | None = None
         self._server = server
-        self._ended = pidfd_open(pid)  # it is there until the server is asked how it ended
+        self._ended = forked_process.pidfd_open(pid)  # it is there until the server is asked how it ended
 
     def wait(self, timeout: float | None = None) -> int:
         """The exit code, -N after signal N. Raises: subprocess.TimeoutExpired."""

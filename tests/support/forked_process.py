@@ -28,14 +28,21 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import IO, Any, NoReturn
 
-from collective.core.system_calls import pidfd_open
-
 MESSAGE_BYTES = 200_000  # arguments and environment; the kernel takes no more in one message
 FORKER = "forker"  # the name of the process that forks for a coordinator
 PROGRAM = (sys.executable, "-m", "collective.cli.main")
 CLONE_NEWNET = 0x40000000
 PR_SET_CHILD_SUBREAPER = 36
+SYS_PIDFD_OPEN = 434
 ROOM = " " * 1000  # an argument of the first process, for those of the others
+
+
+def pidfd_open(pid: int) -> int:
+    """Conda's Python has none, nor have earlier releases, which run here too."""
+    descriptor = ctypes.CDLL(None, use_errno=True).syscall(*map(ctypes.c_long, (SYS_PIDFD_OPEN, pid, 0)))
+    if descriptor < 0:
+        raise OSError(ctypes.get_errno(), f"pidfd_open of process {pid}")
+    return descriptor
 
 
 def ask(line: socket.socket, question: dict[str, object], descriptors: Sequence[int] = ()) -> int:
