@@ -46,7 +46,12 @@ async def test_an_interrupted_read_only_file_can_be_continued(tmp_path: Path, mo
     side = AsyncMock(**{"open.return_value.layout": Mock(chunk_size_bytes=1, size_bytes=0)})
     monkeypatch.setattr("collective.daemon.commands.fetch_file.write_version", AsyncMock())
     fetching = asyncio.create_task(fetch_file(side, tree, node, tmp_path / "film", {}, lambda done: None))
-    monkeypatch.setattr(os, "fsync", lambda descriptor: fetching.get_loop().call_soon_threadsafe(fetching.cancel))
+
+    async def interrupt() -> None:
+        fetching.cancel()
+
+    loop = asyncio.get_running_loop()
+    monkeypatch.setattr(os, "fsync", lambda descriptor: asyncio.run_coroutine_threadsafe(interrupt(), loop).result())
     with pytest.raises(asyncio.CancelledError):
         await fetching
     monkeypatch.undo()

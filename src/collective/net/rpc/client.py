@@ -12,7 +12,7 @@ import contextlib
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TypeVar
+from typing import TYPE_CHECKING, TypeVar
 
 from google.protobuf.message import Message
 
@@ -26,6 +26,9 @@ from collective.net.rpc.calls import OPTIONS, ConnectionFailed, NoAnswer, call_s
 from collective.net.rpc.late_grpc import grpc
 from collective.net.rpc.quiet_threads import quiet_threads
 from collective.net.tls import SILENT_HINT, TrustWatch
+
+if TYPE_CHECKING:  # since Python 3.15 a dataclass looks up dotted annotations, which would load gRPC
+    from grpc.aio import Channel
 
 Reply = TypeVar("Reply", bound=Message)
 IDLE_SECONDS = 60.0  # gRPC keeps threads that wake up several times a second while there is a channel
@@ -45,7 +48,7 @@ DIAL_OPTIONS = (
 class _Link:
     """One channel, with its calls under way. `idle`: when there are none, the timer that closes it."""
 
-    channel: grpc.aio.Channel
+    channel: Channel
     chain_pem: bytes
     calls: int = 0
     idle: asyncio.TimerHandle | None = None
