@@ -16,8 +16,9 @@ from obstore.store import MemoryStore
 from support.clocks import ManualClock
 
 from collective.chunks import ChunkStore, EncryptedChunk
-from collective.chunks.bucket import ABSENT_SECONDS, MOST_FAILURES, ROUND_SECONDS, Bucket, StoredObject
+from collective.chunks.bucket import ABSENT_SECONDS, ROUND_SECONDS, Bucket, StoredObject
 from collective.chunks.object_index import ObjectIndex, ObjectName
+from collective.chunks.write_breaker import MOST_FAILURES
 from collective.core.errors import Corrupt, Misconfigured, NotFound, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 

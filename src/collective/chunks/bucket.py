@@ -29,6 +29,7 @@ from collective.chunks.encryption import range_of
 from collective.chunks.heads import FeedHeads
 from collective.chunks.object_client import NoObject, ObjectClient
 from collective.chunks.object_index import SUFFIX_BYTES, ObjectIndex, ObjectName
+from collective.chunks.write_breaker import WriteBreaker
 from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
 from collective.core.disk_errors import disk_error
@@ -43,9 +44,6 @@ LISTINGS_AT_ONCE = 8  # of a new index
 ABSENT_SECONDS = 600.0  # between the two times that an object is missing or broken
 ROUND_SECONDS = 86_400.0  # between two comparisons of the index with the bucket
 LOOK_SECONDS = 3.0  # that one call of `changes` spends on each of its tasks, about
-MOST_FAILURES = 3  # writes in a row; then the bucket takes no chunk until a trial write succeeds
-TRIAL_PAUSE_FACTOR = 10  # times as long as a failed trial took, so that trials leave a thin line to others
-LONGEST_TRIAL_PAUSE_SECONDS = 300.0
 NO_LIMIT_BYTES = 1 << 62  # an object store does not say what is free: the pledge alone counts
 LISTS_KEPT = 1024  # hash lists in memory: 4 MiB
 JOINED_BYTES = 64 * KIB  # ranges that lie closer are fetched as one
@@ -138,9 +136,7 @@ class Bucket:
         self._suspects: dict[ObjectName, float] = {}  # missing or broken once, and when
         self._reads_lock = threading.Lock()
         self._read_lately = BoundedMap[bytes, StoredObject](LISTS_KEPT)
-        self._failures = 0
-        self._trial_bytes, self._trial_due = 0, clock.monotonic()  # the size is that of the largest failed write
-        self._refusal: CollectiveError | None = None  # why it takes nothing
+        self._breaker = WriteBreaker()
         self._next_folder, self._round_began = 0, clock.monotonic()
         self.marker = self._node = ""
 
@@ -204,12 +200,12 @@ class Bucket:
         """Ask for this node's marker by name. Raises: `kind` without it, Unreachable."""
         size_bytes = self._client.size_of(f"owner/{self.marker}") if self.marker else None
         if size_bytes is None:
-            self._refusal = kind(
+            self._breaker.refusal = kind(
                 f"{self._url} is not the bucket that was here before: it lacks this node's marker",
                 "look at AWS_ENDPOINT_URL and at the store; if what lay there is gone for good, stop the node and "
                 f"rm -r {self.directory}",
             ).local()
-            raise self._refusal.bare()
+            raise self._breaker.refusal.bare()
         if size_bytes != len(self._node.encode()):
             raise self._client.failure("cannot be read", "something else answers in its place")
 
@@ -237,8 +233,8 @@ class Bucket:
 
     def free_bytes(self) -> int:
         """Raises: Unreachable, from several failed writes in a row or a missing marker until a trial succeeds."""
-        if self._refusal is not None:
-            raise self._refusal.bare()
+        if self._breaker.refusal is not None:
+            raise self._breaker.refusal.bare()
         return NO_LIMIT_BYTES
 
     # ------------------------------------------------------------ chunks
@@ -252,16 +248,12 @@ class Bucket:
         self._arriving.add(name)
         try:
             self._client.put(str(name), b"".join((encrypted, trailer_of(hashes))))
-            self._failures = 0
+            self._breaker.write_succeeded()
             self._index.add(name)
         except CollectiveError as error:
             refusal = error.bare()
             self._leaving[name] = None  # the store may have it all the same, and the next attempt takes another name
-            self._failures += 1
-            if isinstance(error, Unreachable):
-                self._trial_bytes = max(self._trial_bytes, _object_bytes(name))
-                if self._failures >= MOST_FAILURES:
-                    self._refusal = error.bare()
+            self._breaker.write_failed(error, _object_bytes(name))
         self._arriving.discard(name)
         settle(refusal)
 
@@ -372,17 +364,14 @@ class Bucket:
         return seen
 
     def _resume_writing(self) -> Iterator[None]:
-        """A write smaller than the failed one would pass a quota, or a proxy's limit, that still refuses chunks."""
         began = self._clock.monotonic()
-        if (self._refusal or self._trial_bytes) and began >= self._trial_due:
+        if self._breaker.is_trial_due(began):
             try:
-                self._client.put("trial", bytes(self._trial_bytes))
+                self._client.put("trial", bytes(self._breaker.trial_bytes))
             except Unreachable as error:
-                self._refusal = error.bare()
-                now = self._clock.monotonic()
-                self._trial_due = now + min(TRIAL_PAUSE_FACTOR * (now - began), LONGEST_TRIAL_PAUSE_SECONDS)
+                self._breaker.trial_failed(error, began, self._clock.monotonic())
                 raise
-            self._failures, self._trial_bytes, self._refusal = 0, 0, None
+            self._breaker.trial_succeeded()
             self._client.delete("trial")
             yield
 
