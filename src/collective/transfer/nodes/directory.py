@@ -54,7 +54,7 @@ class NodeRecord:
     missing: frozenset[bytes] = frozenset()  # ids of chunks it set aside as broken and does not have again
     reads_many_layouts: bool = False  # of one ticket
     gate: asyncio.Lock = field(default_factory=asyncio.Lock)
-    is_empty: bool = False  # by all that it has answered
+    is_empty: bool = False  # its last status counted no chunk, and no later call suggested one
     is_reported_silent: bool = False
     is_reported_without_heads: bool = False
     trouble: tuple[str, str] = ("", "")  # why it takes nothing though it answers, and the remedy
