@@ -76,7 +76,7 @@ class TestGossip:
             feeds = member.feeds
             assert isinstance(feeds, MemoryFeeds)
             feeds.secret = {}
-        world.run_until(lambda: all(len(m.engine.members()) == 5 for m in world.members.values()), 5)
+        world.run_until(lambda: all(len(m.engine.membership.peers) == 5 for m in world.members.values()), 5)
         world.run_until(lambda: all_alive(world), 5)
         for member in world.members.values():
             assert set(member.learned) == set(names) - {member.name}

@@ -14,13 +14,14 @@ from simulation.world import stand_in_sign, stand_in_verify
 
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Refused
-from collective.gossip import LAN, Deliver, Engine, Head, Persist, Self, Send, Versions
+from collective.gossip import LAN, Deliver, Engine, Head, Persist, Self, Send
 from collective.gossip.announcements import STAMP_BLOCK
 from collective.gossip.messages import (
     MAX_REPEATED,
     MAX_STATEMENT_BYTES,
     WINDOW,
     ReplayWindow,
+    Versions,
     sign_message,
     verify_heartbeat,
     verify_statement,
@@ -31,10 +32,7 @@ GOLDEN = Path(__file__).resolve().parents[1] / "golden" / "gossip" / "messages.j
 ALICE, BOB = "alice.media.collective", "bob.media.collective"
 
 
-VERSIONS = Versions()
-
-
-def an_engine(domain: str = ALICE, versions: Versions = VERSIONS) -> Engine:
+def an_engine(domain: str = ALICE) -> Engine:
     return Engine(
         Self(FederatedAddress("coord", domain), (b"signing", b"authority")),
         LAN,
@@ -43,7 +41,6 @@ def an_engine(domain: str = ALICE, versions: Versions = VERSIONS) -> Engine:
         verify=stand_in_verify,
         may_follow=lambda member, feed: True,
         wall=lambda: 1_700_000_000.0,
-        versions=versions,
     )
 
 
@@ -89,8 +86,8 @@ def test_every_flipped_byte_is_refused(kind: str) -> None:
 
     def opened(altered: bytes) -> object:
         if kind == "statement":
-            return verify_statement(altered, stand_in_verify, VERSIONS)
-        return verify_heartbeat(altered, ALICE, BOB, stand_in_verify, VERSIONS)
+            return verify_statement(altered, stand_in_verify)
+        return verify_heartbeat(altered, ALICE, BOB, stand_in_verify)
 
     assert opened(raw)
     for index in range(len(raw)):
@@ -109,7 +106,7 @@ def test_a_member_with_many_datastores_makes_statements_that_others_accept(count
     alice.describe(statement().endpoints, paths, 0.0)
     made = alice.statements.get(ALICE)
     assert made is not None
-    told = verify_statement(made.raw, stand_in_verify, VERSIONS).message
+    told = verify_statement(made.raw, stand_in_verify).message
     assert told.endpoints == statement().endpoints
     assert told.datastores
     assert told.datastores == paths[: len(told.datastores)]
@@ -159,13 +156,13 @@ def test_noise_is_refused(noise: bytes) -> None:
 def test_messages_for_others_or_of_others_are_refused() -> None:
     """A heartbeat counts only at its recipient and only from its source's own connection."""
     raw = sign_message(heartbeat(), stand_in_sign(ALICE))
-    assert verify_heartbeat(raw, ALICE, BOB, stand_in_verify, Versions()).domain == ALICE
+    assert verify_heartbeat(raw, ALICE, BOB, stand_in_verify).domain == ALICE
     with pytest.raises(Refused, match="not for"):
-        verify_heartbeat(raw, ALICE, "carol.media.collective", stand_in_verify, Versions())
+        verify_heartbeat(raw, ALICE, "carol.media.collective", stand_in_verify)
     with pytest.raises(Refused, match="as its own"):
-        verify_heartbeat(raw, "mallory.media.collective", BOB, stand_in_verify, Versions())
+        verify_heartbeat(raw, "mallory.media.collective", BOB, stand_in_verify)
     with pytest.raises(Refused, match="relayed"):
-        verify_statement(raw, stand_in_verify, Versions())
+        verify_statement(raw, stand_in_verify)
 
 
 def test_messages_are_bounded() -> None:
@@ -174,10 +171,10 @@ def test_messages_are_bounded() -> None:
         sign_message(statement(certificates=[b"x" * MAX_STATEMENT_BYTES]), stand_in_sign(ALICE))
     many = heartbeat(notices=[gossip_pb2.Notice()] * (MAX_REPEATED + 1))
     with pytest.raises(Refused, match="more than"):
-        verify_heartbeat(sign_message(many, stand_in_sign(ALICE)), ALICE, BOB, stand_in_verify, Versions())
+        verify_heartbeat(sign_message(many, stand_in_sign(ALICE)), ALICE, BOB, stand_in_verify)
 
 
-def test_versions_are_negotiated() -> None:
+def test_versions_are_negotiated(monkeypatch: pytest.MonkeyPatch) -> None:
     """N speaks with N-1; two that share no version refuse each other."""
     now, before, after, later = Versions(2, 1), Versions(1, 1), Versions(3, 2), Versions(4, 3)
     assert now.agreed(before.newest, before.oldest) == 1
@@ -185,7 +182,8 @@ def test_versions_are_negotiated() -> None:
     for one, other in ((before, after), (after, before), (now, later)):
         with pytest.raises(Refused, match="update the older"):
             one.agreed(other.newest, other.oldest)
-    bob = an_engine(BOB, versions=Versions(3, 2))
+    monkeypatch.setattr("collective.gossip.messages.VERSIONS", Versions(3, 2))
+    bob = an_engine(BOB)
     bob.start(b"", [ALICE], {}, 0.0)
     with pytest.raises(Refused):
         bob.receive(ALICE, sign_message(heartbeat(), stand_in_sign(ALICE)), 1.0)
@@ -227,7 +225,7 @@ def test_a_statement_of_a_later_version_is_passed_on_verbatim() -> None:
     kept = bob.statements.get(ALICE)
     assert kept is not None
     assert kept.raw == raw
-    assert verify_statement(kept.raw, stand_in_verify, VERSIONS).domain == ALICE
+    assert verify_statement(kept.raw, stand_in_verify).domain == ALICE
 
 
 @given(st.lists(st.integers(1, 3 * WINDOW), max_size=4 * WINDOW))
@@ -252,10 +250,10 @@ def test_a_replayed_heartbeat_changes_nothing() -> None:
     raw = sign_message(heartbeat(pushes=[push]), stand_in_sign(ALICE))
     first = bob.receive(ALICE, raw, 1.0)
     assert any(type(effect).__name__ == "Deliver" for effect in first)
-    heard = bob.members()[0].last_seen
+    heard = bob.membership.peers[ALICE].last_seen
     again = bob.receive(ALICE, raw, 9.0)
     assert {type(effect) for effect in again} <= {Send, Persist}
-    assert bob.members()[0].last_seen == heard
+    assert bob.membership.peers[ALICE].last_seen == heard
 
 
 def test_an_older_statement_does_not_replace_a_newer_one() -> None:
@@ -332,7 +330,7 @@ def test_the_bytes_are_these() -> None:
         compare=True,
     )
     assert sign_message(full, stand_in_sign(ALICE)).hex() == told["heartbeat"]
-    opened = verify_heartbeat(bytes.fromhex(told["heartbeat"]), ALICE, BOB, stand_in_verify, Versions())
+    opened = verify_heartbeat(bytes.fromhex(told["heartbeat"]), ALICE, BOB, stand_in_verify)
     assert opened.message == full
     state = gossip_pb2.GossipState(format=1, incarnation=3, lamport=4137)
     assert state.SerializeToString().hex() == told["state"]

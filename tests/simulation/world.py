@@ -32,7 +32,6 @@ from collective.gossip import (
     Send,
     State,
     StateChanged,
-    Versions,
 )
 from collective.gossip.dissemination import Place
 
@@ -226,7 +225,6 @@ class Member:
         self.skew = skew
         self.durable = durable  # what of gossip's state survives a crash
         self.engine: Engine | None = None
-        self.versions = Versions()
         self.life = 0
         self.learned: dict[str, int] = {}
         self.refusals: list[str] = []
@@ -252,7 +250,6 @@ class Member:
             verify=stand_in_verify,
             may_follow=lambda member, feed: self.feeds.may_follow(member, feed),
             wall=lambda: START + world.now + self.skew,
-            versions=self.versions,
         )
         self._carry_out(self.engine.start(self.durable, self.feeds.member_list(), heads, self._time()))
         return self
@@ -296,7 +293,7 @@ class Member:
 
     def thinks(self, name: str) -> State:
         assert self.engine is not None
-        return next(view.state for view in self.engine.members() if view.domain == name)
+        return self.engine.membership.peers[name].state
 
     # ------------------------------------------------------------ effects
 

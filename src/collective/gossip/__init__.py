@@ -7,17 +7,14 @@ a member did not answer. *Incarnation*: a member's count of its starts and of su
 """
 
 from collective.gossip.announcements import Self
-from collective.gossip.anti_entropy import MayFollow
 from collective.gossip.dissemination import Head
-from collective.gossip.effects import Deliver, Effect, Learned, MemberView, Persist, Pull, Send
+from collective.gossip.effects import Deliver, Effect, Learned, Persist, Pull, Send
 from collective.gossip.engine import Engine
 from collective.gossip.membership import REACHABLE, State, StateChanged
-from collective.gossip.messages import MAX_MESSAGE_BYTES, Versions
 from collective.gossip.settings import LAN, WAN, GossipSettings
 
 __all__ = [
     "LAN",
-    "MAX_MESSAGE_BYTES",
     "REACHABLE",
     "WAN",
     "Deliver",
@@ -26,13 +23,10 @@ __all__ = [
     "GossipSettings",
     "Head",
     "Learned",
-    "MayFollow",
-    "MemberView",
     "Persist",
     "Pull",
     "Self",
     "Send",
     "State",
     "StateChanged",
-    "Versions",
 ]

@@ -19,10 +19,10 @@ from collective.core.errors import CollectiveError, Corrupt, Misconfigured
 from collective.gossip.messages import (
     MAX_DATASTORES,
     MAX_STATEMENT_BYTES,
+    VERSIONS,
     Sign,
     Verified,
     Verify,
-    Versions,
     sign_message,
     verify_statement,
 )
@@ -63,7 +63,6 @@ class Statements:
     own: Self
     sign: Sign
     verify: Verify
-    versions: Versions
     wall: Callable[[], float]
     incarnation: int = 0
     lamport: int = 0
@@ -87,7 +86,7 @@ class Statements:
         self.incarnation, self.lamport = state.incarnation, state.lamport
         for signed in state.statements:
             try:
-                self.keep(verify_statement(signed.SerializeToString(), self.verify, self.versions))
+                self.keep(verify_statement(signed.SerializeToString(), self.verify))
             except CollectiveError:
                 continue  # of a member that is none any more, or of a version no longer spoken: it comes again
         return True
@@ -107,9 +106,6 @@ class Statements:
             self.dirty = True
         return self.lamport
 
-    def saw_stamp(self, stamp: int) -> None:
-        self.lamport = max(self.lamport, stamp)
-
     def state_myself(self, kind: GossipType.ValueType, incarnation: int) -> Verified:
         """Make a new statement of this member under this incarnation (>= the current one)."""
         self.incarnation = incarnation
@@ -125,7 +121,7 @@ class Statements:
 
     def fill(self, message: GossipMessage) -> GossipMessage:
         """What every message of this member says."""
-        message.version, message.oldest_version = self.versions.newest, self.versions.oldest
+        message.version, message.oldest_version = VERSIONS.newest, VERSIONS.oldest
         message.source = str(self.own.address)
         message.incarnation = self.incarnation
         message.lamport = self.next_stamp()
@@ -143,7 +139,7 @@ class Statements:
         latest = self._latest.get(message.source.partition("@")[2])
         if latest is not None and (message.incarnation, message.lamport) <= latest.stamp:
             return latest, False  # without the cost of checking the signature
-        verified = verify_statement(signed.SerializeToString(), self.verify, self.versions)
+        verified = verify_statement(signed.SerializeToString(), self.verify)
         latest = self._latest.get(verified.domain)
         if latest is not None and verified.stamp <= latest.stamp:
             return latest, False

@@ -34,6 +34,7 @@ Place = tuple[int, int]
 """(epoch number, seq): the order in which a feed's heads follow each other. A later epoch leaves behind what stood past
 its base, so a head may be newer than another of a higher seq."""
 NOWHERE: Place = (0, 0)
+Entries = Sequence[tuple[int, bytes]]  # (seq, signed entry), in order
 Payload = Verified | Suspicion  # of a rumour
 
 
@@ -108,30 +109,18 @@ class Rumour:
 class Dissemination:
     """What is new here and who may not have it yet."""
 
-    def __init__(self, own: str, settings: GossipSettings, random: Random) -> None:
-        self._own = own
+    def __init__(self, settings: GossipSettings, random: Random) -> None:
         self._settings = settings
         self._random = random
         self.feeds = BoundedMap[bytes, FeedNews](MAX_HOT)
         self.rumours = BoundedMap[Hashable, Rumour](MAX_HOT)
         self.next_round = math.inf
 
-    def advanced(
-        self,
-        feed: bytes,
-        head: Head,
-        entries: Sequence[tuple[int, bytes]],
-        followers: Sequence[str],
-        interval: Interval,
-        had_it: Iterable[str],
-        now: float,
-    ) -> list[Part]:
-        """A feed has new entries here: whom to push them to. `followers`: the ring of live members that may have it."""
-        rounds = self._rounds(len(followers))
-        news = self.feeds[feed] = FeedNews(head, list(entries), 2 * rounds, rounds, set(had_it))
+    def advanced(self, feed: bytes, head: Head, entries: Entries, followers: int, had_it: set[str], now: float) -> None:
+        """A feed has new entries here. `followers`: how many live members may have it."""
+        rounds = self._rounds(followers)
+        self.feeds[feed] = FeedNews(head, list(entries), 2 * rounds, rounds, had_it)
         self.next_round = min(self.next_round, now + self._settings.round_seconds)
-        ring = [domain for domain in followers if domain != self._own and domain not in news.has_it]
-        return divide(ring, interval, self._settings.fanout, self._random)
 
     def spread(self, key: Hashable, payload: Payload, members: int, now: float, had_it: Iterable[str] = ()) -> None:
         """Relay a statement or a suspicion in the next rounds."""
@@ -145,10 +134,6 @@ class Dissemination:
         if rumour := self.rumours.get(key):
             rumour.has_it.add(peer)
             rumour.rounds_left -= is_compared
-
-    def drop(self, key: Hashable) -> None:
-        """A rumour that is not true any more."""
-        self.rumours.pop(key, None)
 
     def note_answer(self, peer: str, feed: bytes, head: Head, answer: bool) -> None:
         """A peer said how far a feed has got there. In answer to a notice: the news are not as new as was thought, or,
@@ -184,7 +169,7 @@ class Dissemination:
                 news.rounds_left = 0
             news.rounds_left -= 1
             if news.rounds_left >= 0:
-                open_ = [peer for peer in followers(feed) if peer not in news.has_it and peer != self._own]
+                open_ = [peer for peer in followers(feed) if peer not in news.has_it]
                 for peer in self._draw(open_):
                     feeds = heads.setdefault(peer, [])
                     if len(feeds) < MOST_PER_ROUND:

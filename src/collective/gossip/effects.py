@@ -1,11 +1,11 @@
-"""What the engine asks its driver to do, and what it reports to people."""
+"""What the engine asks its driver to do."""
 
 from __future__ import annotations
 
 from dataclasses import dataclass
 
 from collective.gossip.dissemination import Place
-from collective.gossip.membership import State, StateChanged
+from collective.gossip.membership import StateChanged
 from collective.wire.feed_pb2 import Endpoint
 
 
@@ -51,18 +51,3 @@ class Persist:
 
 
 Effect = Send | Deliver | Pull | StateChanged | Learned | Persist
-
-
-@dataclass(frozen=True)
-class MemberView:
-    """A member for people: `last_seen` monotonic seconds, `behind` entries it lacks, `ahead` entries lacking here.
-
-    Both None as long as heads were never compared.
-    """
-
-    domain: str
-    state: State
-    last_seen: float | None
-    incarnation: int
-    behind: int | None
-    ahead: int | None

@@ -25,19 +25,10 @@ from collective.gossip.dissemination import (
     Place,
     divide,
 )
-from collective.gossip.effects import Deliver, Effect, Learned, MemberView, Persist, Pull, Send
+from collective.gossip.effects import Deliver, Effect, Learned, Persist, Pull, Send
 from collective.gossip.membership import REACHABLE, Action, Membership, Peer, SendProbe, State, StateChanged
 from collective.gossip.message_batch import Outbox
-from collective.gossip.messages import (
-    MAX_REPEATED,
-    MOST_LEAP,
-    Sign,
-    Verified,
-    Verify,
-    Versions,
-    sign_message,
-    verify_heartbeat,
-)
+from collective.gossip.messages import MAX_REPEATED, MOST_LEAP, Sign, Verified, Verify, sign_message, verify_heartbeat
 from collective.gossip.settings import GossipSettings
 from collective.wire.feed_pb2 import Endpoint
 from collective.wire.gossip_pb2 import (
@@ -81,13 +72,12 @@ class Engine:
         verify: Verify,
         may_follow: MayFollow,
         wall: Callable[[], float],
-        versions: Versions = Versions(),  # noqa: B008 - frozen
     ) -> None:
         self.own = own.domain
         self.settings = settings
         self.membership = Membership(own.domain, settings, random)
-        self.statements = Statements(own, sign, verify, versions, wall)
-        self.dissemination = Dissemination(own.domain, settings, random)
+        self.statements = Statements(own, sign, verify, wall)
+        self.dissemination = Dissemination(settings, random)
         self.entropy = AntiEntropy(settings, may_follow, own.domain)
         self._random = random
         self._may_follow = may_follow
@@ -158,13 +148,15 @@ class Engine:
         peers = self.membership.peers
         had_it = {name for name in self.membership.live() if peers[name].known.get(feed, NOWHERE) >= head.place}
         interval = arriving.interval if arriving else Interval(self.own, self.own)
-        parts = self.dissemination.advanced(feed, head, entries, self._followers(feed), interval, had_it, now)
+        followers = self._followers(feed)
+        self.dissemination.advanced(feed, head, entries, len(followers), had_it, now)
+        parts = divide([one for one in followers if one not in had_it], interval, self.settings.fanout, self._random)
         if head.place < arriving.place if arriving else self.entropy.is_pulled(feed):
             parts = []  # catching up with what is news only to this member: rounds are enough
         for part in parts:
             self._push(part.target, feed, entries, part.interval)
         if before is None:
-            for follower in self._followers(feed):
+            for follower in followers:
                 if follower in self._shared:
                     self._shared[follower] |= {feed}
         return self._finish()
@@ -235,27 +227,15 @@ class Engine:
                         self._add_statement(peer, rumour)
         return self._finish()
 
-    def known(self) -> dict[str, Mapping[bytes, Place]]:
-        """How far every other member's feeds are, as it reported itself."""
-        return {domain: peer.known for domain, peer in self.membership.peers.items() if peer.compared}
-
-    def members(self) -> list[MemberView]:
-        """All other members, in order of names."""
-        views = []
-        for domain, peer in sorted(self.membership.peers.items()):
-            behind, ahead = self.entropy.behind(domain, peer.known) if peer.compared else (None, None)
-            views.append(MemberView(domain, peer.state, peer.last_seen, peer.incarnation, behind, ahead))
-        return views
-
     # ------------------------------------------------------------ what comes in
 
     def receive(self, sender: str, raw: bytes, now: float) -> list[Effect]:
         """A message from the member at the other end of a connection. Raises: Corrupt, Refused."""
-        verified = verify_heartbeat(raw, sender, self.own, self.statements.verify, self.statements.versions)
+        verified = verify_heartbeat(raw, sender, self.own, self.statements.verify)
         message = verified.message
         if message.lamport > self.statements.lamport + MOST_LEAP:
             raise Refused(f"{sender} stamps its messages far beyond every other member's count")
-        self.statements.saw_stamp(message.lamport)
+        self.statements.lamport = max(self.statements.lamport, message.lamport)
         peer = self._peer(sender, now)
         if not peer.window.take(message.lamport):
             # a repetition, or a member that lost its counters: the stamp of an empty answer helps it on
@@ -443,7 +423,7 @@ class Engine:
 
     def _changed(self, peer: Peer, old: State, now: float) -> None:
         key = ("suspicion", peer.domain)
-        self.dissemination.drop(key)
+        self.dissemination.rumours.pop(key, None)
         if peer.state is State.SUSPECT:
             accusers = sorted(peer.accusers)
             suspicion = Suspicion(member=peer.domain, incarnation=peer.incarnation, accusers=accusers)
@@ -527,7 +507,7 @@ class Engine:
         return sign_message(self.statements.fill(message), self.statements.sign)
 
     def _finish(self) -> list[Effect]:
-        sends = [Send(peer, raw) for peer, raw in self._outbox.take(self._signed)]
+        sends = [Send(one.recipient, self._signed(one.recipient, one)) for one in self._outbox.take()]
         effects, self._effects = self._effects, []
         if self.statements.dirty:
             effects.insert(0, Persist(self.statements.saved()))

@@ -54,6 +54,9 @@ class Versions:
         return common
 
 
+VERSIONS = Versions()
+
+
 @dataclass(frozen=True)
 class Verified:
     """A message that verified: its fields, its bytes as they came, its source's member domain."""
@@ -78,17 +81,17 @@ def sign_message(message: GossipMessage, sign: Sign) -> bytes:
     return raw
 
 
-def verify_statement(raw: bytes, verify: Verify, versions: Versions) -> Verified:
+def verify_statement(raw: bytes, verify: Verify) -> Verified:
     """A JOIN, UPDATE or LEAVE, whichever member relayed it. Raises: Corrupt, Refused."""
-    verified = _verify(raw, MAX_STATEMENT_BYTES, verify, versions)
+    verified = _verify(raw, MAX_STATEMENT_BYTES, verify)
     if verified.message.type not in (JOIN, UPDATE, LEAVE):
         raise Refused("a message for one recipient was relayed")
     return verified
 
 
-def verify_heartbeat(raw: bytes, sender: str, own: str, verify: Verify, versions: Versions) -> Verified:
+def verify_heartbeat(raw: bytes, sender: str, own: str, verify: Verify) -> Verified:
     """A HEARTBEAT from the peer at the other end of the connection. Raises: Corrupt, Refused."""
-    verified = _verify(raw, MAX_MESSAGE_BYTES, verify, versions)
+    verified = _verify(raw, MAX_MESSAGE_BYTES, verify)
     message = verified.message
     if message.type != HEARTBEAT or message.recipient != own:
         raise Refused(f"a gossip message of {verified.domain} that is not for {own}")
@@ -109,7 +112,7 @@ def verify_heartbeat(raw: bytes, sender: str, own: str, verify: Verify, versions
     return verified
 
 
-def _verify(raw: bytes, limit: int, verify: Verify, versions: Versions) -> Verified:
+def _verify(raw: bytes, limit: int, verify: Verify) -> Verified:
     if len(raw) > limit:
         raise Refused(f"a gossip message of {len(raw)} bytes; the limit is {limit}")
     try:
@@ -121,7 +124,7 @@ def _verify(raw: bytes, limit: int, verify: Verify, versions: Versions) -> Verif
         domain = parse_address(message.source).domain
     except CollectiveError as error:
         raise Refused(f"a gossip message without a sender: {error.message}") from error
-    versions.agreed(message.version, message.oldest_version)
+    VERSIONS.agreed(message.version, message.oldest_version)
     verify(domain, TAG + signed.message, signed.signature, list(message.certificates))
     if len(message.endpoints) > MAX_ENDPOINTS or len(message.datastores) > MAX_DATASTORES:
         raise Refused(f"the statement of {domain} names too many endpoints or DataStores")

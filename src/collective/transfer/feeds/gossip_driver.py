@@ -112,18 +112,18 @@ class GossipDriver:
 
     def states(self) -> dict[str, PeerState]:
         """The state of every other member as this one sees it."""
-        now = self._clock.monotonic()
-        return {
-            view.domain: PeerState(
-                state=view.state,
-                endpoint=self._dial.used(view.domain),
-                heard_seconds_ago=None if view.last_seen is None else max(0.0, now - view.last_seen),
-                behind=view.behind,
-                ahead=view.ahead,
-                reason=self._reasons.get(view.domain, ""),
+        now, states = self._clock.monotonic(), {}
+        for domain, peer in sorted(self._engine.membership.peers.items()):
+            behind, ahead = self._engine.entropy.behind(domain, peer.known) if peer.compared else (None, None)
+            states[domain] = PeerState(
+                state=peer.state,
+                endpoint=self._dial.used(domain),
+                heard_seconds_ago=None if peer.last_seen is None else max(0.0, now - peer.last_seen),
+                behind=behind,
+                ahead=ahead,
+                reason=self._reasons.get(domain, ""),
             )
-            for view in self._engine.members()
-        }
+        return states
 
     def connected(self) -> dict[str, str]:
         """The members that are connected, and where they answered last."""
@@ -232,10 +232,10 @@ class GossipDriver:
         return view, moved
 
     def _take_view(self, view: View) -> None:
-        for domain, places in self._engine.known().items():
-            heads = [FeedHead(feed_id=feed, head=Position(seq=seq)) for feed, (_, seq) in places.items()]
-            # entries are dropped when all members are past them
-            self._catalog.writer.member_responses.note_heads(domain, heads)
+        for domain, peer in self._engine.membership.peers.items():
+            if peer.compared:  # entries are dropped when all members are past them
+                heads = [FeedHead(feed_id=feed, head=Position(seq=seq)) for feed, (_, seq) in peer.known.items()]
+                self._catalog.writer.member_responses.note_heads(domain, heads)
         self._view = self._parts.keys.view = view
         self._view_due = self._clock.monotonic() + RIGHTS_SECONDS
 
