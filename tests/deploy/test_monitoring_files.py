@@ -6,6 +6,7 @@ import json
 import re
 import shutil
 import subprocess
+from collections import defaultdict
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
@@ -13,7 +14,7 @@ from typing import Any
 import pytest
 from prometheus_client.exposition import generate_latest
 
-from collective.transfer.peers.answer_times import AnswerTimes
+from collective.transfer.peers.answer_times import PathTimes
 from collective.web.metrics import _Scrape, families, word_for
 
 TOP = Path(__file__).resolve().parents[2]
@@ -81,9 +82,9 @@ def test_promtool_takes_rules_configuration_and_metrics(tmp_path: Path, hide_wit
     for name in ("bob.media.collective", "/backups", "/new") if hide_with else ():
         story = story.replace(name, word_for(name, hide_with))
     (tmp_path / "alerts_test.yml").write_text(story)
-    times = AnswerTimes()
-    times.note("bob", "lan", 0.003)
-    scrape = _Scrape(families(REPORT, times.all(), [], {("Gossip", "ok"): 3}), hide_with)
+    times = defaultdict(PathTimes)
+    times["bob", "lan"].note(0.003)
+    scrape = _Scrape(families(REPORT, times, [], {("Gossip", "ok"): 3}), hide_with)
     for arguments, text in (
         (["check", "config", "prometheus.yml"], b""),
         (["test", "rules", "alerts_test.yml"], b""),

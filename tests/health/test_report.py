@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import json
 import re
+from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 from types import SimpleNamespace
@@ -28,7 +29,7 @@ from collective.health.finding import exit_code, summary
 from collective.health.history import DAY_SECONDS, HealthHistory
 from collective.health.store_safety import BACKUP_WITHIN, StoreSafety, assess, backup_findings
 from collective.transfer.feeds.gossip_view import PeerState
-from collective.transfer.peers.answer_times import AnswerTimes
+from collective.transfer.peers.answer_times import PathTimes
 from collective.wire import feed_pb2
 
 ALICE, BOB, CAROL = (f"{name}.media.collective" for name in ("alice", "bob", "carol"))
@@ -272,16 +273,16 @@ def test_what_version_1_stored_is_read() -> None:
 
 def test_a_member_that_answers_slowly_for_minutes_is_a_problem() -> None:
     """One slow answer is none, nor is what was slow before it went away."""
-    times = AnswerTimes()
+    times = defaultdict(PathTimes)
     for seconds in [0.01] * 30 + [3.0] * 9:
-        times.note(BOB, "direct", seconds)
+        times[BOB, "direct"].note(seconds)
     there = {BOB: PeerState(State.ALIVE, "", 0.0, 0, 0, "")}
-    assert not list(slow_findings(times.all(), there))
+    assert not list(slow_findings(times, there))
     for _ in range(10):
-        times.note(BOB, "direct", 3.0)
-    (slow,) = slow_findings(times.all(), there)
+        times[BOB, "direct"].note(3.0)
+    (slow,) = slow_findings(times, there)
     assert (slow.kind, slow.subject) == ("member-slow", BOB)
-    assert not list(slow_findings(times.all(), {BOB: PeerState(State.DEAD, "", 0.0, 0, 0, "")}))
+    assert not list(slow_findings(times, {BOB: PeerState(State.DEAD, "", 0.0, 0, 0, "")}))
 
 
 def test_who_admits_members_is_not_its_own_deputy() -> None:

@@ -276,7 +276,7 @@ def _sources(parts: CoordinatorServices, server: RpcServer) -> Sources:
         token=lambda: dashboard_token(context.home),
         access=SharedReport(access, context.clock),
         now=context.clock.wall,
-        answer_times=parts.gossip.answer_times.all,
+        answer_times=parts.gossip.answer_times.copy,
         paths=lambda: [row for row in context.paths.to_members() if row[0] != context.own.member_domain],
         calls=lambda: dict(server.answered),
     )

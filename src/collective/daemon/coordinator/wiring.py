@@ -249,7 +249,7 @@ class CoordinatorServices:
                 *page_backup_findings(self.snapshots.page_backup.failure),
             ),
             started_at=context.catalog.clock.monotonic(),
-            answer_times=self.gossip.answer_times.all,
+            answer_times=self.gossip.answer_times.copy,
             credentials=context.home_keys.coordinator,
             outdated=lambda: self.handshakes.outdated,
             words_checked=context.home.words_checked,

@@ -87,14 +87,13 @@ class GossipDriver:
     def __init__(self, parts: GossipParts, random: Random) -> None:
         self._parts = parts
         self._catalog, self._clock, self._observer = parts.catalog, parts.catalog.clock, parts.catalog.observer
-        self._view = View()
         self._engine = Engine(
             parts.own,
             parts.settings,
             random,
             sign=parts.sign,
             verify=parts.keys.verify,
-            may_follow=lambda member, feed: self._view.may_follow(member, feed),
+            may_follow=lambda member, feed: parts.keys.view.may_follow(member, feed),
             wall=self._clock.wall,
         )
         self._running: asyncio.TaskGroup | None = None
@@ -188,7 +187,7 @@ class GossipDriver:
             self._observer.error("gossip.state_broken", reason=error.message)
             effects = engine.start(b"", self._member_list(), heads, now)
         self._carry_out(effects)
-        self._carry_out(engine.describe(engine.statements.own.endpoints, self._view.datastores, now))
+        self._carry_out(engine.describe(engine.statements.own.endpoints, parts.keys.view.datastores, now))
 
     async def _watch(self) -> None:
         """Report every change of the catalogue to the engine."""
@@ -236,14 +235,14 @@ class GossipDriver:
             if peer.compared:  # entries are dropped when all members are past them
                 heads = [FeedHead(feed_id=feed, head=Position(seq=seq)) for feed, (_, seq) in peer.known.items()]
                 self._catalog.writer.member_responses.note_heads(domain, heads)
-        self._view = self._parts.keys.view = view
+        self._parts.keys.view = view
         self._view_due = self._clock.monotonic() + RIGHTS_SECONDS
 
     def _member_list(self) -> set[str]:
         """The members, and homes known from earlier: a home that lost its database knows no others."""
         parts = self._parts
         earlier = parts.coordinators.book.domains()
-        known = {*self._view.member_list, *parts.bootstrap, *earlier} - self._view.removed
+        known = {*parts.keys.view.member_list, *parts.bootstrap, *earlier} - parts.keys.view.removed
         return known if parts.only is None else known & (parts.only | self._engine.membership.peers.keys())
 
     async def _keep_time(self) -> None:
@@ -265,16 +264,20 @@ class GossipDriver:
         if self._running is None or self._left:
             raise Unreachable("this coordinator is starting or stopping", "try again in a moment")
         contacts.note_contact(self._catalog.writer, sender)  # the answer may carry entries
-        raw = message.SerializeToString()
         replies: list[bytes] = []
+        self._receive(sender, message, replies)
+        return control_pb2.GossipReply(messages=[SignedGossip.FromString(reply) for reply in replies])
+
+    def _receive(self, sender: str, message: SignedGossip, replies: list[bytes] | None = None) -> None:
+        """Give the engine a message, and carry out what follows. Raises: Refused, Corrupt, after logging them."""
+        raw = message.SerializeToString()
         try:
             effects = self._engine.receive(sender, raw, self._clock.monotonic())
+            log_message(self._observer, "gossip.received", sender, raw)
+            self._carry_out(effects, replies, sender)
         except CollectiveError as error:
             self._observer.warning("gossip.refused", peer=sender, reason=error.message)
             raise
-        log_message(self._observer, "gossip.received", sender, raw)
-        self._carry_out(effects, replies, sender)
-        return control_pb2.GossipReply(messages=[SignedGossip.FromString(reply) for reply in replies])
 
     def _carry_out(self, effects: Iterable[Effect], replies: list[bytes] | None = None, caller: str = "") -> None:
         """Carry out the engine's effects. With `replies`, messages to the caller are collected there."""
@@ -343,13 +346,8 @@ class GossipDriver:
             return
         self._reasons.pop(peer, None)
         for message in () if self._left else reply.messages:
-            answer = message.SerializeToString()
-            try:
-                effects = self._engine.receive(peer, answer, self._clock.monotonic())
-                log_message(self._observer, "gossip.received", peer, answer)
-                self._carry_out(effects)
-            except CollectiveError as error:
-                self._observer.warning("gossip.refused", peer=peer, reason=error.message)
+            with contextlib.suppress(CollectiveError):
+                self._receive(peer, message)
 
     def _lost(self, peer: str) -> None:
         """A connection to a member broke, or a call failed: it is probed at once."""

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
 from contextlib import aclosing
 
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError
 from collective.core.observe import Observer
 from collective.net.calls import GOSSIP
-from collective.transfer.peers.answer_times import AnswerTimes
+from collective.transfer.peers.answer_times import PathTimes
 from collective.transfer.peers.client import PeerCalls
 from collective.transfer.peers.discovery import Discovery
 from collective.wire import control_pb2
@@ -27,7 +28,8 @@ class GossipDial:
         self._finder = finder
         self._observer = observer
         self._clock = clock
-        self.answer_times = AnswerTimes()
+        self.answer_times = defaultdict[tuple[str, str], PathTimes](PathTimes)
+        """By member and kind of path (lan, direct, vpn). Other threads read a `copy`."""
         self._used: dict[str, Endpoint] = {}  # what answered last
 
     def used(self, peer: str) -> str:
@@ -58,7 +60,7 @@ class GossipDial:
             if used is None:
                 return reply  # it is elsewhere by now, or the connection has just ended
             self._answered(peer, used)
-        self.answer_times.note(peer, used.type, self._clock.monotonic() - began)
+        self.answer_times[peer, used.type].note(self._clock.monotonic() - began)
         return reply
 
     async def _call_found(self, peer: str, message: SignedGossip) -> control_pb2.GossipReply | None:

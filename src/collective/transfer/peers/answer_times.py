@@ -7,7 +7,6 @@ from __future__ import annotations
 
 from bisect import bisect_left
 from collections import deque
-from collections.abc import Mapping
 from dataclasses import dataclass, field
 
 BOUNDS_SECONDS = (0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0)
@@ -31,18 +30,3 @@ class PathTimes:
         """That share of the last answers took no longer; 0.5: the median."""
         ordered = sorted(list(self.recent)[-last:])
         return ordered[min(len(ordered) - 1, int(share * len(ordered)))] if ordered else 0.0
-
-
-@dataclass
-class AnswerTimes:
-    """All members'. Belongs to one event loop; others may read."""
-
-    _paths: dict[tuple[str, str], PathTimes] = field(default_factory=dict)
-
-    def note(self, member: str, path: str, seconds: float) -> None:
-        """`path`: lan, direct or vpn."""
-        self._paths.setdefault((member, path), PathTimes()).note(seconds)
-
-    def all(self) -> Mapping[tuple[str, str], PathTimes]:
-        """By member and kind of path."""
-        return dict(self._paths)
