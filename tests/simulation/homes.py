@@ -32,7 +32,7 @@ from collective.catalog.commit.batch import writer_and_owner
 from collective.catalog.database.connection import open_for_reading
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, Refused
-from collective.daemon.coordinator.background import guarded
+from collective.daemon.coordinator.background import at_changes, guarded
 from collective.daemon.coordinator.services import Writing
 from collective.gossip import LAN, Self, State
 from collective.gossip.messages import TAG
@@ -40,7 +40,7 @@ from collective.net.methods import Caller
 from collective.net.paths.table import Paths
 from collective.transfer.feeds.gossip_driver import GossipDriver, GossipParts
 from collective.transfer.feeds.gossip_view import MemberKeys
-from collective.transfer.feeds.rollback_recovery import HandBackService, RollbackRecovery, SupersededSender
+from collective.transfer.feeds.rollback_recovery import RollbackRecovery, SupersededSender
 from collective.transfer.feeds.sync import EntryServer, EntryTaker
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.nodes.free_space import StorageSpace
@@ -226,7 +226,6 @@ class Life:
         self.gossiping = self._join_gossip(taker, address)
         self.recall = RollbackRecovery(catalog, taker, coordinators)
         self.hand_over = SupersededSender(catalog, coordinators)
-        self.hand_back = HandBackService(catalog)
         self.entries = EntryServer(catalog)
         self.guard = ChunkGuard()
         self.writing = self._join_writing(address)
@@ -284,8 +283,8 @@ class Life:
     def begin(self) -> None:
         for work in (
             self.gossiping.run(),
-            self.recall.run(),
-            self.hand_over.run(),
+            at_changes(self.catalog, "rollback recovery", self.recall.tick, 0.25, 1.0),
+            at_changes(self.catalog, "hand back", self.hand_over.tick, 0.25, 5.0),
             self.writing.run(),
             self._tend_for_ever(),
         ):
@@ -330,7 +329,7 @@ class Life:
                 async with contextlib.aclosing(self.entries.follow(caller, request)) as answers:
                     return await anext(answers)
             case "HandBack":
-                return await self.hand_back.hand_back(Caller(None), request)
+                return await self.recall.hand_back(Caller(None), request)
             case "Submit":
                 return await self.writing.submit.receive(caller, request)
             case "LeaseNumbers":

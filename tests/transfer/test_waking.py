@@ -13,7 +13,7 @@ from support.catalogs import FEDERATION, TestFederation, put
 from collective.catalog import datastores, maintenance
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Refused
 from collective.net.methods import Caller
-from collective.transfer.feeds.rollback_recovery import HandBackService, RollbackRecovery
+from collective.transfer.feeds.rollback_recovery import RollbackRecovery
 from collective.transfer.feeds.sync import EntryServer
 from collective.wire import control_pb2, feed_pb2
 
@@ -31,10 +31,10 @@ def federation(tmp_path: Path) -> Iterator[TestFederation]:
     made.close()
 
 
-def service(federation: TestFederation) -> HandBackService:
+def service(federation: TestFederation) -> RollbackRecovery:
     alice = federation.catalogs["alice"]
 
-    return HandBackService(alice)
+    return RollbackRecovery(alice, None, None)  # type: ignore[arg-type]
 
 
 def hand_back(federation: TestFederation, *entries: bytes) -> None:

@@ -196,8 +196,8 @@ def _library_jobs(parts: CoordinatorServices, maintenance: Maintenance) -> Jobs:
     return {
         "loop watch": parts.watch.run,
         "health": health.run,
-        "rollback recovery": parts.rollback_recovery.run,
-        "superseded entries": parts.superseded_sender.run,
+        "rollback recovery": partial(at_changes, catalog, "rollback recovery", parts.rollback_recovery.tick, 0.25, 1.0),
+        "hand back": partial(at_changes, catalog, "hand back", parts.superseded_sender.tick, 0.25, 5.0),
         "background": maintenance.run,
         "snapshots": partial(at_changes, catalog, "snapshots", parts.snapshots.tick, 1.0, idle_seconds=30.0),
         "writing": parts.writing.run,

@@ -46,7 +46,7 @@ from collective.transfer.api.federation import FederationService, for_member
 from collective.transfer.api.grants import GrantService
 from collective.transfer.api.path_changes import PathChangeService
 from collective.transfer.deletion.outlook import outlook
-from collective.transfer.feeds.rollback_recovery import HandBackService, RollbackRecovery, SupersededSender
+from collective.transfer.feeds.rollback_recovery import RollbackRecovery, SupersededSender
 from collective.transfer.feeds.sync import EntryServer, EntryTaker
 from collective.transfer.nodes.relay import relay_handlers
 from collective.transfer.peers.handshake import Handshakes
@@ -122,7 +122,7 @@ class CoordinatorServices:
             "UnshareRights": grants.unshare,
             "Submit": for_member(writing.submit.receive),
             "LeaseNumbers": for_member(writing.numbers.lease),
-            "HandBack": HandBackService(catalog).hand_back,
+            "HandBack": self.rollback_recovery.hand_back,
             "RegisterNode": federation.register_node,
             "CreateDataStore": commands.create_datastore,
             "ListDataStores": commands.list_datastores,

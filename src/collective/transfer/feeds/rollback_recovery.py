@@ -8,7 +8,6 @@ to their writer, again at every epoch that opens later, until its own database n
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
 
 from collective.catalog import Catalog, SupersededEntries
@@ -24,36 +23,19 @@ from collective.wire import control_pb2
 
 MAX_ENTRIES_PER_CALL = 256
 CALL_TIMEOUT_SECONDS = 15.0
-ASK_SECONDS = 1.0  # how often it is looked whom to ask
 ASK_AGAIN_SECONDS = 3.0  # after a member that could not be asked, or did not send everything
 PAUSE_SECONDS = 5.0  # after a call that failed: the owner is away, or in the middle of waking up
-REST_SECONDS = 0.25  # between two looks
-
-
-async def _rounds(catalog: Catalog, tick: Callable[[float], Awaitable[None]], idle_seconds: float) -> None:
-    """`tick` in rounds, with monotonic seconds; what our own database raises is reported, and it is looked at again."""
-
-    async def look() -> None:
-        try:
-            await tick(catalog.clock.monotonic())
-        except CollectiveError as error:
-            catalog.observer.warning("waking.failed", reason=error.message)
-
-    await catalog.notifier.rounds(look, idle_seconds=idle_seconds, rest_seconds=REST_SECONDS)
 
 
 @dataclass
 class RollbackRecovery:
-    """While a feed is unverified: fetches what all members have of it, and notes who has answered."""
+    """While a feed is unverified: fetches what all members have of it, notes who has answered, and takes the entries
+    that they hand back."""
 
     catalog: Catalog
     taker: EntryTaker
     coordinators: PeerCalls
     _not_before: dict[str, float] = field(default_factory=dict)  # member -> monotonic seconds
-
-    async def run(self) -> None:
-        """When something changed and every second while in recovery mode. Ends by cancellation."""
-        await _rounds(self.catalog, self.tick, ASK_SECONDS)
 
     async def tick(self, now: float) -> None:
         """Ask the members that have not answered, `now` in monotonic seconds; while the member list is unknown or has
@@ -96,13 +78,6 @@ class RollbackRecovery:
             self.catalog.observer.debug("waking.not_answered", member=domain, reason=error.message)
             return None
 
-
-@dataclass(frozen=True)
-class HandBackService:
-    """The owner's side."""
-
-    catalog: Catalog
-
     async def hand_back(self, caller: Caller, request: control_pb2.HandBackRequest) -> control_pb2.HandBackReply:
         """Keep entries of own feeds that came back; every one is verified as ours. Durable when it answers."""
         if len(request.entries) > MAX_ENTRIES_PER_CALL:
@@ -127,10 +102,6 @@ class SupersededSender:
     catalog: Catalog
     coordinators: PeerCalls
     _not_before: dict[str, float] = field(default_factory=dict)  # owner -> monotonic seconds
-
-    async def run(self) -> None:
-        """When something changed, and now and then for who was away. Ends by cancellation."""
-        await _rounds(self.catalog, self.tick, PAUSE_SECONDS)
 
     async def tick(self, now: float) -> None:
         """One round, `now` in monotonic seconds. A call that fails is made again later."""
