@@ -25,7 +25,6 @@ from collective.catalog.retention import pins, popular
 from collective.catalog.rights import revoke
 from collective.catalog.state.stores import note_joined
 from collective.core.errors import Conflict, Refused
-from collective.transfer.api.adoption import AdoptionService
 from collective.transfer.api.control import ControlService
 from collective.wire import feed_pb2
 
@@ -181,11 +180,10 @@ async def test_what_has_not_arrived_holds_up_no_other(world: World, monkeypatch:
         note_joined(connection)
 
     notifier = world.bob.notifier = Mock()
-    control = ControlService(world.bob, Mock(), Mock())
-    service = AdoptionService(world.bob, control)
-    monkeypatch.setattr("collective.transfer.api.adoption.predecessors", lambda reader: [ALICE])
+    service = ControlService(world.bob, Mock())
+    monkeypatch.setattr("collective.transfer.api.control.predecessors", lambda reader: [ALICE])
     for _ in range(2):
-        await service.tick()
+        await service.adopt_inherited()
         assert [old.path for old in adoptable_from(world.bob.writer, ALICE)] == [b"/media"]
         assert notifier.notify.call_count == 1
 

@@ -32,7 +32,6 @@ from collective.catalog.requests import versions
 from collective.catalog.snapshots.load import start_from
 from collective.catalog.state.snapshot_blocks import PUBLIC_TABLES, TREE_TABLES, Table, keep_blocks
 from collective.cli.datastore import _as_dict, _one_line
-from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError
 from collective.core.observe import SILENT
 from collective.mount.kernel.handlers import Operations
@@ -97,7 +96,7 @@ def ground(tmp_path_factory: pytest.TempPathFactory) -> Ground:
 
 def service_of(catalog: Catalog) -> ControlService:
     nobody = cast(Any, None)
-    return ControlService(catalog, FederatedAddress("coord", catalog.own_domain), nobody)
+    return ControlService(catalog, nobody)
 
 
 def told(catalog: Catalog) -> dict[str, object]:

@@ -28,11 +28,12 @@ HERE = cast(Caller, cast(Any, type("Local", (), {"identity": None})()))
 
 def service(members: World, name: str) -> ControlService:
     member = members.members[name]
-    return ControlService(
-        member.catalog,
-        address := FederatedAddress("coord", member.domain),
-        FolderToDataStore(member.catalog, member.submit.leases, str(address)),
-    )
+    address = FederatedAddress("coord", member.domain)
+    return ControlService(member.catalog, FolderToDataStore(member.catalog, member.submit.leases, str(address)))
+
+
+def grants_of(commands: ControlService) -> GrantService:
+    return GrantService(commands.catalog, cast(Any, None), FederatedAddress("coord", commands.catalog.own_domain))
 
 
 async def create(members: World, name: str, path: bytes) -> control_pb2.DataStoreReply:
@@ -42,7 +43,7 @@ async def create(members: World, name: str, path: bytes) -> control_pb2.DataStor
 async def grant(members: World, path: bytes, *rights: feed_pb2.Right.ValueType) -> str:
     """alice's, to bob; the notes."""
     request = control_pb2.GrantRightsRequest(path=path, rights=rights, subject="bob@media.collective")
-    return "\n".join((await service(members, "alice").grant_rights(HERE, request)).notes)
+    return "\n".join((await grants_of(service(members, "alice")).grant(HERE, request)).notes)
 
 
 async def test_who_gives_read_is_told_of_the_history(members: World) -> None:
@@ -59,7 +60,7 @@ async def test_a_grant_that_has_expired_is_not_listed(members: World, monkeypatc
     request = control_pb2.GrantRightsRequest(
         path=b"/media", rights=[feed_pb2.READ], subject="bob@media.collective", valid_until_milliseconds=int(end * 1000)
     )
-    await commands.grant_rights(HERE, request)
+    await grants_of(commands).grant(HERE, request)
     store = commands.datastore_named(b"/media", "")
     assert len(commands.info(store).grants) == 1
     monkeypatch.setattr(type(commands.catalog.clock), "wall", lambda _: end + 1)
@@ -81,7 +82,7 @@ async def test_a_machine_is_said_to_have_the_rights_of_its_member(members: World
     await create(members, "alice", b"/media")
     await grant(members, b"/media", feed_pb2.READ)
     commands = service(members, "alice")
-    grants = GrantService(commands.catalog, commands, cast(Any, None), commands.own_address)
+    grants = grants_of(commands)
     request = control_pb2.ExplainRightRequest(path=b"/media", right=feed_pb2.READ, subject=subject)
     assert (await grants.explain(HERE, request)).allowed == allowed
 
@@ -90,7 +91,7 @@ async def test_a_machine_is_said_to_have_the_rights_of_its_member(members: World
 async def test_requests_about_rights_read_an_address_as_commands_do(members: World, address: bytes) -> None:
     await create(members, "alice", b"/media")
     commands = service(members, "alice")
-    grants = GrantService(commands.catalog, commands, cast(Any, None), commands.own_address)
+    grants = grants_of(commands)
     request = control_pb2.GrantRightsRequest(path=address, rights=[feed_pb2.READ], subject="bob@media.collective")
     assert (await grants.grant(HERE, request)).grant.path == b"/media"
 

@@ -4,7 +4,6 @@ import pytest
 from support.catalogs import TestFederation, put
 
 from collective.catalog.datastores import create_datastore
-from collective.core.address import parse_address
 from collective.transfer.api import control, listing
 from collective.wire import control_pb2
 
@@ -25,7 +24,7 @@ async def test_names_come_in_order_before_the_rest_is_read(alice, monkeypatch):
     pages_read = []
     whole = alice.reader.tree.list
     monkeypatch.setattr(alice.reader.tree, "list", lambda *all: pages_read.append(all) or whole(*all))
-    service = control.ControlService(alice, parse_address("coordinator@alice.media.collective"), None)
+    service = control.ControlService(alice, None)
     replies = service.list_files(None, control_pb2.ListFilesRequest(path=b"/media", recursive=True))
     paths = [info.path for info in (await anext(replies)).files]
     assert len(pages_read) <= 2

@@ -207,7 +207,7 @@ def _library_jobs(parts: CoordinatorServices, maintenance: Maintenance) -> Jobs:
         # `put --level two` waits for the answers
         "questions": partial(at_changes, catalog, "questions", storage.examiner.tick, 0.01),
         "overflow": partial(at_changes, catalog, "overflow", storage.overflow.tick, 1.0),
-        "adoption": partial(at_changes, catalog, "adoption", lambda now: parts.adoption.tick(), 1.0),
+        "adoption": partial(at_changes, catalog, "adoption", lambda now: parts.commands.adopt_inherited(), 1.0),
         "node drain": partial(periodically, catalog, "node drain", storage.drain.tick, 4.0),
         "pins": partial(periodically, catalog, "pins", storage.kept_copies.tick, 8.0),
         "popular copies": partial(

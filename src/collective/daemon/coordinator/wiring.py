@@ -39,7 +39,6 @@ from collective.identity.renewal import next_certificate
 from collective.net.data.responses import DataHandler
 from collective.net.methods import COORDINATOR_DATA, Handler, guarded
 from collective.net.processor import lacks_aes
-from collective.transfer.api.adoption import AdoptionService
 from collective.transfer.api.control import ControlService
 from collective.transfer.api.data_calls import data_calls
 from collective.transfer.api.federation import FederationService, for_member
@@ -86,7 +85,7 @@ class CoordinatorServices:
         self.storage = Storage(context, self.gossip, self.snapshots.pages, lambda: self.writing.leases.bases)
         self.membership = Membership(context, self.taker, self.gossip, self.storage.withdrawal, self.audit, stop)
         folders = FolderToDataStore(catalog, self.writing.leases, str(context.own.address))
-        self.adoption = AdoptionService(catalog, ControlService(catalog, context.own.address, folders))
+        self.commands = ControlService(catalog, folders)
 
     def refusals(self) -> list[str]:
         """Why nothing that is stored here reaches another home, and never will."""
@@ -103,8 +102,8 @@ class CoordinatorServices:
         paths = PathChangeService(
             catalog, writing.submit, writing.numbers, writing.uploads, address, refusals=self.refusals
         )
-        commands = self.adoption.control
-        grants = GrantService(catalog, commands, context.coordinators, address)
+        commands = self.commands
+        grants = GrantService(catalog, context.coordinators, address)
         reach = self._reach()
         path_report = PathReportService(context.coordinators, context.dial, context.book.domains)
         handlers: dict[str, Handler] = {
@@ -128,7 +127,7 @@ class CoordinatorServices:
             "ListDataStores": commands.list_datastores,
             "ShowDataStore": commands.show_datastore,
             "RenameDataStore": commands.rename_datastore,
-            "AdoptDataStore": self.adoption.adopt,
+            "AdoptDataStore": commands.adopt_datastore,
             "DeleteDataStore": commands.delete_datastore,
             "GrantRights": grants.grant,
             "RevokeRights": grants.revoke,

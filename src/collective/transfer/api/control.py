@@ -1,4 +1,4 @@
-"""Commands of a home's owner about DataStores, grants and names. Rows of `Control`.
+"""Commands of a home's owner about DataStores and the names in them.
 
 Over the Unix socket the caller is the user who may open the home; over the network it is an admin client of this
 member. Without a running coordinator the same handlers run in the command's own process, under the home's lock.
@@ -8,22 +8,25 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 
-from collective.catalog import Catalog, DataStore, datastores, maintenance
+from collective.catalog import Catalog, DataStore, datastores
+from collective.catalog.adopted_datastores import adopt_datastore, adoptable_from
 from collective.catalog.datastores import moved_aside
 from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.grant_paths import live_datastores
 from collective.catalog.invites import is_promised
+from collective.catalog.key_backups import predecessors
 from collective.catalog.limits import limits_message
-from collective.catalog.permissions import has_expired, path_covers, rights_text
+from collective.catalog.permissions import has_expired, rights_text
 from collective.catalog.queries.reader import Reader
 from collective.catalog.queries.space_used import earlier_bytes
-from collective.core.address import FederatedAddress, member_domain, member_identity, parse_address, parse_pattern
-from collective.core.errors import Refused
+from collective.core.address import FederatedAddress, member_domain, member_identity, parse_address
+from collective.core.errors import CollectiveError, Refused
 from collective.net.methods import Caller
 from collective.transfer.api.listing import list_tree
+from collective.transfer.time_slices import in_slices
 from collective.transfer.writes.folder_to_datastore import FolderToDataStore
 from collective.wire import control_pb2, feed_pb2
 
@@ -35,16 +38,17 @@ class ControlService:
     """Answers the local socket and admin clients."""
 
     catalog: Catalog
-    own_address: FederatedAddress
     folders: FolderToDataStore
+    _adopting: asyncio.Lock = field(default_factory=asyncio.Lock)
+    _refused: dict[bytes, str] = field(default_factory=dict)  # DataStore -> why it could not be adopted yet
 
-    # ------------------------------------------------------------ DataStores and grants
+    # ------------------------------------------------------------ DataStores
 
     async def create_datastore(
         self, caller: Caller, request: control_pb2.CreateDataStoreRequest
     ) -> control_pb2.DataStoreReply:
         owner = domain_meant(self.catalog.reader, request.owner)
-        if owner != self.own_address.domain:
+        if owner != self.catalog.own_domain:
             raise Refused(
                 f"{request.owner} is another member; a DataStore is made by its owner",
                 f"run this at {member_identity(owner)}'s home, or leave --owner out",
@@ -69,14 +73,14 @@ class ControlService:
                 may_move=request.may_move_others,
             )
 
-        before = self.standing_grants()
+        before = self._standing_grants()
         if request.from_folder and standing is None:
             made = await self.folders.make(request, limits, self.catalog.clock.wall())
         else:
             made = await self.catalog.change(create)
         info = await asyncio.to_thread(self.info, made)
         if standing is None:
-            notes += self.grant_notes(before, made)
+            notes += self._grant_notes(before, made)
         return control_pb2.DataStoreReply(datastore=info, created=standing is None, notes=notes)
 
     async def list_datastores(
@@ -89,7 +93,7 @@ class ControlService:
     async def show_datastore(
         self, caller: Caller, request: control_pb2.ShowDataStoreRequest
     ) -> control_pb2.DataStoreReply:
-        store = self.datastore_named(request.path, request.owner)
+        store = self._datastore_named(request.path, request.owner)
         return control_pb2.DataStoreReply(datastore=await asyncio.to_thread(self.info, store))
 
     async def rename_datastore(
@@ -101,68 +105,60 @@ class ControlService:
             notes.extend(self._moved_aside(request.new_path))
             return datastores.rename_datastore(writer, request.path, request.new_path, may_move=request.may_move_others)
 
-        before = self.standing_grants()
+        before = self._standing_grants()
         store = await self.catalog.change(rename)
-        notes += self.grant_notes(before, store)
+        notes += self._grant_notes(before, store)
         return control_pb2.DataStoreReply(datastore=await asyncio.to_thread(self.info, store), notes=notes)
 
     async def delete_datastore(
         self, caller: Caller, request: control_pb2.DeleteDataStoreRequest
     ) -> control_pb2.DataStoreReply:
-        before = self.standing_grants()
+        before = self._standing_grants()
         store = await self.catalog.change(bring_datastore_back if request.undo else delete_datastore, request.path)
-        notes = self.grant_notes(before, store)
+        notes = self._grant_notes(before, store)
         if not request.undo and is_promised(self.catalog.writer, store):
             notes.append("an invite names it: who joins while it is deleted gets no rights in it")
         return control_pb2.DataStoreReply(datastore=await asyncio.to_thread(self.info, store), notes=notes)
 
-    async def grant_rights(
-        self, caller: Caller, request: control_pb2.GrantRightsRequest
-    ) -> control_pb2.GrantRightsReply:
-        def grant(writer: FeedWriter) -> feed_pb2.Grant:
-            made = datastores.grant(
-                writer,
-                request.path,
-                list(request.rights),
-                request.subject,
-                valid_until=request.valid_until_milliseconds,
-                granted_by=str(actor_of(caller, self.own_address)),
-            )
-            maintenance.maintain(writer, self.catalog.clock.wall())
-            return made
+    async def adopt_datastore(
+        self, caller: Caller, request: control_pb2.AdoptDataStoreRequest
+    ) -> control_pb2.DataStoreReply:
+        """Make a removed member's DataStore one of this home's. Raises: NotFound, Refused, Conflict, Misconfigured."""
+        old = self._datastore_named(request.path, request.owner)
+        before = self._standing_grants()
+        new = await self._adopt(old, request.new_path or old.path)
+        info = await asyncio.to_thread(self.info, new)
+        return control_pb2.DataStoreReply(datastore=info, created=True, notes=self._grant_notes(before, new))
 
-        granted = await self.catalog.change(grant)
-        notes = []
-        if feed_pb2.READ in request.rights:
-            notes.append("who may read also receives what was here before: earlier versions, and files since removed")
-        if "*" in request.subject:
-            notes.append("this pattern also counts for members who join later")
-        elif domain_meant(self.catalog.reader, request.subject) not in {
-            member.domain for member in self.catalog.reader.members()
-        }:
-            notes.append(f"{request.subject} is no member yet; is the name right?")
-        if feed_pb2.SHARE in request.rights:
-            notes.append(
-                "who has SHARE may pass on the rights that he has, to single members, for as long as he has them"
-            )
-        if feed_pb2.WRITE in request.rights and not await asyncio.to_thread(self._may_read, granted):
-            notes.append(
-                "WRITE without READ is a drop box: small new files can be put in, nothing can be listed or read"
-            )
-        return control_pb2.GrantRightsReply(grant=granted, notes=notes)
+    async def adopt_inherited(self) -> None:
+        """Adopt the DataStores of the members that this one succeeds, once they are removed."""
+        removed = self.catalog.reader.removed_members()
+        for owner in predecessors(self.catalog.reader):
+            for old in adoptable_from(self.catalog.writer, owner) if owner in removed else ():
+                try:
+                    await self._adopt(old, old.path)
+                except CollectiveError as error:  # what has not arrived whole holds up no other
+                    if self._refused.get(old.feed_id) != error.message:
+                        self.catalog.observer.warning("adoption.refused", path=shown(old.path), reason=error.message)
+                    self._refused[old.feed_id] = error.message
 
-    def _may_read(self, given: feed_pb2.Grant) -> bool:
-        """Whether all that a grant is for can be read by whom it is for, by this grant or by others."""
-
-        def includes(other: feed_pb2.Grant) -> bool:
-            if feed_pb2.READ not in other.rights or has_expired(other, self.catalog.clock.wall()):
-                return False
-            if "*" in given.subject:
-                return other.subject == given.subject
-            return parse_pattern(other.subject).matches(parse_address(given.subject))
-
-        covered = [store for store in self.catalog.reader.own_datastores() if path_covers(given.path, store.path)]
-        return all(any(map(includes, self.catalog.reader.grants(store.feed_id))) for store in covered)
+    async def _adopt(self, old: DataStore, path: bytes) -> DataStore:
+        async with self._adopting:
+            before = self.catalog.reader.change_counter()
+            try:
+                await in_slices(
+                    self.catalog.write, adopt_datastore(self.catalog.writer, old, path, self.catalog.clock.wall())
+                )
+            finally:
+                if self.catalog.reader.change_counter() != before:  # else a refusal would have itself tried again
+                    self.catalog.notifier.notify()
+        new = next(
+            store
+            for store in self.catalog.reader.datastores()
+            if store.adopts == old.feed_id and store.owner == self.catalog.own_domain
+        )
+        self.catalog.observer.info("datastore.adopted", path=shown(new.path), owner=old.owner)
+        return new
 
     # ------------------------------------------------------------ names
 
@@ -175,7 +171,7 @@ class ControlService:
 
     # ------------------------------------------------------------ parts
 
-    def datastore_named(self, path: bytes, owner: str) -> DataStore:
+    def _datastore_named(self, path: bytes, owner: str) -> DataStore:
         """The DataStore at a path; `owner` as a person types it, or empty. Raises: NotFound, Refused (a folder)."""
         store, rest = self.catalog.reader.tree.datastore_at(path, owner_named(self.catalog.reader, owner))
         if rest:
@@ -188,7 +184,7 @@ class ControlService:
             for owner, old, new in moved_aside(self.catalog.writer, path)
         ]
 
-    def standing_grants(self) -> StandingGrants:
+    def _standing_grants(self) -> StandingGrants:
         """Those that count in this home's DataStores now."""
         return {
             (store.feed_id, grant.id): grant
@@ -196,9 +192,9 @@ class ControlService:
             for grant in self._grants(store)
         }
 
-    def grant_notes(self, before: StandingGrants, store: DataStore) -> list[str]:
+    def _grant_notes(self, before: StandingGrants, store: DataStore) -> list[str]:
         """What became of grants when a DataStore was made, moved or deleted, and who gains rights in it by its path."""
-        after = self.standing_grants()
+        after = self._standing_grants()
         old = {grant.id: grant for grant in before.values()}
         new = {grant.id for grant in after.values()}
         kept = {(grant.subject, rights_text(grant), grant.path) for grant in after.values()}  # also under another id

@@ -1,4 +1,4 @@
-"""Commands about rights: revoke them, explain them, pass them on in another member's DataStore."""
+"""Commands about rights: grant and revoke them, explain them, pass them on in another member's DataStore."""
 
 from __future__ import annotations
 
@@ -6,15 +6,23 @@ import asyncio
 from dataclasses import dataclass
 from shlex import quote
 
-from collective.catalog import Catalog, maintenance
+from collective.catalog import Catalog, datastores, maintenance
 from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.permissions import has_expired, path_covers
 from collective.catalog.queries.reader import Reader
 from collective.catalog.rights import Revocation, check_may_share, revoke
-from collective.core.address import FederatedAddress, member_domain, member_identity, parse_address, path_and_owner
+from collective.core.address import (
+    FederatedAddress,
+    member_domain,
+    member_identity,
+    parse_address,
+    parse_pattern,
+    path_and_owner,
+)
 from collective.core.errors import NotFound, Refused
 from collective.net.calls import SHARE_RIGHTS, UNSHARE_RIGHTS
 from collective.net.methods import Caller
-from collective.transfer.api.control import ControlService, shown
+from collective.transfer.api.control import actor_of, domain_meant, shown
 from collective.transfer.peers.client import PeerCalls
 from collective.wire import control_pb2, feed_pb2
 
@@ -23,10 +31,9 @@ FORWARD_SECONDS = 10.0
 
 @dataclass(frozen=True)
 class GrantService:
-    """`commands` grants in own DataStores; `peers` reaches the owners of others."""
+    """`peers` reaches the owners of other members' DataStores."""
 
     catalog: Catalog
-    commands: ControlService
     peers: PeerCalls
     own_address: FederatedAddress
 
@@ -36,7 +43,7 @@ class GrantService:
         """Grant in an own DataStore, or have another's owner record what is passed on."""
         owner, request.path = self._place(request.path)
         if owner == self.own_address.domain:
-            return await self.commands.grant_rights(caller, request)
+            return await self._grant(caller, request)
         return await self.peers.call(owner, SHARE_RIGHTS, request, FORWARD_SECONDS)
 
     async def revoke(self, caller: Caller, request: control_pb2.RevokeRightsRequest) -> control_pb2.RevokeRightsReply:
@@ -81,7 +88,7 @@ class GrantService:
             raise Refused("that is no DataStore of this member")
         rights = list(request.rights)
         await asyncio.to_thread(check_may_share, self.catalog.writer, request.path, rights, request.subject, giver, now)
-        return await self.commands.grant_rights(caller, request)
+        return await self._grant(caller, request)
 
     async def unshare(self, caller: Caller, request: control_pb2.RevokeRightsRequest) -> control_pb2.RevokeRightsReply:
         """Take back what the caller's member passed on."""
@@ -101,6 +108,52 @@ class GrantService:
         lost = set(request.rights) or {right for grant in withdrawn for right in grant.rights}
         notes = ["what was fetched before cannot be taken back"] if feed_pb2.READ in lost else []
         return control_pb2.RevokeRightsReply(withdrawn=withdrawn, notes=notes)
+
+    async def _grant(self, caller: Caller, request: control_pb2.GrantRightsRequest) -> control_pb2.GrantRightsReply:
+        def grant(writer: FeedWriter) -> feed_pb2.Grant:
+            made = datastores.grant(
+                writer,
+                request.path,
+                list(request.rights),
+                request.subject,
+                valid_until=request.valid_until_milliseconds,
+                granted_by=str(actor_of(caller, self.own_address)),
+            )
+            maintenance.maintain(writer, self.catalog.clock.wall())
+            return made
+
+        granted = await self.catalog.change(grant)
+        notes = []
+        if feed_pb2.READ in request.rights:
+            notes.append("who may read also receives what was here before: earlier versions, and files since removed")
+        if "*" in request.subject:
+            notes.append("this pattern also counts for members who join later")
+        elif domain_meant(self.catalog.reader, request.subject) not in {
+            member.domain for member in self.catalog.reader.members()
+        }:
+            notes.append(f"{request.subject} is no member yet; is the name right?")
+        if feed_pb2.SHARE in request.rights:
+            notes.append(
+                "who has SHARE may pass on the rights that he has, to single members, for as long as he has them"
+            )
+        if feed_pb2.WRITE in request.rights and not await asyncio.to_thread(self._may_read, granted):
+            notes.append(
+                "WRITE without READ is a drop box: small new files can be put in, nothing can be listed or read"
+            )
+        return control_pb2.GrantRightsReply(grant=granted, notes=notes)
+
+    def _may_read(self, given: feed_pb2.Grant) -> bool:
+        """Whether all that a grant is for can be read by whom it is for, by this grant or by others."""
+
+        def includes(other: feed_pb2.Grant) -> bool:
+            if feed_pb2.READ not in other.rights or has_expired(other, self.catalog.clock.wall()):
+                return False
+            if "*" in given.subject:
+                return other.subject == given.subject
+            return parse_pattern(other.subject).matches(parse_address(given.subject))
+
+        covered = [store for store in self.catalog.reader.own_datastores() if path_covers(given.path, store.path)]
+        return all(any(map(includes, self.catalog.reader.grants(store.feed_id))) for store in covered)
 
     def _place(self, address: bytes) -> tuple[str, bytes]:
         """(owner, the path at the owner's home) of a path, which `@` and its owner's domain may follow. A path above
