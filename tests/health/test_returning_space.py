@@ -8,7 +8,7 @@ from support.catalogs import TestFederation
 
 from collective.catalog import datastores
 from collective.health.returning_space import ReturningSpace
-from collective.transfer.deletion.outlook import Ending, Outlook
+from collective.transfer.deletion.rounds import Ending, Outlook
 from collective.wire import control_pb2
 
 

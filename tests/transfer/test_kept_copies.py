@@ -13,8 +13,7 @@ from collective.catalog.retention.pins import pin
 from collective.catalog.retention.popular import popular_files
 from collective.core.errors import Unreachable
 from collective.transfer.replicas.chunk_repair import ChunkRepair
-from collective.transfer.replicas.kept_copies import PAUSE_SECONDS, KeptCopies
-from collective.transfer.replicas.popular_copies import PopularCopies
+from collective.transfer.replicas.kept_copies import PAUSE_SECONDS, KeptCopies, PopularCopies
 from collective.wire import feed_pb2
 
 

@@ -20,7 +20,6 @@ from collective.core.errors import Conflict, NotFound
 from collective.core.layout import ChunkReference
 from collective.health.finding import Finding
 from collective.health.returning_space import ReturningSpace
-from collective.transfer.deletion.outlook import outlook
 from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.wire import feed_pb2
@@ -79,7 +78,7 @@ class World:
         return chunk
 
     def findings(self) -> list[Finding]:
-        return list(ReturningSpace(self.bob, lambda: outlook(self.deletion), self.federation.clock).findings())
+        return list(ReturningSpace(self.bob, self.deletion.outlook, self.federation.clock).findings())
 
     async def days_pass(self, days: int) -> None:
         for _ in range(days):

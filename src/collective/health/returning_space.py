@@ -11,7 +11,7 @@ from collective.catalog import Catalog
 from collective.core.clock import Clock
 from collective.core.sizes import format_size
 from collective.health.finding import Finding
-from collective.transfer.deletion.outlook import Outlook
+from collective.transfer.deletion.rounds import Outlook
 
 NEARLY_ALL = 0.9  # of a quota
 LOOK_SECONDS = 3.0  # how old an answer may be …

@@ -25,13 +25,12 @@ from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.replicas.chunk_repair import ChunkRepair
 from collective.transfer.replicas.examiner import Examiner
 from collective.transfer.replicas.forwarding import Elsewhere
-from collective.transfer.replicas.kept_copies import KeptCopies
+from collective.transfer.replicas.kept_copies import KeptCopies, PopularCopies
 from collective.transfer.replicas.node_drain import NodeDrain
 from collective.transfer.replicas.node_tiers import NodeTiers
 from collective.transfer.replicas.node_withdrawal import NodeWithdrawal
 from collective.transfer.replicas.overflow import Overflow
 from collective.transfer.replicas.placement import MemberChooser
-from collective.transfer.replicas.popular_copies import PopularCopies
 from collective.transfer.replicas.sender import ReplicaSender
 
 

@@ -44,7 +44,6 @@ from collective.transfer.api.data_calls import data_calls
 from collective.transfer.api.federation import FederationService, for_member
 from collective.transfer.api.grants import GrantService
 from collective.transfer.api.path_changes import PathChangeService
-from collective.transfer.deletion.outlook import outlook
 from collective.transfer.feeds.rollback_recovery import RollbackRecovery, SupersededSender
 from collective.transfer.feeds.sync import EntryServer, EntryTaker
 from collective.transfer.nodes.relay import relay_handlers
@@ -230,7 +229,7 @@ class CoordinatorServices:
             own=own,
             relayed_bytes=lambda: self.storage.relay.relayed_bytes,
             pledge=context.pledge,
-            returning=ReturningSpace(context.catalog, lambda: outlook(self.storage.deletion), context.clock),
+            returning=ReturningSpace(context.catalog, self.storage.deletion.outlook, context.clock),
             loop=self.watch.report,
             journals=lambda: read_unsent(context.home.mounts),
             http_address=lambda: self.http.address,

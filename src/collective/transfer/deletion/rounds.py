@@ -26,7 +26,7 @@ from collective.catalog.retention.conditions import chains, deletion_waits_for, 
 from collective.catalog.retention.needed_chunks import Unneeded, find_unneeded
 from collective.catalog.retention.popular import forget_longest_unread, lacking_room
 from collective.catalog.retention.release import GivenUp, Rule
-from collective.catalog.retention.running_time import note_running
+from collective.catalog.retention.running_time import endings_of, note_running
 from collective.catalog.retention.surplus_copies import give_up
 from collective.core.errors import CollectiveError, Conflict
 from collective.core.full_seconds import sleep_about
@@ -55,6 +55,32 @@ class HeldBack:
 
     size_bytes: int = 0
     owners: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True)
+class Ending:
+    """Plain bytes of one own DataStore's earlier contents that end together, `running_seconds` from now: time in which
+    this home's coordinator runs."""
+
+    store_id: bytes
+    size_bytes: int
+    running_seconds: float
+
+
+@dataclass(frozen=True)
+class Outlook:
+    """When which space comes back, as far as this home knows.
+
+    `endings`: own DataStores' earlier contents, the soonest first. `leaving_bytes`: on this home's nodes, of whatever
+    DataStore, needed by nothing any more; the first of them go in `leaving_seconds` of running time. `waits_for`: what
+    holds that up, in sentences; () when nothing does. `held_back` stays although the rest goes.
+    """
+
+    endings: tuple[Ending, ...]
+    leaving_bytes: int
+    leaving_seconds: float
+    waits_for: tuple[str, ...] = ()
+    held_back: HeldBack = field(default_factory=HeldBack)
 
 
 @dataclass
@@ -262,3 +288,18 @@ class Deletion:
             return True
         known = [node.room for node in self.nodes.all() if node.room is not None]
         return any(status.free_bytes * NEARLY_FULL < status.capacity_bytes for status in known)
+
+    def outlook(self) -> Outlook:
+        """For own DataStores, and for this home's nodes; changes nothing. It reads much: for threads."""
+        endings = [
+            Ending(store.feed_id, size_bytes, seconds)
+            for store in self.catalog.reader.own_datastores()
+            if store.readable
+            for seconds, size_bytes in endings_of(self.catalog.writer, store)
+        ]
+        endings.sort(key=lambda ending: ending.running_seconds)
+        leaves = unneeded.leaving(self.catalog.writer)
+        waits_for = self.waits_for()
+        if not waits_for and self.stopped_by:
+            waits_for = [self.stopped_by]
+        return Outlook(tuple(endings), leaves.size_bytes, leaves.running_seconds, tuple(waits_for), self.held_back)

@@ -1,15 +1,23 @@
-"""Brings what was pinned to this home's nodes, and what comes to be below a pin."""
+"""Fetches the copies that this home keeps for its own use.
+
+Pinned: all that is below a pin, now or later. Popular: what its mounts read on two days, while a fifth of the nodes'
+room is free; deletion takes these copies first when room is needed.
+"""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass, field
+from functools import partial
 
-from collective.catalog import Catalog
+from collective.catalog import Catalog, DataStore
 from collective.catalog.recovery.missing_pages import missing_pages
+from collective.catalog.retention import popular
 from collective.catalog.retention.pins import missing_versions, pinned
 from collective.core.errors import CollectiveError, Unreachable
+from collective.transfer.nodes.directory import NodeDirectory
+from collective.transfer.nodes.free_space import nodes_room
 from collective.transfer.replicas.chunk_repair import ChunkRepair
 
 PAUSE_SECONDS = 60.0  # after a content could not be had
@@ -49,7 +57,10 @@ class KeptCopies:
     async def fetch(self, store_id: bytes, version_id: bytes) -> None:
         """Bring a content here, or keep the reason why that does not work now."""
         try:
-            await self._fetch(store_id, version_id)
+            for name in missing_pages(self.catalog.reader, store_id, version_id):
+                if not await self.fetch_pages(store_id, version_id, [name]):
+                    raise Unreachable("no home that has the file sent the list of its chunks")
+            await self.repair.make_whole((store_id, version_id))
         except CollectiveError as error:
             if self.reasons.get(version_id) != error.message:
                 self.catalog.observer.warning("pin.failed", version=version_id.hex(), reason=error.message)
@@ -58,8 +69,39 @@ class KeptCopies:
         else:
             self.reasons.pop(version_id, None)
 
-    async def _fetch(self, store_id: bytes, version_id: bytes) -> None:
-        for name in missing_pages(self.catalog.reader, store_id, version_id):
-            if not await self.fetch_pages(store_id, version_id, [name]):
-                raise Unreachable("no home that has the file sent the list of its chunks")
-        await self.repair.make_whole((store_id, version_id))
+
+@dataclass
+class PopularCopies:
+    """`is_wanted`: whether this home's configuration asks for popular copies of a DataStore's files."""
+
+    catalog: Catalog
+    nodes: NodeDirectory
+    kept: KeptCopies
+    is_wanted: Callable[[DataStore], bool]
+    _read: dict[bytes, float] = field(default_factory=dict)  # version -> when (seconds since 1970), since the last look
+
+    def note_read(self, version_ids: Iterable[bytes]) -> None:
+        """Programs read these contents through a mount."""
+        now = self.catalog.clock.wall()
+        for version_id in version_ids:
+            if len(self._read) < popular.MOST_FILES:
+                self._read.setdefault(version_id, now)
+
+    async def tick(self) -> None:
+        """Remember what was read, and fetch what is popular and not here. Raises: what the catalogue does."""
+        writer = self.catalog.writer
+        known = self.catalog.reader.datastores()
+        stores = {store.store_number for store in known if store.readable and self.is_wanted(store)}
+        await self.catalog.write(partial(popular.forget_other_stores, writer, stores))
+        read, self._read = self._read, {}
+        if not stores:
+            return
+        if read:
+            await self.catalog.write(partial(popular.note_read, writer, read, stores))
+        if self.catalog.writer.own_feed_is_unverified():
+            return  # nothing can be stated now
+        for file in await asyncio.to_thread(popular.popular_files, writer):
+            is_missing = not (file.is_here or file.is_placed)
+            if is_missing and popular.has_room(file.size_bytes, *nodes_room(self.nodes.all())):
+                await self.kept.fetch(file.store.feed_id, file.version_id)
+                await self.nodes.refresh()
