@@ -17,6 +17,7 @@ from collective.core.address import FederatedAddress
 from collective.core.errors import Refused, Unreachable
 from collective.identity import ComponentKind, PeerIdentity
 from collective.net.calls import PEER_CONNECT, PeerMethod
+from collective.net.methods import Caller
 from collective.net.versions import Spoken
 from collective.transfer.peers.directory import PeerDirectory
 from collective.transfer.peers.handshake import Handshakes
@@ -70,7 +71,7 @@ class Home:
         if not other.reachable:
             raise Unreachable(f"{domain} is away")
         assert isinstance(request, control_pb2.PeerConnectRequest)
-        return other.handshakes.answer(identity(self.name), request)
+        return await other.handshakes.answer(Caller(identity(self.name)), request)
 
 
 @pytest.fixture
@@ -147,8 +148,8 @@ async def test_versions_that_do_not_meet_are_told(homes: tuple[Home, Home], monk
     alice.lives[BOB] = 1
     answer = bob.handshakes.answer
 
-    def later(who: PeerIdentity, request: control_pb2.PeerConnectRequest) -> control_pb2.PeerConnectReply:
-        reply = answer(who, request)
+    async def later(who: Caller, request: control_pb2.PeerConnectRequest) -> control_pb2.PeerConnectReply:
+        reply = await answer(who, request)
         reply.version, reply.oldest_version = 3, 2
         return reply
 
@@ -164,7 +165,7 @@ async def test_versions_that_do_not_meet_are_told(homes: tuple[Home, Home], monk
     assert len(alice.events.named("peer.refused")) == 1, "2 and 2-3 have 2 in common"
 
 
-def test_the_certificate_says_who_calls(homes: tuple[Home, Home]) -> None:
+async def test_the_certificate_says_who_calls(homes: tuple[Home, Home]) -> None:
     """A message in another's name, or of another federation, teaches nothing."""
     _, bob = homes
     said = control_pb2.PeerConnectRequest(
@@ -175,11 +176,11 @@ def test_the_certificate_says_who_calls(homes: tuple[Home, Home]) -> None:
         oldest_version=1,
     )
     with pytest.raises(Refused, match="says it is"):
-        bob.handshakes.answer(identity("mallory"), said)
+        await bob.handshakes.answer(Caller(identity("mallory")), said)
     said.federation_domain = "other.collective"
     with pytest.raises(Refused, match="not other"):
-        bob.handshakes.answer(identity("alice"), said)
+        await bob.handshakes.answer(Caller(identity("alice")), said)
     said.federation_domain, said.version, said.oldest_version = FEDERATION, 9, 9
     with pytest.raises(Refused, match="control versions 9-9"):
-        bob.handshakes.answer(identity("alice"), said)
+        await bob.handshakes.answer(Caller(identity("alice")), said)
     assert bob.book.endpoints(f"alice.{FEDERATION}") == []

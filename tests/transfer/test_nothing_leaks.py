@@ -79,7 +79,7 @@ class Home:
         credentials: Any = SimpleNamespace(
             identity=SimpleNamespace(address=FederatedAddress("coord", self.alice.domain))
         )
-        service = FederationService(catalog, unused, nodes, tickets, unused, unused, credentials, [], self._read_chunks)
+        service = FederationService(catalog, nodes, tickets, unused, unused, credentials, [], self._read_chunks)
         self.handlers: dict[str, Handler] = {
             "open_version": service.open_version,
             "open_versions": service.open_versions,

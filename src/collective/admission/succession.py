@@ -2,7 +2,7 @@
 
 recovered home --HandOver: an invite with all rights, and a notice--> all homes
 new home --joins with the invite--> reads everything; whoever admits members is asked to remove the old one
-old member removed --> the new one adopts its DataStores (transfer/api/adoption)
+old member removed --> the new one adopts its DataStores (transfer/api/control)
 """
 
 from __future__ import annotations

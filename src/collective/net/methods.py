@@ -87,6 +87,13 @@ class Caller:
     address: str = ""
     attached: list[bytes] | None = None
 
+    @property
+    def peer(self) -> PeerIdentity:
+        """As `identity`. Raises: Refused on the local socket, where callers have no certificate."""
+        if self.identity is None:
+            raise Refused("this call is for other components, not for the local socket")
+        return self.identity
+
 
 Handler = Callable[[Caller, Any], Any]
 """Answers one method: (who calls, request) -> the reply, or several."""

@@ -106,7 +106,7 @@ class CoordinatorServices:
         reach = self._reach()
         path_report = PathReportService(context.coordinators, context.dial, context.book.domains)
         handlers: dict[str, Handler] = {
-            "PeerConnect": federation.peer_connect,
+            "PeerConnect": self.handshakes.answer,
             "Gossip": for_member(self.gossip.handle),
             "Follow": for_member(EntryServer(catalog).follow),
             "OpenVersion": federation.open_version,
@@ -192,7 +192,6 @@ class CoordinatorServices:
         context = self.context
         return FederationService(
             catalog=context.catalog,
-            handshakes=self.handshakes,
             nodes=context.nodes,
             tickets=context.tickets,
             signing_certificate=context.home_keys.keys.signing_certificate,

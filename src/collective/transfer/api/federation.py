@@ -25,7 +25,6 @@ from collective.net.methods import Caller, Handler
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.peers.directory import ordered
-from collective.transfer.peers.handshake import Handshakes
 from collective.transfer.time_slices import by_count
 from collective.wire import control_pb2, feed_pb2
 
@@ -44,24 +43,16 @@ ReadChunks = Callable[[str, Sequence[tuple[ChunkReference, int]]], Awaitable[lis
 nodes; empty for what is not at hand."""
 
 
-def caller_identity(caller: Caller) -> PeerIdentity:
-    """The certificate's word on who calls. Raises: Refused on the local socket, where callers have none."""
-    if caller.identity is None:
-        raise Refused("this call is for other components, not for the local socket")
-    return caller.identity
-
-
 def for_member(answer: Callable[[str, Any], object]) -> Handler:
     """The handler of a service that needs to know only the member that calls, by its certificate."""
-    return lambda caller, request: answer(caller_identity(caller).member_domain, request)
+    return lambda caller, request: answer(caller.peer.member_domain, request)
 
 
 @dataclass(frozen=True)
 class FederationService:
-    """Answers introductions, readers of versions, pings, and own nodes that register."""
+    """Answers readers of versions, pings, and own nodes that register."""
 
     catalog: Catalog
-    handshakes: Handshakes
     nodes: NodeDirectory
     tickets: TicketIssuer
     signing_certificate: x509.Certificate
@@ -75,16 +66,11 @@ class FederationService:
     def own_address(self) -> FederatedAddress:
         return self.credentials.identity.address
 
-    async def peer_connect(
-        self, caller: Caller, request: control_pb2.PeerConnectRequest
-    ) -> control_pb2.PeerConnectReply:
-        return self.handshakes.answer(caller_identity(caller), request)
-
     async def open_version(
         self, caller: Caller, request: control_pb2.OpenVersionRequest
     ) -> control_pb2.OpenVersionReply:
         """A read ticket for one version that this member holds, for a caller who may READ its DataStore."""
-        identity = caller_identity(caller)
+        identity = caller.peer
         layout = self._readable_layout(identity, request.store_id, request.version_id)
         reply = self._opened(identity, layout, {} if request.with_pages else None)
         reply.nodes.extend(self._locations())
@@ -103,7 +89,7 @@ class FederationService:
     ) -> control_pb2.OpenVersionsReply:
         """Tickets for versions whose files were not opened yet, as far as the answer stays no larger than they are
         worth."""
-        identity = caller_identity(caller)
+        identity = caller.peer
         if len(request.version_ids) > VERSIONS_PER_CALL or len(request.opened) > VERSIONS_REPORTED:
             raise Refused("too many versions in one call", f"ask for up to {VERSIONS_PER_CALL}")
         self._check_readable(identity, request.store_id)
@@ -184,7 +170,7 @@ class FederationService:
         return nodes
 
     async def fetch_pages(self, caller: Caller, request: control_pb2.FetchPagesRequest) -> control_pb2.FetchPagesReply:
-        layout = self._readable_layout(caller_identity(caller), request.store_id, request.version_id)
+        layout = self._readable_layout(caller.peer, request.store_id, request.version_id)
         if len(request.names) > PAGES_PER_CALL:
             raise Refused(f"{len(request.names)} pages in one call", f"ask for up to {PAGES_PER_CALL}")
         if not set(request.names) <= {*layout.pages, *layout.key_pages}:
@@ -193,7 +179,7 @@ class FederationService:
 
     async def ping(self, caller: Caller, request: control_pb2.PingRequest) -> control_pb2.PingReply:
         if request.reached_at:
-            self.reached_at(caller_identity(caller).member_domain, request.reached_at)
+            self.reached_at(caller.peer.member_domain, request.reached_at)
         return control_pb2.PingReply(
             payload=request.payload,
             federated_address=str(self.own_address),
@@ -204,7 +190,7 @@ class FederationService:
     async def register_node(
         self, caller: Caller, request: control_pb2.RegisterNodeRequest
     ) -> control_pb2.RegisterNodeReply:
-        identity = caller_identity(caller)
+        identity = caller.peer
         if parse_address(request.federated_address) != identity.address:
             raise Refused(f"{identity.address} registers as {request.federated_address}")
         self.nodes.register(request, self.endpoints)

@@ -82,8 +82,7 @@ class GrantService:
 
     async def share(self, caller: Caller, request: control_pb2.GrantRightsRequest) -> control_pb2.GrantRightsReply:
         """Record what a member with SHARE passes on. Raises: Refused."""
-        assert caller.identity is not None
-        giver, now = caller.identity.address, self.catalog.clock.wall()
+        giver, now = caller.peer.address, self.catalog.clock.wall()
         if self._place(request.path)[0] != self.own_address.domain:
             raise Refused("that is no DataStore of this member")
         rights = list(request.rights)
@@ -92,8 +91,7 @@ class GrantService:
 
     async def unshare(self, caller: Caller, request: control_pb2.RevokeRightsRequest) -> control_pb2.RevokeRightsReply:
         """Take back what the caller's member passed on."""
-        assert caller.identity is not None
-        return await self._revoke(request, caller.identity.member_domain)
+        return await self._revoke(request, caller.peer.member_domain)
 
     # ------------------------------------------------------------ inside
 

@@ -20,7 +20,7 @@ from typing_extensions import Buffer
 
 from collective.chunks import DiskReader
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Corrupt, NotFound, Refused, Unreachable
+from collective.core.errors import CollectiveError, Corrupt, NotFound, Unreachable
 from collective.core.layout import ChunkReference, encrypted_size
 from collective.net.calls import PRESENT, PRESENT_PAGE, READ
 from collective.net.data.responses import DataCaller, DataHandler
@@ -78,9 +78,7 @@ class RelayService:
         self, caller: Caller, request: control_pb2.ReadSegmentsRequest
     ) -> AsyncIterator[control_pb2.ReadSegmentsReply]:
         """The same over gRPC, in parts, so that no call holds more than one."""
-        if caller.identity is None:
-            raise Refused("this call is for other components, not for the local socket")
-        member = caller.identity.member_domain
+        member = caller.peer.member_domain
         self.policy.verify_read(request.signed_ticket, member, self.clock.wall(), request.layout)
         size = chunks_listed(request.layout.pages, request.page_index, request.page).get(request.chunk_id)
         if size is None:

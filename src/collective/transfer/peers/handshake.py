@@ -21,8 +21,8 @@ from collective.catalog import Catalog
 from collective.catalog.feeds import contacts
 from collective.core.address import parse_address
 from collective.core.errors import CollectiveError, Refused, Unreachable
-from collective.identity import PeerIdentity
 from collective.net.calls import PEER_CONNECT
+from collective.net.methods import Caller
 from collective.net.versions import CONTROL
 from collective.transfer.peers.client import PeerCalls
 from collective.transfer.peers.directory import PeerDirectory
@@ -71,8 +71,9 @@ class Handshakes:
         CONTROL.check(reply.version, reply.oldest_version)
         self._learn(domain, reply)
 
-    def answer(self, identity: PeerIdentity, request: control_pb2.PeerConnectRequest) -> control_pb2.PeerConnectReply:
+    async def answer(self, caller: Caller, request: control_pb2.PeerConnectRequest) -> control_pb2.PeerConnectReply:
         """The other side's. Raises: Refused when the message and the certificate name two."""
+        identity = caller.peer
         if parse_address(request.federated_address) != identity.address:
             raise Refused(f"{identity.address} says it is {request.federated_address}")
         if request.federation_domain != identity.federation_domain:

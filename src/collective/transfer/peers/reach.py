@@ -44,8 +44,7 @@ class ReachService:
 
     async def reach(self, caller: Caller, request: control_pb2.ReachRequest) -> control_pb2.ReachReply:
         """Dial the caller's own places, calls and data."""
-        assert caller.identity is not None
-        domain = caller.identity.member_domain
+        domain = caller.peer.member_domain
         published = self.book.endpoints(domain)
         endpoints = [endpoint for endpoint in published if not is_indirect(endpoint)][:MAX_PLACES]
         places = await asyncio.gather(*(self._reached(domain, endpoint) for endpoint in endpoints))
