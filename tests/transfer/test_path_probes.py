@@ -12,8 +12,8 @@ from support.clocks import ManualClock
 from collective.core.address import FederatedAddress
 from collective.core.errors import Unreachable
 from collective.net.paths.table import Paths
-from collective.transfer.peers import path_probes
-from collective.transfer.peers.path_probes import PROBE_SECONDS, PathProbes
+from collective.transfer.peers import path_checks
+from collective.transfer.peers.path_checks import PROBE_SECONDS, PathProbes
 
 BOB = "bob.media.collective"
 LAN, WAN, VPN = "192.168.1.10:8002", "bob.example.org:8002", "100.64.0.7:8002"
@@ -46,7 +46,7 @@ async def test_each_path_has_a_latency_or_failed(monkeypatch: pytest.MonkeyPatch
             raise asyncio.CancelledError
         clock.advance(seconds)
 
-    monkeypatch.setattr(path_probes, "sleep_about", sleep)
+    monkeypatch.setattr(path_checks, "sleep_about", sleep)
     with pytest.raises(asyncio.CancelledError):
         await PathProbes(dial, paths, lambda: [BOB], clock).run()
     assert asked == {WAN: 1, VPN: 1}

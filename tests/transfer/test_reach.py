@@ -8,7 +8,7 @@ from unittest.mock import AsyncMock
 
 from support.clocks import ManualClock
 
-from collective.transfer.peers.reach import ReachService
+from collective.transfer.peers.path_checks import ReachService
 from collective.wire import control_pb2, feed_pb2
 
 

@@ -16,7 +16,7 @@ from collective.net.data.arrivals import Arrivals
 from collective.net.endpoints import parse_host_port
 from collective.net.port_mapping.packets import NONCE_BYTES
 from collective.transfer.peers.nat_traversal import NatTraversal, is_indirect
-from collective.transfer.peers.path_probes import PathProbes
+from collective.transfer.peers.path_checks import PathProbes
 from collective.transfer.peers.reverse_client import ReverseClient
 from collective.transfer.peers.reverse_server import Pace, ReverseServer
 from collective.transfer.peers.seen_address import SeenAddresses

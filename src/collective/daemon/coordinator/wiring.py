@@ -48,8 +48,7 @@ from collective.transfer.feeds.rollback_recovery import RollbackRecovery, Supers
 from collective.transfer.feeds.sync import EntryServer, EntryTaker
 from collective.transfer.nodes.relay import relay_handlers
 from collective.transfer.peers.handshake import Handshakes
-from collective.transfer.peers.path_report import PathReportService
-from collective.transfer.peers.reach import ReachService
+from collective.transfer.peers.path_checks import PathReportService, ReachService
 from collective.transfer.replicas.placement import PlacementRetry
 from collective.transfer.replicas.receiver import ReplicaReceiver
 from collective.transfer.writes.folder_to_datastore import FolderToDataStore
@@ -104,7 +103,7 @@ class CoordinatorServices:
         commands = self.commands
         grants = GrantService(catalog, context.coordinators, address)
         reach = self._reach()
-        path_report = PathReportService(context.coordinators, context.dial, context.book.domains)
+        path_report = PathReportService(context.coordinators, context.dial)
         handlers: dict[str, Handler] = {
             "PeerConnect": self.handshakes.answer,
             "Gossip": for_member(self.gossip.handle),
