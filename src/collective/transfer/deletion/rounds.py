@@ -234,7 +234,7 @@ class Deletion:
             unpopular = await self.catalog.change(forget_longest_unread, lacking_bytes)
             counted = counted_here(self.catalog.writer)
             before, bases = chains(self.catalog.writer), self.bases() or set()
-            chunks = await list_chunks(self.nodes.chunks_after, self.nodes.all(), self.rest_seconds)
+            chunks = await list_chunks(self.nodes, self.nodes.all(), self.rest_seconds)
             found = Unneeded()
             steps = find_unneeded(self.catalog.writer, chunks, bases, found, self.in_step())
             while await asyncio.to_thread(next, steps, True) is None:  # noqa: ASYNC110 - each step is work

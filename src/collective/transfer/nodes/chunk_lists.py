@@ -3,16 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Iterable
 
 from collective.catalog.queries.reader import Reader
 from collective.chunks.index import ChunkIndex
 from collective.core.layout import decode_page, encrypted_size
-from collective.transfer.nodes.directory import NodeRecord
+from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
 
 Chunks = list[tuple[bytes, int]]  # (id, encrypted size)
-ChunksAfter = Callable[[NodeRecord, bytes], Awaitable[Chunks]]
-"""As `NodeDirectory.chunks_after`."""
 
 
 def chunks_of_pages(pages: Iterable[bytes]) -> Chunks:
@@ -31,9 +29,9 @@ def distinct(chunks: Iterable[tuple[bytes, int]]) -> Chunks:
     return list(dict(chunks).items())
 
 
-async def list_chunks(chunks_after: ChunksAfter, nodes: Iterable[NodeRecord], rest_seconds: float = 0.0) -> ChunkIndex:
+async def list_chunks(directory: NodeDirectory, nodes: Iterable[NodeRecord], rest_seconds: float = 0.0) -> ChunkIndex:
     """The chunks on these nodes, with encrypted sizes. It pauses for `rest_seconds` after each portion, and raises what
-    `chunks_after` raises."""
+    `NodeDirectory.chunks_after` raises."""
     chunks = ChunkIndex()
 
     def add(found: Chunks) -> None:
@@ -42,7 +40,7 @@ async def list_chunks(chunks_after: ChunksAfter, nodes: Iterable[NodeRecord], re
 
     for node in nodes:
         after = b""
-        while found := await chunks_after(node, after):
+        while found := await directory.chunks_after(node, after):
             await asyncio.to_thread(add, found)
             after = found[-1][0]
             await asyncio.sleep(rest_seconds)

@@ -197,7 +197,7 @@ class ChunkRepair:
     async def _list(self) -> ChunkIndex:
         """All chunks on own nodes; of a node of a version that cannot tell none, so that it is asked for each."""
         try:
-            return await list_chunks(self.nodes.chunks_after, self.nodes.all())
+            return await list_chunks(self.nodes, self.nodes.all())
         except Refused:
             return ChunkIndex()
 

@@ -11,7 +11,6 @@ It reads as any reader does, so that a home cannot tell these questions from oth
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections import Counter, deque
 from collections.abc import Callable, Coroutine, Iterable, Mapping, Sequence, Set
 from contextlib import suppress
@@ -24,6 +23,7 @@ from collective.catalog.holdings import is_wanted_at
 from collective.catalog.queries.copy_totals import totals_at
 from collective.catalog.retention.surplus_copies import Version
 from collective.chunks import chunk_id, hash_segments
+from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, NotFound
 from collective.core.layout import (
     CHUNKS_PER_PAGE,
@@ -59,21 +59,19 @@ HASH_BYTES = 32
 HASHES_BYTES = MAX_ENCRYPTED_CHUNK_BYTES // ENCRYPTED_SEGMENT_BYTES * HASH_BYTES
 
 
-@dataclass
-class _Pause:
-    until: float = 0.0  # monotonic
-    seconds: float = FIRST_PAUSE_SECONDS
-    misses: int = 0
-    borrowed: int = 0  # answers for which the bytes were fetched elsewhere
-    asked_at: float = 0.0  # in vain, the last time
+class _Pause(Backoff):
+    """Before a member is asked again, after answers that showed nothing. Times in monotonic seconds."""
 
-    def lengthen(self, now: float) -> None:
-        self.until, self.seconds = now + self.seconds, min(2 * self.seconds, LAST_PAUSE_SECONDS)
+    def __init__(self, asked_at: float = 0.0) -> None:
+        super().__init__(FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS)
+        self.asked_at = asked_at  # in vain, the last time
+        self.misses = 0
+        self.borrowed = 0  # answers for which the bytes were fetched elsewhere
 
     def note(self, answer: Answer, now: float) -> bool:
         """Take an answer that showed nothing; whether the copy is missing now. Once may be chance: it was on its way
         between two disks, or a program there began to read it just then."""
-        self.lengthen(now)
+        self.begin(now)
         if answer is Answer.SILENCE:
             return False
         self.misses += 1
@@ -119,8 +117,7 @@ class Examiner:
 
     def _begin(self, domain: str, kind: str, work: Callable[[str], Coroutine[None, None, None]]) -> None:
         if (domain, kind) not in self._busy:
-            task = asyncio.get_running_loop().create_task(self._guarded(domain, kind, work), name="questions")
-            self._busy[domain, kind] = task
+            self._busy[domain, kind] = asyncio.create_task(self._guarded(domain, kind, work), name="questions")
 
     async def _guarded(self, domain: str, kind: str, work: Callable[[str], Coroutine[None, None, None]]) -> None:
         try:
@@ -140,7 +137,7 @@ class Examiner:
         """
         now = self.catalog.clock.monotonic()
         silence = self._silences.setdefault(domain, _Pause(asked_at=now))
-        silence.lengthen(now)
+        silence.begin(now)
         seconds = proofs.silent_seconds(self.catalog.writer, domain) + now - silence.asked_at
         silence.asked_at = now
         await self.catalog.change(proofs.note_silent, domain, seconds)
@@ -313,7 +310,7 @@ class Examiner:
         known = reader.placed_members(*version), reader.holders(*version), reader.partial_holders(*version)
         for other in dict.fromkeys(chain.from_iterable(known)):
             if other not in (domain, self.catalog.own_domain):
-                with contextlib.suppress(CollectiveError):
+                with suppress(CollectiveError):
                     if domain in (await self.provider.open(other, *version)).readers:
                         return True
         return False

@@ -45,7 +45,7 @@ class NodeTiers:
             if rest:
                 self._rests[name] = rest - 1
             elif not leaving and node.status.free_bytes * FREE_PART < node.status.capacity_bytes:
-                there = await list_chunks(self.nodes.chunks_after, [node])
+                there = await list_chunks(self.nodes, [node])
                 wanted_bytes = node.status.capacity_bytes // WANTED_PART - node.status.free_bytes
                 leaving.update(await asyncio.to_thread(self._longest_unopened, there, wanted_bytes))
                 if sum(leaving.values()) < wanted_bytes:

@@ -71,7 +71,7 @@ class NodeWithdrawal:
         others = [node for node in self.nodes.all() if str(node.address) != address]
         if away := [name for name in absent_nodes(self.catalog.reader, others) if name != address]:
             raise Unreachable(f"{', '.join(away)} does not answer")
-        return await list_chunks(self.nodes.chunks_after, others)
+        return await list_chunks(self.nodes, others)
 
     def _lacking(self, there: ChunkIndex) -> Iterator[list[tuple[bytes, bytes]]]:
         """Versions that this home says it holds, and of which chunks are not there, in portions."""

@@ -21,6 +21,8 @@ from dataclasses import dataclass, field
 from enum import Enum, auto
 from random import Random
 
+from collective.catalog.retention.surplus_copies import Version
+
 DAY_SECONDS = 86_400.0
 QUESTIONS_A_DAY = 32
 MOST_QUESTIONS = 480  # 15 days that are made up
@@ -28,9 +30,6 @@ AGAIN_SECONDS = 1200.0
 WITHIN_SECONDS = 3600.0  # the second miss
 FAILED_SHARE = 0.25  # who lacks so much of a day's questions counts as gone
 LEAST_BORROWED = 16  # of a few files all may be open in a player
-
-Version = tuple[bytes, bytes]
-"""(store id, version id)."""
 
 
 class Answer(Enum):

@@ -67,15 +67,16 @@ class ReplicaReceiver:
         await self._await_entry(request.store_id, request.head)
         placed = self._placed_layouts(sender, request.store_id, [copy.version_id for copy in offered])
         stored, here = await self._found_here(request.store_id, placed)
-        room = self._room(request.store_id)
+        is_own = any(store.feed_id == request.store_id for store in self.catalog.reader.own_datastores())
+        hosted_bytes = 0 if is_own else hosted_here(self.catalog.writer)
         wanted_bytes = 0
         answers = [control_pb2.CopyAnswer() for _ in offered]
         for copy, answer in zip(offered, answers, strict=True):
             with _answering(answer, is_alone=len(offered) == 1):
                 if _checked(placed[copy.version_id]).layout_hash != copy.layout_hash:
                     raise Conflict("the offer names another layout than the feed", "it will be offered again")
-                if copy.version_id not in stored:
-                    room.check(wanted_bytes, copy.sealed_bytes)
+                if copy.version_id not in stored and not is_own:
+                    self._check_pledge(hosted_bytes + wanted_bytes, copy.sealed_bytes)
                 answer.already_held = copy.version_id in here
                 if not answer.already_held:
                     wanted_bytes += copy.sealed_bytes
@@ -115,12 +116,14 @@ class ReplicaReceiver:
         stored = {version_id for version_id, listed in chunks.items() if all(id_ in there for id_, _ in listed)}
         return stored, stored.intersection(stated)
 
-    def _room(self, store_id: bytes) -> _Room:
-        """For what is offered of a DataStore now."""
-        with contextlib.suppress(NotFound):
-            if self.catalog.reader.store(store_id).owner == self.catalog.own_domain:
-                return _Room(self.catalog.own_domain, 0, None)
-        return _Room(self.catalog.own_domain, hosted_here(self.catalog.writer), self.pledge_bytes())
+    def _check_pledge(self, hosted_bytes: int, more_bytes: int) -> None:
+        """Raises: Full, when so much more does not fit beside what this home hosts for others."""
+        if hosted_bytes + more_bytes > (pledged := self.pledge_bytes()):
+            raise Full(
+                f"{self.catalog.own_domain} hosts {hosted_bytes} of {pledged} pledged bytes for others and cannot take"
+                f" {more_bytes} more",
+                "raise the pledge (--pledge, --storage) there, or place the copy elsewhere",
+            )
 
     async def complete(self, sender: str, request: control_pb2.CompleteCopyRequest) -> control_pb2.CompleteCopyReply:
         """Check that every chunk and page is here, then state the holding; answers as `offer` does."""
@@ -217,25 +220,6 @@ class ReplicaReceiver:
             else:
                 found[id_] = layout if is_placed else Refused(f"that version is not placed on {own}")
         return found
-
-
-@dataclass(frozen=True)
-class _Room:
-    """What this home hosts for others, and at most will; None: it takes what it has to."""
-
-    domain: str
-    hosted_bytes: int
-    pledge_bytes: int | None
-
-    def check(self, arriving_bytes: int, more_bytes: int) -> None:
-        """Whether so much more fits beside what arrives. Raises: Full."""
-        hosted = self.hosted_bytes + arriving_bytes
-        if self.pledge_bytes is not None and hosted + more_bytes > self.pledge_bytes:
-            raise Full(
-                f"{self.domain} hosts {hosted} of {self.pledge_bytes} pledged bytes for others and cannot take"
-                f" {more_bytes} more",
-                "raise the pledge (--pledge, --storage) there, or place the copy elsewhere",
-            )
 
 
 def _checked(found: feed_pb2.Layout | CollectiveError) -> feed_pb2.Layout:
