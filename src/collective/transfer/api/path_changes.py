@@ -14,7 +14,7 @@ import contextlib
 import errno
 import stat
 from collections import deque
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from shlex import quote
 
@@ -25,14 +25,16 @@ from collective.catalog.commit import inode_numbers, outbox
 from collective.catalog.requests import planners, versions
 from collective.catalog.requests.path_changes import done_before
 from collective.catalog.requests.planner import Plan
+from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import FederatedAddress, member_identity
 from collective.core.errors import CollectiveError, Conflict, Full, Refused, Unreachable
 from collective.net.methods import Caller
-from collective.transfer.api.control import actor_of, owner_named
+from collective.transfer.api.control import actor_of, owner_named, shown
 from collective.transfer.time_slices import by_count, in_slices
 from collective.transfer.writes.commit_service import CommitService
 from collective.transfer.writes.number_stock import NumberStock
 from collective.transfer.writes.upload_service import LEVEL_LOCAL, UploadService
+from collective.transfer.writes.validation import ID_BYTES
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
 TRIES = 3  # a plan that met another change is made again, on the tree as it is then
@@ -40,8 +42,6 @@ OPERATIONS_AT_ONCE = 128  # committing them takes the writer thread some 50 ms
 ENTRY_SECONDS = 3.0  # the entry of a change follows the owner's answer at once, unless the line fails
 NOTES_TOLD = 20
 BEHIND = "a change at its owner's has not arrived here yet: look again, while this home's coordinator runs"
-ID_BYTES = 16
-TOP_DIRECTORY = 1  # the inode number of every DataStore's own
 
 
 @dataclass(frozen=True)
@@ -53,9 +53,8 @@ class PathChangeService:
     numbers: NumberStock
     uploads: UploadService
     own_address: FederatedAddress
-    gates: dict[bytes, asyncio.Lock] = field(
-        default_factory=dict
-    )  # by store: held while a change is planned and queued
+    gates: dict[bytes, asyncio.Lock] = field(default_factory=dict)
+    """By DataStore: held while a change is planned and queued."""
     refusals: Callable[[], Sequence[str]] = tuple
     """Why no other home will take what is stored here."""
 
@@ -68,7 +67,7 @@ class PathChangeService:
         owner = owner_named(self.catalog.reader, request.owner)
         store, rest = self.catalog.reader.tree.datastore_at(request.path, owner)
         if not rest:
-            raise Conflict(f"{request.path.decode(errors='replace')} is a DataStore, not a file")
+            raise Conflict(f"{shown(request.path)} is a DataStore, not a file")
         self._check_may_write(store, rest)
         standing = self.catalog.reader.tree.find(request.path, owner) if store.readable else None
         self._check_quota(store, standing, request.size_bytes)
@@ -150,21 +149,22 @@ class PathChangeService:
         """WRITE without READ makes a DataStore a drop box: put a new small file at its top, whatever is there. Raises:
         Refused."""
         put = request.put_file
-        shown = store.path.decode(errors="replace")
         if not request.HasField("put_file") or b"/" in name or put.content.version_id:
             raise Refused(
-                f"{shown} cannot be read from here: only new files of up to 4 KiB can be put into it, at its top",
+                f"{shown(store.path)} cannot be read from here: only new files of up to 4 KiB can be put into it, at its top",
                 f"its owner gives more: {self._grant_line(store, 'read,write')}",
             )
         numbers = inode_numbers.take_numbers(self.catalog.writer, store.feed_id, 1)
         if numbers is None:
-            raise Unreachable(f"no inode numbers of {shown} are in stock", "its owner gives them when it is reached")
+            raise Unreachable(
+                f"no inode numbers of {shown(store.path)} are in stock", "its owner gives them when it is reached"
+            )
         operation = feed_pb2.TreeOperation(
             id=request.id,
             actor=actor,
             time_nanoseconds=int(self.catalog.clock.wall() * 1e9),
             create=feed_pb2.Create(
-                parent=TOP_DIRECTORY,
+                parent=ROOT_NUMBER,
                 name=name,
                 inode=numbers.start,
                 mode=stat.S_IFREG | stat.S_IMODE(put.mode or 0o644),
@@ -210,7 +210,7 @@ class PathChangeService:
             for answer in answers:
                 self._judge(answer, reply)
         except CollectiveError:
-            await self._discard(number for changes in staged for number in changes.numbers)
+            await self.catalog.change(outbox.discard, [number for changes in staged for number in changes.numbers])
             raise
         if is_unsettled:
             _judge_found(request, plan, reply)
@@ -225,10 +225,6 @@ class PathChangeService:
             self._judge(answer, reply)
             left.popleft()
 
-    async def _discard(self, numbers: Iterable[int]) -> int:
-        """Forget those of these rows that were refused; how many."""
-        return await self.catalog.change(outbox.discard, numbers)
-
     def _judge(self, answer: submit_pb2.SubmitReply, reply: control_pb2.CommitReply) -> None:
         """Put position, notes and `staged` into the reply. Raises: the reason why an operation was not done."""
         begun = bool(reply.position.seq)  # something of the plan was done before
@@ -240,7 +236,7 @@ class PathChangeService:
             if one.outcome == submit_pb2.STAGED and one.reason not in reply.notes:
                 reply.notes.append(one.reason)
             if one.outcome == submit_pb2.CONFLICT and len(reply.notes) < NOTES_TOLD:
-                reply.notes.append(f"kept as {one.name.decode(errors='replace')}: {one.reason}")
+                reply.notes.append(f"kept as {shown(one.name)}: {one.reason}")
         if not failed:
             return
         reason = failed[0].reason
@@ -286,7 +282,7 @@ class PathChangeService:
     async def discard_pending(
         self, caller: Caller, request: control_pb2.DiscardPendingRequest
     ) -> control_pb2.DiscardPendingReply:
-        return control_pb2.DiscardPendingReply(discarded=await self._discard(request.numbers))
+        return control_pb2.DiscardPendingReply(discarded=await self.catalog.change(outbox.discard, request.numbers))
 
     # ------------------------------------------------------------ inside
 
@@ -305,15 +301,14 @@ class PathChangeService:
 
     def _grant_line(self, store: DataStore, rights: str) -> str:
         """What the owner types to give this home rights."""
-        path = quote(store.path.decode(errors="replace"))
+        path = quote(shown(store.path))
         return f"collective datastore grant {path} {rights} {member_identity(self.own_address.domain)}"
 
     def _check_may_write(self, store: DataStore, path: bytes) -> None:
         """Check the right before anything is encrypted, sent or queued in vain. Raises: Refused."""
         if not self.numbers.may_write(store, path):
-            shown = store.path.decode(errors="replace")
             raise Refused(
-                f"{self.own_address.domain} may not write to {shown} of {store.owner}",
+                f"{self.own_address.domain} may not write to {shown(store.path)} of {store.owner}",
                 f"its owner gives it: {self._grant_line(store, 'write')}",
             )
 

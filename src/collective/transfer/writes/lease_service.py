@@ -258,13 +258,11 @@ class LeaseService:
 
     def _start_recall(self, session: int, directory: Directory) -> asyncio.Task[None]:
         """Start a recall, unless one is under way: callers share it."""
-        standing = self._recalls.get((session, directory))
-        if standing is not None:
-            return standing
-        task = self._tasks.start(self._recall(session, directory))
-        self._recalls[session, directory] = task
-        task.add_done_callback(lambda _: self._recalls.pop((session, directory), None))
-        return task
+        key = session, directory
+        if key not in self._recalls:
+            self._recalls[key] = self._tasks.start(self._recall(session, directory))
+            self._recalls[key].add_done_callback(lambda _: self._recalls.pop(key, None))
+        return self._recalls[key]
 
     async def _recall(self, session: int, directory: Directory) -> None:
         """Return when the session no longer has the lease: it gave it up, or lapsed."""

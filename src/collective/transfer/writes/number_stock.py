@@ -39,16 +39,13 @@ class NumberStock:
     async def tick(self) -> None:
         """Fill up what runs low, where the owner can be reached."""
         for store in self.catalog.reader.datastores():
-            if not self._can_ask_owner(store) or self.catalog.clock.monotonic() < self._not_before.get(
-                store.feed_id, 0.0
-            ):
-                continue
-            if self.may_write(store, None) and self._in_stock(store) < STOCK_COUNT:
+            is_due = self._not_before.get(store.feed_id, 0.0) <= self.catalog.clock.monotonic()
+            if is_due and self._runs_low(store, STOCK_COUNT) and self.may_write(store, None):
                 await self._try_fetch(store)
 
     async def fill(self, store: DataStore) -> None:
         """See to it that a command finds numbers, if that is possible now."""
-        if self._can_ask_owner(store) and self._in_stock(store) < COMMAND_COUNT:
+        if self._runs_low(store, COMMAND_COUNT):
             await self._try_fetch(store)
 
     async def take(self, store_id: bytes, count: int) -> range:
@@ -56,10 +53,10 @@ class NumberStock:
         NotFound."""
         store = self.catalog.reader.store(store_id)
         wanted = max(1, min(count, LENT_AT_MOST))
-        taken = await self._take(store_id, wanted)
+        taken = await self.catalog.change(inode_numbers.take_numbers, store_id, wanted)
         if taken is None:
             await self._fetch(store)
-            taken = await self._take(store_id, wanted)
+            taken = await self.catalog.change(inode_numbers.take_numbers, store_id, wanted)
         if taken is None:
             raise Unreachable(f"no inode numbers of {store.path.decode(errors='replace')} are in stock")
         return taken
@@ -88,14 +85,10 @@ class NumberStock:
 
     # ------------------------------------------------------------ inside
 
-    def _can_ask_owner(self, store: DataStore) -> bool:
-        return store.owner != self.own_address.domain and bool(self.reachable(store.owner))
-
-    def _in_stock(self, store: DataStore) -> int:
-        return inode_numbers.stock_count(self.catalog.writer, store.feed_id)
-
-    async def _take(self, store_id: bytes, count: int) -> range | None:
-        return await self.catalog.change(inode_numbers.take_numbers, store_id, count)
+    def _runs_low(self, store: DataStore, count: int) -> bool:
+        """Whether fewer are in stock, and the owner can be asked for more."""
+        can_ask = store.owner != self.own_address.domain and bool(self.reachable(store.owner))
+        return can_ask and inode_numbers.stock_count(self.catalog.writer, store.feed_id) < count
 
     async def _try_fetch(self, store: DataStore) -> None:
         try:

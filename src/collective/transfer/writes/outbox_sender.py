@@ -17,6 +17,7 @@ While its own DataStore is unverified, this home treats itself as such an owner 
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
@@ -36,11 +37,12 @@ from collective.transfer.writes.validation import Malformed, refusal, short_ids,
 from collective.wire import feed_pb2, submit_pb2
 
 Staged = submit_pb2.StagedOperation
+Reply = submit_pb2.SubmitReply
 Outcome = submit_pb2.OperationOutcome
 Answer = tuple[Outcome, feed_pb2.Position | None]
 """What the owner said of one operation, and the last entry of the call that carried it."""
 Done = tuple[Staged, Outcome]  # in the owner's feed
-CommitOwn = Callable[[DataStore, Sequence[Staged], bool], Awaitable[submit_pb2.SubmitReply]]
+CommitOwn = Callable[[DataStore, Sequence[Staged], bool], Awaitable[Reply]]
 OPERATIONS_PER_CALL = 256
 CALL_TIMEOUT_SECONDS = 15.0
 COMPARE_AND_SET_SECONDS = 10.0  # for what is queued before a compare-and-set change
@@ -70,7 +72,7 @@ class QueuedChanges:
     malformed: Malformed  # came with them, and were refused at once
     numbers: list[int] = field(default_factory=list)  # of the rows
 
-    async def reply(self) -> submit_pb2.SubmitReply:
+    async def reply(self) -> Reply:
         """One outcome each: the owner's when it comes within 3 s, else STAGED; and the position of the last known
         entry. To be called once."""
         try:
@@ -81,7 +83,7 @@ class QueuedChanges:
             self.forget()
         positions = [position for _, position in answers if position is not None]
         last = max(positions, key=lambda one: one.seq, default=None)
-        reply = submit_pb2.SubmitReply(outcomes=[outcome for outcome, _ in answers], position=last)
+        reply = Reply(outcomes=[outcome for outcome, _ in answers], position=last)
         return with_refusals(reply, self.malformed)
 
     def forget(self) -> None:
@@ -102,7 +104,7 @@ class OutboxSender:
     coordinators: PeerCalls
     reachable: Callable[[str], int]
     commit_own: CommitOwn | None = None
-    _queues: dict[bytes, _Queue] = field(default_factory=dict)
+    _queues: dict[bytes, _Queue] = field(default_factory=lambda: defaultdict(_Queue))
     _noting: Tasks = field(default_factory=Tasks)
     _lives: dict[str, int] = field(default_factory=dict)  # owner -> what `reachable` returned last
 
@@ -135,7 +137,7 @@ class OutboxSender:
 
     async def enqueue(self, store: DataStore, operations: Sequence[Staged], malformed: Malformed) -> QueuedChanges:
         """Queue operations: they are durable and visible here when this returns."""
-        queue, ids = self._queue(store.feed_id), [staged.operation.id.random for staged in operations]
+        queue, ids = self._queues[store.feed_id], [staged.operation.id.random for staged in operations]
         futures = {id_: asyncio.get_running_loop().create_future() for id_ in ids}
         queue.waiters.update(futures)
         queued = QueuedChanges(self, store, queue, ids, futures, malformed)
@@ -153,7 +155,7 @@ class OutboxSender:
 
     async def send_compare_and_set(
         self, store: DataStore, operations: Sequence[Staged], *, shown: bool = False
-    ) -> submit_pb2.SubmitReply:
+    ) -> Reply:
         """Send operations to the owner directly, after the queued ones. With `shown` the caller shows those without
         chunks itself, and this returns before the database does. Raises: Unreachable (away), and what the owner
         raises."""
@@ -189,7 +191,7 @@ class OutboxSender:
     @asynccontextmanager
     async def _behind_the_queue(self, store: DataStore) -> AsyncIterator[None]:
         """Hold the gate, as soon as nothing is queued before us. Raises: Unreachable."""
-        queue = self._queue(store.feed_id)
+        queue = self._queues[store.feed_id]
         with suppress(TimeoutError):
             async with asyncio.timeout(COMPARE_AND_SET_SECONDS) as waiting:
                 while queue.answered or self.life(store):
@@ -217,11 +219,8 @@ class OutboxSender:
 
     # ------------------------------------------------------------ sending
 
-    def _queue(self, store_id: bytes) -> _Queue:
-        return self._queues.setdefault(store_id, _Queue())
-
     def _wake(self, store_id: bytes) -> None:
-        queue = self._queue(store_id)
+        queue = self._queues[store_id]
         if queue.task is None or queue.task.done():
             queue.task = asyncio.get_running_loop().create_task(self._forward(store_id, queue))
 
@@ -230,10 +229,9 @@ class OutboxSender:
         pause = Backoff(0.2, 5.0)
         while True:
             try:
-                if not await self._forward_once(store_id, queue):
-                    return
-                pause.reset()
-                continue
+                while await self._forward_once(store_id, queue):
+                    pause.reset()
+                return
             except CollectiveError as error:
                 queue.answered = False
                 self.catalog.observer.warning("forward.waiting", store=store_id.hex()[:12], reason=error.message)
@@ -261,11 +259,11 @@ class OutboxSender:
             store = self.catalog.reader.store(store_id)
             async for part, reply in in_halves(rows, partial(self._send_rows, store)):
                 if isinstance(reply, CollectiveError):
-                    reply = submit_pb2.SubmitReply(outcomes=[refusal(reply)])
+                    reply = Reply(outcomes=[refusal(reply)])
                 await self._write_down(store, part, reply, queue)
             return True
 
-    async def _send_rows(self, store: DataStore, rows: Sequence[QueuedRow]) -> submit_pb2.SubmitReply | CollectiveError:
+    async def _send_rows(self, store: DataStore, rows: Sequence[QueuedRow]) -> Reply | CollectiveError:
         try:
             return await self._send(store, [row.staged for row in rows], compare_and_set=False)
         except (Unreachable, Full, Misconfigured):
@@ -273,12 +271,18 @@ class OutboxSender:
         except CollectiveError as error:
             return error
 
-    async def _send(
-        self, store: DataStore, operations: Sequence[Staged], *, compare_and_set: bool
-    ) -> submit_pb2.SubmitReply:
-        queue = self._queue(store.feed_id)
+    async def _send(self, store: DataStore, operations: Sequence[Staged], *, compare_and_set: bool) -> Reply:
+        queue = self._queues[store.feed_id]
         try:
-            reply = await self._ask_owner(store, operations, compare_and_set=compare_and_set)
+            if store.owner != self.catalog.own_domain:
+                self.catalog.observer.debug("change.sent", owner=store.owner, changes=short_ids(operations))
+                request = submit_pb2.SubmitRequest(store_id=store.feed_id, operations=operations, exact=compare_and_set)
+                reply = await self.coordinators.call(store.owner, SUBMIT, request, CALL_TIMEOUT_SECONDS)
+            elif self.life(store):
+                assert self.commit_own is not None
+                reply = await self.commit_own(store, operations, compare_and_set)
+            else:
+                raise self._away(store)
         except Unreachable:
             queue.answered = False
             raise
@@ -287,21 +291,7 @@ class OutboxSender:
             raise Unreachable(f"{store.owner} answered {len(reply.outcomes)} of {len(operations)} operations")
         return reply
 
-    async def _ask_owner(
-        self, store: DataStore, operations: Sequence[Staged], *, compare_and_set: bool
-    ) -> submit_pb2.SubmitReply:
-        if store.owner == self.catalog.own_domain:
-            if not self.life(store):
-                raise self._away(store)
-            assert self.commit_own is not None
-            return await self.commit_own(store, operations, compare_and_set)
-        self.catalog.observer.debug("change.sent", owner=store.owner, changes=short_ids(operations))
-        request = submit_pb2.SubmitRequest(store_id=store.feed_id, operations=operations, exact=compare_and_set)
-        return await self.coordinators.call(store.owner, SUBMIT, request, CALL_TIMEOUT_SECONDS)
-
-    async def _write_down(
-        self, store: DataStore, rows: Sequence[QueuedRow], reply: submit_pb2.SubmitReply, queue: _Queue
-    ) -> None:
+    async def _write_down(self, store: DataStore, rows: Sequence[QueuedRow], reply: Reply, queue: _Queue) -> None:
         """Store the owner's outcomes, and give them to the callers that wait."""
         await self.catalog.change(outbox.note_outcomes, [row.number for row in rows], reply.outcomes)
         position = reply.position if reply.position.seq else None
