@@ -13,6 +13,7 @@ from collective.core.errors import CollectiveError, Misconfigured
 from collective.net.endpoints import EVERYWHERE, join_host_port
 
 OTHER_PORTS = 10  # further up is room for all ports of a second home
+BACKLOG = 256
 ACCEPT_PAUSE_SECONDS = 0.1  # after an accept that failed
 
 
@@ -50,7 +51,7 @@ def own_address_towards(host: str, port: int) -> str | None:
     return own
 
 
-def open_listeners(host: str, port: int, backlog: int = 256) -> list[socket.socket]:
+def open_listeners(host: str, port: int) -> list[socket.socket]:
     """Listening, non-blocking sockets for every address `host` has here (port 0: one port for all of them).
 
     `0.0.0.0` and `::` mean every address of both families, as they do for gRPC.
@@ -62,7 +63,7 @@ def open_listeners(host: str, port: int, backlog: int = 256) -> list[socket.sock
         found = socket.getaddrinfo(everywhere, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE)
         for family, kind, protocol, _, address in sorted(dict.fromkeys(found)):
             try:
-                listeners.append(_listener(family, kind, protocol, (address[0], port, *address[2:]), backlog))
+                listeners.append(_listener(family, kind, protocol, (address[0], port, *address[2:])))
             except OSError as error:
                 if not listeners or error.errno not in (errno.EADDRNOTAVAIL, errno.EAFNOSUPPORT):
                     raise  # a machine without IPv6 may still name ::1 as one of its addresses
@@ -90,7 +91,7 @@ async def accept_from(
             take(arrived, str(peer[0]))
 
 
-def _listener(family: int, kind: int, protocol: int, address: tuple[Any, ...], backlog: int) -> socket.socket:
+def _listener(family: int, kind: int, protocol: int, address: tuple[Any, ...]) -> socket.socket:
     listener = socket.socket(family, kind, protocol)
     try:
         listener.setblocking(False)
@@ -98,7 +99,7 @@ def _listener(family: int, kind: int, protocol: int, address: tuple[Any, ...], b
         if family == socket.AF_INET6:
             listener.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_V6ONLY, 1)
         listener.bind(address)
-        listener.listen(backlog)
+        listener.listen(BACKLOG)
     except OSError:
         listener.close()
         raise

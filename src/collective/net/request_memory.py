@@ -22,7 +22,7 @@ class RequestMemory:
         self._shared_bytes = shared_bytes
         self._taken: Counter[str] = Counter()
         self._shared = 0  # of `_taken`, what is beyond each one's own
-        self._waiting: dict[ConnectionShare, tuple[int, Callable[[], None]]] = {}
+        self.waiting: dict[ConnectionShare, tuple[int, Callable[[], None]]] = {}  # for how much, and whom to call
 
     def share(self, member: str) -> ConnectionShare:
         """For one more connection of this member's."""
@@ -45,16 +45,10 @@ class RequestMemory:
         self._taken[member] = after
         if not after:
             del self._taken[member]
-        for share, (wanted, taken) in list(self._waiting.items()):
-            if share in self._waiting and share.try_take(wanted):
-                del self._waiting[share]
+        for share, (wanted, taken) in list(self.waiting.items()):
+            if share in self.waiting and share.try_take(wanted):
+                del self.waiting[share]
                 taken()
-
-    def wait(self, share: ConnectionShare, size_bytes: int, taken: Callable[[], None]) -> None:
-        self._waiting[share] = size_bytes, taken
-
-    def forget(self, share: ConnectionShare) -> None:
-        self._waiting.pop(share, None)
 
 
 class ConnectionShare:
@@ -74,7 +68,7 @@ class ConnectionShare:
 
     def take_later(self, size_bytes: int, taken: Callable[[], None]) -> None:
         """Take so much as soon as there is room, then call back. One at a time."""
-        self._memory.wait(self, size_bytes, taken)
+        self._memory.waiting[self] = size_bytes, taken
 
     def give_back(self, size_bytes: int) -> None:
         """The request is answered. After `close` nothing is left to give back."""
@@ -85,5 +79,5 @@ class ConnectionShare:
 
     def close(self) -> None:
         """The connection has ended: give all back, and wait for nothing."""
-        self._memory.forget(self)
+        self._memory.waiting.pop(self, None)
         self.give_back(self._taken_bytes)

@@ -11,11 +11,11 @@ from typing import TypeVar
 from collective.core.errors import CollectiveError, Corrupt, Refused, Unreachable
 from collective.net.port_mapping.gateways import Gateway
 from collective.net.port_mapping.packets import (
+    NATPMP_ADDRESS_REQUEST,
     SERVER_PORT,
     OpenedPort,
     UnsupportedVersion,
     natpmp_address,
-    natpmp_address_request,
     natpmp_opened,
     natpmp_request,
     pcp_opened,
@@ -45,7 +45,7 @@ async def open_port(
     asked = natpmp_request(internal_port, external_port, lifetime_seconds)
     opened = await _ask(gateway, asked, lambda answer: natpmp_opened(answer, internal_port))
     try:
-        address = await _ask(gateway, natpmp_address_request(), natpmp_address)
+        address = await _ask(gateway, NATPMP_ADDRESS_REQUEST, natpmp_address)
     except (Refused, Unreachable, Corrupt):
         address = ""  # the port is open all the same
     return OpenedPort(opened.internal_port, opened.external_port, address, opened.lifetime_seconds)

@@ -30,6 +30,7 @@ _PCP_REASONS = {
 }
 
 _NATPMP_VERSION, _NATPMP_ADDRESS, _NATPMP_MAP_TCP = 0, 0, 2
+NATPMP_ADDRESS_REQUEST = bytes((_NATPMP_VERSION, _NATPMP_ADDRESS))  # asks for the router's public address
 _NATPMP_REQUEST = struct.Struct(">BBxxHHI")
 _NATPMP_ANSWER = struct.Struct(">BBHIHHI")
 _NATPMP_ADDRESS_ANSWER = struct.Struct(">BBHI4s")
@@ -106,11 +107,6 @@ def natpmp_opened(answer: bytes, internal_port: int) -> OpenedPort | None:
     if lifetime and not external:
         raise Corrupt("the router opened port 0")
     return OpenedPort(internal, external, "", lifetime)
-
-
-def natpmp_address_request() -> bytes:
-    """Ask for the router's public address."""
-    return bytes((_NATPMP_VERSION, _NATPMP_ADDRESS))
 
 
 def natpmp_address(answer: bytes) -> str:

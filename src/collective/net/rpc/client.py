@@ -12,7 +12,7 @@ import contextlib
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 from google.protobuf.message import Message
 
@@ -22,7 +22,7 @@ from collective.core.tasks import Tasks
 from collective.identity import Credentials, TrustStore
 from collective.net.paths.connector import Connector, indirect_kind
 from collective.net.racing import first_to_succeed
-from collective.net.rpc.calls import OPTIONS, ConnectionFailed, NoAnswer, call_stream, call_unary, settled
+from collective.net.rpc.calls import OPTIONS, ConnectionFailed, NoAnswer, Reply, call_stream, call_unary, settled
 from collective.net.rpc.late_grpc import grpc
 from collective.net.rpc.quiet_threads import quiet_threads
 from collective.net.tls import SILENT_HINT, TrustWatch
@@ -30,7 +30,6 @@ from collective.net.tls import SILENT_HINT, TrustWatch
 if TYPE_CHECKING:  # since Python 3.15 a dataclass looks up dotted annotations, which would load gRPC
     from grpc.aio import Channel
 
-Reply = TypeVar("Reply", bound=Message)
 IDLE_SECONDS = 60.0  # gRPC keeps threads that wake up several times a second while there is a channel
 DIAL_OPTIONS = (
     # a peer that comes back is found again within a second, not after gRPC's usual two minutes
@@ -125,7 +124,7 @@ class Channels:
         """Close all channels; calls under way fail with Unreachable."""
         self._trust_watch.stop()
         for key in list(self._open):
-            self._close(self._open.pop(key))
+            self._drop(key)
         await self._closing.ended()
 
     @contextlib.contextmanager
@@ -147,7 +146,7 @@ class Channels:
         finally:
             link.calls -= 1
             if not link.calls and self._open.get(key) is link:
-                link.idle = asyncio.get_running_loop().call_later(IDLE_SECONDS, self._rest, key)
+                link.idle = asyncio.get_running_loop().call_later(IDLE_SECONDS, self._drop, key)
             elif not link.calls:  # it failed, or was dialled with a certificate that was renewed since
                 self._close(link)
 
@@ -168,7 +167,7 @@ class Channels:
             link = self._open[key] = _Link(channel, self._credentials.chain_pem)
         return link
 
-    def _rest(self, key: tuple[str, str]) -> None:
+    def _drop(self, key: tuple[str, str]) -> None:
         self._close(self._open.pop(key))
 
     def _close(self, link: _Link) -> None:
@@ -181,4 +180,4 @@ class Channels:
     def _close_removed(self) -> None:
         for key in list(self._open):
             if not self._trust.is_trusted(key[0].partition("@")[2]):
-                self._close(self._open.pop(key))
+                self._drop(key)

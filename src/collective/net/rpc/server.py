@@ -130,7 +130,7 @@ class RpcServer:
                 raise Full(f"a request of {len(message)} bytes", f"this call takes up to {REQUEST_BYTES}")
             return decoded(request_type, message, "the call")
 
-        async def unary(message: bytes, context: grpc.aio.ServicerContext[Any, Any]) -> Message:
+        async def unary(message: bytes, context: grpc.aio.ServicerContext[Any, Any]) -> bytes:
             caller = Caller(None)
             try:
                 caller = self._caller(name, callers, context, local=local)
@@ -141,9 +141,9 @@ class RpcServer:
             finally:
                 message = b""  # `_abort` says why
             self._count(name, "ok")
-            return answer
+            return answer.SerializeToString()
 
-        async def stream(message: bytes, context: grpc.aio.ServicerContext[Any, Any]) -> AsyncIterator[Message]:
+        async def stream(message: bytes, context: grpc.aio.ServicerContext[Any, Any]) -> AsyncIterator[bytes]:
             caller = Caller(None)
             try:
                 caller = self._caller(name, callers, context, local=local)
@@ -151,19 +151,16 @@ class RpcServer:
                     async for answer in answers:
                         if not local:
                             self._caller(name, callers, context, local=False)
-                        yield answer
+                        yield answer.SerializeToString()
                 self._count(name, "ok")
             except Exception as error:
                 await self._fail(name, context, caller, error)
             finally:
                 message = b""
 
-        def serialize(message: Message) -> bytes:
-            return message.SerializeToString()
-
         if method.server_streaming:
-            return grpc.unary_stream_rpc_method_handler(stream, response_serializer=serialize)
-        return grpc.unary_unary_rpc_method_handler(unary, response_serializer=serialize)
+            return grpc.unary_stream_rpc_method_handler(stream)
+        return grpc.unary_unary_rpc_method_handler(unary)
 
     def _count(self, name: str, code: str) -> None:
         self.answered[name.rpartition("/")[2], code.lower()] += 1
