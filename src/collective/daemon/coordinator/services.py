@@ -126,14 +126,7 @@ class Writing:
     def handlers(self, note_read: Callable[[Iterable[bytes]], None]) -> Mapping[int, DataHandler]:
         """What mounts may call over data connections: this home's own, and those of others for their changes here.
         `note_read` takes the versions that programs read."""
-        mounts = mount_handlers(
-            notifier=self.submit.catalog.notifier,
-            submit=self.submit,
-            leases=self.leases,
-            numbers=self.numbers,
-            uploads=self.uploads,
-            note_read=note_read,
-        )
+        mounts = mount_handlers(self.submit, self.numbers, self.uploads, note_read)
         reservations = reservation_handlers(ReservationService(self.submit))
         return {**mounts, **lease_handlers(self.leases), **reservations}
 

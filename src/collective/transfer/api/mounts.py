@@ -8,11 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping
 
-from collective.catalog.change_notifier import ChangeNotifier
 from collective.net.calls import AWAIT_LEVEL, BEGIN_UPLOAD, EVENTS, LEASE_OWN_NUMBERS, SUBMIT_TO_OWN
 from collective.net.data.responses import DataCaller, DataHandler
 from collective.transfer.writes.commit_service import CommitService
-from collective.transfer.writes.lease_service import LeaseService
 from collective.transfer.writes.number_stock import NumberStock
 from collective.transfer.writes.upload_service import UploadService
 from collective.wire import control_pb2, lane_pb2, submit_pb2
@@ -22,22 +20,16 @@ LEVEL_WAIT_SECONDS = 20.0  # a caller that waits longer asks again
 
 
 def mount_handlers(
-    *,
-    notifier: ChangeNotifier,
-    submit: CommitService,
-    leases: LeaseService,
-    numbers: NumberStock,
-    uploads: UploadService,
-    note_read: Callable[[Iterable[bytes]], None],
+    submit: CommitService, numbers: NumberStock, uploads: UploadService, note_read: Callable[[Iterable[bytes]], None]
 ) -> Mapping[int, DataHandler]:
     """The handlers, for clients and the coordinator of this member alone (net/methods)."""
 
     async def events(caller: DataCaller, request: lane_pb2.EventsRequest) -> lane_pb2.EventsReply:
         note_read(request.read_versions)
-        return lane_pb2.EventsReply(counter=await notifier.wait_past(request.after, EVENT_WAIT_SECONDS))
+        return lane_pb2.EventsReply(counter=await submit.catalog.notifier.wait_past(request.after, EVENT_WAIT_SECONDS))
 
     async def hand_in(caller: DataCaller, request: submit_pb2.SubmitRequest) -> submit_pb2.SubmitReply:
-        session = leases.session_of(caller)
+        session = submit.leases.session_of(caller)
         return await submit.submit(
             request.store_id, request.operations, compare_and_set=request.exact, session=session, shown=request.shown
         )

@@ -151,7 +151,8 @@ class PathChangeService:
         put = request.put_file
         if not request.HasField("put_file") or b"/" in name or put.content.version_id:
             raise Refused(
-                f"{shown(store.path)} cannot be read from here: only new files of up to 4 KiB can be put into it, at its top",
+                f"{shown(store.path)} cannot be read from here: only new files of up to 4 KiB can be put into it,"
+                " at its top",
                 f"its owner gives more: {self._grant_line(store, 'read,write')}",
             )
         numbers = inode_numbers.take_numbers(self.catalog.writer, store.feed_id, 1)
