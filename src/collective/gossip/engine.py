@@ -507,7 +507,7 @@ class Engine:
         return sign_message(self.statements.fill(message), self.statements.sign)
 
     def _finish(self) -> list[Effect]:
-        sends = [Send(one.recipient, self._signed(one.recipient, one)) for one in self._outbox.take()]
+        sends = [Send(peer, raw) for peer, raw in self._outbox.take(self._signed)]
         effects, self._effects = self._effects, []
         if self.statements.dirty:
             effects.insert(0, Persist(self.statements.saved()))

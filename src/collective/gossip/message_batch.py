@@ -1,7 +1,8 @@
-"""Collects what one call of the engine sends, by recipient: few messages, none too large."""
+"""Collects what one call of the engine sends, by recipient, and signs it: few messages, none too large."""
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Literal
 
@@ -27,7 +28,14 @@ class Outbox:
     def __init__(self) -> None:
         self._open: dict[str, list[_Open]] = {}
 
-    def to(self, peer: str, part: Message | None = None, *, single: Single = "", answer: bool = False) -> GossipMessage:
+    def to(
+        self,
+        peer: str,
+        part: Message | None = None,
+        *,
+        single: Single = "",
+        answer: bool = False,
+    ) -> GossipMessage:
         """A message to the peer that has room for `part`, whose field `single` is not taken; the caller fills it in."""
         size = part.ByteSize() if part is not None else 0
         messages = self._open.setdefault(peer, [])
@@ -42,7 +50,7 @@ class Outbox:
         made.parts += 1
         return made.message
 
-    def take(self) -> list[GossipMessage]:
-        """All messages; the outbox is empty afterwards."""
+    def take(self, finish: Callable[[str, GossipMessage], bytes]) -> list[tuple[str, bytes]]:
+        """All messages, signed by `finish`; the outbox is empty afterwards."""
         taken, self._open = self._open, {}
-        return [made.message for messages in taken.values() for made in messages]
+        return [(peer, finish(peer, made.message)) for peer, messages in taken.items() for made in messages]

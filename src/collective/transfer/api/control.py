@@ -73,14 +73,14 @@ class ControlService:
                 may_move=request.may_move_others,
             )
 
-        before = self._standing_grants()
+        before = self.standing_grants()
         if request.from_folder and standing is None:
             made = await self.folders.make(request, limits, self.catalog.clock.wall())
         else:
             made = await self.catalog.change(create)
         info = await asyncio.to_thread(self.info, made)
         if standing is None:
-            notes += self._grant_notes(before, made)
+            notes += self.grant_notes(before, made)
         return control_pb2.DataStoreReply(datastore=info, created=standing is None, notes=notes)
 
     async def list_datastores(
@@ -93,7 +93,7 @@ class ControlService:
     async def show_datastore(
         self, caller: Caller, request: control_pb2.ShowDataStoreRequest
     ) -> control_pb2.DataStoreReply:
-        store = self._datastore_named(request.path, request.owner)
+        store = self.datastore_named(request.path, request.owner)
         return control_pb2.DataStoreReply(datastore=await asyncio.to_thread(self.info, store))
 
     async def rename_datastore(
@@ -105,17 +105,17 @@ class ControlService:
             notes.extend(self._moved_aside(request.new_path))
             return datastores.rename_datastore(writer, request.path, request.new_path, may_move=request.may_move_others)
 
-        before = self._standing_grants()
+        before = self.standing_grants()
         store = await self.catalog.change(rename)
-        notes += self._grant_notes(before, store)
+        notes += self.grant_notes(before, store)
         return control_pb2.DataStoreReply(datastore=await asyncio.to_thread(self.info, store), notes=notes)
 
     async def delete_datastore(
         self, caller: Caller, request: control_pb2.DeleteDataStoreRequest
     ) -> control_pb2.DataStoreReply:
-        before = self._standing_grants()
+        before = self.standing_grants()
         store = await self.catalog.change(bring_datastore_back if request.undo else delete_datastore, request.path)
-        notes = self._grant_notes(before, store)
+        notes = self.grant_notes(before, store)
         if not request.undo and is_promised(self.catalog.writer, store):
             notes.append("an invite names it: who joins while it is deleted gets no rights in it")
         return control_pb2.DataStoreReply(datastore=await asyncio.to_thread(self.info, store), notes=notes)
@@ -124,11 +124,11 @@ class ControlService:
         self, caller: Caller, request: control_pb2.AdoptDataStoreRequest
     ) -> control_pb2.DataStoreReply:
         """Make a removed member's DataStore one of this home's. Raises: NotFound, Refused, Conflict, Misconfigured."""
-        old = self._datastore_named(request.path, request.owner)
-        before = self._standing_grants()
+        old = self.datastore_named(request.path, request.owner)
+        before = self.standing_grants()
         new = await self._adopt(old, request.new_path or old.path)
         info = await asyncio.to_thread(self.info, new)
-        return control_pb2.DataStoreReply(datastore=info, created=True, notes=self._grant_notes(before, new))
+        return control_pb2.DataStoreReply(datastore=info, created=True, notes=self.grant_notes(before, new))
 
     async def adopt_inherited(self) -> None:
         """Adopt the DataStores of the members that this one succeeds, once they are removed."""
@@ -171,7 +171,7 @@ class ControlService:
 
     # ------------------------------------------------------------ parts
 
-    def _datastore_named(self, path: bytes, owner: str) -> DataStore:
+    def datastore_named(self, path: bytes, owner: str) -> DataStore:
         """The DataStore at a path; `owner` as a person types it, or empty. Raises: NotFound, Refused (a folder)."""
         store, rest = self.catalog.reader.tree.datastore_at(path, owner_named(self.catalog.reader, owner))
         if rest:
@@ -184,7 +184,7 @@ class ControlService:
             for owner, old, new in moved_aside(self.catalog.writer, path)
         ]
 
-    def _standing_grants(self) -> StandingGrants:
+    def standing_grants(self) -> StandingGrants:
         """Those that count in this home's DataStores now."""
         return {
             (store.feed_id, grant.id): grant
@@ -192,9 +192,9 @@ class ControlService:
             for grant in self._grants(store)
         }
 
-    def _grant_notes(self, before: StandingGrants, store: DataStore) -> list[str]:
+    def grant_notes(self, before: StandingGrants, store: DataStore) -> list[str]:
         """What became of grants when a DataStore was made, moved or deleted, and who gains rights in it by its path."""
-        after = self._standing_grants()
+        after = self.standing_grants()
         old = {grant.id: grant for grant in before.values()}
         new = {grant.id for grant in after.values()}
         kept = {(grant.subject, rights_text(grant), grant.path) for grant in after.values()}  # also under another id
