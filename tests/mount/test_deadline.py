@@ -1,69 +1,73 @@
-"""A deadline is set only where something waits, and then holds."""
+"""A request that takes too long is answered with EIO, and its worker goes on."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
-from typing import Any, TypeVar
+import errno
+from pathlib import Path
+from types import SimpleNamespace
 
+import pyfuse3
 import pytest
 
-from collective.mount.kernel.request_loop import Waiting, within
-
-T = TypeVar("T")
-
-
-async def begun(seconds: float, work: Coroutine[Any, Any, T]) -> T:
-    """As the handlers do it."""
-    return await within(seconds, work, work.send(None), Waiting())
+from collective.core.errors import Full
+from collective.core.observe import SILENT
+from collective.mount.kernel.handlers import Operations
+from collective.mount.settings import MountSettings
 
 
-async def test_what_waits_goes_on_where_it_stopped() -> None:
-    gate = asyncio.Event()
-    seen: list[str] = []
+def handlers(seconds: float) -> Operations:
+    """Whose `fsync` awaits what it is given in place of a handle."""
+    files = SimpleNamespace(root_ino=1, fsync=lambda work: work)
+    return Operations(files, MountSettings(Path(), deadline_seconds=seconds), SILENT)
 
-    async def work() -> str:
-        seen.append("begun")
-        await gate.wait()
-        seen.append("woken")
-        await asyncio.sleep(0)
-        return "done"
 
-    running = asyncio.create_task(begun(10.0, work()))
+async def errno_of(operations: Operations, work) -> int:
+    try:
+        await operations.fsync(work, False)
+    except pyfuse3.FUSEError as error:
+        return error.errno
+    return 0
+
+
+async def test_a_request_that_waits_gets_its_answer_or_its_error() -> None:
+    operations, done, failed = handlers(60), asyncio.Future(), asyncio.Future()
+    answers = asyncio.gather(errno_of(operations, done), errno_of(operations, failed))
     await asyncio.sleep(0)
-    assert seen == ["begun"]
-    gate.set()
-    assert await running == "done"
-    assert seen == ["begun", "woken"]
+    assert operations.is_waiting
+    done.set_result(None)
+    failed.set_exception(Full("no room"))
+    assert await answers == [0, errno.ENOSPC]
+    assert not operations.is_waiting
 
 
-async def test_too_late_is_a_timeout_and_the_work_is_told() -> None:
-    ended: list[str] = []
-
-    async def never() -> None:
-        try:
-            await asyncio.Event().wait()
-        except asyncio.CancelledError:
-            ended.append("cancelled")
-            raise
-
-    with pytest.raises(TimeoutError):
-        await begun(0.01, never())
-    assert ended == ["cancelled"]
+async def test_late_work_is_cancelled_each_time_and_the_worker_is_not() -> None:
+    operations = handlers(0.01)
+    for never in (asyncio.Future(), asyncio.Future()):
+        assert await errno_of(operations, never) == errno.EIO
+        assert never.cancelled()
+        assert not asyncio.current_task().cancelling()
 
 
-async def test_errors_come_through_from_both_sides_of_a_wait() -> None:
-    async def later() -> None:
-        await asyncio.sleep(0)
-        raise ValueError("later")
+async def test_a_request_has_its_whole_time_after_an_earlier_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    now = 0.0
+    monkeypatch.setattr("collective.mount.kernel.deadlines.monotonic", lambda: now)
+    operations, second = handlers(0.01), asyncio.Future()
+    early = asyncio.create_task(errno_of(operations, asyncio.Future()))
+    await asyncio.sleep(0)
+    now = 1.0
+    late = asyncio.create_task(errno_of(operations, second))
+    assert await early == errno.EIO
+    assert not second.done()
+    now = 2.0
+    assert await late == errno.EIO
 
-    async def caught() -> str:
-        try:
-            await later()
-        except ValueError as error:
-            return str(error)
-        return "nothing"
 
-    with pytest.raises(ValueError, match="later"):
-        await begun(1.0, later())
-    assert await begun(1.0, caught()) == "later"
+async def test_a_worker_can_be_cancelled() -> None:
+    operations = handlers(60)
+    worker = asyncio.create_task(errno_of(operations, asyncio.Future()))
+    await asyncio.sleep(0)
+    worker.cancel()
+    await asyncio.wait([worker])
+    assert worker.cancelled()
+    assert not operations.is_waiting

@@ -1,14 +1,15 @@
-"""Waiting for the device: who gets the turn, and that nothing is missed, on a pipe in place of /dev/fuse."""
+"""Waiting for the device: which worker runs, and that nothing is missed, on a pipe in place of /dev/fuse."""
 
 from __future__ import annotations
 
 import asyncio
 import os
 from collections.abc import Iterator
+from contextlib import suppress
 
 import pytest
 
-from collective.mount.kernel.request_loop import DeviceWatch, Turns
+from collective.mount.kernel.request_loop import DeviceWatch, Nursery
 
 
 class Closed(Exception):
@@ -29,73 +30,87 @@ async def settle() -> None:
         await asyncio.sleep(0)
 
 
-# ------------------------------------------------------------ turns
+# ------------------------------------------------------------ several workers
 
 
-async def test_a_worker_that_need_not_wait_keeps_the_turn() -> None:
-    turns, taken = Turns(), []
+class Workers:
+    """As pyfuse3's: each reads one request, a byte. The answer to `w` waits for `answer`."""
 
-    async def worker(name: str) -> None:
-        for _ in range(3):
-            async with turns:
-                taken.append(name)
+    def __init__(self, descriptor: int, names: str) -> None:
+        os.set_blocking(descriptor, False)  # a read that would block raises
+        self.watch = DeviceWatch(Closed, lambda: False)
+        self.answer = asyncio.Event()
+        self.taken: asyncio.Queue[str] = asyncio.Queue()
+        self.tasks = [asyncio.create_task(self._work(descriptor, name)) for name in names]
 
-    await asyncio.gather(worker("a"), worker("b"))
-    assert taken == [*"aaabbb"]
+    async def _work(self, descriptor: int, name: str) -> None:
+        with suppress(Closed):
+            while True:
+                await self.watch.wait_readable(descriptor)
+                self.taken.put_nowait(name)
+                if os.read(descriptor, 1) == b"w":
+                    await self.answer.wait()
+
+    async def takers(self, count: int) -> str:
+        return "".join([await asyncio.wait_for(self.taken.get(), 10) for _ in range(count)])
+
+    async def end(self) -> None:
+        self.watch.close()
+        await asyncio.gather(*self.tasks)
 
 
-async def test_a_worker_whose_request_waits_hands_the_turn_on() -> None:
-    turns, taken = Turns(), []
-    answer = asyncio.get_running_loop().create_future()
-    device = asyncio.Event()
-
-    async def worker(name: str, request: asyncio.Future[None] | None) -> None:
-        async with turns:
-            taken.append(name)
-            await device.wait()
-        if request is not None:
-            await request
-
-    tasks = [asyncio.create_task(worker(name, answer if name == "a" else None)) for name in "abc"]
+async def test_one_worker_serves_requests_that_do_not_wait(pipe: tuple[int, int]) -> None:
+    workers = Workers(pipe[0], "abc")
     await settle()
-    assert taken == ["a"]  # one at a time waits for the device
-    device.set()
+    os.write(pipe[1], bytes(100))
+    assert await workers.takers(100) == "c" * 100
+    await workers.end()
+
+
+async def test_requests_that_wait_take_further_workers_and_the_rest_follow(pipe: tuple[int, int]) -> None:
+    workers = Workers(pipe[0], "abc")
     await settle()
-    assert taken == ["a", "b", "c"]
-    answer.set_result(None)
-    await asyncio.gather(*tasks)
-
-
-async def test_a_turn_is_not_lost_with_a_worker_that_ends() -> None:
-    turns, taken = Turns(), []
-    held = asyncio.Event()
-
-    async def worker(name: str) -> None:
-        async with turns:
-            taken.append(name)
-            await held.wait()
-
-    tasks = [asyncio.create_task(worker(name)) for name in "abc"]
+    os.write(pipe[1], b"w-ww--")
+    assert await workers.takers(4) == "cbba"
     await settle()
-    held.set()
-    await asyncio.sleep(0)  # a has left, b was woken and has not run
-    tasks[1].cancel()
-    await asyncio.wait(tasks)
-    assert taken in (["a", "c"], ["a", "b", "c"])
-    assert not tasks[2].cancelled()
+    assert workers.taken.empty()
+    workers.answer.set()
+    assert len(await workers.takers(2)) == 2
+    await workers.end()
 
 
-async def test_whoever_waits_for_a_turn_may_give_up() -> None:
-    turns = Turns()
-    async with turns:
-        waiting = asyncio.create_task(turns.__aenter__())
+async def test_a_request_is_not_lost_with_a_worker_that_is_cancelled(pipe: tuple[int, int]) -> None:
+    workers = Workers(pipe[0], "abc")
+    await settle()
+    workers.tasks.pop().cancel()
+    os.write(pipe[1], b"-")
+    assert await workers.takers(1) == "b"
+    await workers.end()
+
+
+async def test_all_workers_end_with_the_device() -> None:
+    reading, writing = os.pipe()
+    workers = Workers(reading, "abc")
+    await settle()
+    os.close(writing)
+    await asyncio.wait_for(asyncio.gather(*workers.tasks), 10)
+    assert workers.taken.empty()
+    os.close(reading)
+
+
+async def test_the_nursery_forgets_ended_workers_and_waits_for_late_ones() -> None:
+    ended = []
+
+    async def work(successors: int) -> None:
         await settle()
-        waiting.cancel()
-        await asyncio.wait([waiting])
-    await settle()
-    async with asyncio.timeout(10):
-        async with turns:
-            pass
+        assert len(nursery) == 1
+        if successors:
+            nursery.start_soon(work, successors - 1, name="next")
+        ended.append(successors)
+
+    async with Nursery() as nursery:
+        nursery.start_soon(work, 2, name="first")
+    assert ended == [2, 1, 0]
 
 
 # ------------------------------------------------------------ the device
@@ -114,7 +129,7 @@ async def test_it_returns_when_there_is_something_to_read(pipe: tuple[int, int])
     await settle()
     os.write(writing, b"2")
     await asyncio.wait_for(waiting, 5.0)
-    watch.stop()
+    watch.close()
 
 
 async def test_a_device_that_is_never_empty_leaves_the_loop_its_share(pipe: tuple[int, int]) -> None:
@@ -133,6 +148,7 @@ async def test_a_device_that_is_never_empty_leaves_the_loop_its_share(pipe: tupl
     for _ in range(100):
         await watch.wait_readable(reading)
     beside.cancel()
+    watch.close()
     assert others >= 5
 
 
@@ -185,7 +201,7 @@ async def test_the_next_request_is_waited_for_awake_unless_that_is_in_vain_again
     for _ in range(7):
         assert await answered(0) == 0, "left for a while"
     assert await answered(0) > 5, "tried again"
-    watch.stop()
+    watch.close()
 
 
 async def test_closing_ends_the_wait(pipe: tuple[int, int]) -> None:

@@ -114,7 +114,7 @@ class FileSystemModel(RuleBasedStateMachine):
 
     def _close(self, opened: Opened) -> None:
         async def close() -> None:
-            await self.files.flush(opened.mounted)
+            self.files.flush(opened.mounted)
             self.files.release(opened.mounted)
 
         self.runner.run(close())
@@ -289,7 +289,7 @@ class FileSystemModel(RuleBasedStateMachine):
         async def mounted() -> None:
             handle = await self._open_or_create(path, flags)
             await self.files.write(handle, 0, data)
-            await self.files.flush(handle)
+            self.files.flush(handle)
             self.files.release(handle)
 
         self.same(local, mounted)

@@ -41,7 +41,7 @@ async def write(mount: Mount, name: bytes, data: bytes) -> int:
     try:
         await mount.files.write(opened.handle, 0, data)
     finally:
-        await mount.files.flush(opened.handle)
+        mount.files.flush(opened.handle)
         mount.files.release(opened.handle)
     return node.ino
 
@@ -57,7 +57,7 @@ async def test_a_complete_file_of_an_append_only_datastore_is_left_alone(mount: 
         await mount.files.write(opened.handle, offset * 5000, bytes(5000))
         await mount.files.fsync(opened.handle)
     await mount.files.set_attributes(node.ino, AttributeChange(size_bytes=12_000))
-    await mount.files.flush(opened.handle)
+    mount.files.flush(opened.handle)
     await mount.files.rename((top(mount), b"new-tmp"), (top(mount), b"new"), 0)
     mount.files.release(opened.handle)
     await write(mount, b"other", b"other")

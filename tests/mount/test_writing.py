@@ -148,7 +148,7 @@ async def create(mount: Mount, parent: int, name: bytes, data: bytes = b"", flag
     opened, node = await mount.files.create(parent, name, file(), os.O_WRONLY | flags)
     if data:
         await mount.files.write(opened.handle, 0, data)
-    await mount.files.flush(opened.handle)
+    mount.files.flush(opened.handle)
     mount.files.release(opened.handle)
     return node
 
@@ -307,7 +307,7 @@ async def test_a_file_changed_at_two_mounts_in_turns_is_one_file(home: Home, see
                 model.extend(bytes(max(0, offset - len(model))))
                 del model[offset:]
             case "close":
-                await mount.files.flush(handle)
+                mount.files.flush(handle)
                 mount.files.release(handle)
                 handles[turn] = None
             case "sync":
@@ -399,7 +399,7 @@ async def test_names_of_own_datastores_wait_for_the_coordinator_contents_do_not(
     await mount.files.write(opened.handle, 0, b"after!")
     await mount.files.set_attributes(made.ino, AttributeChange(mode=0o600))
     await mount.files.fsync(opened.handle)
-    await mount.files.flush(opened.handle)
+    mount.files.flush(opened.handle)
     mount.files.release(opened.handle)
     reading = await mount.files.open(made.ino, os.O_RDONLY)
     assert await mount.files.read(reading.handle, 0, 100) == b"after!"
@@ -623,7 +623,7 @@ async def test_what_the_owner_changed_is_not_lost_with_what_it_replaced(
             await mount.files.unlink(top(mount), name)
     opened = await alices.files.open(film.ino, os.O_WRONLY)
     await alices.files.write(opened.handle, 0, b"2" * size)
-    await alices.files.flush(opened.handle)
+    alices.files.flush(opened.handle)
     alices.files.release(opened.handle)
     await alices.settled()
     committer.owner_away = False

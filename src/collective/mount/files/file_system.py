@@ -545,7 +545,7 @@ class FileSystem:
         if self._dropping:
             await asyncio.wait(self._dropping)
 
-    async def flush(self, number: int) -> None:
+    def flush(self, number: int) -> None:
         self._files.flush(number)
 
     async def fsync(self, number: int) -> None:

@@ -1,8 +1,8 @@
 """Handles the kernel's requests: pyfuse3's calls translated, errors mapped, deadlines set.
 
 Every exception that leaves a handler must be a FUSEError, else its caller hangs for ever: all handlers are wrapped in
-`_answering`. A buffer returned by `read` is written to the kernel before the event loop gets its turn, so views into
-cache slots are safe.
+`_at_once` or `_in_time`. A buffer returned by `read` is written to the kernel before the event loop gets its turn, so
+views into cache slots are safe.
 
 What the kernel does by itself: permission bits (default_permissions), locks within the mount (flock and fcntl: no
 handler, so it keeps them itself), the umask of the caller, `.` and `..` in paths. Its write-back cache stays off: a
@@ -16,7 +16,7 @@ import errno
 import os
 import stat
 from collections.abc import Callable, Coroutine, Sequence
-from functools import wraps
+from functools import cache, wraps
 from math import inf
 from typing import Any, Concatenate, ParamSpec, TypeVar
 
@@ -28,9 +28,9 @@ from collective.core.observe import Observer
 from collective.mount.changes.operations import AttributeChange, NewInode
 from collective.mount.files.file_system import MOST_IN_REPLY, FileSystem
 from collective.mount.files.open_files import OpenedFile
+from collective.mount.kernel.deadlines import Deadlines
 from collective.mount.kernel.direct_io import DirectIo
 from collective.mount.kernel.name_alone import NameAlone
-from collective.mount.kernel.request_loop import Waiting, within
 from collective.mount.settings import MountSettings
 
 KERNEL_ROOT_INO = 1
@@ -51,40 +51,46 @@ def kernel_ino(root_ino: int, ino: int) -> int:
     return KERNEL_ROOT_INO if ino == root_ino else ino
 
 
-def _answering(handler: Handler[P, T]) -> Handler[P, T]:
-    """Whatever the handler raises becomes an errno; too late is EIO, and so is what is unexpected. The reason of each
-    EIO is told.
-
-    The kernel may know an inode that another mount or home has replaced since. To ESTALE it answers by looking for the
-    name again, once; ENOENT would tell a program that a file is gone which was there all the while.
-    """
-    reads = handler.__name__ == "read"
-    code = handler.__code__  # which of its arguments, after `self`, are inodes
-    inodes = [place for place, name in enumerate(code.co_varnames[1 : code.co_argcount]) if "inode" in name]
+def _at_once(handler: Callable[Concatenate[Operations, P], T]) -> Handler[P, T]:
+    """For a handler that never waits: whatever it raises becomes an errno."""
 
     @wraps(handler)
     async def answer(self: Operations, /, *args: P.args, **kwargs: P.kwargs) -> T:
         try:
-            work = handler(self, *args, **kwargs)
-            try:
-                awaited = work.send(None)
-            except StopIteration as done:  # as almost always
-                return done.value  # type: ignore[no-any-return]
-            if reads:
-                return await within(self.read_seconds, work, awaited, self.waiting_reads)
-            return await within(self.deadline_seconds, work, awaited, self.waiting)
-        except pyfuse3.FUSEError:
-            raise
-        except NotFound:
-            gone = any(self.is_gone(args[place]) for place in inodes)
-            raise self.refused(errno.ESTALE if gone else errno.ENOENT, args) from None
+            return handler(self, *args, **kwargs)
         except Exception as error:
-            number = _errno_of(error)
-            if number == errno.EIO:
-                self.tell(handler.__name__, error)
-            raise self.refused(number, args) from None
+            raise self.refusal(error, handler, args) from None
 
     return answer
+
+
+def _in_time(handler: Handler[P, T]) -> Handler[P, T]:
+    """For a handler that may wait: as `_at_once`, and too late is EIO."""
+    reads = handler.__name__ == "read"
+
+    @wraps(handler)
+    async def answer(self: Operations, /, *args: P.args, **kwargs: P.kwargs) -> T:
+        deadlines = self.read_deadlines if reads else self.deadlines
+        worker = deadlines.begin()
+        try:
+            return await handler(self, *args, **kwargs)
+        except asyncio.CancelledError:
+            if not deadlines.is_late(worker):
+                raise
+            raise self.refusal(TimeoutError(), handler, args) from None
+        except Exception as error:
+            raise self.refusal(error, handler, args) from None
+        finally:
+            deadlines.end(worker)
+
+    return answer
+
+
+@cache
+def _inode_places(handler: Callable[..., object]) -> list[int]:
+    """Which of its arguments, after `self`, are inodes."""
+    code = handler.__code__
+    return [place for place, name in enumerate(code.co_varnames[1 : code.co_argcount]) if "inode" in name]
 
 
 def _errno_of(error: Exception) -> int:
@@ -102,10 +108,9 @@ class Operations(pyfuse3.Operations):
 
     def __init__(self, files: FileSystem, settings: MountSettings, observer: Observer) -> None:
         super().__init__()
-        self.observer = observer
-        self.deadline_seconds = settings.deadline_seconds
-        self.read_seconds = settings.deadline_seconds + settings.away_seconds
-        self.waiting, self.waiting_reads = Waiting(), Waiting()
+        self._observer = observer
+        self.deadlines = Deadlines(settings.deadline_seconds)
+        self.read_deadlines = Deadlines(settings.deadline_seconds + settings.away_seconds)
         self.direct_io = DirectIo()
         self._told: dict[tuple[str, str], float] = {}
         self._files = files
@@ -117,15 +122,24 @@ class Operations(pyfuse3.Operations):
     @property
     def is_waiting(self) -> bool:
         """Whether any request waits at this moment."""
-        return self.waiting.count > 0 or self.waiting_reads.count > 0
+        return bool(self.deadlines or self.read_deadlines)
 
-    def refused(self, number: int, asked: Sequence[object]) -> pyfuse3.FUSEError:
-        """The answer with this errno to a request with these arguments. To ESTALE the kernel looks again, once."""
+    def refusal(self, error: Exception, handler: Callable[..., object], asked: Sequence[Any]) -> pyfuse3.FUSEError:
+        """The answer for what a handler raised with these arguments. What is unexpected is EIO; each EIO is logged.
+
+        The kernel may know an inode that another mount or home has replaced since. To ESTALE it answers by looking for
+        the name again, once; ENOENT would tell a program that a file is gone which was there all the while.
+        """
+        if isinstance(error, NotFound):
+            is_gone = any(self._files.is_gone(self._ino(asked[place])) for place in _inode_places(handler))
+            number = errno.ESTALE if is_gone else errno.ENOENT
+        elif (number := _errno_of(error)) == errno.EIO:
+            self._log_failure(handler.__name__, error)
         if number == errno.ESTALE and isinstance(asked[-1], pyfuse3.RequestContext):
             self._files.again.begin(asked[-1].pid)
         return pyfuse3.FUSEError(number)
 
-    def tell(self, operation: str, error: Exception) -> None:
+    def _log_failure(self, operation: str, error: Exception) -> None:
         """Say why a program gets "Input/output error"; the same reason once a minute, since programs try again."""
         reason = error.message if isinstance(error, CollectiveError) else str(error) or "it took too long"
         now = asyncio.get_running_loop().time()
@@ -134,31 +148,28 @@ class Operations(pyfuse3.Operations):
         if len(self._told) >= MOST_TOLD:
             self._told.clear()
         self._told[operation, reason] = now
-        self.observer.error("mount.call_failed", operation=operation, kind=type(error).__name__, reason=reason)
-
-    def is_gone(self, inode: Any) -> bool:
-        return self._files.is_gone(self._ino(inode))
+        self._observer.error("mount.call_failed", operation=operation, kind=type(error).__name__, reason=reason)
 
     def _ino(self, ino: int) -> int:
         return self._root_ino if ino == KERNEL_ROOT_INO else ino
 
     # ------------------------------------------------------------------ names
 
-    @_answering
+    @_in_time
     async def lookup(self, parent_inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
         await self._files.prepare(self._ino(parent_inode))
         return self._attributes(self._files.lookup(self._ino(parent_inode), name, ctx.pid))
 
-    @_answering
-    async def getattr(self, inode: int, ctx: object) -> pyfuse3.EntryAttributes:
+    @_at_once
+    def getattr(self, inode: int, ctx: object) -> pyfuse3.EntryAttributes:
         return self._attributes(self._files.getattr(self._ino(inode)))
 
-    @_answering
-    async def readlink(self, inode: int, ctx: pyfuse3.RequestContext) -> bytes:
+    @_at_once
+    def readlink(self, inode: int, ctx: pyfuse3.RequestContext) -> bytes:
         return self._files.readlink(inode, ctx.pid)
 
-    @_answering
-    async def access(self, inode: int, mode: int, ctx: object) -> bool:
+    @_at_once
+    def access(self, inode: int, mode: int, ctx: object) -> bool:
         self._files.getattr(self._ino(inode))
         return True  # bits and owners are the kernel's business (default_permissions)
 
@@ -166,8 +177,8 @@ class Operations(pyfuse3.Operations):
         """Inode numbers come from the names and live for ever; nothing is kept per lookup but what was removed."""
         self._files.forgotten(ino for ino, _ in inode_list)
 
-    @_answering
-    async def statfs(self, ctx: object) -> pyfuse3.StatvfsData:
+    @_at_once
+    def statfs(self, ctx: object) -> pyfuse3.StatvfsData:
         space = self._files.space()
         answer = pyfuse3.StatvfsData()
         answer.f_bsize = answer.f_frsize = BLOCK_BYTES
@@ -176,19 +187,19 @@ class Operations(pyfuse3.Operations):
         answer.f_namemax = 255
         return answer
 
-    @_answering
+    @_in_time
     async def mkdir(
         self, parent_inode: int, name: bytes, mode: int, ctx: pyfuse3.RequestContext
     ) -> pyfuse3.EntryAttributes:
         return await self._make(parent_inode, name, stat.S_IFDIR | stat.S_IMODE(mode), ctx)
 
-    @_answering
+    @_in_time
     async def mknod(
         self, parent_inode: int, name: bytes, mode: int, rdev: int, ctx: pyfuse3.RequestContext
     ) -> pyfuse3.EntryAttributes:
         return await self._make(parent_inode, name, mode, ctx, rdev=rdev)
 
-    @_answering
+    @_in_time
     async def symlink(
         self, parent_inode: int, name: bytes, target: bytes, ctx: pyfuse3.RequestContext
     ) -> pyfuse3.EntryAttributes:
@@ -200,20 +211,20 @@ class Operations(pyfuse3.Operations):
         new = NewInode(mode, ctx.uid, ctx.gid, rdev, target)
         return self._entry(parent, name, await self._files.make(self._ino(parent), name, new))
 
-    @_answering
+    @_in_time
     async def link(self, inode: int, new_parent_inode: int, new_name: bytes, ctx: object) -> pyfuse3.EntryAttributes:
         node = await self._files.link(self._ino(inode), self._ino(new_parent_inode), new_name)
         return self._entry(new_parent_inode, new_name, node)
 
-    @_answering
+    @_in_time
     async def unlink(self, parent_inode: int, name: bytes, ctx: object) -> None:
         await self._files.unlink(self._ino(parent_inode), name)
 
-    @_answering
+    @_in_time
     async def rmdir(self, parent_inode: int, name: bytes, ctx: object) -> None:
         await self._files.rmdir(self._ino(parent_inode), name)
 
-    @_answering
+    @_in_time
     async def rename(
         self,
         parent_inode_old: int,
@@ -228,7 +239,7 @@ class Operations(pyfuse3.Operations):
 
     # ------------------------------------------------------------------ attributes
 
-    @_answering
+    @_in_time
     async def setattr(
         self,
         inode: int,
@@ -256,37 +267,37 @@ class Operations(pyfuse3.Operations):
         if shown is None:
             return asked
         if asked != shown:
-            raise pyfuse3.FUSEError(errno.EPERM)
+            raise OSError(errno.EPERM, "the mount shows one owner for all")
         return None
 
-    @_answering
-    async def getxattr(self, inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> bytes:
+    @_at_once
+    def getxattr(self, inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> bytes:
         # The kernel asks this before every write: answered before anything else is looked at.
         if name == b"security.capability":
-            raise pyfuse3.FUSEError(errno.ENODATA)
+            raise OSError(errno.ENODATA, "no such attribute")
         return self._files.getxattr(self._ino(inode), name, ctx.pid)
 
-    @_answering
-    async def listxattr(self, inode: int, ctx: pyfuse3.RequestContext) -> Sequence[bytes]:
+    @_at_once
+    def listxattr(self, inode: int, ctx: pyfuse3.RequestContext) -> Sequence[bytes]:
         return self._files.listxattr(self._ino(inode), ctx.pid)
 
-    @_answering
+    @_in_time
     async def setxattr(self, inode: int, name: bytes, value: bytes, ctx: object) -> None:
         await self._files.setxattr(self._ino(inode), name, value)
 
-    @_answering
+    @_in_time
     async def removexattr(self, inode: int, name: bytes, ctx: object) -> None:
         await self._files.setxattr(self._ino(inode), name, None)
 
     # ------------------------------------------------------------------ directories
 
-    @_answering
+    @_in_time
     async def opendir(self, inode: int, ctx: object) -> int:
         await self._files.prepare(self._ino(inode))
         return self._files.opendir(self._ino(inode))
 
-    @_answering
-    async def readdir(self, fh: int, start_id: int, token: pyfuse3.ReaddirToken) -> None:
+    @_at_once
+    def readdir(self, fh: int, start_id: int, token: pyfuse3.ReaddirToken) -> None:
         position, attributes, reply = start_id, self._blank_attributes(), pyfuse3.readdir_reply
         sent: list[tuple[int, bytes, Any]] = []
         names_alone = self._name_alone.works and not self._files.needs_attributes(fh, start_id)
@@ -304,17 +315,17 @@ class Operations(pyfuse3.Operations):
             is_full = told < len(entries) or not reads_on or len(sent) >= MOST_IN_REPLY
         self._files.note_listed(fh, sent, names_alone=names_alone)
 
-    @_answering
+    @_in_time
     async def fsyncdir(self, fh: int, datasync: bool) -> None:
         await self._files.fsyncdir(fh)
 
-    @_answering
-    async def releasedir(self, fh: int) -> None:
+    @_at_once
+    def releasedir(self, fh: int) -> None:
         self._files.releasedir(fh)
 
     # ------------------------------------------------------------------ files
 
-    @_answering
+    @_in_time
     async def create(
         self, parent_inode: int, name: bytes, mode: int, flags: int, ctx: pyfuse3.RequestContext
     ) -> tuple[pyfuse3.FileInfo, pyfuse3.EntryAttributes]:
@@ -323,7 +334,7 @@ class Operations(pyfuse3.Operations):
         opened, node = await self._files.create(self._ino(parent_inode), name, new, flags | direct)
         return self._file_info(opened, direct=bool(direct)), self._entry(parent_inode, name, node)
 
-    @_answering
+    @_in_time
     async def open(self, inode: int, flags: int, ctx: pyfuse3.RequestContext) -> pyfuse3.FileInfo:
         direct = os.O_DIRECT if flags & os.O_TRUNC and self.direct_io.suits(flags) else 0
         try:
@@ -337,11 +348,11 @@ class Operations(pyfuse3.Operations):
             self.direct_io.handles.add(opened.handle)
         return pyfuse3.FileInfo(fh=opened.handle, direct_io=direct, keep_cache=opened.keep_cache)
 
-    @_answering
+    @_in_time
     async def read(self, fh: int, off: int, size: int) -> bytes:
         return await self._files.read(fh, off, size)  # type: ignore[return-value]  # any buffer will do
 
-    @_answering
+    @_in_time
     async def write(self, fh: int, off: int, buf: bytes) -> int:
         direct = self.direct_io.arrived(fh)
         await self._files.write(fh, off, buf, by_root=None if direct is None else direct.by_root)
@@ -349,23 +360,23 @@ class Operations(pyfuse3.Operations):
             await self._files.fsync(fh)
         return len(buf)
 
-    @_answering
+    @_in_time
     async def preallocate(self, inode: int, mode: int, offset: int, length: int) -> None:
         """fallocate(2); pyfuse3 does not call it, `Preallocation` does."""
         await self._files.preallocate(self._ino(inode), mode, offset, length)
 
-    @_answering
-    async def flush(self, fh: int) -> None:
+    @_at_once
+    def flush(self, fh: int) -> None:
         if self._settings.read_only:  # nothing is written at a close: the kernel asks no more
-            raise pyfuse3.FUSEError(errno.ENOSYS)
-        await self._files.flush(fh)
+            raise OSError(errno.ENOSYS, "the mount is read-only")
+        self._files.flush(fh)
 
-    @_answering
+    @_in_time
     async def fsync(self, fh: int, datasync: bool) -> None:
         await self._files.fsync(fh)
 
-    @_answering
-    async def release(self, fh: int) -> None:
+    @_at_once
+    def release(self, fh: int) -> None:
         self.direct_io.handles.discard(fh)
         self._files.release(fh)
 

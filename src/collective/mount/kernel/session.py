@@ -45,7 +45,7 @@ from collective.mount.kernel.mount_point import (
 )
 from collective.mount.kernel.no_flush import NoFlush
 from collective.mount.kernel.preallocation import Preallocation
-from collective.mount.kernel.request_loop import DeviceWatch, Turns
+from collective.mount.kernel.request_loop import DeviceWatch, Nursery
 from collective.mount.library_interface import Library
 from collective.mount.read.reader import ContentReader
 from collective.mount.settings import MountSettings
@@ -102,7 +102,7 @@ async def run_mount(
                 keeping = follow_changes(library.names, kernel_cache, note, library.changes, observer, changed)
                 await _serve(reader, files, mountpoint, settings, observer, keeping, locks, on_ready)
             finally:
-                watch.stop()
+                watch.close()
                 await preallocation.finish()
                 pyfuse3.close(unmount=True)
 
@@ -160,7 +160,8 @@ def _mount(
     if settings.allow_other:
         options.add("allow_other")
     pyfuse3.asyncio.enable()
-    pyfuse3.asyncio.Lock = Turns  # type: ignore[assignment]
+    pyfuse3.asyncio.Lock = contextlib.nullcontext  # type: ignore[assignment]
+    pyfuse3.asyncio.open_nursery = Nursery  # type: ignore[assignment]
     pyfuse3.asyncio.wait_readable = watch.wait_readable  # type: ignore[assignment]
     pyfuse3.asyncio.notify_closing = watch.close  # type: ignore[assignment]
     try:
