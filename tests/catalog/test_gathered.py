@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 from support.operations import likely_operation, random_operation
 
-from collective.catalog.database.connection import open_for_writing
+from collective.catalog.database.connection import Database
 from collective.catalog.state.snapshot_blocks import TREE_TABLES
 from collective.catalog.tree.inode_tables import InodeTables, make_root
 from collective.wire import feed_pb2
@@ -20,9 +20,10 @@ NOW_NS = 1_700_000_000_000_000_000
 
 
 @pytest.fixture
-def connection(tmp_path: Path) -> Iterator[sqlite3.Connection]:
-    made = open_for_writing(tmp_path / "catalog.db")
-    yield made
+def database(tmp_path: Path) -> Iterator[Database]:
+    made = Database(tmp_path / "catalog.db", writable=True)
+    with made.change():
+        yield made
     made.close()
 
 
@@ -37,21 +38,21 @@ def tables(connection: sqlite3.Connection, tree: int) -> dict[str, list[tuple[ob
 
 
 @pytest.mark.parametrize("seed", range(40))
-def test_together_is_as_apart(connection: sqlite3.Connection, seed: int) -> None:
+def test_together_is_as_apart(database: Database, seed: int) -> None:
     """An entry's operations, gathered, leave the rows and reasons that each leaves when it is written at once."""
     rng = random.Random(seed)
-    connection.execute("BEGIN")
+    connection = database.connection()
     applied = 0
     for tree in (TOGETHER, APART):
         make_root(connection, tree, NOW_NS)
     for seq in range(1, 12):
         make = (lambda: likely_operation(rng, NOW_NS)) if rng.random() < 0.8 else (lambda: random_operation(rng))
         operations = [make() for _ in range(rng.choice([1, 40, 40]))]
-        together = InodeTables(connection, TOGETHER, seq, NOW_NS + seq)
+        together = InodeTables(database, TOGETHER, seq, NOW_NS + seq)
         reasons = [together.apply(operation, index) for index, operation in enumerate(operations)]
         together.write()
         for index, operation in enumerate(operations):
-            apart = InodeTables(connection, APART, seq, NOW_NS + seq)
+            apart = InodeTables(database, APART, seq, NOW_NS + seq)
             assert apart.apply(operation, index) == reasons[index], operation
             apart.write()
         applied += reasons.count("")
@@ -59,11 +60,11 @@ def test_together_is_as_apart(connection: sqlite3.Connection, seed: int) -> None
     assert applied
 
 
-def test_a_new_folder_is_not_moved_below_itself(connection: sqlite3.Connection) -> None:
+def test_a_new_folder_is_not_moved_below_itself(database: Database) -> None:
     """The way up is looked at also where it was made in the same entry."""
-    connection.execute("BEGIN")
+    connection = database.connection()
     make_root(connection, TOGETHER, NOW_NS)
-    gathered = InodeTables(connection, TOGETHER, 1, NOW_NS)
+    gathered = InodeTables(database, TOGETHER, 1, NOW_NS)
     for index, (parent, number) in enumerate([(1, 2), (2, 3), (3, 4)]):
         create = feed_pb2.Create(parent=parent, name=b"folder", inode=number, mode=0o040755)
         assert gathered.apply(feed_pb2.TreeOperation(create=create), index) == ""
@@ -71,13 +72,13 @@ def test_a_new_folder_is_not_moved_below_itself(connection: sqlite3.Connection) 
     assert "below itself" in gathered.apply(feed_pb2.TreeOperation(rename=below), 3)
 
 
-def test_a_folder_filled_is_touched_once(connection: sqlite3.Connection) -> None:
+def test_a_folder_filled_is_touched_once(database: Database) -> None:
     """A thousand files in one folder change the folder's row once, and ask for its row once."""
-    connection.execute("BEGIN")
+    connection = database.connection()
     make_root(connection, TOGETHER, NOW_NS)
     said: list[str] = []
     connection.set_trace_callback(said.append)
-    gathered = InodeTables(connection, TOGETHER, 1, NOW_NS)
+    gathered = InodeTables(database, TOGETHER, 1, NOW_NS)
     for number in range(2, 1002):
         create = feed_pb2.Create(parent=1, name=b"file %d" % number, inode=number, mode=0o100644)
         assert gathered.apply(feed_pb2.TreeOperation(create=create), number) == ""

@@ -5,9 +5,11 @@ from __future__ import annotations
 import random
 import sqlite3
 import tempfile
+from contextlib import closing
 from importlib import resources
 from pathlib import Path
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.catalogs import TestFederation, commit_path, operation_id, put, rebuild, state_of, tree_of
@@ -345,3 +347,27 @@ def test_a_database_of_version_1_comes_along(federation: TestFederation) -> None
     put(federation.catalogs["alice"], b"/media/goes-on")
     federation.sync()
     assert tree_of(federation.catalogs["bob"]) == tree_of(federation.catalogs["alice"])
+
+
+@pytest.mark.parametrize("case", ["plain", "no times", "several entries", "a lease in between"])
+def test_the_owner_stores_what_its_entries_say(
+    federation: TestFederation, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, case: str
+) -> None:
+    """It keeps the rows on which it judged a batch only where followers compute the same from the entry."""
+    rng, alice = random.Random(1), federation.catalogs["alice"]
+    store = datastores.create_datastore(alice.writer, b"/media", 0, 0, {})
+    inode_numbers.take_numbers(alice.writer, store.feed_id, 10)
+    if case == "several entries":
+        monkeypatch.setattr("collective.catalog.commit.batch.MAX_ENTRY_CHANGES", 3)
+    for _ in range(5):
+        if case == "a lease in between":  # for the number of a conflict file
+            inode_numbers.take_numbers(alice.writer, store.feed_id, inode_numbers.BLOCK_COUNT)
+        staged = [submit_pb2.StagedOperation(operation=likely_operation(rng, 0)) for _ in range(100)]
+        for one in staged:
+            one.operation.id.writer = alice.own_domain
+            one.operation.time_nanoseconds = 0 if case == "no times" else rng.randrange(1, 1 << 60)
+        commit_operations(
+            alice.writer, store.feed_id, staged, actor_domain=alice.own_domain, now=1.0, compare_and_set=False
+        )
+    with closing(rebuild(federation, alice, tmp_path / "again")) as again:
+        assert state_of(again) == state_of(alice)

@@ -15,9 +15,9 @@ from collections.abc import Callable
 from contextlib import suppress
 
 from collective.catalog.commit.preconditions import View, changed_inode, named_places
-from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.models import Node
 from collective.catalog.permissions import Verdict
+from collective.catalog.queries.reader import Reader
+from collective.catalog.tree.inode_tables import InodeRow
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import FederatedAddress, parse_address
 from collective.core.errors import Refused
@@ -29,17 +29,12 @@ _ALLOWED = Verdict(True, "")
 class WritersRights:
     """The rights of one member in one DataStore, for the length of a batch."""
 
-    def __init__(
-        self, writer: FeedWriter, view: View, domain: str, now: float, living: Callable[[int], int | None]
-    ) -> None:
-        self._writer = writer
+    def __init__(self, reader: Reader, view: View, domain: str, now: float) -> None:
+        self._reader = reader
         self._view = view
-        self._living = living  # the directory, or the nearest one above where it stood
         self._domain = domain
         self._now = now
         self._whole: dict[tuple[FederatedAddress, int], Verdict] = {}
-        self.wrote: set[int] = set()
-        """Inodes whose contents are of this batch."""
 
     def check(self, operation: feed_pb2.TreeOperation) -> str:
         """ "" or why the writer may not make this change, whether or not it fits the tree as it stands."""
@@ -108,13 +103,10 @@ class WritersRights:
             return True
         if expectation.HasField("link"):
             return (expectation.link.parent, expectation.link.name) in named_places(operation)
-        number = expectation.content.inode
-        if number in self.wrote:
-            return True
-        actor = content_actor(self._writer, self._view, number)
-        return actor is not None and actor.endswith(f"@{self._domain}")
+        node = self._view.node(expectation.content.inode)
+        return node is not None and node.content_actor.endswith(f"@{self._domain}")
 
-    def _taking(self, parent: int, node: Node | None) -> list[tuple[int, int]]:
+    def _taking(self, parent: int, node: InodeRow | None) -> list[tuple[int, int]]:
         needed = [(int(feed_pb2.WRITE), parent)]
         if node is not None and node.creator != self._domain:
             needed.append((feed_pb2.DELETE, parent))
@@ -123,17 +115,11 @@ class WritersRights:
     def _judge(self, subject: FederatedAddress, right: int, directory: int) -> Verdict:
         whole = self._whole.get((subject, right))
         if whole is None:
-            whole = self._writer.reader.may(subject, right, self._view.store.feed_id, now=self._now)
+            whole = self._reader.may(subject, right, self._view.store.feed_id, now=self._now)
             self._whole[subject, right] = whole
         if whole.allowed:
             return _ALLOWED
-        path = self._view.path(self._living(directory) or ROOT_NUMBER)
-        if path and self._writer.reader.may(subject, right, self._view.store.feed_id, path, now=self._now).allowed:
+        path = self._view.path(self._view.nearest_folder(directory) or ROOT_NUMBER)
+        if path and self._reader.may(subject, right, self._view.store.feed_id, path, now=self._now).allowed:
             return _ALLOWED
         return whole
-
-
-def content_actor(writer: FeedWriter, view: View, number: int) -> str | None:
-    """The component that wrote an inode's committed content; None when no entry has the inode."""
-    query = "SELECT content_actor FROM inodes WHERE store = ? AND number = ?"
-    return writer.database.value(query, view.store.store_number, number)

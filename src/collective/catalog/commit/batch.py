@@ -24,11 +24,9 @@ from collective.catalog.entries.entry import operation_hash
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import earlier_held, put_pages
 from collective.catalog.models import DataStore
-from collective.catalog.queries.committed_tree import UnchangingTree
+from collective.catalog.queries.committed_tree import check_readable
 from collective.catalog.state.validation import check_layout
-from collective.catalog.tree.namespace import located
 from collective.catalog.tree.operations import MAX_NUMBER
-from collective.catalog.tree.overlay import Overlay
 from collective.core.errors import NotFound, Refused
 from collective.core.layout import VersionLayout, bytes_beyond
 from collective.core.sizes import KIB
@@ -117,8 +115,7 @@ def within_rights(
 ) -> list[submit_pb2.StagedOperation]:
     """Those changes to an own DataStore that another member has WRITE for, as the tree stands; all others will be
     refused."""
-    view = View(Overlay(UnchangingTree(writer.reader.tree.committed())), store)
-    rights = WritersRights(writer, view, domain, now, ConflictResolver(writer, view, domain, now).living)
+    rights = WritersRights(writer.reader, View(writer.reader, store), domain, now)
     numbers = leased_to(writer, store.store_number, domain)
 
     def is_own(number: int) -> bool:
@@ -179,10 +176,9 @@ class Batch:
         self._compare_and_set = compare_and_set
         self._choose_members = choose_members
         self._reserved = reserved
-        self._tree = UnchangingTree(writer.reader.tree.committed())
-        self._view = View(Overlay(self._tree), store)
+        self._view = View(writer.reader, store)
         self._resolver = ConflictResolver(writer, self._view, domain, now)
-        self._rights = WritersRights(writer, self._view, domain, now, self._resolver.living)
+        self._rights = WritersRights(writer.reader, self._view, domain, now)
         self._rules = StoreRules(writer, self._view, domain, now)
         self._numbers = leased_to(writer, store.store_number, domain)
         self._parts = [_Part()]
@@ -201,8 +197,7 @@ class Batch:
         return outcomes, self._append()
 
     def _look_up(self, operations: Sequence[feed_pb2.TreeOperation]) -> None:
-        """Read which of their ids, versions and new inode numbers are in use: one query each, not one for each
-        change."""
+        """Read which of their ids and versions are in use: one query each, not one for each change."""
         query = "SELECT random FROM operations WHERE writer = ? AND random"
         self._applied = {id_ for (id_,) in self._rows_in(query, self._domain, [one.id.random for one in operations])}
         query = "SELECT version_id, released, layout FROM versions WHERE feed_id = ? AND version_id"
@@ -211,8 +206,6 @@ class Batch:
             self._layouts[version_id] = feed_pb2.Layout.FromString(layout)
             if is_released:
                 self._released.add(version_id)
-        made = {one.create.inode for one in operations}
-        self._tree.look_up([located(self._store, number) for number in made if 0 < number < MAX_NUMBER])
 
     def _rows_in(self, query: str, of: str | bytes, ids: list[bytes]) -> list[tuple[Any, ...]]:
         """The rows of a query whose last column is one of `ids`."""
@@ -229,7 +222,7 @@ class Batch:
         id_ = staged.operation.id
         if id_.writer != self._domain or len(id_.random) != ID_BYTES:
             return _refused("a change carries the id of another writer", errno.EACCES)
-        if any(number >= MAX_NUMBER for number in numbers_of(staged.operation)):
+        if max(numbers_of(staged.operation), default=0) >= MAX_NUMBER:
             return _refused("a number that no inode can have", errno.EINVAL)
         if id_.random in self._here:
             return Outcome(outcome=submit_pb2.APPLIED)
@@ -246,10 +239,11 @@ class Batch:
             refusal = self.not_numbered(operation)  # before it shows which numbers are in use
         if refusal:
             return _refused(refusal, errno.EACCES)
+        check_readable(self._store, self._store.owner)
         kept: Kept | None = None
         for attempt in range(MAX_REPAIRS + 1):
             obstacle = find_obstacle(self._view, operation, self._rights.knows)
-            if obstacle is None and kept is None:
+            if obstacle is None and kept is None and self._reserved:
                 obstacle = find_reservation(self._reserved, operation, self._here)
             if obstacle is None:
                 break
@@ -261,24 +255,25 @@ class Batch:
             if again is None:
                 return _refused(obstacle.reason, obstacle.errno)
             kept = again if kept is None else Kept(kept.wanted, again.parent, again.name, kept.reason)
+        if attempt and (refusal := self.not_allowed(operation)):  # where it goes now
+            return _refused(refusal, errno.EACCES)
         return self._accept(staged, operation, kept)
 
     def _accept(
         self, staged: submit_pb2.StagedOperation, operation: feed_pb2.TreeOperation, kept: Kept | None
     ) -> Outcome:
         # the number as its writer sent it: a content that became a file beside another has one of the owner's
-        if refusal := self.not_allowed(operation) or self.not_numbered(staged.operation):
+        if refusal := self.not_numbered(staged.operation):
             return _refused(refusal, errno.EACCES)
-        if _content_of(operation).version_id in self._released:  # its chunks may be deleted everywhere
+        version_id = _content_of(operation).version_id
+        if version_id in self._released:  # its chunks may be deleted everywhere
             return _refused("that version was deleted for good", errno.ESTALE)
-        layout = self.layout_for(staged, operation)
+        layout = self.layout_for(staged, operation) if version_id else None
         if isinstance(layout, str):
             return _refused(layout, errno.EINVAL)
-        if (unwanted := self._rules.apply(len(self._here), operation, int(self._now * 1e9))) is not None:
+        if (unwanted := self._rules.apply(operation, len(self._here))) is not None:
             return _refused(*unwanted)
         self._here.add(operation.id.random)
-        if (change := operation.WhichOneof("change")) in ("create", "set_content"):
-            self._rights.wrote.add(getattr(operation, change).inode)
         self._add(operation, layout)
         if layout is not None:
             self._pages.update(zip([*layout.pages, *layout.key_pages], [*staged.pages, *staged.key_pages], strict=True))
@@ -322,10 +317,8 @@ class Batch:
     def layout_for(
         self, staged: submit_pb2.StagedOperation, operation: feed_pb2.TreeOperation
     ) -> feed_pb2.Layout | str | None:
-        """The layout that goes with a change, None when it needs none, or the reason why there is none."""
+        """The layout of a change that names a version, None when it needs none, or the reason why there is none."""
         content = _content_of(operation)
-        if not content.version_id:
-            return None
         known = self._layouts.get(content.version_id)
         if known is not None and self._may_refer(known, staged, operation.actor):
             return None if known.size_bytes == content.size_bytes else "the version has another size"
@@ -418,6 +411,7 @@ class Batch:
                     operations=part.operations,
                     leases=part.leases,
                     absorbed=[operation_hash(one.id) for one in part.operations] if foreign else (),
+                    applied=self._view.tables if len(self._parts) == 1 else None,
                 )
         self._rules.committed()
         return position
@@ -425,7 +419,6 @@ class Batch:
     # ------------------------------------------------------------ conflicts
 
     def _record(self, id_: feed_pb2.OperationId, kept: Kept) -> None:
-        path = self._view.path(kept.parent)
         self._writer.database.execute(
             "INSERT OR REPLACE INTO conflicts (at_ms, feed_id, writer, random, wanted, kept, name, reason)"
             " VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
@@ -434,7 +427,7 @@ class Batch:
             self._domain,
             id_.random,
             kept.wanted,
-            path + b"/" + kept.name if path else kept.name,
+            self._view.path(kept.parent, kept.name),
             kept.name,
             kept.reason,
         )

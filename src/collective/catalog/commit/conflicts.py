@@ -23,7 +23,6 @@ from collective.catalog.tree.namespace import conflict_name
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.wire import feed_pb2
 
-MAX_WALK = 1024
 REDIRECT_SECONDS = 365 * 86_400
 
 
@@ -160,7 +159,7 @@ class ConflictResolver:
     def _elsewhere(self, operation: feed_pb2.TreeOperation, obstacle: Obstacle) -> Kept | None:
         """Let a create, link or rename give a conflict name, in the nearest existing folder."""
         wanted = new_name(operation)
-        if wanted is None or (parent := self.living(wanted[0])) is None:
+        if wanted is None or (parent := self._view.nearest_folder(wanted[0])) is None:
             return None
         name = self._free_name(parent, wanted[1], operation)
         change = getattr(operation, str(operation.WhichOneof("change")))
@@ -171,7 +170,7 @@ class ConflictResolver:
             change.parent, change.name = parent, name
         del operation.expectations[:]
         self._add_name_redirect(*wanted, change.inode, (parent, name))
-        return Kept(self._wanted_path(*wanted), parent, name, obstacle.reason)
+        return Kept(self._view.path(*wanted), parent, name, obstacle.reason)
 
     def _beside(self, operation: feed_pb2.TreeOperation, obstacle: Obstacle) -> Kept | None:
         """Turn the new content into a file of its own beside the one that was changed."""
@@ -184,7 +183,7 @@ class ConflictResolver:
 
     def _recreated(self, operation: feed_pb2.TreeOperation, obstacle: Obstacle) -> Kept | None:
         inode = operation.set_content.inode
-        place = self._stood(inode) or (ROOT_NUMBER, b"nameless %d" % inode)
+        place = self._view.tables.last_place(inode) or (ROOT_NUMBER, b"nameless %d" % inode)
         return self._new_file(operation, place, feed_pb2.Create(mode=stat.S_IFREG | 0o644), b"", obstacle)
 
     def _new_file(
@@ -196,7 +195,7 @@ class ConflictResolver:
         obstacle: Obstacle,
     ) -> Kept | None:
         """Turn a SetContent into the creation of a file at (or near) a place, with the attributes of `like`."""
-        parent = self.living(place[0])
+        parent = self._view.nearest_folder(place[0])
         if parent is None:
             return None
         number = take_number(self._feeds, self._view.store.feed_id)
@@ -209,9 +208,7 @@ class ConflictResolver:
         )
         operation.create.CopyFrom(like)
         del operation.expectations[:]
-        return Kept(self._wanted_path(*place), parent, name, obstacle.reason)
-
-    # ------------------------------------------------------------ places
+        return Kept(self._view.path(*place), parent, name, obstacle.reason)
 
     def _free_name(self, parent: int, name: bytes, operation: feed_pb2.TreeOperation) -> bytes:
         time_ns = operation.time_nanoseconds or int(self._now * 1e9)
@@ -220,29 +217,3 @@ class ConflictResolver:
             if self._view.child(parent, found) is None:
                 break
         return found
-
-    def _stood(self, number: int) -> tuple[int, bytes] | None:
-        """The place of an inode: the present one, or the last one."""
-        query = "SELECT parent, name FROM gone WHERE store = ? AND inode = ?"
-        found = self._view.place(number) or self._view.place_before(number)
-        return found or self._feeds.database.row(query, self._view.store.store_number, number)
-
-    def living(self, number: int) -> int | None:
-        """The directory itself, or the nearest existing one above its last place; the top for an unknown number; None
-        when it is no directory."""
-        for _ in range(MAX_WALK):
-            node = self._view.node(number)
-            if node is not None:
-                return number if node.is_directory else None
-            place = self._stood(number)
-            if place is None:
-                break
-            number = place[0]
-        return ROOT_NUMBER
-
-    def _wanted_path(self, parent: int, name: bytes) -> bytes:
-        names = [name]
-        while parent != ROOT_NUMBER and len(names) <= MAX_WALK and (place := self._stood(parent)) is not None:
-            parent = place[0]
-            names.append(place[1])
-        return b"/".join(reversed(names))

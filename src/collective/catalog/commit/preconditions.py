@@ -15,12 +15,12 @@ from enum import Enum
 from blake3 import blake3
 from google.protobuf.message import Message
 
-from collective.catalog.models import DataStore, Inline, Node
-from collective.catalog.queries.committed_tree import CommittedTree, UnchangingTree
-from collective.catalog.tree.namespace import NUMBER_MASK, located
-from collective.catalog.tree.operations import MAX_DEPTH, MAX_NUMBER, RENAME_EXCHANGE, RENAME_NO_REPLACE, ROOT_NUMBER
-from collective.catalog.tree.overlay import Overlay
-from collective.core.errors import NotFound
+from collective.catalog.models import DataStore
+from collective.catalog.queries.committed_tree import check_readable
+from collective.catalog.queries.reader import Reader
+from collective.catalog.tree.inode_tables import InodeRow, InodeTables
+from collective.catalog.tree.namespace import located
+from collective.catalog.tree.operations import MAX_DEPTH, RENAME_EXCHANGE, RENAME_NO_REPLACE, ROOT_NUMBER
 from collective.wire import feed_pb2
 
 NUMBER_FIELDS: dict[type[Message], tuple[str, ...]] = {  # that hold inode numbers, of changes and expectations
@@ -59,53 +59,36 @@ def changed_inode(operation: feed_pb2.TreeOperation) -> int:
 
 
 class View:
-    """One DataStore of an overlay, by inode numbers: the tree as the changes before left it."""
+    """An own DataStore's committed tree by inode numbers, with what was applied to `tables` for its next entry."""
 
-    def __init__(self, overlay: Overlay, store: DataStore) -> None:
-        self.overlay = overlay
+    def __init__(self, reader: Reader, store: DataStore) -> None:
         self.store = store
+        tree = 0 if store.is_deleted else store.store_number  # a deleted one has no folder to write in
+        self.tables = InodeTables(reader.database, tree, reader.head(store.feed_id).seq + 1, 0)
+        self.node, self.place = self.tables.row, self.tables.place
+        self._nested = reader.tree.committed().namespace.children
 
-    def node(self, number: int) -> Node | None:
-        if not 0 < number < MAX_NUMBER:
-            return None
-        try:
-            return self.overlay.get(located(self.store, number))
-        except NotFound:
-            return None
-
-    def child(self, parent: int, name: bytes) -> Node | None:
+    def child(self, parent: int, name: bytes) -> InodeRow | None:
         """What stands under a name; a DataStore that stands there inside this one is no part of its tree."""
-        if not 0 < parent < MAX_NUMBER:
+        number = self.tables.target(parent, name)
+        if number is None or name in self._nested.get(located(self.store, parent), ()):
             return None
-        try:
-            node = self.overlay.lookup(located(self.store, parent), name)
-        except NotFound:
-            return None
-        return node if node.store_id == self.store.feed_id else None
-
-    def xattr(self, number: int, name: bytes) -> bytes | None:
-        """An extended attribute; None where it, or the inode, is not there."""
-        return self.overlay.xattrs(located(self.store, number)).get(name) if self.node(number) is not None else None
+        return self.node(number)
 
     def is_empty(self, number: int) -> bool:
-        return not self.overlay.list(located(self.store, number), b"", 1)
+        """Whether a directory has no names, and no DataStore inside."""
+        return not self._nested.get(located(self.store, number)) and not self.tables.has_names(number)
 
-    def children(self, number: int) -> Iterator[Node]:
-        """What stands in a directory."""
-        after = b""
-        while page := self.overlay.list(located(self.store, number), after):
-            yield from (node for _, node in page)
-            after = page[-1][0]
-
-    def place(self, number: int) -> tuple[int, bytes] | None:
-        """(parent, name) of an inode, one of them."""
-        place = self.overlay.place_of(located(self.store, number))
-        return (place[0] & NUMBER_MASK, place[1]) if place is not None else None
-
-    def place_before(self, number: int) -> tuple[int, bytes] | None:
-        """(parent, name) of an inode that lost its last name among the changes before."""
-        place = self.overlay.place_before(located(self.store, number))
-        return (place[0] & NUMBER_MASK, place[1]) if place is not None else None
+    def nearest_folder(self, number: int) -> int | None:
+        """The directory itself, or the nearest existing one above its last place; the top for an unknown number; None
+        when it is no directory."""
+        for _ in range(MAX_DEPTH):
+            if (node := self.node(number)) is not None:
+                return number if node.is_directory else None
+            if (place := self.tables.last_place(number)) is None:
+                break
+            number = place[0]
+        return ROOT_NUMBER
 
     def ancestors(self, number: int) -> Iterator[int]:
         """The directory itself and those above it, up to the root."""
@@ -116,19 +99,17 @@ class View:
                 return
             number = place[0]
 
-    def path(self, number: int) -> bytes:
-        """The path of an inode within the DataStore, b"" for the root."""
-        names: list[bytes] = []
-        while number != ROOT_NUMBER and len(names) < MAX_DEPTH and (place := self.place(number)) is not None:
-            names.append(place[1])
-            number = place[0]
+    def path(self, number: int, *below: bytes) -> bytes:
+        """The path of an inode within the DataStore, or the last that it had, with names below it; b"" for the root."""
+        names = list(reversed(below))
+        while number != ROOT_NUMBER and len(names) <= MAX_DEPTH and (place := self.tables.last_place(number)):
+            number, name = place
+            names.append(name)
         return b"/".join(reversed(names))
 
 
-def content_token(view: View, node: Node) -> bytes:
-    """What an expectation names the node's content by."""
-    content = view.overlay.content(node)
-    return blake3(content.data).digest() if isinstance(content, Inline) else content.version_id
+def _token(node: InodeRow) -> bytes:
+    return token_of(feed_pb2.Content.FromString(node.content or b""))
 
 
 def numbers_of(operation: feed_pb2.TreeOperation) -> list[int]:
@@ -203,9 +184,9 @@ def find_obstacle(view: View, operation: feed_pb2.TreeOperation, knows: Knows = 
     return found or _unexpected(view, operation, knows)
 
 
-def find_present_obstacle(tree: CommittedTree, store: DataStore, operation: feed_pb2.TreeOperation) -> Obstacle | None:
-    """What would keep an operation from being applied to the tree as it is committed."""
-    return find_obstacle(View(Overlay(UnchangingTree(tree)), store), operation)
+def find_present_obstacle(reader: Reader, store: DataStore, operation: feed_pb2.TreeOperation) -> Obstacle | None:
+    """What would keep an operation from being applied to the tree as it is committed. Raises: Refused (no key)."""
+    return find_obstacle(View(reader, check_readable(store, reader.own_domain)), operation)
 
 
 def _inode(view: View, number: int) -> Obstacle | None:
@@ -267,7 +248,7 @@ def _rename(view: View, change: feed_pb2.Rename) -> Obstacle | None:
     return None
 
 
-def _exchange(view: View, change: feed_pb2.Rename, standing: Node | None) -> Obstacle | None:
+def _exchange(view: View, change: feed_pb2.Rename, standing: InodeRow | None) -> Obstacle | None:
     if standing is None:
         return _obstacle(Violation.STALE, errno.ENOENT, "there is nothing to exchange with any more")
     if change.replaced_inode not in (0, standing.number):
@@ -295,7 +276,7 @@ def _unexpected(view: View, operation: feed_pb2.TreeOperation, knows: Knows) -> 
     return None
 
 
-def _is_free_target(operation: feed_pb2.TreeOperation, link: feed_pb2.ExpectedLink, node: Node | None) -> bool:
+def _is_free_target(operation: feed_pb2.TreeOperation, link: feed_pb2.ExpectedLink, node: InodeRow | None) -> bool:
     """What a rename was to replace went away by itself: so much the better. (Its own names were looked at.)"""
     change = operation.rename
     return (
@@ -313,10 +294,10 @@ def _unexpected_content(
     if node is None or not stat.S_ISREG(node.mode):
         replaced = operation.HasField("rename") and expected.inode == operation.rename.replaced_inode
         return None if replaced else _obstacle(Violation.STALE, errno.ESTALE)
-    if _same(view, node, expected):
+    if _same(node, expected):
         return None
     is_its_own = operation.HasField("set_content") and operation.set_content.inode == expected.inode
-    if is_its_own and content_token(view, node) == token_of(operation.set_content.content):
+    if is_its_own and _token(node) == token_of(operation.set_content.content):
         return None  # another home wrote the very same
     return _changed_content(operation, expected.inode)
 
@@ -329,7 +310,7 @@ def _changed_content(operation: feed_pb2.TreeOperation, inode: int) -> Obstacle:
     return _obstacle(Violation.STALE, errno.ESTALE, "the file was changed meanwhile")
 
 
-def _same(view: View, node: Node, expected: feed_pb2.ExpectedContent) -> bool:
+def _same(node: InodeRow, expected: feed_pb2.ExpectedContent) -> bool:
     if expected.version_id or not expected.inline_hash:
         return (node.version_id or b"") == expected.version_id
-    return node.version_id is None and content_token(view, node) == expected.inline_hash
+    return node.version_id is None and _token(node) == expected.inline_hash

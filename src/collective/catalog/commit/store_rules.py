@@ -5,10 +5,8 @@ from __future__ import annotations
 import errno
 import stat
 
-from collective.catalog.commit.authorization import content_actor
 from collective.catalog.commit.preconditions import View
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.models import Node
 from collective.catalog.queries.earlier_contents import member_of
 from collective.catalog.queries.space_used import note_overwritten
 from collective.catalog.state.kept_files import (
@@ -18,6 +16,7 @@ from collective.catalog.state.kept_files import (
     is_lock_folder,
     refusal,
 )
+from collective.catalog.tree.inode_tables import InodeRow
 from collective.catalog.tree.operations import RENAME_EXCHANGE
 from collective.wire import feed_pb2
 
@@ -40,8 +39,8 @@ class StoreRules:
         self._is_exact = True  # whether `_used` still says whose bytes they are: not once another's file was changed
         self._overwritten: dict[int, int] = {}  # files that their creators had written last -> bytes
 
-    def apply(self, seq: int, operation: feed_pb2.TreeOperation, time_ns: int) -> Refusal | None:
-        """Make a change in the view (`Overlay.apply`) and count it; or why it may not, or cannot, be made."""
+    def apply(self, operation: feed_pb2.TreeOperation, index: int) -> Refusal | None:
+        """Make a change in the view (`InodeTables.apply`) and count it; or why it may not, or cannot, be made."""
         if self._append_only is not None and not self._append_only.allows(operation):
             return refusal(self._view.store), errno.EPERM
         if self._used is not None:
@@ -53,7 +52,7 @@ class StoreRules:
                     return left.message, errno.EDQUOT
             if operation.HasField("set_content"):
                 self._note_overwritten(operation.set_content.inode)
-        if reason := self._view.overlay.apply(seq, self._view.store, operation, time_ns):
+        if reason := self._view.tables.apply(operation, index):
             return reason, errno.EINVAL
         if self._used is not None:
             self._used[member] = self._used.get(member, 0) + more
@@ -72,8 +71,7 @@ class StoreRules:
         node = self._view.node(number)
         if node is None or node.creator == self._domain or number in self._overwritten:
             return
-        actor = content_actor(self._writer, self._view, number)
-        if actor is not None and member_of(actor) in ("", node.creator):
+        if member_of(node.content_actor) in ("", node.creator):
             self._overwritten[number] = node.size_bytes
 
     def _growth(self, operation: feed_pb2.TreeOperation) -> tuple[str, int]:
@@ -88,7 +86,7 @@ class StoreRules:
                 return self._domain if more >= 0 else _creator(node), more
             case "set_xattr":
                 change = operation.set_xattr
-                before = self._view.xattr(change.inode, change.name)
+                before = self._view.tables.xattr(change.inode, change.name)
                 self._is_exact &= _creator(self._view.node(change.inode)) == self._domain
                 after = 0 if change.removed else len(change.name) + len(change.value)
                 return self._domain, after - (len(change.name) + len(before) if before is not None else 0)
@@ -100,13 +98,13 @@ class StoreRules:
                     return self._without(replaced)
         return self._domain, 0
 
-    def _without(self, node: Node | None) -> tuple[str, int]:
+    def _without(self, node: InodeRow | None) -> tuple[str, int]:
         """A name less."""
         last = node is not None and stat.S_ISREG(node.mode) and node.link_count <= 1
         return _creator(node), -node.size_bytes if node is not None and last else 0
 
 
-def _creator(node: Node | None) -> str:
+def _creator(node: InodeRow | None) -> str:
     return node.creator if node is not None else ""
 
 
@@ -137,7 +135,7 @@ class AppendOnly:
                 return node.link_count == 1 and self._is_housekeeping(node, place)  # else it is also something else
             case "set_xattr":
                 xattr = operation.set_xattr
-                node, value = self._view.node(xattr.inode), self._view.xattr(xattr.inode, xattr.name)
+                node, value = self._view.node(xattr.inode), self._view.tables.xattr(xattr.inode, xattr.name)
                 is_same = value is None or (value == xattr.value and not xattr.removed)
                 return node is None or is_same or not self._is_kept(node) or self._is_young(node)
         return True
@@ -161,42 +159,43 @@ class AppendOnly:
                 return False
         return self._may_move(moved, old) and self._may_enter(moved, old, new)
 
-    def _may_go(self, node: Node | None, place: tuple[int, bytes]) -> bool:
+    def _may_go(self, node: InodeRow | None, place: tuple[int, bytes]) -> bool:
         """Whether a name may be taken away: not the last one of a file that is kept."""
         if not self._is_kept(node):
             return True
         assert node is not None
         return (node.link_count > 1 and self._is_young(node)) or self._is_housekeeping(node, place)
 
-    def _may_enter(self, node: Node | None, old: tuple[int, bytes] | None, new: tuple[int, bytes]) -> bool:
+    def _may_enter(self, node: InodeRow | None, old: tuple[int, bytes] | None, new: tuple[int, bytes]) -> bool:
         """Whether a file, or those in a folder, may get a name under which they could be removed: not when they are
         kept and did not have such a one."""
         if node is None:
             return True
         if node.is_directory:
             is_new = is_lock_folder(new[1]) and not (old is not None and is_lock_folder(old[1]))
-            return not is_new or not any(self._is_kept(child) for child in self._view.children(node.number))
+            inside = self._view.tables.children(node.number) if is_new else []
+            return not any(self._is_kept(self._view.node(child)) for child in inside)
         if not self._is_kept(node) or not has_housekeeping_name(new, self._view.place):
             return True
         if node.creator == self._domain:
             return old is not None and has_housekeeping_name(old, self._view.place)
         return (old is not None and self._is_housekeeping(node, old)) or not self._is_housekeeping(node, new)
 
-    def _may_move(self, node: Node | None, place: tuple[int, bytes]) -> bool:
+    def _may_move(self, node: InodeRow | None, place: tuple[int, bytes]) -> bool:
         if node is None or self._is_young(node) or self._is_housekeeping(node, place):
             return True
         return self._view.is_empty(node.number) if node.is_directory else not self._is_kept(node)
 
-    def _is_kept(self, node: Node | None) -> bool:
+    def _is_kept(self, node: InodeRow | None) -> bool:
         if node is None or node.is_directory or not node.size_bytes:
             return False
         written = self._written.get(node.number)
         return written if written is not None else self._kept.is_kept(node.number)
 
-    def _is_young(self, node: Node) -> bool:
+    def _is_young(self, node: InodeRow) -> bool:
         return node.number in self._written or self._kept.is_young(node.number)
 
-    def _is_housekeeping(self, node: Node, place: tuple[int, bytes]) -> bool:
+    def _is_housekeeping(self, node: InodeRow, place: tuple[int, bytes]) -> bool:
         def has(folder: int, name: bytes) -> bool:
             """Whether it stands there, and was not put beside another member's file to make that pass for what it is
             not."""

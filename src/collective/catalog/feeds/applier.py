@@ -28,6 +28,7 @@ from collective.catalog.state.members import (
     cut_statements,
     signing_public_key,
 )
+from collective.catalog.tree.inode_tables import InodeTables
 from collective.core.errors import Corrupt, Misconfigured, NotFound
 from collective.wire import feed_pb2
 
@@ -77,8 +78,15 @@ class EntryApplier:
                     return signing_public_key(operation.signing_key.certificate, authority, domain)
         raise NotFound(f"the signing key of {domain} has not arrived yet")
 
-    def apply(self, connection: sqlite3.Connection, entry: ParsedEntry, *, is_new: bool = False) -> None:
-        """Verify, chain, store, apply; inside a transaction. `is_new`: this home is just making the entry."""
+    def apply(
+        self,
+        connection: sqlite3.Connection,
+        entry: ParsedEntry,
+        *,
+        is_new: bool = False,
+        applied: InodeTables | None = None,
+    ) -> None:
+        """Verify, chain, store, apply; inside a transaction. `is_new`, `applied`: as for `open_entry`."""
         header = entry.header
         kind, owner = self.verify(entry)
         feed = self.reader.feed(header.feed_id)
@@ -91,30 +99,24 @@ class EntryApplier:
         applying.set_head(connection, number, FeedState.after(entry))
         connection.execute("INSERT INTO entries VALUES (?, ?, ?, ?)", (number, header.seq, entry.hash, entry.raw))
         note_entry(connection, number, header)
-        self.change_tables(connection, entry, kind, owner, number, is_new=is_new)
+        self.change_tables(connection, entry, kind, owner, number)
+        tree, opened_seq = (feed.tree, feed.opened_seq) if feed else (number, 0)
+        is_next = kind == "store" and opened_seq == header.seq - 1  # else others wait before it (`open_waiting`)
+        if is_next and applying.open_entry(self.database, connection, tree, entry, is_new=is_new, applied=applied):
+            connection.execute("UPDATE feeds SET opened_seq = seq WHERE id = ?", (number,))
         applying.note_stamp(connection, header.lamport)
         applying.note_change(connection)
 
     def change_tables(
-        self,
-        connection: sqlite3.Connection,
-        entry: ParsedEntry,
-        kind: str,
-        owner: str,
-        number: int,
-        *,
-        is_new: bool = False,
+        self, connection: sqlite3.Connection, entry: ParsedEntry, kind: str, owner: str, number: int
     ) -> None:
-        """Apply a verified and stored entry to the derived tables; inside a transaction."""
+        """Apply the public part of a verified and stored entry to the derived tables; inside a transaction."""
         header = entry.header
         body = applying.parse_body(kind, entry.public_part)
         if entry.public_part and not body.ByteSize():
             applying.record_refusal(connection, number, header.seq, 0, "its public part cannot be decoded")
         if isinstance(body, feed_pb2.StorePublic):
             self.change_by_public_part(connection, header, body, owner)
-            opened = connection.execute("SELECT opened_seq FROM feeds WHERE id = ?", (number,)).fetchone()
-            if opened == (header.seq - 1,):  # else others wait before it, and are opened in turns of their own
-                self.open_waiting(connection, header.feed_id, is_new=is_new)
             return
         _note_epoch(connection, header, body)
         operations: Sequence[Operation] = body.operations
@@ -149,7 +151,7 @@ class EntryApplier:
             raise Corrupt("a store feed names another owner than its definition")
         applying.apply_store_public(connection, header.feed_id, body, header.seq)
 
-    def open_waiting(self, connection: sqlite3.Connection, store_id: bytes, *, is_new: bool = False) -> int:
+    def open_waiting(self, connection: sqlite3.Connection, store_id: bytes) -> int:
         """Apply encrypted parts in order, as far as their keys are here; returns how many. One slice at a time."""
         feed = self.reader.feed(store_id)
         if feed is None:
@@ -160,7 +162,7 @@ class EntryApplier:
         for seq, raw in connection.execute(
             "SELECT seq, entry FROM entries WHERE feed = ? AND seq > ? ORDER BY seq", (feed.id, feed.opened_seq)
         ):
-            if not applying.open_entry(self.database, connection, feed.tree, raw, is_new=is_new):
+            if not applying.open_entry(self.database, connection, feed.tree, applying.parse_stored(connection, raw)):
                 break
             connection.execute("UPDATE feeds SET opened_seq = ? WHERE id = ?", (seq, feed.id))
             done, size = done + 1, size + len(raw)

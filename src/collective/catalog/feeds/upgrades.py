@@ -39,7 +39,7 @@ def finish_upgrade(applier: EntryApplier) -> None:
         if _take_request(connection, "reread_statements"):
             _reread_statements(connection)
         if _take_request(connection, "read_later_operations"):
-            _apply_later_operations(connection)
+            _apply_later_operations(applier, connection)
 
 
 def _take_request(connection: sqlite3.Connection, key: str) -> bool:
@@ -79,7 +79,7 @@ def _reread_statements(connection: sqlite3.Connection) -> None:
                     attempt(connection, partial(apply_statement, connection, domain, statement))
 
 
-def _apply_later_operations(connection: sqlite3.Connection) -> None:
+def _apply_later_operations(applier: EntryApplier, connection: sqlite3.Connection) -> None:
     """Apply operations that were skipped because the version before did not know them.
 
     Only those that mean the same whenever they are applied: `Forget` names what ended before it, and of key backups and
@@ -100,6 +100,8 @@ def _apply_later_operations(connection: sqlite3.Connection) -> None:
         elif key := connection.execute("SELECT key FROM keys WHERE name = ?", (entry.header.key_name,)).fetchone():
             operation = feed_pb2.StoreSealed.FromString(decrypt_part(entry, key[0])).operations[number]
             if operation.HasField("forget"):
-                reason = InodeTables(connection, tree, seq, 0).apply(operation, number)
+                tables = InodeTables(applier.database, tree, seq, 0)
+                reason = tables.apply(operation, number)
+                tables.write()
         if not reason:
             connection.execute("DELETE FROM refused WHERE tree = ? AND seq = ? AND number = ?", (tree, seq, number))

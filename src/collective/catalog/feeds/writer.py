@@ -27,6 +27,7 @@ from collective.catalog.feeds.upgrades import finish_upgrade
 from collective.catalog.queries.space_used import EarlierBook, UsageBook
 from collective.catalog.state.epochs import meeting_seq
 from collective.catalog.state.stores import Body
+from collective.catalog.tree.inode_tables import InodeTables
 from collective.catalog.tree.operations import MAX_NUMBER, ROOT_NUMBER
 from collective.core.address import FederatedAddress
 from collective.core.clock import Clock
@@ -294,11 +295,13 @@ class FeedWriter:
         releases: Iterable[feed_pb2.Release] = (),
         snapshots: Sequence[feed_pb2.SnapshotPointer] = (),
         start: feed_pb2.StoreStart | None = None,
+        applied: InodeTables | None = None,
     ) -> feed_pb2.Position:
         """Append to an own DataStore's feed, encrypted under its current key. Raises: Refused, Misconfigured in
         recovery mode.
 
         `absorbed`: hashes of the ids of other members' operations that the entry settles, for those who cannot open it.
+        `applied`: the present tree with exactly these operations on top, none of them skipped or absorbed before.
         """
         with self.database.change():
             store = self.reader.store(store_id)
@@ -322,7 +325,9 @@ class FeedWriter:
                 *(min(op.create.inode, MAX_NUMBER - 1) + 1 for op in operations if op.HasField("create")),
                 *(lease.first + lease.count for lease in leases),
             )
-            return self._append(store_id, self.own.signing_key, public, secret.SerializeToString(), key)
+            return self._append(
+                store_id, self.own.signing_key, public, secret.SerializeToString(), key, applied=applied
+            )
 
     def append_opening(
         self, feed_id: bytes, previous: feed_pb2.Position, start: feed_pb2.EpochStart
@@ -363,6 +368,7 @@ class FeedWriter:
         secret_plain: bytes = b"",
         store_key: bytes = b"",
         previous: feed_pb2.Position | None = None,
+        applied: InodeTables | None = None,
     ) -> feed_pb2.Position:
         self.check_verified(feed_id)
         with self.database.change() as connection:
@@ -388,7 +394,7 @@ class FeedWriter:
                 secret_plain=secret_plain,
                 store_key=store_key,
             )
-            self.applier.apply(connection, entry, is_new=True)
+            self.applier.apply(connection, entry, is_new=True, applied=applied)
             self._unannounced[feed_id] = position_of(entry)
             self._announced.setdefault(feed_id, 0)
             return position_of(entry)

@@ -250,44 +250,6 @@ class CommittedTree:
         return self.own_path(store, number or ROOT_NUMBER) or store.path
 
 
-class UnchangingTree:
-    """The tree while nothing changes it: every name and inode is looked up once."""
-
-    def __init__(self, tree: CommittedTree) -> None:
-        self._tree = tree
-        self.list, self.content, self.xattrs, self.place_of = tree.list, tree.content, tree.xattrs, tree.place_of
-        self._nodes: dict[int, Node | None] = {}
-        self._names: dict[tuple[int, bytes], Node | None] = {}
-
-    def look_up(self, inos: Sequence[int]) -> None:
-        """Many inodes with one question."""
-        found = self._tree.get_many(inos)
-        self._nodes.update((ino, found.get(ino)) for ino in inos)
-
-    def get(self, ino: int) -> Node:
-        if ino not in self._nodes:
-            try:
-                self._nodes[ino] = self._tree.get(ino)
-            except NotFound:
-                self._nodes[ino] = None
-        return _present(self._nodes[ino])
-
-    def lookup(self, parent_ino: int, name: bytes) -> Node:
-        key = parent_ino, name
-        if key not in self._names:
-            try:
-                self._names[key] = self._tree.lookup(parent_ino, name)
-            except NotFound:
-                self._names[key] = None
-        return _present(self._names[key])
-
-
-def _present(node: Node | None) -> Node:
-    if node is None:
-        raise NotFound("there is no such file any more")
-    return node
-
-
 def check_readable(store: DataStore, own_domain: str) -> DataStore:
     """The DataStore itself. Raises: Refused, where this home does not have its key."""
     if not store.readable:

@@ -87,7 +87,7 @@ def tree_up_to(database: Database, feed: Feed, kept_seq: int, tree: int) -> Iter
                 "SELECT seq, entry FROM entries WHERE feed = ? AND seq > ? AND seq <= ? ORDER BY seq",
                 (feed.id, seq, last),
             ):
-                applying.open_entry(database, connection, tree, raw)
+                applying.open_entry(database, connection, tree, applying.parse_stored(connection, raw))
                 seq, done = number, done + len(raw)
                 if done >= BYTES_PER_SLICE:
                     break

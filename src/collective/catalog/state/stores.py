@@ -28,6 +28,7 @@ APPLIED_BEFORE = "applied before"
 SNAPSHOTS_KEPT = 2  # the one before the newest is held by more members than the newest
 MOST_LEAP = 1 << 32  # more entries than any federation writes; so no member drives the clock to its end
 NUMBER_GAP = 1 << 24  # far above what one lost tail can have given out; 65,536 such gaps fit
+_ABSORB = "INSERT OR IGNORE INTO absorbed VALUES (?, ?, ?, ?)"
 
 
 def add_feed(connection: sqlite3.Connection, feed_id: bytes, kind: str, owner: str, tree: int | None = None) -> int:
@@ -55,11 +56,7 @@ def absorb(connection: sqlite3.Connection, operation_id: feed_pb2.OperationId, t
     """Note an operation's id; False when it was applied to this tree before and must not apply again."""
     if not operation_id.random:
         return True
-    cursor = connection.execute(
-        "INSERT OR IGNORE INTO absorbed VALUES (?, ?, ?, ?)",
-        (operation_id.writer, operation_id.random, tree, seq),
-    )
-    return cursor.rowcount == 1
+    return connection.execute(_ABSORB, (operation_id.writer, operation_id.random, tree, seq)).rowcount == 1
 
 
 def record_refusal(connection: sqlite3.Connection, tree: int, seq: int, number: int, reason: str) -> None:
@@ -134,15 +131,26 @@ def _time_ns(entry: ParsedEntry) -> int:
     return min(entry.header.wall_milliseconds, (1 << 62) // 1_000_000) * 1_000_000
 
 
-def _apply_encrypted(connection: sqlite3.Connection, tree: int, entry: ParsedEntry, store_key: bytes) -> str:
+def _apply_encrypted(
+    database: Database,
+    connection: sqlite3.Connection,
+    tree: int,
+    entry: ParsedEntry,
+    store_key: bytes,
+    tables: InodeTables | None,
+) -> str:
     """Tree operations in order, each once; what readers see. Answers as `attempt` wants it."""
     encrypted = feed_pb2.StoreSealed.FromString(decrypt_part(entry, store_key))
-    time_ns, seq = _time_ns(entry), entry.header.seq
-    tables = InodeTables(connection, tree, seq, time_ns)
-    for index, operation in enumerate(encrypted.operations):
-        reason = tables.apply(operation, index) if absorb(connection, operation.id, tree, seq) else APPLIED_BEFORE
-        if reason:
-            record_refusal(connection, tree, seq, index, reason)
+    operations, seq = list(encrypted.operations), entry.header.seq
+    # Rows have the entry's seq, which a lease may have taken meanwhile, and its time where an operation has none.
+    if tables is not None and tables.seq == seq and all(operation.time_nanoseconds for operation in operations):
+        connection.executemany(_ABSORB, [(one.id.writer, one.id.random, tree, seq) for one in operations])
+    else:
+        tables = InodeTables(database, tree, seq, _time_ns(entry))
+        for index, operation in enumerate(operations):
+            reason = tables.apply(operation, index) if absorb(connection, operation.id, tree, seq) else APPLIED_BEFORE
+            if reason:
+                record_refusal(connection, tree, seq, index, reason)
     tables.write()
     next_number = encrypted.next_number
     for lease in encrypted.leases:
@@ -157,8 +165,8 @@ def _apply_encrypted(connection: sqlite3.Connection, tree: int, entry: ParsedEnt
             "UPDATE store_numbers SET next_number = max(next_number, ?) WHERE store = ?",
             (min(next_number, MAX_NUMBER), tree),
         )
-    _drop_queued(connection, entry.header.feed_id, encrypted.operations)
-    if any(operation.WhichOneof("change") in _MOVING for operation in encrypted.operations):
+    _drop_queued(connection, entry.header.feed_id, operations)
+    if any(operation.WhichOneof("change") in _MOVING for operation in operations):
         _note_moved_folders(connection, entry.header.feed_id)
     return ""
 
@@ -230,21 +238,26 @@ def forget_public(connection: sqlite3.Connection, feed: int, store_id: bytes) ->
 
 
 def open_entry(
-    database: Database, connection: sqlite3.Connection, tree: int, raw: bytes, *, is_new: bool = False
+    database: Database,
+    connection: sqlite3.Connection,
+    tree: int,
+    entry: ParsedEntry,
+    *,
+    is_new: bool = False,
+    applied: InodeTables | None = None,
 ) -> bool:
     """Apply the encrypted part of a store's next entry to a tree; False when its key is not here. Inside a change.
 
     A part that says nothing usable is skipped whole. `is_new`: this home is just making the entry; then the error is
-    raised, and nothing is signed. Raises: Corrupt (the disk did not give the entry back as it was signed).
+    raised, and nothing is signed. `applied`: the tree on which this home has tried the entry's operations, so that they
+    need not be applied again.
     """
-    entry = parse_entry(raw)
     if entry.encrypted_part:
         row = database.row("SELECT key FROM keys WHERE name = ?", entry.header.key_name)
         if row is None:
             return False
-        _check_stored(connection, entry)
         _ensure_root(connection, tree, entry)
-        apply = partial(_apply_encrypted, connection, tree, entry, row[0])
+        apply = partial(_apply_encrypted, database, connection, tree, entry, row[0], applied)
         if reason := (apply() if is_new else attempt(connection, apply)):
             record_refusal(connection, tree, entry.header.seq, 0, reason)
         return True
@@ -255,12 +268,14 @@ def open_entry(
     return True
 
 
-def _check_stored(connection: sqlite3.Connection, entry: ParsedEntry) -> None:
-    """What a disk broke must not be skipped as if its writer had meant it."""
+def parse_stored(connection: sqlite3.Connection, raw: bytes) -> ParsedEntry:
+    """An entry of the table. Raises: Corrupt, since what a disk broke must not be skipped as if its writer meant it."""
+    entry = parse_entry(raw)
     header = entry.header
     query = "SELECT 1 FROM entries WHERE feed = (SELECT id FROM feeds WHERE feed_id = ?) AND seq = ? AND hash = ?"
     if connection.execute(query, (header.feed_id, header.seq, entry.hash)).fetchone() is None:
         raise Corrupt(f"the stored entry {header.seq} of feed {header.feed_id.hex()[:12]} is broken")
+    return entry
 
 
 def parse_body(kind: str, public_part: bytes) -> Body:

@@ -3,17 +3,22 @@
 The rules are those of catalog/tree/operations. `history` keeps every content that was replaced or removed, and `gone`
 the place of each inode whose last name was removed. Both follow from the entries alone.
 
-New inodes and names, and changed columns of inodes, are collected and written together: an entry that fills a folder
-writes the folder's row once. Any other read or write first writes what was collected.
+Operations change rows in memory, and `write` stores the result: an entry that fills a folder writes the folder's row
+once. Until then the database is unchanged, so the owner can also try changes here before it signs them.
 """
 
 from __future__ import annotations
 
 import sqlite3
 import stat
+from collections import defaultdict
 from collections.abc import Sequence
+from dataclasses import dataclass, fields
+from itertools import chain
+from operator import attrgetter
 from typing import Any
 
+from collective.catalog.database.connection import Database
 from collective.catalog.tree.operations import ROOT_NUMBER, Attributes, Inode, StoredContent, apply_operation, bounded
 from collective.wire import feed_pb2
 
@@ -45,212 +50,219 @@ def make_root(connection: sqlite3.Connection, store: int, time_ns: int) -> None:
     connection.execute("INSERT INTO store_numbers VALUES (?, ?)", (store, ROOT_NUMBER + 1))
 
 
-class InodeTables:
-    """One DataStore's tree in the tables, for the operations of one entry. `write` ends it."""
+@dataclass(slots=True)
+class InodeRow:
+    """A row of `inodes`, without its tree."""
 
-    def __init__(self, connection: sqlite3.Connection, store: int, seq: int, time_ns: int) -> None:
-        self._connection = connection
+    number: int
+    mode: int
+    uid: int
+    gid: int
+    rdev: int
+    link_count: int
+    size_bytes: int
+    mtime_ns: int
+    ctime_ns: int
+    atime_ns: int
+    symlink_target: bytes | None
+    version_id: bytes | None
+    content: bytes | None
+    creator: str
+    content_change: int
+    content_actor: str
+    provisional: bool
+
+    @property
+    def is_directory(self) -> bool:
+        return stat.S_ISDIR(self.mode)
+
+
+_COLUMNS = [column.name for column in fields(InodeRow)]
+_values = attrgetter(*_COLUMNS)
+_SELECT = f"SELECT {', '.join(_COLUMNS)} FROM inodes WHERE store = ? AND number = ?"
+_INSERT = f"INSERT INTO inodes (store, {', '.join(_COLUMNS)}) VALUES (?{', ?' * len(_COLUMNS)})"
+_ASSIGNMENTS = ", ".join(f"{column} = ?{at}" for at, column in enumerate(_COLUMNS[1:], 3))
+_UPDATE = f"UPDATE inodes SET {_ASSIGNMENTS} WHERE store = ?1 AND number = ?2"
+
+
+class InodeTables:
+    """One DataStore's tree, with the operations of its entry `seq` on top. Each row is read once: the stored tree must
+    not change meanwhile. `write` ends it."""
+
+    def __init__(self, database: Database, store: int, seq: int, time_ns: int) -> None:
+        self._database = database
         self._store = store
-        self._seq = seq
+        self.seq = seq
         self._entry_ns = time_ns
-        self._known: dict[int, Inode] = {}
-        self._highest: int | None = None  # no inode has a higher number
-        self._new_inodes: list[tuple[Any, ...]] = []
-        self._new_names: dict[tuple[int, bytes], int] = {}
-        self._changes: dict[int, dict[str, int]] = {}
-        self._made: dict[int, dict[bytes, int]] = {}  # folders of this entry, with all their names
+        self._highest = database.value("SELECT max(number) FROM inodes WHERE store = ?", store) or 0
+        # what was read or changed; None: it is not there
+        self._inodes: dict[int, InodeRow | None] = {}
+        self._names: defaultdict[int, dict[bytes, int | None]] = defaultdict(dict)
+        self._xattrs: defaultdict[int, dict[bytes, bytes | None]] = defaultdict(dict)
+        self._given_names: defaultdict[int, list[tuple[int, bytes]]] = defaultdict(list)  # by inode
+        self._gone: dict[int, tuple[int, bytes]] = {}
+        # what is to be written
+        self._created: dict[int, InodeRow] = {}
+        self._changed: dict[int, InodeRow] = {}
+        self._statements: list[tuple[str, tuple[object, ...]]] = []  # all else, in order
 
     def apply(self, operation: feed_pb2.TreeOperation, index: int) -> str:
         """Apply the operation at `index` of the entry; "" or the reason why it was skipped."""
-        self._change = self._seq * CHANGES_PER_SEQ + min(index, CHANGES_PER_SEQ - 1)
+        self._change = self.seq * CHANGES_PER_SEQ + min(index, CHANGES_PER_SEQ - 1)
         self._time_ns = operation.time_nanoseconds or self._entry_ns
         self._writer, self._actor = operation.id.writer, operation.actor
         return apply_operation(self, operation, self._entry_ns)
 
     def write(self) -> None:
-        """Bring what was gathered to the tables."""
-        if self._new_inodes:
-            self._connection.executemany(f"INSERT INTO inodes VALUES ({', '.join('?' * 18)})", self._new_inodes)
-            self._new_inodes.clear()
-        if self._new_names:
-            rows = [(self._store, parent, name, number) for (parent, name), number in self._new_names.items()]
-            self._connection.executemany("INSERT OR REPLACE INTO links VALUES (?, ?, ?, ?)", rows)
-            self._new_names.clear()
-        for number, changes in self._changes.items():
-            assignments = ", ".join(f"{column} = ?" for column in changes)
-            values = (*changes.values(), self._store, number)
-            self._connection.execute(f"UPDATE inodes SET {assignments} WHERE store = ? AND number = ?", values)
-        self._changes.clear()
+        """Store what the operations changed."""
+        with self._database.change() as connection:
+            for statement, values in self._statements:
+                connection.execute(statement, values)
+            for statement, rows in ((_INSERT, self._created), (_UPDATE, self._changed)):
+                connection.executemany(statement, [(self._store, *_values(row)) for row in rows.values()])
 
-    # ------------------------------------------------------------ what the rules ask
+    def _defer(self, statement: str, *values: object) -> None:
+        """Have `write` run a statement, whose first value is the tree's number."""
+        self._statements.append((statement, (self._store, *values)))
+
+    # ------------------------------------------------------------ reading
+
+    def row(self, number: int) -> InodeRow | None:
+        """Later operations change it in place."""
+        if number not in self._inodes:
+            found = self._database.row(_SELECT, self._store, number) if number <= self._highest else None
+            self._inodes[number] = InodeRow(*found) if found else None
+        return self._inodes[number]
 
     def find(self, number: int) -> Inode | None:
-        known = self._known.get(number)
-        if known is not None:
-            return known
-        if self._highest is None:
-            row = self._connection.execute("SELECT max(number) FROM inodes WHERE store = ?", (self._store,)).fetchone()
-            self._highest = row[0] or 0
-        if number > self._highest:
-            return None
-        row = self._connection.execute(
-            "SELECT number, mode, link_count FROM inodes WHERE store = ? AND number = ?", (self._store, number)
-        ).fetchone()
-        if row is None:
-            return None
-        inode = self._known[number] = Inode(*row)
-        return inode
+        row = self.row(number)
+        return Inode(number, row.mode, row.link_count) if row else None
 
     def target(self, parent: int, name: bytes) -> int | None:
-        if parent in self._made:
-            return self._made[parent].get(name)
-        number = self._new_names.get((parent, name))
-        if number is not None:
-            return number
-        row = self._connection.execute(
-            "SELECT inode FROM links WHERE store = ? AND parent = ? AND name = ?", (self._store, bounded(parent), name)
-        ).fetchone()
-        return int(row[0]) if row else None
+        names = self._names[parent]
+        if name not in names and parent not in self._created:
+            query = "SELECT inode FROM links WHERE store = ? AND parent = ? AND name = ?"
+            names[name] = self._database.value(query, self._store, bounded(parent), name)
+        return names.get(name)
+
+    def place(self, number: int) -> tuple[int, bytes] | None:
+        """(parent, name) of an inode, one of them; None of the root and of what is gone."""
+        query = "SELECT parent, name FROM links WHERE store = ? AND inode = ?"
+        with self._database.each(query, self._store, bounded(number)) as stored:
+            for parent, name in chain(reversed(self._given_names[number]), stored):
+                if self._names[parent].get(name, number) == number:
+                    return parent, name
+        return None
+
+    def last_place(self, number: int) -> tuple[int, bytes] | None:
+        """As `place`; of an inode that is gone, where it lost its last name."""
+        query = "SELECT parent, name FROM gone WHERE store = ? AND inode = ?"
+        return self.place(number) or self._gone.get(number) or self._database.row(query, self._store, bounded(number))
 
     def parent_of(self, directory: int) -> int | None:
-        self.write()
-        row = self._connection.execute(
-            "SELECT parent FROM links WHERE store = ? AND inode = ?", (self._store, directory)
-        ).fetchone()
-        return int(row[0]) if row else None
+        place = self.place(directory)
+        return place[0] if place else None
+
+    def children(self, directory: int, most_stored: int = -1) -> list[int]:
+        """The inodes in a directory. `most_stored`: how many names are read from the table; -1: all."""
+        query = "SELECT name, inode FROM links WHERE store = ? AND parent = ? LIMIT ?"
+        names = dict(self._database.rows(query, self._store, directory, most_stored)) | self._names[directory]
+        return [number for number in names.values() if number is not None]
 
     def has_names(self, directory: int) -> bool:
-        self.write()
-        query = "SELECT 1 FROM links WHERE store = ? AND parent = ? LIMIT 1"
-        return self._connection.execute(query, (self._store, directory)).fetchone() is not None
+        return bool(self.children(directory, len(self._names[directory]) + 1))  # more than can have been removed
+
+    def xattr(self, number: int, name: bytes) -> bytes | None:
+        """An extended attribute; None where it, or the inode, is not there."""
+        if name in self._xattrs[number] or number in self._gone:
+            return self._xattrs[number].get(name)
+        query = "SELECT value FROM xattrs WHERE store = ? AND inode = ? AND name = ?"
+        return self._database.value(query, self._store, number, name)
 
     # ------------------------------------------------------------ what the rules change
 
     def insert(self, number: int, attributes: Attributes) -> None:
         content = attributes.content
-        version_id, stored = _columns(content)
-        self._new_inodes.append(
-            (
-                self._store,
-                number,
-                attributes.mode,
-                attributes.uid,
-                attributes.gid,
-                attributes.rdev,
-                attributes.link_count,
-                content.size_bytes,
-                attributes.mtime_ns,
-                attributes.ctime_ns,
-                attributes.mtime_ns,
-                attributes.symlink_target,
-                version_id,
-                self._writer,
-                self._change,
-                self._actor,
-                content.provisional,
-                stored,
-            )
+        self._inodes[number] = self._created[number] = InodeRow(
+            number,
+            attributes.mode,
+            attributes.uid,
+            attributes.gid,
+            attributes.rdev,
+            attributes.link_count,
+            content.size_bytes,
+            attributes.mtime_ns,
+            attributes.ctime_ns,
+            attributes.mtime_ns,
+            attributes.symlink_target,
+            *_columns(content),
+            self._writer,
+            self._change,
+            self._actor,
+            content.provisional,
         )
-        self._known[number] = Inode(number, attributes.mode, attributes.link_count)
-        if self._highest is not None:
-            self._highest = max(self._highest, number)
-        if stat.S_ISDIR(attributes.mode):
-            self._made[number] = {}
+
+    def _changing(self, number: int) -> InodeRow:
+        row = self._inodes[number]
+        assert row is not None  # the rules have found it
+        if number not in self._created:
+            self._changed[number] = row
+        return row
 
     def update(self, number: int, changes: dict[str, int]) -> None:
-        self._changes.setdefault(number, {}).update(changes)
-        known = self._known.get(number)
-        if known is not None and not changes.keys().isdisjoint(("mode", "link_count")):
-            self._known[number] = Inode(
-                number, changes.get("mode", known.mode), changes.get("link_count", known.link_count)
-            )
+        row = self._changing(number)
+        for column, value in changes.items():
+            setattr(row, column, value)
 
     def replace_content(self, number: int, content: StoredContent, mtime_ns: int, ctime_ns: int) -> None:
-        self._remember(number)
-        self._connection.execute(
-            "UPDATE inodes SET size_bytes = ?, version_id = ?, content = ?, mtime_ns = ?, ctime_ns = ?,"
-            " content_change = ?, content_actor = ?, provisional = ? WHERE store = ? AND number = ?",
-            (
-                content.size_bytes,
-                *_columns(content),
-                mtime_ns,
-                ctime_ns,
-                self._change,
-                self._actor,
-                content.provisional,
-                self._store,
-                number,
-            ),
-        )
-
-    def _remember(self, number: int) -> None:
-        """What is about to be replaced stays findable, unless it was only on the way to something."""
-        self.write()
-        self._connection.execute(
-            "INSERT OR REPLACE INTO history SELECT store, number, content_change, content, version_id, size_bytes,"
-            " mtime_ns, content_actor, ?, ?, 0 FROM inodes"
-            " WHERE store = ? AND number = ? AND NOT provisional AND (mode & ?) = ?",
-            (self._change, self._time_ns, self._store, number, stat.S_IFMT(0xFFFF), stat.S_IFREG),
-        )
-
-    def _remember_removed(self, number: int) -> None:
-        """Files, folders and links stay findable with their attributes; files that were not finished do not."""
-        self.write()
-        row = self._connection.execute(
-            "SELECT mode, uid, gid, symlink_target, content, provisional AND size_bytes > 0 AND (mode & 61440) = 32768"
-            " FROM inodes WHERE store = ? AND number = ?",
-            (self._store, number),
-        ).fetchone()
-        if row is None or row[5] or stat.S_IFMT(row[0]) not in _RESTORABLE:
-            return
-        mode, uid, gid, target, stored, _ = row
-        content = feed_pb2.Content.FromString(stored or b"")
-        content.removed.CopyFrom(feed_pb2.InodeAttributes(mode=mode, uid=uid, gid=gid, symlink_target=target or b""))
-        self._connection.execute(
-            "INSERT OR REPLACE INTO history SELECT store, number, content_change, ?, version_id, size_bytes,"
-            " mtime_ns, content_actor, ?, ?, 1 FROM inodes WHERE store = ? AND number = ?",
-            (content.SerializeToString(), self._change, self._time_ns, self._store, number),
-        )
+        row = self._changing(number)
+        if not row.provisional:
+            self._add_history(row, row.content, removed=False)
+        row.version_id, row.content = _columns(content)
+        row.size_bytes, row.provisional = content.size_bytes, content.provisional
+        row.mtime_ns, row.ctime_ns = mtime_ns, ctime_ns
+        row.content_change, row.content_actor = self._change, self._actor
 
     def remove(self, number: int, parent: int, name: bytes) -> None:
-        self._remember_removed(number)
-        self._connection.execute(
-            "INSERT OR REPLACE INTO gone VALUES (?, ?, ?, ?, ?)", (self._store, number, parent, name, self._change)
-        )
-        key = (self._store, number)
-        self._connection.execute("DELETE FROM inodes WHERE store = ? AND number = ?", key)
-        self._connection.execute("DELETE FROM xattrs WHERE store = ? AND inode = ?", key)
-        self._known.pop(number, None)
-        self._made.pop(number, None)
+        """Files, folders and links stay in the history with their attributes; files that were not finished do not."""
+        row = self._changing(number)
+        is_unfinished = stat.S_ISREG(row.mode) and row.provisional and row.size_bytes > 0
+        if stat.S_IFMT(row.mode) in _RESTORABLE and not is_unfinished:
+            content = feed_pb2.Content.FromString(row.content or b"")
+            content.removed.CopyFrom(feed_pb2.InodeAttributes(mode=row.mode, uid=row.uid, gid=row.gid))
+            content.removed.symlink_target = row.symlink_target or b""
+            self._add_history(row, content.SerializeToString(), removed=True)
+        self._inodes[number], self._gone[number] = None, (parent, name)
+        for by_inode in (self._created, self._changed, self._xattrs):
+            by_inode.pop(number, None)
+        self._defer("INSERT OR REPLACE INTO gone VALUES (?, ?, ?, ?, ?)", number, parent, name, self._change)
+        self._defer("DELETE FROM inodes WHERE store = ? AND number = ?", number)
+        self._defer("DELETE FROM xattrs WHERE store = ? AND inode = ?", number)
+
+    def _add_history(self, row: InodeRow, content: bytes | None, *, removed: bool) -> None:
+        was = row.number, row.content_change, content, row.version_id, row.size_bytes, row.mtime_ns, row.content_actor
+        ended = self._change, self._time_ns, removed
+        self._defer("INSERT OR REPLACE INTO history VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?, ?, ?)", *was, *ended)
 
     def add_name(self, parent: int, name: bytes, number: int) -> None:
-        self._new_names[parent, name] = number
-        if parent in self._made:
-            self._made[parent][name] = number
+        self._names[parent][name] = number
+        self._given_names[number].append((parent, name))
+        self._defer("INSERT OR REPLACE INTO links VALUES (?, ?, ?, ?)", parent, name, number)
 
     def drop_name(self, parent: int, name: bytes) -> None:
-        self.write()
-        if parent in self._made:
-            del self._made[parent][name]
-        self._connection.execute(
-            "DELETE FROM links WHERE store = ? AND parent = ? AND name = ?", (self._store, parent, name)
-        )
+        self._names[parent][name] = None
+        self._defer("DELETE FROM links WHERE store = ? AND parent = ? AND name = ?", parent, name)
 
     def set_xattr(self, number: int, name: bytes, value: bytes | None) -> None:
+        self._xattrs[number][name] = value
         if value is None:
-            self._connection.execute(
-                "DELETE FROM xattrs WHERE store = ? AND inode = ? AND name = ?", (self._store, number, name)
-            )
+            self._defer("DELETE FROM xattrs WHERE store = ? AND inode = ? AND name = ?", number, name)
         else:
-            self._connection.execute(
-                "INSERT OR REPLACE INTO xattrs VALUES (?, ?, ?, ?)", (self._store, number, name, value)
-            )
+            self._defer("INSERT OR REPLACE INTO xattrs VALUES (?, ?, ?, ?)", number, name, value)
 
     def forget(self, number: int, up_to_change: int) -> None:
-        self._connection.execute(
-            "DELETE FROM history WHERE store = ? AND inode = ? AND replaced_change <= ?",
-            (self._store, bounded(number), min(up_to_change, (1 << 63) - 1)),
-        )
+        statement = "DELETE FROM history WHERE store = ? AND inode = ? AND replaced_change <= ?"
+        self._defer(statement, bounded(number), min(up_to_change, (1 << 63) - 1))
 
 
 def _columns(stored: StoredContent) -> tuple[bytes | None, bytes | None]:

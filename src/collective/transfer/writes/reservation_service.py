@@ -69,7 +69,7 @@ class ReservationService:
         directory = (store_id, change.parent)
         if not self._submit.commits(store) or not self._submit.leases.is_left_alone(directory):
             return False
-        obstacle = find_present_obstacle(self._catalog.reader.tree.committed(), store, operation)
+        obstacle = find_present_obstacle(self._catalog.reader, store, operation)
         if obstacle is not None and obstacle.violation is Violation.PARENT_GONE:
             return self._submit.reservations.is_making(member, directory)
         return obstacle is None
