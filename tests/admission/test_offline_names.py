@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import pytest
 from click.testing import CliRunner
@@ -11,6 +12,8 @@ from support.catalogs import FEDERATION, TestFederation
 
 from collective.admission.offline_join import join_with_bundle, make_join_request, parse_form, read_csr
 from collective.catalog import Catalog
+from collective.cli import founding
+from collective.cli.calls import call
 from collective.cli.main import collective
 from collective.core.errors import Corrupt, Refused
 from collective.identity import MemberAuthority
@@ -63,3 +66,26 @@ def test_a_bundle_without_its_key_is_for_another_home(tmp_path: Path) -> None:
 
     with pytest.raises(Refused, match="request of another home"):
         join_with_bundle(tmp_path / "identity", bundle, [], 0.0, never)
+
+
+def test_an_interrupted_bundle_does_not_use_up_the_name(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The member is admitted by then, with a key that must not be lost."""
+
+    def run(home: str, *words: object) -> int:
+        return (
+            CliRunner().invoke(collective, ["--home", str(tmp_path / home), "federation", *map(str, words)]).exit_code
+        )
+
+    def interrupted(*arguments: Any, **named: Any) -> None:
+        call(*arguments, **named)
+        raise KeyboardInterrupt
+
+    assert run("alice", "init", "--domain", FEDERATION, "--member", "alice", "--endpoint", "127.0.0.1:8001") == 0
+    keys = set((tmp_path / "alice" / "identity").iterdir())
+    with monkeypatch.context() as patch:
+        patch.setattr(founding, "call", interrupted)
+        assert run("alice", "bundle", "--member", "bob", "--out", tmp_path / "bundle") != 0
+    assert run("alice", "bundle", "--member", f"bob@{FEDERATION}", "--out", tmp_path / "bundle") == 0
+    assert run("bob", "join", "--bundle", tmp_path / "bundle", "--endpoint", "127.0.0.1:8011") == 0
+    assert run("alice", "bundle", "--member", "bob", "--out", tmp_path / "another") != 0
+    assert set((tmp_path / "alice" / "identity").iterdir()) == keys, "bob's key does not stay here"

@@ -57,17 +57,21 @@ class MemberSecrets:
 
 
 def request_member_ca(directory: Path, domain: str) -> x509.CertificateSigningRequest:
-    """The certificate request of a new home's CA. Its key is made unless an earlier attempt has left one, which may
-    be admitted already. Raises: Misconfigured."""
+    """The certificate request of the new home with this identity folder. May be repeated. Raises: Misconfigured."""
     ensure_private_directory(directory)
-    path = directory / "member-ca.key"
+    return request_with_key(directory / "member-ca.key", domain)[1]
+
+
+def request_with_key(path: Path, domain: str) -> tuple[Ed25519PrivateKey, x509.CertificateSigningRequest]:
+    """The key of a new member's CA, and its certificate request. The key is made unless an earlier attempt has left one
+    at `path`, which may be admitted already. Raises: Misconfigured."""
     key = load_private_key(path) if path.exists() else None
     if key is not None and not isinstance(key, Ed25519PrivateKey):
         raise Misconfigured(f"{path} is not the key of a member CA", "choose another --home")
     made, csr = MemberAuthority.create_request(domain, key)
     if key is None:
         save_private_key(path, made)
-    return csr
+    return made, csr
 
 
 def furnish(directory: Path, authority: MemberAuthority, now: float, secrets: MemberSecrets | None = None) -> None:

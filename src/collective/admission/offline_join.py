@@ -3,14 +3,16 @@
     new home: make_join_request --file--> root holder: `bundle` --file--> new home: join_with_bundle
 
 The admission is durable in the root feed before the bundle that proves it is written. Without a request the issuer
-creates the member CA's key too and puts it into the bundle, with a warning: for tests and for one's own machines.
+creates the member CA's key too and puts it into the bundle, with a warning: for tests and for one's own machines. The
+command does that (`bundle_with_key`); those of earlier versions leave it to the coordinator.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
-from contextlib import closing
+from collections.abc import Callable, Iterable, Iterator
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
+from hashlib import sha256
 from pathlib import Path
 from typing import TypeVar
 
@@ -23,17 +25,19 @@ from google.protobuf.message import DecodeError
 
 from collective.admission.admitting_home import AdmittingHome
 from collective.admission.bootstrap import OpenCatalog, admit, begin_member_feed, name_is_taken
-from collective.admission.member_keys import furnish, open_home_keys, request_member_ca
+from collective.admission.member_keys import furnish, open_home_keys, request_member_ca, request_with_key
 from collective.catalog import Catalog
 from collective.core.address import member_identity, named_member, validate_label
-from collective.core.errors import Corrupt, Misconfigured, Refused
+from collective.core.errors import Conflict, Corrupt, Misconfigured, Refused
 from collective.identity import (
     MemberAuthority,
     RootAuthority,
     TrustStore,
     check_member_domain,
     load_private_key,
+    load_trust_anchor,
 )
+from collective.identity.certificates import OID_FEDERATION_DOMAIN, read_text_extension
 from collective.net.methods import Caller
 from collective.wire import admission_pb2, control_pb2, feed_pb2
 
@@ -67,6 +71,39 @@ def make_join_request(
     )
 
 
+@contextmanager
+def bundle_with_key(
+    directory: Path, member: str, ask: Callable[[control_pb2.BundleRequest], control_pb2.BundleReply]
+) -> Iterator[control_pb2.BundleReply]:
+    """Have a member admitted that made no request; the caller stores its bundle durably before the block ends.
+
+    Until then its key stays in the identity `directory`, where a repetition finds it: a name that was admitted for a
+    lost key could never join. Raises: Refused, Misconfigured, and what `ask` raises.
+    """
+    domain = named_member(member, read_text_extension(load_trust_anchor(directory), OID_FEDERATION_DOMAIN))
+    path = directory / f"bundle-{sha256(domain.encode()).hexdigest()[:16]}.key"  # a domain may be too long for a name
+    is_repeated = path.exists()
+    key, csr = request_with_key(path, domain)
+    asked = admission_pb2.JoinRequest(format=FORMAT, member_domain=domain, csr=csr.public_bytes(Encoding.DER))
+    try:
+        reply = ask(control_pb2.BundleRequest(join_request=asked.SerializeToString()))
+    except (Conflict, Refused):
+        if not is_repeated:
+            path.unlink(missing_ok=True)
+        raise
+    yield _with_key(admission_pb2.Bundle.FromString(reply.bundle), key)
+    path.unlink(missing_ok=True)
+
+
+def _with_key(bundle: admission_pb2.Bundle, key: Ed25519PrivateKey) -> control_pb2.BundleReply:
+    bundle.member_ca_key = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+    warning = (
+        f"the bundle carries the private key of {bundle.member_domain}'s CA: its reader can act as that member;"
+        " carry it safely and delete it, or use `join --request` there, which keeps the key at home"
+    )
+    return control_pb2.BundleReply(bundle=bundle.SerializeToString(), notes=[warning])
+
+
 @dataclass(frozen=True)
 class OfflineJoinService:
     """The root holder's side."""
@@ -77,8 +114,7 @@ class OfflineJoinService:
     async def bundle(self, caller: Caller, request: control_pb2.BundleRequest) -> control_pb2.BundleReply:
         """Admit a member and answer with its bundle. Repeating it for the same request gives the same admission."""
         self.check_signs()
-        made_here: Ed25519PrivateKey | None = None
-        notes: list[str] = []
+        key = None
         if request.join_request:
             asked = parse_form(admission_pb2.JoinRequest(), request.join_request, "join request")
             domain = self.home.domain_of(asked.member_domain or asked.member_name)
@@ -87,15 +123,9 @@ class OfflineJoinService:
             csr = read_csr(asked)
         else:
             domain = self.home.domain_of(request.member)
-            made_here, csr = MemberAuthority.create_request(domain)
-            notes.append(
-                f"the bundle carries the private key of {domain}'s CA: its reader can act as that member;"
-                " carry it safely and delete it, or use `join --request` there, which keeps the key at home"
-            )
+            key, csr = MemberAuthority.create_request(domain)
         bundle = self.bundle_for(domain, await self.admit_member(domain, csr))
-        if made_here is not None:
-            bundle.member_ca_key = made_here.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
-        return control_pb2.BundleReply(bundle=bundle.SerializeToString(), notes=notes)
+        return _with_key(bundle, key) if key else control_pb2.BundleReply(bundle=bundle.SerializeToString())
 
     def holds_root(self) -> bool:
         """Whether this home admits members itself."""

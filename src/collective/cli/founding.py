@@ -6,6 +6,7 @@ import errno
 import os
 from collections.abc import Iterator, Sequence
 from contextlib import ExitStack, contextmanager
+from functools import partial
 from pathlib import Path
 from shlex import quote
 from typing import IO
@@ -13,6 +14,7 @@ from typing import IO
 import click
 
 from collective.admission import make_join_request
+from collective.admission.offline_join import bundle_with_key
 from collective.cli.arguments import Pasted, current_home, endpoint_option, endpoints_to_publish, open_ports_option
 from collective.cli.calls import call
 from collective.cli.printing import json_option, note, print_json, print_result, say, wants_json
@@ -95,9 +97,15 @@ def bundle(member: str, request_file: Path | None, out: Path) -> None:
     """Admit a member with a file instead of a code: write the one that its home joins with."""
     if not member and request_file is None:
         raise click.UsageError("name the new member with --member, or give the request it made with --request")
-    request = control_pb2.BundleRequest(member=member, join_request=_read(request_file) if request_file else b"")
-    with _new_file(out) as file:
-        reply = call(current_home(), request, control_pb2.BundleReply)
+    home, join_request = current_home(), _read(request_file) if request_file else b""
+    if not home.client_name:
+        home.check()
+    ask = partial(call, home, reply_type=control_pb2.BundleReply)
+    with ExitStack() as until_written, _new_file(out) as file:
+        if join_request:
+            reply = ask(control_pb2.BundleRequest(member=member, join_request=join_request))
+        else:
+            reply = until_written.enter_context(bundle_with_key(home.identity, member, ask))
         file.write(reply.bundle)
     note(*reply.notes)
     print_result(
