@@ -11,9 +11,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from hashlib import sha256
 
-from google.protobuf.message import DecodeError
-
-from collective.catalog.entries.entry import parse_entry
+from collective.catalog.entries.entry import decode, parse_entry
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore
 from collective.catalog.queries.reader import Reader
@@ -60,10 +58,7 @@ def invites_of(reader: Reader, owner: str) -> list[Invitation]:
 
 def _read(reader: Reader, owner: str, raw: bytes, withdrawn: int) -> Invitation:
     invite = feed_pb2.Invite.FromString(raw)
-    try:
-        terms = admission_pb2.InviteTerms.FromString(invite.terms)
-    except DecodeError:
-        terms = admission_pb2.InviteTerms()  # admits no home
+    terms = decode(admission_pb2.InviteTerms, invite.terms)  # empty ones admit no home
     query = "SELECT domain FROM redemptions WHERE inviter = ? AND invite_id = ? ORDER BY seq"
     return Invitation(invite, terms, owner, bool(withdrawn), tuple(reader.database.column(query, owner, invite.id)))
 

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 import os
 from dataclasses import dataclass
+from typing import TypeVar
 
 from blake3 import blake3
 from cryptography.exceptions import InvalidSignature, InvalidTag
@@ -18,7 +19,7 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey, Ed25519PublicKey
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
-from google.protobuf.message import DecodeError
+from google.protobuf.message import DecodeError, Message
 
 from collective.core.errors import Corrupt, Misconfigured, Refused
 from collective.core.sizes import MIB
@@ -30,6 +31,9 @@ MAX_ENTRY_BYTES = MIB + 64 * 1024  # … or 1 MiB of them, with room for the env
 SALT_BYTES = 32
 MAX_SEQ = (1 << 48) - 1  # also of epochs; a change's place is its entry's seq times 1,024
 MAX_LAMPORT = (1 << 63) - 1  # what a column holds
+_Message = TypeVar("_Message", bound=Message)
+Body = feed_pb2.RootBody | feed_pb2.MemberBody | feed_pb2.StorePublic
+
 _HASH_CONTEXT = "collective 2026 feed entry 1"
 _PUBLIC_CONTEXT = "collective 2026 entry public part 1"
 _ROOT_CONTEXT = "collective 2026 root feed id 1"
@@ -222,3 +226,36 @@ def position_of(entry: ParsedEntry) -> feed_pb2.Position:
         seq=entry.header.seq,
         hash=entry.hash,
     )
+
+
+def parse_body(kind: str, public_part: bytes) -> Body:
+    """The public part of an entry of a feed of that kind (root, member, store); what cannot be decoded says nothing."""
+    if kind == "root":
+        return decode(feed_pb2.RootBody, public_part)
+    if kind == "member":
+        return parse_member_body(public_part)
+    return parse_store_public(public_part)
+
+
+def parse_member_body(public_part: bytes) -> feed_pb2.MemberBody:
+    """As `parse_body`."""
+    return decode(feed_pb2.MemberBody, public_part)
+
+
+def parse_store_public(public_part: bytes) -> feed_pb2.StorePublic:
+    """As `parse_body`."""
+    return decode(feed_pb2.StorePublic, public_part)
+
+
+def epoch_start_of(entry: ParsedEntry, kind: str) -> feed_pb2.EpochStart | None:
+    """What an entry says of the epoch it opens, None when it opens none."""
+    body = parse_body(kind, entry.public_part)
+    return body.epoch_start if body.HasField("epoch_start") else None
+
+
+def decode(kind: type[_Message], raw: bytes) -> _Message:
+    """A signed message; one that cannot be decoded is empty."""
+    try:
+        return kind.FromString(raw)
+    except DecodeError:
+        return kind()

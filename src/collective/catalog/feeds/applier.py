@@ -16,7 +16,16 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PublicKey
 from cryptography.hazmat.primitives.serialization import Encoding
 
 from collective.catalog.entries.chain_rules import FeedState, check_follows
-from collective.catalog.entries.entry import ParsedEntry, parse_entry, root_feed_id, verify_signature
+from collective.catalog.entries.entry import (
+    Body,
+    ParsedEntry,
+    epoch_start_of,
+    parse_body,
+    parse_entry,
+    parse_member_body,
+    root_feed_id,
+    verify_signature,
+)
 from collective.catalog.queries.reader import Reader
 from collective.catalog.state import shadow_tree
 from collective.catalog.state import stores as applying
@@ -73,7 +82,7 @@ class EntryApplier:
         if row is not None:
             return signing_public_key(row[0], authority, domain)
         if first is not None and first.header.seq == 1:
-            for operation in applying.parse_member_body(first.public_part).operations:
+            for operation in parse_member_body(first.public_part).operations:
                 if operation.HasField("signing_key"):
                     return signing_public_key(operation.signing_key.certificate, authority, domain)
         raise NotFound(f"the signing key of {domain} has not arrived yet")
@@ -90,7 +99,7 @@ class EntryApplier:
         header = entry.header
         kind, owner = self.verify(entry)
         feed = self.reader.feed(header.feed_id)
-        check_follows(feed.head if feed else FeedState(), entry, applying.epoch_start_of(entry, kind))
+        check_follows(feed.head if feed else FeedState(), entry, epoch_start_of(entry, kind))
         if feed is None:
             number = applying.add_feed(connection, header.feed_id, kind, owner)
             applying.note_joined(connection)
@@ -112,7 +121,7 @@ class EntryApplier:
     ) -> None:
         """Apply the public part of a verified and stored entry to the derived tables; inside a transaction."""
         header = entry.header
-        body = applying.parse_body(kind, entry.public_part)
+        body = parse_body(kind, entry.public_part)
         if entry.public_part and not body.ByteSize():
             applying.record_refusal(connection, number, header.seq, 0, "its public part cannot be decoded")
         if isinstance(body, feed_pb2.StorePublic):
@@ -186,6 +195,6 @@ class EntryApplier:
         return not entry.encrypted_part or self.reader.store_key(entry.header.key_name) is not None
 
 
-def _note_epoch(connection: sqlite3.Connection, header: feed_pb2.Header, body: applying.Body) -> None:
+def _note_epoch(connection: sqlite3.Connection, header: feed_pb2.Header, body: Body) -> None:
     if body.HasField("epoch_start"):
         cut_statements(connection, header.feed_id, header.epoch_number, body.epoch_start.base.seq)

@@ -16,13 +16,13 @@ import sqlite3
 from collections.abc import Iterator
 
 from collective.catalog.entries.chain_rules import Feed, FeedState, Fork, Gap, Step, judge
-from collective.catalog.entries.entry import ParsedEntry, parse_entry
+from collective.catalog.entries.entry import ParsedEntry, epoch_start_of, parse_entry
 from collective.catalog.feeds.rollback import go_back, is_made, unapply
 from collective.catalog.feeds.rollback_check import FOREIGN
 from collective.catalog.feeds.store_keys import open_wraps
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.state.epochs import entry_standing_at, is_folded, keep_abandoned, last_kept_seq
-from collective.catalog.state.stores import epoch_start_of, note_change
+from collective.catalog.state.stores import note_change
 from collective.core.errors import Conflict
 from collective.wire import feed_pb2
 

@@ -11,7 +11,7 @@ import sqlite3
 from collections.abc import Iterator
 
 from collective.catalog.entries.chain_rules import Feed, FeedState
-from collective.catalog.entries.entry import parse_entry
+from collective.catalog.entries.entry import parse_entry, parse_store_public
 from collective.catalog.feeds.applier import EntryApplier
 from collective.catalog.state import shadow_tree
 from collective.catalog.state import stores as applying
@@ -123,7 +123,7 @@ def _rebuild(applier: EntryApplier, connection: sqlite3.Connection, feed: Feed) 
         head = FeedState.after(entry)
         note_entry(connection, feed.id, entry.header)
         if feed.kind == "store":
-            public = applying.parse_store_public(entry.public_part)
+            public = parse_store_public(entry.public_part)
             applier.change_by_public_part(connection, entry.header, public, feed.owner)
         else:
             applier.change_tables(connection, entry, feed.kind, feed.owner, feed.id)

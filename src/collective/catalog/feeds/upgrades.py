@@ -9,7 +9,7 @@ from __future__ import annotations
 import sqlite3
 from functools import partial
 
-from collective.catalog.entries.entry import decrypt_part, parse_entry
+from collective.catalog.entries.entry import decrypt_part, parse_entry, parse_member_body, parse_store_public
 from collective.catalog.feeds.applier import EntryApplier
 from collective.catalog.state import shadow_tree
 from collective.catalog.state.attempts import attempt
@@ -17,13 +17,7 @@ from collective.catalog.state.copies import apply_statement
 from collective.catalog.state.datastore_claims import forget_unusable
 from collective.catalog.state.epochs import note_entry
 from collective.catalog.state.members import apply_member_operation
-from collective.catalog.state.stores import (
-    apply_store_public,
-    forget_public,
-    note_joined,
-    parse_member_body,
-    parse_store_public,
-)
+from collective.catalog.state.stores import apply_store_public, forget_public, note_joined
 from collective.catalog.tree.inode_tables import InodeTables
 from collective.catalog.tree.operations import LATER_VERSION
 from collective.wire import feed_pb2

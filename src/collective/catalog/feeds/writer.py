@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 from google.protobuf.message import Message
 
-from collective.catalog.entries.entry import MAX_OPERATIONS, build_entry, parse_entry, position_of
+from collective.catalog.entries.entry import MAX_OPERATIONS, Body, build_entry, parse_entry, position_of
 from collective.catalog.entries.head_files import FolderHeadKeeper
 from collective.catalog.feeds import rollback_check
 from collective.catalog.feeds.applier import EntryApplier
@@ -26,7 +26,6 @@ from collective.catalog.feeds.contacts import begin_contacts
 from collective.catalog.feeds.upgrades import finish_upgrade
 from collective.catalog.queries.space_used import EarlierBook, UsageBook
 from collective.catalog.state.epochs import meeting_seq
-from collective.catalog.state.stores import Body
 from collective.catalog.tree.inode_tables import InodeTables
 from collective.catalog.tree.operations import MAX_NUMBER, ROOT_NUMBER
 from collective.core.address import FederatedAddress

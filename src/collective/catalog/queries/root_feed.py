@@ -6,10 +6,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
-from google.protobuf.message import DecodeError
-
 from collective.catalog.database.connection import Database
-from collective.catalog.entries.entry import parse_entry
+from collective.catalog.entries.entry import decode, parse_entry
 from collective.wire import feed_pb2
 
 
@@ -30,10 +28,7 @@ def read_root_feed(database: Database, feed: object) -> RootFeed:
     signer = first = str(founder[0]) if founder else ""
     certificate, deputies = b"", dict[str, feed_pb2.Deputy]()
     for (raw,) in database.rows("SELECT entry FROM entries WHERE feed = ? ORDER BY seq", feed):
-        try:
-            body = feed_pb2.RootBody.FromString(parse_entry(raw).public_part)
-        except DecodeError:
-            continue
+        body = decode(feed_pb2.RootBody, parse_entry(raw).public_part)
         if body.HasField("epoch_start"):
             signer = body.epoch_start.opened_by or first
         for operation in body.operations:

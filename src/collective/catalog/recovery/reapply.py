@@ -17,10 +17,9 @@ from typing import TypeVar
 from google.protobuf.message import DecodeError
 
 from collective.catalog.commit.batch import Batch, writer_and_owner
-from collective.catalog.entries.entry import ParsedEntry, decrypt_part, parse_entry
+from collective.catalog.entries.entry import ParsedEntry, decrypt_part, parse_body, parse_entry
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore
-from collective.catalog.state.stores import parse_body
 from collective.catalog.tree.operations import MAX_NUMBER
 from collective.core.errors import Corrupt
 from collective.wire import feed_pb2, submit_pb2

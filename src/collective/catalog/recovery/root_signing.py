@@ -12,10 +12,9 @@ from dataclasses import replace
 
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
-from collective.catalog.entries.entry import parse_entry
+from collective.catalog.entries.entry import parse_body, parse_entry
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.recovery.new_epochs import open_epoch
-from collective.catalog.state.stores import parse_body
 from collective.core.errors import Misconfigured, NotFound, Refused
 from collective.identity import unwrap_key, wrap_key
 from collective.wire import feed_pb2

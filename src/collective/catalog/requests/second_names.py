@@ -8,9 +8,7 @@ from __future__ import annotations
 import stat
 from collections.abc import Generator, Iterator, Mapping, Set
 
-from google.protobuf.message import DecodeError
-
-from collective.catalog.entries.entry import decrypt_part, parse_entry
+from collective.catalog.entries.entry import decode, decrypt_part, parse_entry
 from collective.catalog.requests.planner import Planner, committed_mode
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 from collective.catalog.tree.operations import ROOT_NUMBER
@@ -152,10 +150,8 @@ def _operations(plan: Planner, seq: int) -> list[feed_pb2.TreeOperation] | None:
     if (raw := plan.writer.database.value(query, plan.store.feed_id, seq)) is None:
         return None
     entry = parse_entry(raw)
-    key = plan.writer.reader.store_key(entry.header.key_name) if entry.encrypted_part else None
-    if key is None:
-        return []
+    key = plan.writer.reader.store_key(entry.header.key_name)
     try:
-        return list(feed_pb2.StoreSealed.FromString(decrypt_part(entry, key)).operations)
-    except (Corrupt, DecodeError):
+        return list(decode(feed_pb2.StoreSealed, decrypt_part(entry, key)).operations) if key else []
+    except Corrupt:
         return []  # it never changed anything

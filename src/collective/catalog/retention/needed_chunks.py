@@ -22,12 +22,11 @@ from collections.abc import Container, Iterator, Set
 from dataclasses import dataclass, field
 from typing import Any, Protocol
 
-from collective.catalog.entries.entry import parse_entry
+from collective.catalog.entries.entry import parse_entry, parse_store_public
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import PLACED_HERE, STATED_HERE
 from collective.catalog.retention.conditions import owners_lacking_entries
 from collective.catalog.retention.surplus_copies import Version, is_surplus_here
-from collective.catalog.state.stores import parse_store_public
 from collective.core.errors import Corrupt, NotFound
 from collective.core.layout import ids_in_page
 from collective.wire import feed_pb2, submit_pb2

@@ -9,11 +9,10 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from collective.catalog.entries.entry import ParsedEntry, parse_entry
+from collective.catalog.entries.entry import ParsedEntry, parse_entry, parse_store_public
 from collective.catalog.feeds.contacts import never_connected
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.state.epochs import meeting_seq
-from collective.catalog.state.stores import parse_store_public
 from collective.core.errors import Corrupt
 from collective.wire import feed_pb2
 

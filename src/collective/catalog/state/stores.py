@@ -6,13 +6,10 @@ import sqlite3
 from collections.abc import Iterable, Sequence
 from functools import partial
 from itertools import chain
-from typing import TypeVar
-
-from google.protobuf.message import DecodeError
 
 from collective.catalog.database.connection import Database
 from collective.catalog.entries.chain_rules import FeedState
-from collective.catalog.entries.entry import ParsedEntry, decrypt_part, parse_entry
+from collective.catalog.entries.entry import ParsedEntry, decrypt_part, parse_entry, parse_store_public
 from collective.catalog.permissions import path_covers
 from collective.catalog.state.attempts import attempt
 from collective.catalog.state.validation import check_layout
@@ -20,9 +17,6 @@ from collective.catalog.tree.inode_tables import InodeTables, make_root
 from collective.catalog.tree.operations import MAX_NUMBER, ROOT_NUMBER
 from collective.core.errors import Corrupt, Refused
 from collective.wire import feed_pb2
-
-_Message = TypeVar("_Message", feed_pb2.RootBody, feed_pb2.MemberBody, feed_pb2.StorePublic)
-Body = feed_pb2.RootBody | feed_pb2.MemberBody | feed_pb2.StorePublic
 
 APPLIED_BEFORE = "applied before"
 SNAPSHOTS_KEPT = 2  # the one before the newest is held by more members than the newest
@@ -276,35 +270,3 @@ def parse_stored(connection: sqlite3.Connection, raw: bytes) -> ParsedEntry:
     if connection.execute(query, (header.feed_id, header.seq, entry.hash)).fetchone() is None:
         raise Corrupt(f"the stored entry {header.seq} of feed {header.feed_id.hex()[:12]} is broken")
     return entry
-
-
-def parse_body(kind: str, public_part: bytes) -> Body:
-    """The public part of an entry of a feed of that kind (root, member, store); what cannot be decoded says nothing."""
-    if kind == "root":
-        return _decode(feed_pb2.RootBody, public_part)
-    if kind == "member":
-        return parse_member_body(public_part)
-    return parse_store_public(public_part)
-
-
-def parse_member_body(public_part: bytes) -> feed_pb2.MemberBody:
-    """As `parse_body`."""
-    return _decode(feed_pb2.MemberBody, public_part)
-
-
-def parse_store_public(public_part: bytes) -> feed_pb2.StorePublic:
-    """As `parse_body`."""
-    return _decode(feed_pb2.StorePublic, public_part)
-
-
-def epoch_start_of(entry: ParsedEntry, kind: str) -> feed_pb2.EpochStart | None:
-    """What an entry says of the epoch it opens, None when it opens none."""
-    body = parse_body(kind, entry.public_part)
-    return body.epoch_start if body.HasField("epoch_start") else None
-
-
-def _decode(kind: type[_Message], raw: bytes) -> _Message:
-    try:
-        return kind.FromString(raw)
-    except DecodeError:
-        return kind()
