@@ -59,7 +59,7 @@ def unapply(applier: EntryApplier, connection: sqlite3.Connection, feed: Feed, k
     _forget(connection, feed)
     if kept_seq:
         if feed.kind == "store":
-            _show_earlier(applier, connection, feed, kept_seq)
+            _show_earlier(applier, feed, kept_seq)
         _rebuild(applier, connection, feed)
     else:
         shadow_tree.forget(connection, feed.tree)
@@ -97,13 +97,12 @@ def is_made(applier: EntryApplier, feed: Feed, kept_seq: int) -> bool:
     return made is not None and (made.kept_seq, made.opened_seq, made.dropped_seq) == wanted
 
 
-def _show_earlier(applier: EntryApplier, connection: sqlite3.Connection, feed: Feed, kept_seq: int) -> None:
+def _show_earlier(applier: EntryApplier, feed: Feed, kept_seq: int) -> None:
     if not is_made(applier, feed, kept_seq):
         for _ in go_back(applier, feed.feed_id, kept_seq):
             continue
     made = applier.made_beside.pop(feed.feed_id)
-    shadow_tree.show(applier.database, connection, feed.id, made.tree)
-    connection.execute("UPDATE feeds SET opened_seq = ? WHERE id = ?", (made.opened_seq, feed.id))
+    shadow_tree.show(applier.database, feed.id, made.tree, made.opened_seq)
 
 
 def _rebuild(applier: EntryApplier, connection: sqlite3.Connection, feed: Feed) -> None:

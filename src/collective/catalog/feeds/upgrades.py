@@ -49,8 +49,7 @@ def _rederive(applier: EntryApplier, connection: sqlite3.Connection) -> None:
             entry = parse_entry(raw)
             note_entry(connection, feed, entry.header)
             apply_store_public(connection, store_id, parse_store_public(entry.public_part), entry.header.seq)
-        shadow_tree.show(applier.database, connection, feed, shadow_tree.begin(applier.database))
-        connection.execute("UPDATE feeds SET opened_seq = 0 WHERE id = ?", (feed,))
+        shadow_tree.show(applier.database, feed, shadow_tree.begin(applier.database), 0)
         while applier.open_waiting(connection, store_id):
             continue
     note_joined(connection)

@@ -29,21 +29,14 @@ def start_from(
         if with_encrypted:
             yield from shadow_tree.load_tree(writer.database, store_id, base_seq, tree)
             yield
-        with writer.database.change() as connection:
-            _start(writer, connection, store_id, owner, base_seq, tree, base_seq if with_encrypted else 0)
+        with writer.database.change():
+            _start(writer, store_id, owner, base_seq, tree, base_seq if with_encrypted else 0)
     finally:
         writer.database.unfinished_trees.discard(tree)
 
 
-def _start(
-    writer: FeedWriter,
-    connection: sqlite3.Connection,
-    store_id: bytes,
-    owner: str,
-    base_seq: int,
-    tree: int,
-    opened_seq: int,
-) -> None:
+def _start(writer: FeedWriter, store_id: bytes, owner: str, base_seq: int, tree: int, opened_seq: int) -> None:
+    connection = writer.database.connection()
     feed = writer.reader.feed(store_id)
     if feed is not None and feed.head.seq >= base_seq:
         raise Conflict("the feed is past that snapshot already")
@@ -61,9 +54,9 @@ def _start(
         before = _newest_epoch(connection, feed)
         connection.execute("DELETE FROM entries WHERE feed = ?", (number,))
     set_head(connection, number, FeedState.at_base(head))
-    connection.execute("UPDATE feeds SET opened_seq = ?, dropped_seq = ? WHERE id = ?", (opened_seq, base_seq, number))
+    connection.execute("UPDATE feeds SET dropped_seq = ? WHERE id = ?", (base_seq, number))
     load_public(writer.reader, connection, number, store_id, base_seq)
-    shadow_tree.show(writer.database, connection, number, tree)
+    shadow_tree.show(writer.database, number, tree, opened_seq)
     on_chain = {epoch.id: epoch.last_seq for epoch in epochs_of(writer.reader, store_id)}
     for entry in before:
         if entry.header.seq > on_chain.get(entry.header.epoch_id, 0):
@@ -87,8 +80,7 @@ def open_base(writer: FeedWriter, store_id: bytes) -> Iterator[None]:
         with writer.database.change() as connection:
             if writer.reader.feed(store_id) is None:
                 return  # un-applied meanwhile
-            shadow_tree.show(writer.database, connection, feed.id, tree)
-            connection.execute("UPDATE feeds SET opened_seq = ? WHERE id = ?", (feed.dropped_seq, feed.id))
+            shadow_tree.show(writer.database, feed.id, tree, feed.dropped_seq)
             note_change(connection)
     finally:
         writer.database.unfinished_trees.discard(tree)

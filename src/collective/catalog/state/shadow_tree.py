@@ -50,17 +50,14 @@ def begin(database: Database) -> int:
 
 def load_tree(database: Database, store_id: bytes, base_seq: int, tree: int) -> Iterator[None]:
     """The tree as a snapshot's base left it, from the blocks that are here. Raises: NotFound, Corrupt."""
+    query = (
+        "SELECT block FROM snapshot_blocks WHERE feed_id = ? AND base_seq = ? AND sealed = 1 AND number >= ?"
+        " ORDER BY number LIMIT ?"
+    )
     number = 0
     while True:
         with database.change() as connection:
-            blocks = [
-                block
-                for (block,) in connection.execute(
-                    "SELECT block FROM snapshot_blocks WHERE feed_id = ? AND base_seq = ? AND sealed = 1"
-                    " AND number >= ? ORDER BY number LIMIT ?",
-                    (store_id, base_seq, number, BLOCKS_PER_SLICE),
-                )
-            ]
+            blocks = database.column(query, store_id, base_seq, number, BLOCKS_PER_SLICE)
             if not number:
                 if not blocks:
                     raise NotFound("the tree of that snapshot is not here")
@@ -96,10 +93,11 @@ def tree_up_to(database: Database, feed: Feed, kept_seq: int, tree: int) -> Iter
         yield
 
 
-def show(database: Database, connection: sqlite3.Connection, feed: int, tree: int) -> None:
-    """Let a feed show this tree; the one it showed is loose. Inside a change."""
+def show(database: Database, feed: int, tree: int, opened_seq: int) -> None:
+    """Let a feed show this tree of its entries up to `opened_seq`; the one it showed is loose. Inside a change."""
+    connection = database.connection()
     (earlier,) = connection.execute("SELECT tree FROM feeds WHERE id = ?", (feed,)).fetchone()
-    connection.execute("UPDATE feeds SET tree = ? WHERE id = ?", (tree, feed))
+    connection.execute("UPDATE feeds SET tree = ?, opened_seq = ? WHERE id = ?", (tree, opened_seq, feed))
     connection.execute("DELETE FROM loose_trees WHERE number = ?", (tree,))
     if earlier != tree:
         connection.execute("INSERT INTO loose_trees VALUES (?)", (earlier,))
