@@ -25,7 +25,7 @@ from support.catalogs import (
 from collective.catalog import Catalog, datastores, is_returning, maintenance, member_feed_id
 from collective.catalog.commit import inode_numbers
 from collective.catalog.entries.entry import build_entry
-from collective.catalog.entries.folder_mark import is_copy, mark_place
+from collective.catalog.entries.head_files import is_copy, mark_place
 from collective.catalog.feeds import rollback_check
 from collective.catalog.feeds.contacts import never_connected, note_contact
 from collective.catalog.recovery.late_answers import unanswered

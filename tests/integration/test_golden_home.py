@@ -23,7 +23,7 @@ from support.calendar import since
 from support.homes import Federation, Home, wait_for
 from support.make_golden_home import tell
 
-from collective.catalog.entries.folder_mark import NOTE_NAME
+from collective.catalog.entries.head_files import NOTE_NAME
 
 GOLDEN = sorted((Path(__file__).parent.parent / "golden").glob("home-*"))
 

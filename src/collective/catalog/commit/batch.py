@@ -17,8 +17,14 @@ from typing import Any, Protocol
 from collective.catalog.commit.authorization import WritersRights
 from collective.catalog.commit.conflicts import ConflictResolver, Kept
 from collective.catalog.commit.inode_numbers import block_in_gap, leased_to, was_lost
-from collective.catalog.commit.preconditions import View, find_obstacle, numbers_of
-from collective.catalog.commit.reserved_names import NOTHING_RESERVED, ReservedNames, find_reservation
+from collective.catalog.commit.preconditions import (
+    NOTHING_RESERVED,
+    ReservedNames,
+    View,
+    find_obstacle,
+    find_reservation,
+    numbers_of,
+)
 from collective.catalog.commit.store_rules import StoreRules
 from collective.catalog.entries.entry import operation_hash
 from collective.catalog.feeds.writer import FeedWriter

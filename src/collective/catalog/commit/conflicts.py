@@ -16,8 +16,7 @@ import stat
 from dataclasses import dataclass
 
 from collective.catalog.commit.inode_numbers import take_number
-from collective.catalog.commit.preconditions import Obstacle, View, Violation, token_of
-from collective.catalog.commit.reserved_names import new_name
+from collective.catalog.commit.preconditions import Obstacle, View, Violation, new_name, token_of
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.tree.namespace import conflict_name
 from collective.catalog.tree.operations import ROOT_NUMBER

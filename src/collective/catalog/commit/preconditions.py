@@ -1,16 +1,18 @@
 """Whether a change still fits the tree: what its writer expected, and what every change needs.
 
 `find_obstacle` returns the first violation, with the error number that a file system gives for it. The caller of a
-compare-and-set change gets that error; all other changes are settled by catalog/commit/conflicts.
+compare-and-set change gets that error; all other changes are settled by catalog/commit/conflicts. A name that is
+reserved for an operation on its way (docs/protocol/write-queue.md) is an obstacle to all others.
 """
 
 from __future__ import annotations
 
 import errno
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum
+from types import MappingProxyType
 
 from blake3 import blake3
 from google.protobuf.message import Message
@@ -34,6 +36,10 @@ NUMBER_FIELDS: dict[type[Message], tuple[str, ...]] = {  # that hold inode numbe
     feed_pb2.ExpectedLink: ("inode", "parent"),
     feed_pb2.ExpectedContent: ("inode",),
 }
+ReservedNames = Mapping[tuple[int, bytes], tuple[str, bytes]]
+"""(inode number of the directory, name) -> id of the operation that alone may make it, as (writer, random part)."""
+
+NOTHING_RESERVED: ReservedNames = MappingProxyType({})
 
 
 def token_of(content: feed_pb2.Content) -> bytes:
@@ -124,10 +130,6 @@ Knows = Callable[[feed_pb2.TreeOperation, feed_pb2.Expectation], bool]
 """Whether an operation's writer may learn whether an expectation holds."""
 
 
-def _knows_all(operation: feed_pb2.TreeOperation, expectation: feed_pb2.Expectation) -> bool:
-    return True
-
-
 class Violation(Enum):
     """What stands in the way."""
 
@@ -141,79 +143,76 @@ class Violation(Enum):
 
 @dataclass(frozen=True)
 class Obstacle:
-    """`errno` and `reason` for the caller."""
+    """`errno` and `reason` are for the caller."""
 
     violation: Violation
     errno: int
-    reason: str
+    detail: str = ""
+
+    @property
+    def reason(self) -> str:
+        return self.detail or self.violation.value
 
 
-def _obstacle(violation: Violation, number: int, reason: str = "") -> Obstacle:
-    return Obstacle(violation, number, reason or violation.value)
-
-
-def find_obstacle(view: View, operation: feed_pb2.TreeOperation, knows: Knows = _knows_all) -> Obstacle | None:
+def find_obstacle(view: View, operation: feed_pb2.TreeOperation, knows: Knows) -> Obstacle | None:
     """The first thing that keeps an operation from being applied as its writer meant it.
 
-    What its writer does not `know` is never as he expected, whatever it is: else he could find it out by guessing.
+    An expectation about something that the writer may not know always fails, so that guessing reveals nothing.
     """
     match operation.WhichOneof("change"):
         case "create":
             create = operation.create
             found = _target(view, create.parent, create.name)
             if found is None and view.node(create.inode) is not None:
-                found = _obstacle(Violation.HOPELESS, errno.EEXIST, "the inode number is in use")
+                found = Obstacle(Violation.HOPELESS, errno.EEXIST, "the inode number is in use")
         case "link":
             link = operation.link
-            found = _inode(view, link.inode)
-            if found is None and view.node(link.inode).is_directory:  # type: ignore[union-attr]  # it is there
-                found = _obstacle(Violation.HOPELESS, errno.EPERM, "a directory has one name")
-            found = found or _target(view, link.parent, link.name)
+            if (node := view.node(link.inode)) is not None and node.is_directory:
+                return Obstacle(Violation.HOPELESS, errno.EPERM, "a directory has one name")
+            found = _inode(view, link.inode) or _target(view, link.parent, link.name)
         case "unlink":
             found = _unlink(view, operation.unlink)
         case "rename":
             found = _rename(view, operation.rename)
-        case "set_content":
-            found = _inode(view, operation.set_content.inode)
-            if found is None and not stat.S_ISREG(view.node(operation.set_content.inode).mode):  # type: ignore[union-attr]
-                found = _obstacle(Violation.HOPELESS, errno.EISDIR, "only a file has content")
-        case "set_attributes" | "set_xattr":
+        case "set_content" if (node := view.node(operation.set_content.inode)) and not stat.S_ISREG(node.mode):
+            found = Obstacle(Violation.HOPELESS, errno.EISDIR, "only a file has content")
+        case "set_content" | "set_attributes" | "set_xattr":
             found = _inode(view, changed_inode(operation))
         case _:
-            found = _obstacle(Violation.HOPELESS, errno.EOPNOTSUPP, "a change of a later version")
+            found = Obstacle(Violation.HOPELESS, errno.EOPNOTSUPP, "a change of a later version")
     return found or _unexpected(view, operation, knows)
 
 
 def find_present_obstacle(reader: Reader, store: DataStore, operation: feed_pb2.TreeOperation) -> Obstacle | None:
     """What would keep an operation from being applied to the tree as it is committed. Raises: Refused (no key)."""
-    return find_obstacle(View(reader, check_readable(store, reader.own_domain)), operation)
+    return find_obstacle(View(reader, check_readable(store, reader.own_domain)), operation, lambda *_: True)
 
 
 def _inode(view: View, number: int) -> Obstacle | None:
-    return None if view.node(number) is not None else _obstacle(Violation.INODE_GONE, errno.ENOENT)
+    return None if view.node(number) is not None else Obstacle(Violation.INODE_GONE, errno.ENOENT)
 
 
 def _target(view: View, parent: int, name: bytes) -> Obstacle | None:
     """A name that must be free, in a folder that must be there."""
     return _parent(view, parent) or (
-        _obstacle(Violation.NAME_TAKEN, errno.EEXIST) if view.child(parent, name) is not None else None
+        Obstacle(Violation.NAME_TAKEN, errno.EEXIST) if view.child(parent, name) is not None else None
     )
 
 
 def _parent(view: View, parent: int) -> Obstacle | None:
     folder = view.node(parent)
     if folder is None:
-        return _obstacle(Violation.PARENT_GONE, errno.ENOENT)
+        return Obstacle(Violation.PARENT_GONE, errno.ENOENT)
     if not folder.is_directory:
-        return _obstacle(Violation.HOPELESS, errno.ENOTDIR, "a file is no folder")
+        return Obstacle(Violation.HOPELESS, errno.ENOTDIR, "a file is no folder")
     return None
 
 
 def _standing(view: View, parent: int, name: bytes, inode: int) -> Obstacle | None:
     node = view.child(parent, name)
     if node is None:
-        return _obstacle(Violation.STALE, errno.ENOENT, "it is not there any more")
-    return _obstacle(Violation.STALE, errno.ESTALE) if node.number != inode else None
+        return Obstacle(Violation.STALE, errno.ENOENT, "it is not there any more")
+    return Obstacle(Violation.STALE, errno.ESTALE) if node.number != inode else None
 
 
 def _unlink(view: View, change: feed_pb2.Unlink) -> Obstacle | None:
@@ -221,7 +220,7 @@ def _unlink(view: View, change: feed_pb2.Unlink) -> Obstacle | None:
     if found is None:
         node = view.node(change.inode)
         if node is not None and node.is_directory and not view.is_empty(change.inode):
-            found = _obstacle(Violation.STALE, errno.ENOTEMPTY, "the folder is not empty any more")
+            found = Obstacle(Violation.STALE, errno.ENOTEMPTY, "the folder is not empty any more")
     return found
 
 
@@ -234,27 +233,27 @@ def _rename(view: View, change: feed_pb2.Rename) -> Obstacle | None:
     moved, standing = view.node(change.inode), view.child(change.to_parent, change.to_name)
     assert moved is not None
     if moved.is_directory and change.inode in view.ancestors(change.to_parent):
-        return _obstacle(Violation.HOPELESS, errno.EINVAL, "a folder cannot be moved into itself")
+        return Obstacle(Violation.HOPELESS, errno.EINVAL, "a folder cannot be moved into itself")
     if change.flags & RENAME_EXCHANGE:
         return _exchange(view, change, standing)
     if standing is None or standing.number == moved.number:
         return None
     if change.flags & RENAME_NO_REPLACE or standing.number != change.replaced_inode:
-        return _obstacle(Violation.NAME_TAKEN, errno.EEXIST)
+        return Obstacle(Violation.NAME_TAKEN, errno.EEXIST)
     if standing.is_directory != moved.is_directory:
-        return _obstacle(Violation.NAME_TAKEN, errno.EISDIR if standing.is_directory else errno.ENOTDIR)
+        return Obstacle(Violation.NAME_TAKEN, errno.EISDIR if standing.is_directory else errno.ENOTDIR)
     if standing.is_directory and not view.is_empty(standing.number):
-        return _obstacle(Violation.NAME_TAKEN, errno.ENOTEMPTY, "the folder it should replace is not empty")
+        return Obstacle(Violation.NAME_TAKEN, errno.ENOTEMPTY, "the folder it should replace is not empty")
     return None
 
 
 def _exchange(view: View, change: feed_pb2.Rename, standing: InodeRow | None) -> Obstacle | None:
     if standing is None:
-        return _obstacle(Violation.STALE, errno.ENOENT, "there is nothing to exchange with any more")
+        return Obstacle(Violation.STALE, errno.ENOENT, "there is nothing to exchange with any more")
     if change.replaced_inode not in (0, standing.number):
-        return _obstacle(Violation.STALE, errno.ESTALE)
+        return Obstacle(Violation.STALE, errno.ESTALE)
     if standing.is_directory and standing.number in view.ancestors(change.from_parent):
-        return _obstacle(Violation.HOPELESS, errno.EINVAL, "a folder cannot be moved into itself")
+        return Obstacle(Violation.HOPELESS, errno.EINVAL, "a folder cannot be moved into itself")
     return None
 
 
@@ -268,7 +267,7 @@ def _unexpected(view: View, operation: feed_pb2.TreeOperation, knows: Knows) -> 
             node = view.child(link.parent, link.name)
             if (node.number if node is not None else 0) == link.inode or _is_free_target(operation, link, node):
                 continue
-            return _obstacle(Violation.STALE, errno.ESTALE if node is not None else errno.ENOENT)
+            return Obstacle(Violation.STALE, errno.ESTALE if node is not None else errno.ENOENT)
         if expectation.HasField("content"):
             found = _unexpected_content(view, operation, expectation.content)
             if found is not None:
@@ -293,7 +292,7 @@ def _unexpected_content(
     node = view.node(expected.inode)
     if node is None or not stat.S_ISREG(node.mode):
         replaced = operation.HasField("rename") and expected.inode == operation.rename.replaced_inode
-        return None if replaced else _obstacle(Violation.STALE, errno.ESTALE)
+        return None if replaced else Obstacle(Violation.STALE, errno.ESTALE)
     if _same(node, expected):
         return None
     is_its_own = operation.HasField("set_content") and operation.set_content.inode == expected.inode
@@ -304,13 +303,33 @@ def _unexpected_content(
 
 def _changed_content(operation: feed_pb2.TreeOperation, inode: int) -> Obstacle:
     if operation.HasField("set_content") and operation.set_content.inode == inode:
-        return _obstacle(Violation.CONTENT_CHANGED, errno.ESTALE)
+        return Obstacle(Violation.CONTENT_CHANGED, errno.ESTALE)
     if operation.HasField("rename") and operation.rename.replaced_inode == inode != 0:
-        return _obstacle(Violation.NAME_TAKEN, errno.ESTALE, "the file it should replace was changed meanwhile")
-    return _obstacle(Violation.STALE, errno.ESTALE, "the file was changed meanwhile")
+        return Obstacle(Violation.NAME_TAKEN, errno.ESTALE, "the file it should replace was changed meanwhile")
+    return Obstacle(Violation.STALE, errno.ESTALE, "the file was changed meanwhile")
 
 
 def _same(node: InodeRow, expected: feed_pb2.ExpectedContent) -> bool:
     if expected.version_id or not expected.inline_hash:
         return (node.version_id or b"") == expected.version_id
     return node.version_id is None and _token(node) == expected.inline_hash
+
+
+def new_name(operation: feed_pb2.TreeOperation) -> tuple[int, bytes] | None:
+    """(inode number of the directory, name) under which an operation puts something, if it does."""
+    places = named_places(operation)
+    return places[-1] if places and not operation.HasField("unlink") else None
+
+
+def find_reservation(
+    reserved: ReservedNames, operation: feed_pb2.TreeOperation, done: Container[bytes]
+) -> Obstacle | None:
+    """What keeps an operation from a name that is reserved for another. `done`: the random parts of the ids of what the
+    same writer had committed just before; their reservations are over."""
+    name = new_name(operation)
+    holder = reserved.get(name) if name is not None else None
+    if holder is None or holder == (operation.id.writer, operation.id.random):
+        return None
+    if holder[0] == operation.id.writer and holder[1] in done:
+        return None
+    return Obstacle(Violation.NAME_TAKEN, errno.EEXIST, "another program is making that name right now")

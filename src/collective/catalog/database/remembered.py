@@ -1,21 +1,33 @@
 """A database that this process only reads, with the answers to the last questions.
 
 One request to a mount asks some ten questions, and the next one half of them again. An answer takes SQLite 20 to 40 us,
-most of it for the locks of a transaction.
+most of it for the locks of a transaction. Asking it whether anything changed takes as long; the WAL index tells that in
+a microsecond.
+
+Processes that use one database in WAL mode share its WAL index, a file that begins with a header. Each commit writes
+that anew, with a counter in it, before it returns: while the header is the same, so is every answer. It is mapped from
+the descriptor that SQLite has open itself: to open and close the file once more would release SQLite's own locks on it.
+Source: sqlite.org/walformat.html (The WAL-Index File Format), sqlite.org/howtocorrupt.html (2.2).
 """
 
 from __future__ import annotations
 
+import ctypes
+import os
+import struct
 from pathlib import Path
 from typing import Any
 
 from collective.catalog.database.connection import Database
-from collective.catalog.database.wal_index import WalIndex
 
 MOST_ANSWERS = 512
 MOST_ROWS = 2  # of one answer: pages of folders are asked for once
 Question = tuple[Any, ...]
 Rows = list[tuple[Any, ...]]
+HEADER_BYTES = 48
+VERSION = 3007000  # of the format, in the first four bytes
+_PROT_READ, _MAP_SHARED = 1, 1
+_OPEN_FILES = Path("/proc/self/fd")
 
 
 class RememberingDatabase(Database):
@@ -52,3 +64,39 @@ class RememberingDatabase(Database):
                     answers.clear()
                 answers[question] = found
         return found
+
+
+class WalIndex:
+    """The header of one database's WAL index, good for as long as a connection of this process is open."""
+
+    def __init__(self, address: int) -> None:
+        self._header = (ctypes.c_char * HEADER_BYTES).from_address(address)
+
+    @classmethod
+    def of(cls, database: Path) -> WalIndex | None:
+        """Of a database that this process has open; None where it cannot be had. The page stays mapped for as long as
+        the process runs, since another thread may be reading it."""
+        try:
+            wanted = os.stat(f"{database}-shm")
+            opened = next(file for file in _OPEN_FILES.iterdir() if _is(file, wanted))
+            libc = ctypes.CDLL(None, use_errno=True)
+            libc.mmap.restype = ctypes.c_void_p
+            libc.mmap.argtypes = [ctypes.c_void_p, ctypes.c_size_t, *[ctypes.c_int] * 3, ctypes.c_long]
+            address = libc.mmap(None, HEADER_BYTES, _PROT_READ, _MAP_SHARED, int(opened.name), 0)
+        except (OSError, StopIteration, AttributeError):
+            return None
+        if address is None or address == ctypes.c_void_p(-1).value:
+            return None
+        found = cls(address)
+        return found if struct.unpack_from("=I", found.header())[0] == VERSION else None
+
+    def header(self) -> bytes:
+        """The same bytes as before: nothing was committed in between."""
+        return self._header.raw
+
+
+def _is(file: Path, wanted: os.stat_result) -> bool:
+    try:
+        return os.path.samestat(file.stat(), wanted)
+    except OSError:  # closed meanwhile
+        return False

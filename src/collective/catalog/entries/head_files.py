@@ -1,10 +1,14 @@
 """The signed head of each own feed, in small files beside the database. They reveal a database that is too old.
 
 A file named `recovered` among them says that the whole home is an old copy, and so does a folder that was copied
-(`folder_mark`). At the next start all feeds of this home are unverified then.
+(`is_copy`). At the next start all feeds of this home are unverified then.
 
 A file named `contacts` lists the members that this home was ever in contact with, one domain a line. All others cannot
 have received anything from it, whatever its database lacks.
+
+The file `place` notes the inode number and the time of change (ctime) of the file `here` beside it. Programs that copy
+files cannot set either. Both must differ: `chown` alone changes the time, a network file system may change the number.
+An image of a whole disk, or a snapshot, brings both back, and is not noticed.
 """
 
 from __future__ import annotations
@@ -17,7 +21,6 @@ from pathlib import Path
 
 from google.protobuf.message import DecodeError
 
-from collective.catalog.entries.folder_mark import is_copy, mark_place
 from collective.core.disk_errors import disk_error
 from collective.core.whole_files import replace_file
 from collective.wire import feed_pb2
@@ -25,6 +28,8 @@ from collective.wire import feed_pb2
 RECOVERED_NAME = "recovered"
 CONTACTS_NAME = "contacts"
 _FEED_NAME = re.compile("[0-9a-f]{64}")
+MARKED_NAME = "here"
+NOTE_NAME = "place"
 
 
 class FolderHeadKeeper:
@@ -117,3 +122,38 @@ class FolderHeadKeeper:
 def _write(folder: Path, name: str, content: bytes) -> None:
     folder.mkdir(mode=0o700, exist_ok=True)  # not a home that was moved away: it could not be put back then
     replace_file(folder / name, content, 0o600)
+
+
+def is_copy(folder: Path) -> bool:
+    """Whether the folder came back from a backup, or was copied to another disk or machine; False without a mark."""
+    if (noted := _noted(folder)) is None:
+        return False
+    inode, changed_ns = noted
+    try:
+        found = (folder / MARKED_NAME).stat()
+    except FileNotFoundError:
+        return True
+    return found.st_ino != inode and found.st_ctime_ns != changed_ns
+
+
+def _noted(folder: Path) -> tuple[int, int] | None:
+    """Inode number and time of change in the note; None for none, also for one that a power failure left empty."""
+    try:
+        inode, changed_ns = (folder / NOTE_NAME).read_text(encoding="ascii").split()
+        return int(inode), int(changed_ns)
+    except (OSError, ValueError):
+        return None
+
+
+def mark_place(folder: Path) -> None:
+    """Mark the folder where it lies now, unless it is. A disk that refuses leaves it without a mark, until the next
+    time."""
+    if _noted(folder) is not None and not is_copy(folder):
+        return
+    with contextlib.suppress(OSError):
+        (folder / NOTE_NAME).unlink(missing_ok=True)
+        (folder / MARKED_NAME).unlink(missing_ok=True)
+        folder.mkdir(parents=True, mode=0o700, exist_ok=True)
+        (folder / MARKED_NAME).touch(0o600)
+        found = (folder / MARKED_NAME).stat()
+        (folder / NOTE_NAME).write_text(f"{found.st_ino} {found.st_ctime_ns}\n", encoding="ascii")

@@ -21,7 +21,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Protocol
 
-from collective.catalog.commit.reserved_names import new_name
+from collective.catalog.commit.preconditions import new_name
 from collective.catalog.models import DataStore
 from collective.catalog.tree.namespace import located
 from collective.catalog.tree.overlay import Overlay

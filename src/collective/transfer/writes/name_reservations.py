@@ -16,7 +16,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 
-from collective.catalog.commit.reserved_names import ReservedNames, new_name
+from collective.catalog.commit.preconditions import ReservedNames, new_name
 from collective.transfer.writes.lease_table import Directory, LeaseTable
 from collective.wire import feed_pb2, submit_pb2
 
