@@ -22,6 +22,7 @@ from collective.catalog.grant_paths import check_nothing_opens
 from collective.catalog.holdings import lose
 from collective.catalog.models import DataStore
 from collective.catalog.permissions import has_expired
+from collective.catalog.queries.committed_tree import CHILDREN
 from collective.catalog.state.validation import check_datastore_path
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import member_identity, parse_address, parse_pattern
@@ -168,17 +169,11 @@ class _Copying:
     linked: set[int] = field(default_factory=set)  # files with several names that are there
 
     def all(self) -> Iterator[None]:
+        page = f"SELECT l.name, l.inode, i.mode, i.link_count {CHILDREN} AND l.name > ? ORDER BY l.name LIMIT ?"
         folders = [ROOT_NUMBER]
         while folders:
             folder, after = folders.pop(), b""
-            while rows := self.writer.database.rows(
-                "SELECT l.name, l.inode, i.mode, i.link_count FROM links l JOIN inodes i ON i.store = l.store"
-                " AND i.number = l.inode WHERE l.store = ? AND l.parent = ? AND l.name > ? ORDER BY l.name LIMIT ?",
-                self.old.store_number,
-                folder,
-                after,
-                NAMES_AT_ONCE,
-            ):
+            while rows := self.writer.database.rows(page, self.old.store_number, folder, after, NAMES_AT_ONCE):
                 after = rows[-1][0]
                 with self.writer.database.change():
                     for name, number, mode, names in rows:

@@ -29,6 +29,11 @@ _NODE_COLUMNS = (
     " i.symlink_target, i.version_id, i.rdev, i.creator,"
     f" CASE WHEN i.size_bytes > {CHUNK_SIZE_BACKUP_BYTES} THEN i.content END"  # a smaller one has no chunk for a hole
 )
+CHILDREN = "FROM links l JOIN inodes i ON i.store = l.store AND i.number = l.inode WHERE l.store = ? AND l.parent = ?"
+_LOOKUP = f"SELECT {_NODE_COLUMNS} {CHILDREN} AND l.name = ?"
+_PAGE = f"SELECT {_NODE_COLUMNS}, l.name {CHILDREN} AND l.name > ? ORDER BY l.name LIMIT ?"
+_GET = f"SELECT {_NODE_COLUMNS} FROM inodes i WHERE i.store = ? AND i.number = ?"
+_PLACE = "SELECT parent, name FROM links WHERE store = ? AND inode = ? LIMIT 1"
 
 
 class CommittedTree:
@@ -85,13 +90,7 @@ class CommittedTree:
         """How many of the names exist as directories in a store, and the ino of the last one."""
         number, depth = ROOT_NUMBER, 0
         for name in names:
-            row = self._database.row(
-                "SELECT l.inode, i.mode FROM links l JOIN inodes i ON i.store = l.store AND i.number = l.inode"
-                " WHERE l.store = ? AND l.parent = ? AND l.name = ?",
-                store.store_number,
-                number,
-                name,
-            )
+            row = self._database.row(_LOOKUP, store.store_number, number, name)
             if row is None or not stat.S_ISDIR(row[1]):
                 break
             number, depth = row[0], depth + 1
@@ -107,11 +106,7 @@ class CommittedTree:
         if not store.readable:
             root = leading_folder(ino)._replace(mode=stat.S_IFDIR, number=ROOT_NUMBER, readable=False)
             return root._replace(store_id=store.feed_id, owner=store.owner)
-        row = self._database.row(
-            f"SELECT {_NODE_COLUMNS} FROM inodes i WHERE i.store = ? AND i.number = ?",
-            store.store_number,
-            ino & NUMBER_MASK,
-        )
+        row = self._database.row(_GET, store.store_number, ino & NUMBER_MASK)
         if row is None:
             raise NotFound("there is no such file any more")
         return _node(store, row)
@@ -130,13 +125,7 @@ class CommittedTree:
         if parent_ino in self.namespace.synthetic:
             raise NotFound(f"there is no {name.decode(errors='replace')}")
         store = self._readable_store(parent_ino)
-        row = self._database.row(
-            f"SELECT {_NODE_COLUMNS} FROM links l JOIN inodes i ON i.store = l.store AND i.number = l.inode"
-            " WHERE l.store = ? AND l.parent = ? AND l.name = ?",
-            store.store_number,
-            parent_ino & NUMBER_MASK,
-            name,
-        )
+        row = self._database.row(_LOOKUP, store.store_number, parent_ino & NUMBER_MASK, name)
         if row is None:
             raise NotFound(f"there is no {name.decode(errors='replace')}")
         return _node(store, row)
@@ -147,14 +136,7 @@ class CommittedTree:
         found = [(name, self.get(child)) for name, child in inside.items() if name > after]
         if ino not in self.namespace.synthetic:
             store = self._readable_store(ino)
-            rows = self._database.rows(
-                f"SELECT {_NODE_COLUMNS}, l.name FROM links l JOIN inodes i ON i.store = l.store"
-                " AND i.number = l.inode WHERE l.store = ? AND l.parent = ? AND l.name > ? ORDER BY l.name LIMIT ?",
-                store.store_number,
-                ino & NUMBER_MASK,
-                after,
-                limit,
-            )
+            rows = self._database.rows(_PAGE, store.store_number, ino & NUMBER_MASK, after, limit)
             listed = zip([row[-1] for row in rows], _nodes(store, rows), strict=True)
             if not inside:
                 return list(listed)  # as the database sorted them
@@ -165,12 +147,8 @@ class CommittedTree:
         """(name, ino, mode, size) of what a folder's own DataStore has in it, by name. Raises: NotFound, Refused."""
         store = self._readable_store(ino)
         above = located(store, 0)
-        rows = self._database.rows(
-            "SELECT l.name, l.inode, i.mode, i.size_bytes FROM links l JOIN inodes i ON i.store = l.store"
-            " AND i.number = l.inode WHERE l.store = ? AND l.parent = ? ORDER BY l.name",
-            store.store_number,
-            ino & NUMBER_MASK,
-        )
+        query = f"SELECT l.name, l.inode, i.mode, i.size_bytes {CHILDREN} ORDER BY l.name"
+        rows = self._database.rows(query, store.store_number, ino & NUMBER_MASK)
         return [(name, above | number, mode, size_bytes) for name, number, mode, size_bytes in rows]
 
     def get_many(self, inos: Sequence[int]) -> dict[int, Node]:
@@ -219,21 +197,15 @@ class CommittedTree:
 
     def place_of(self, ino: int) -> tuple[int, bytes] | None:
         """(ino of the directory, name) of an inode, one of them; None of a DataStore's root and of what is gone."""
-        prefix, number = ino >> NUMBER_BITS, ino & NUMBER_MASK
-        store = self.namespace.roots.get(prefix << NUMBER_BITS | ROOT_NUMBER)
-        if store is None:
-            return None
-        row = self._database.row(
-            "SELECT parent, name FROM links WHERE store = ? AND inode = ? LIMIT 1", store.store_number, number
-        )
-        return (prefix << NUMBER_BITS | row[0], row[1]) if row else None
+        store = self.namespace.roots.get(ino & ~NUMBER_MASK | ROOT_NUMBER)
+        row = self._database.row(_PLACE, store.store_number, ino & NUMBER_MASK) if store else None
+        return (ino & ~NUMBER_MASK | row[0], row[1]) if row else None
 
     def own_path(self, store: DataStore, number: int) -> bytes | None:
         """A path of an inode, beginning with its DataStore's own; None when it is gone."""
         names: list[bytes] = []
-        query = "SELECT parent, name FROM links WHERE store = ? AND inode = ? LIMIT 1"
         while number != ROOT_NUMBER:
-            if (place := self._database.row(query, store.store_number, number)) is None:
+            if (place := self._database.row(_PLACE, store.store_number, number)) is None:
                 return None
             number, name = place
             names.append(name)

@@ -15,6 +15,7 @@ from bisect import bisect_right
 from collections.abc import Iterable
 
 from collective.catalog.models import DataStore, Inline, Node, VersionReference, content_in
+from collective.catalog.queries.committed_tree import CHILDREN
 from collective.catalog.queries.reader import Reader
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, located
@@ -111,14 +112,8 @@ class PastTree:
     def _standing(self, store: DataStore, folder: int, last: int) -> dict[bytes, Node]:
         """What stands in a folder now and existed then, by name."""
         found: dict[bytes, Node] = {}
-        made = dict(
-            self._reader.database.rows(
-                "SELECT i.number, i.content_change FROM links l JOIN inodes i ON i.store = l.store"
-                " AND i.number = l.inode WHERE l.store = ? AND l.parent = ?",
-                store.store_number,
-                folder,
-            )
-        )
+        query = f"SELECT i.number, i.content_change {CHILDREN}"
+        made = dict(self._reader.database.rows(query, store.store_number, folder))
         after = b""
         while page := self._reader.tree.list(located(store, folder), after):
             after = page[-1][0]
@@ -210,21 +205,21 @@ def held_names(reader: Reader, store: DataStore, number: int) -> bool:
     return reader.database.has(query, store.store_number, number)
 
 
+def inodes_named(reader: Reader, store: DataStore, parents: Iterable[int], name: bytes, most: int = -1) -> list[int]:
+    """For each folder what has the name, then up to `most` (-1: all) that were removed under it, the newest first."""
+    found: list[int] = []
+    for parent in parents:
+        for table, order in (("links", ""), ("gone", "ORDER BY change DESC")):
+            query = f"SELECT inode FROM {table} WHERE store = ? AND parent = ? AND name = ? {order} LIMIT ?"
+            found += reader.database.column(query, store.store_number, parent, name, most)
+    return found
+
+
 def inodes_at(reader: Reader, store: DataStore, names: Iterable[bytes]) -> set[int]:
     """Whatever stands at a path of a DataStore, or stood there to its end, in folders that are gone too."""
     found = {ROOT_NUMBER}
     for name in names:
-        found = {
-            inode
-            for parent in found
-            for table in ("links", "gone")
-            for (inode,) in reader.database.rows(
-                f"SELECT inode FROM {table} WHERE store = ? AND parent = ? AND name = ?",
-                store.store_number,
-                parent,
-                name,
-            )
-        }
+        found = set(inodes_named(reader, store, found, name))
     return found
 
 

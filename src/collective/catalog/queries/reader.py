@@ -8,10 +8,10 @@ from __future__ import annotations
 
 import stat
 from collections.abc import Iterable, Iterator, Sequence
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import lru_cache
 from pathlib import Path
-from typing import Self
+from typing import NamedTuple, Self
 
 from cryptography import x509
 
@@ -37,8 +37,7 @@ _VALUE = "(SELECT value FROM meta WHERE key = '{}')"
 _COUNTERS = "SELECT " + ", ".join(map(_VALUE.format, ("changes", "joined", "staged")))
 
 
-@dataclass(frozen=True, slots=True)
-class Counters:
+class Counters(NamedTuple):
     """Each grows with a change of: anything; the shape of the joined tree; queued changes."""
 
     changes: int
@@ -209,15 +208,9 @@ class Reader:
         removed = self.removed_members()
         if store.owner not in removed or member in removed:
             return False
-        return judge(
-            self.grants_of(store.owner),
-            owner=store.owner,
-            store_path=store.path,
-            subject=FederatedAddress("coord", member),
-            right=right,
-            now=0.0,
-            federation_domain=self.federation_domain(),
-        ).allowed
+        subject = FederatedAddress("coord", member)
+        whole = [grant for grant in self.grants_of(store.owner) if not grant.sealed_sub_path]
+        return self.judge(whole, subject, right, store, now=0.0).allowed
 
     def store(self, store_id: bytes) -> DataStore:
         """Raises: NotFound."""

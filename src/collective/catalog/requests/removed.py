@@ -15,7 +15,8 @@ from typing import Any
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore, Node
 from collective.catalog.permissions import path_covers
-from collective.catalog.queries.past_tree import PastTree, held_names
+from collective.catalog.queries.committed_tree import CHILDREN
+from collective.catalog.queries.past_tree import PastTree, held_names, inodes_named
 from collective.catalog.requests.path_changes import copy_node
 from collective.catalog.requests.planner import (
     PAGE_NAMES,
@@ -240,18 +241,7 @@ def _stood_at(plan: Planner, request: control_pb2.RestoreRemoved, names: list[by
     writer, path = plan.writer, request.path
     found = [ROOT_NUMBER]
     for depth, name in enumerate(names, 1):
-        found = [
-            number
-            for parent in found
-            for table, order in (("links", ""), ("gone", "ORDER BY change DESC"))
-            for (number,) in writer.database.rows(
-                f"SELECT inode FROM {table} WHERE store = ? AND parent = ? AND name = ? {order} LIMIT ?",
-                plan.store.store_number,
-                parent,
-                name,
-                MAX_AT_ONE_PATH,
-            )
-        ][:MAX_AT_ONE_PATH]
+        found = inodes_named(writer.reader, plan.store, found, name, MAX_AT_ONE_PATH)[:MAX_AT_ONE_PATH]
         if not found:
             raise NotFound(f"nothing ever stood at {plan.shown(names[:depth])}", _where_else(plan, request))
     standing = writer.reader.tree.find(path, request.owner or None)
@@ -319,12 +309,8 @@ def _removals(writer: FeedWriter, store: DataStore, start: int) -> Iterator[list
         found = removed("g.parent = ?3", folder)
         yield [removal for _, removal in found]
         folders += [inode for inode, _ in found if inode]
-        folders += writer.database.column(
-            "SELECT i.number FROM links l JOIN inodes i ON i.store = l.store AND i.number = l.inode"
-            " WHERE l.store = ? AND l.parent = ? AND (i.mode & 61440) = 16384",
-            store.store_number,
-            folder,
-        )
+        subfolders = f"SELECT i.number {CHILDREN} AND (i.mode & 61440) = 16384"
+        folders += writer.database.column(subfolders, store.store_number, folder)
 
 
 def _first_of_last_go(removals: list[_Removal]) -> _Removal:
