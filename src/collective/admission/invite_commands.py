@@ -9,13 +9,13 @@ from collective.admission.admitting_home import AdmittingHome
 from collective.admission.bootstrap import name_is_taken
 from collective.catalog import Catalog
 from collective.catalog.invites import Invitation, confirm_member, invites_of, unconfirmed_members, withdraw
-from collective.catalog.permissions import has_expired
+from collective.catalog.permissions import has_expired, rights_text
 from collective.core.address import member_identity, parse_address, parse_pattern
 from collective.core.errors import Conflict, Refused
 from collective.identity import check_member_domain
 from collective.identity.invite_code import new_invite
 from collective.net.methods import Caller
-from collective.wire import admission_pb2, feed_pb2
+from collective.wire import admission_pb2
 
 DEFAULT_LIFETIME_SECONDS = 2 * 86400
 MIN_LIFETIME_SECONDS = 60
@@ -56,7 +56,7 @@ class InviteCommands:
     ) -> admission_pb2.ConfirmMemberReply:
         """Give a new member the access that its invite names and that waits for this home's yes."""
         domain = self.home.domain_of(request.member_domain)
-        written = await self.catalog.write(lambda: confirm_member(self.catalog.writer, domain))
+        written = await self.catalog.change(confirm_member, domain)
         self.home.after_change()
         return admission_pb2.ConfirmMemberReply(
             grants=[admission_pb2.InviteGrant(path=grant.path, rights=grant.rights) for grant in written]
@@ -137,7 +137,7 @@ class InviteCommands:
             for grant in self.catalog.reader.grants(store.feed_id):
                 is_valid = not has_expired(grant, self.catalog.clock.wall())
                 if is_valid and "*" in grant.subject and parse_pattern(grant.subject).matches(coordinator):
-                    rights = ", ".join(feed_pb2.Right.Name(right).lower() for right in grant.rights)
+                    rights = rights_text(grant)
                     where = grant.path.decode(errors="replace")
                     yield f"{member_identity(store.owner)} gives {grant.subject} {rights} in {where}: the newcomer too"
 

@@ -114,9 +114,7 @@ class InviteService:
             reply.enrolment.CopyFrom(await self.enrolment.enrol(machine, join, reply.wall_milliseconds))
             return
         _check_signed(self.catalog, join)
-        arrived = await self.catalog.write(
-            lambda: note_arrival(self.catalog.writer, join.request, reply.wall_milliseconds)
-        )
+        arrived = await self.catalog.change(note_arrival, join.request, reply.wall_milliseconds)
         request = admission_pb2.AdmitRequest(join=join, arrived_milliseconds=arrived)
         if self.admission.holds_root():
             reply.bundle = await self.admit(request)

@@ -74,8 +74,7 @@ def silent_seconds(writer: FeedWriter, domain: str) -> float:
 
 def note_silent(writer: FeedWriter, domain: str, seconds: float) -> None:
     """Set what `silent_seconds` says."""
-    with writer.database.change():
-        writer.database.set_meta(_SILENT + domain, round(seconds * 1000))
+    writer.database.set_meta(_SILENT + domain, round(seconds * 1000))
 
 
 def unproven_copies(writer: FeedWriter, domain: str, after: Version, limit: int) -> list[Unproven]:

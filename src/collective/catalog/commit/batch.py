@@ -31,7 +31,7 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import earlier_held, put_pages
 from collective.catalog.models import DataStore
 from collective.catalog.queries.committed_tree import check_readable
-from collective.catalog.state.validation import check_layout
+from collective.catalog.state.validation import ID_BYTES, check_layout
 from collective.catalog.tree.operations import MAX_NUMBER
 from collective.core.errors import NotFound, Refused
 from collective.core.layout import VersionLayout, bytes_beyond
@@ -61,7 +61,6 @@ class ChooseMembers(Protocol):
 
 MAX_ENTRY_CHANGES = 1000  # of an entry's 1,024 operations …
 MAX_ENTRY_CHANGE_BYTES = 900 * KIB  # … and of its 1 MiB
-ID_BYTES = 16
 MAX_CONFLICTS = 10_000  # that are remembered for the report
 MAX_REPAIRS = 4  # content, then folder, then name: no change needs more
 
@@ -405,7 +404,9 @@ class Batch:
         """Append the collected changes; returns the position of the last entry that carries one."""
         position = self._absorbed
         if self._had_conflicts:
-            self._forget_old()
+            oldest = "DELETE FROM conflicts WHERE number <= (SELECT max(number) FROM conflicts) - ?"
+            self._writer.database.execute(oldest, MAX_CONFLICTS)
+            self._resolver.forget_old_redirects()
         if self._pages:
             put_pages(self._writer, self._pages)
         foreign = self._domain != self._store.owner
@@ -438,13 +439,6 @@ class Batch:
             kept.reason,
         )
         self._had_conflicts = True
-
-    def _forget_old(self) -> None:
-        """Delete the oldest conflict reports, with the redirects that belong to them."""
-        self._writer.database.execute(
-            "DELETE FROM conflicts WHERE number <= (SELECT max(number) FROM conflicts) - ?", MAX_CONFLICTS
-        )
-        self._resolver.forget_old_redirects()
 
     def _told_before(self, staged: submit_pb2.StagedOperation) -> Outcome:
         id_ = staged.operation.id

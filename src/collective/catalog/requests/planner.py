@@ -14,8 +14,9 @@ from dataclasses import dataclass, field
 from blake3 import blake3
 
 from collective.catalog.commit.inode_numbers import add_numbers, take_some
+from collective.catalog.commit.preconditions import token_of
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.models import DataStore, Inline, Node
+from collective.catalog.models import DataStore, Node
 from collective.catalog.queries.past_tree import inodes_at, last_attributes
 from collective.catalog.tree.namespace import located
 from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER
@@ -108,9 +109,7 @@ class Planner:
         """The expectation that a file has its present content."""
         expected = feed_pb2.ExpectedContent(inode=node.number, version_id=node.version_id or b"")
         if node.version_id is None:
-            content = self.tree.content(node)
-            assert isinstance(content, Inline)
-            expected.inline_hash = blake3(content.data).digest()
+            expected.inline_hash = token_of(self.tree.content(node).to_content())
         return feed_pb2.Expectation(content=expected)
 
     def child(self, parent: int, name: bytes) -> Node | None:

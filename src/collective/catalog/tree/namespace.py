@@ -21,6 +21,7 @@ from blake3 import blake3
 from collective.catalog.models import DataStore
 from collective.catalog.permissions import path_covers
 from collective.catalog.tree.operations import ROOT_NUMBER
+from collective.core.address import MAX_NAME_BYTES
 
 NUMBER_BITS = 40
 PREFIX_COUNT = 1 << 24
@@ -152,7 +153,6 @@ def _attach(
     joined.roots[root] = store
 
 
-MAX_NAME_BYTES = 255
 MAX_EXTENSION_BYTES = 32
 _LAST_DAY_SECONDS = 253_402_300_799  # 9999-12-31
 
