@@ -20,7 +20,6 @@ from collective.catalog import (
     FolderHeadKeeper,
     Gap,
     OwnKeys,
-    Plan,
     Reader,
     holdings,
     maintenance,
@@ -34,6 +33,7 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.file_counts import counted_until_ns
 from collective.catalog.recovery import return_entries
 from collective.catalog.requests.path_changes import done_before
+from collective.catalog.requests.planner import Plan
 from collective.catalog.requests.planners import PathChange, planning
 from collective.chunks import compute_layout_hash, encrypt_key_page, page_name
 from collective.core.address import FederatedAddress

@@ -8,7 +8,8 @@ from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 
-from collective.catalog import VersionReference, key_name_of
+from collective.catalog import VersionReference
+from collective.catalog.entries.entry import key_name_of
 from collective.chunks import ChunkStore
 from collective.core.address import FederatedAddress
 from collective.core.errors import Unreachable

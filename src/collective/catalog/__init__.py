@@ -14,7 +14,7 @@ from collective.catalog.commit.batch import ChooseMembers
 from collective.catalog.commit.outbox import Pending
 from collective.catalog.database.connection import is_upgraded, upgrade_database
 from collective.catalog.entries.chain_rules import Gap
-from collective.catalog.entries.entry import key_name_of, member_feed_id, position_in
+from collective.catalog.entries.entry import member_feed_id, position_in
 from collective.catalog.entries.head_files import FolderHeadKeeper
 from collective.catalog.feeds.receiver import GoesBack
 from collective.catalog.feeds.rollback_check import is_returning
@@ -22,7 +22,6 @@ from collective.catalog.feeds.writer import OwnKeys
 from collective.catalog.models import DataStore, HeldHere, Inline, Member, MissingCopy, Node, VersionReference
 from collective.catalog.queries.reader import Reader
 from collective.catalog.recovery.return_entries import SupersededEntries
-from collective.catalog.requests.planner import Plan
 from collective.catalog.snapshots.create import public_snapshot_key
 from collective.catalog.snapshots.offers import Offer
 from collective.catalog.state.members import signing_public_key
@@ -45,14 +44,12 @@ __all__ = [
     "Overlay",
     "OwnKeys",
     "Pending",
-    "Plan",
     "Reader",
     "SupersededEntries",
     "VersionReference",
     "Write",
     "is_returning",
     "is_upgraded",
-    "key_name_of",
     "located",
     "member_feed_id",
     "position_in",

@@ -5,6 +5,9 @@ everything that can be applied into one entry (a very large batch: into a few, i
 against the tree as those before it left it: absorbed already, allowed, as its writer expected, and numbered rightly;
 what does not fit is settled by catalog/commit/conflicts, and judged again where it goes. An id is absorbed once:
 sending twice changes nothing.
+
+Accepted changes are applied in memory (catalog/tree/inode_tables). Where they fit into one entry, the writer stores
+those rows with it, and does not apply them a second time.
 """
 
 from __future__ import annotations

@@ -11,8 +11,8 @@ An entry further ahead is a `Gap`: pull what is missing. The same (epoch id, seq
 
 from __future__ import annotations
 
-from dataclasses import dataclass
 from enum import Enum
+from typing import NamedTuple
 
 from collective.catalog.entries.entry import ParsedEntry
 from collective.core.errors import Conflict, Corrupt, NotFound
@@ -36,8 +36,7 @@ class Step(Enum):
     UNAPPLY = "it opens an epoch based before the head"
 
 
-@dataclass(frozen=True)
-class FeedState:
+class FeedState(NamedTuple):
     """The head of a feed as it stands here; seq 0 before the first entry."""
 
     epoch_number: int = 0
@@ -62,8 +61,7 @@ class FeedState:
         return feed_pb2.Position(epoch_number=self.epoch_number, epoch_id=self.epoch_id, seq=self.seq, hash=self.hash)
 
 
-@dataclass(frozen=True)
-class Feed:
+class Feed(NamedTuple):
     """A feed as it stands: its row, kind (root, member, store) and writer's member domain.
 
     `tree` is the number under which stands what its operations made (`catalog/state/shadow_tree`); the id in feeds
