@@ -371,3 +371,19 @@ def test_the_owner_stores_what_its_entries_say(
         )
     with closing(rebuild(federation, alice, tmp_path / "again")) as again:
         assert state_of(again) == state_of(alice)
+
+
+def test_a_change_that_its_entry_would_skip_is_refused(federation: TestFederation) -> None:
+    """Its name is taken, by a file that a DataStore at the same path hides."""
+    alice = federation.catalogs["alice"]
+    store = datastores.create_datastore(alice.writer, b"/media", 0, 0, {})
+    put(alice, b"/media/films")
+    datastores.create_datastore(alice.writer, b"/media/films", 0, 0, {}, in_place_of=store)
+    number = inode_numbers.take_number(alice.writer, store.feed_id)
+    create = feed_pb2.Create(parent=1, name=b"films", inode=number, mode=0o100644)
+    operation = feed_pb2.TreeOperation(id=operation_id(alice.own_domain), create=create)
+    staged = [submit_pb2.StagedOperation(operation=operation)]
+    (outcome,), _ = commit_operations(
+        alice.writer, store.feed_id, staged, actor_domain=alice.own_domain, now=1.0, compare_and_set=False
+    )
+    assert outcome.outcome == submit_pb2.REFUSED
