@@ -1,26 +1,28 @@
 """Whether a change still fits the tree: what its writer expected, and what every change needs.
 
 `find_obstacle` returns the first violation, with the error number that a file system gives for it. The caller of a
-compare-and-set change gets that error; all other changes are settled by catalog/commit/conflicts.
+compare-and-set change gets that error; all other changes are settled by catalog/commit/conflicts. A name that is
+reserved for an operation on its way (docs/protocol/write-queue.md) is an obstacle to all others.
 """
 
 from __future__ import annotations
 
 import errno
 import stat
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Container, Iterator, Mapping
 from dataclasses import dataclass
 from enum import Enum
+from types import MappingProxyType
 
 from blake3 import blake3
 from google.protobuf.message import Message
 
-from collective.catalog.models import DataStore, Inline, Node
-from collective.catalog.queries.committed_tree import CommittedTree, UnchangingTree
-from collective.catalog.tree.namespace import NUMBER_MASK, located
-from collective.catalog.tree.operations import MAX_DEPTH, MAX_NUMBER, RENAME_EXCHANGE, RENAME_NO_REPLACE, ROOT_NUMBER
-from collective.catalog.tree.overlay import Overlay
-from collective.core.errors import NotFound
+from collective.catalog.models import DataStore
+from collective.catalog.queries.committed_tree import check_readable
+from collective.catalog.queries.reader import Reader
+from collective.catalog.tree.inode_tables import InodeRow, InodeTables
+from collective.catalog.tree.namespace import located
+from collective.catalog.tree.operations import MAX_DEPTH, RENAME_EXCHANGE, RENAME_NO_REPLACE, ROOT_NUMBER
 from collective.wire import feed_pb2
 
 NUMBER_FIELDS: dict[type[Message], tuple[str, ...]] = {  # that hold inode numbers, of changes and expectations
@@ -34,6 +36,10 @@ NUMBER_FIELDS: dict[type[Message], tuple[str, ...]] = {  # that hold inode numbe
     feed_pb2.ExpectedLink: ("inode", "parent"),
     feed_pb2.ExpectedContent: ("inode",),
 }
+ReservedNames = Mapping[tuple[int, bytes], tuple[str, bytes]]
+"""(inode number of the directory, name) -> id of the operation that alone may make it, as (writer, random part)."""
+
+NOTHING_RESERVED: ReservedNames = MappingProxyType({})
 
 
 def token_of(content: feed_pb2.Content) -> bytes:
@@ -59,53 +65,36 @@ def changed_inode(operation: feed_pb2.TreeOperation) -> int:
 
 
 class View:
-    """One DataStore of an overlay, by inode numbers: the tree as the changes before left it."""
+    """An own DataStore's committed tree by inode numbers, with what was applied to `tables` for its next entry."""
 
-    def __init__(self, overlay: Overlay, store: DataStore) -> None:
-        self.overlay = overlay
+    def __init__(self, reader: Reader, store: DataStore) -> None:
         self.store = store
+        tree = 0 if store.is_deleted else store.store_number  # a deleted one has no folder to write in
+        self.tables = InodeTables(reader.database, tree, reader.head(store.feed_id).seq + 1, 0)
+        self.node, self.place = self.tables.row, self.tables.place
+        self._nested = reader.tree.committed().namespace.children
 
-    def node(self, number: int) -> Node | None:
-        if not 0 < number < MAX_NUMBER:
-            return None
-        try:
-            return self.overlay.get(located(self.store, number))
-        except NotFound:
-            return None
-
-    def child(self, parent: int, name: bytes) -> Node | None:
+    def child(self, parent: int, name: bytes) -> InodeRow | None:
         """What stands under a name; a DataStore that stands there inside this one is no part of its tree."""
-        if not 0 < parent < MAX_NUMBER:
+        number = self.tables.target(parent, name)
+        if number is None or name in self._nested.get(located(self.store, parent), ()):
             return None
-        try:
-            node = self.overlay.lookup(located(self.store, parent), name)
-        except NotFound:
-            return None
-        return node if node.store_id == self.store.feed_id else None
-
-    def xattr(self, number: int, name: bytes) -> bytes | None:
-        """An extended attribute; None where it, or the inode, is not there."""
-        return self.overlay.xattrs(located(self.store, number)).get(name) if self.node(number) is not None else None
+        return self.node(number)
 
     def is_empty(self, number: int) -> bool:
-        return not self.overlay.list(located(self.store, number), b"", 1)
+        """Whether a directory has no names, and no DataStore inside."""
+        return not self._nested.get(located(self.store, number)) and not self.tables.has_names(number)
 
-    def children(self, number: int) -> Iterator[Node]:
-        """What stands in a directory."""
-        after = b""
-        while page := self.overlay.list(located(self.store, number), after):
-            yield from (node for _, node in page)
-            after = page[-1][0]
-
-    def place(self, number: int) -> tuple[int, bytes] | None:
-        """(parent, name) of an inode, one of them."""
-        place = self.overlay.place_of(located(self.store, number))
-        return (place[0] & NUMBER_MASK, place[1]) if place is not None else None
-
-    def place_before(self, number: int) -> tuple[int, bytes] | None:
-        """(parent, name) of an inode that lost its last name among the changes before."""
-        place = self.overlay.place_before(located(self.store, number))
-        return (place[0] & NUMBER_MASK, place[1]) if place is not None else None
+    def nearest_folder(self, number: int) -> int | None:
+        """The directory itself, or the nearest existing one above its last place; the top for an unknown number; None
+        when it is no directory."""
+        for _ in range(MAX_DEPTH):
+            if (node := self.node(number)) is not None:
+                return number if node.is_directory else None
+            if (place := self.tables.last_place(number)) is None:
+                break
+            number = place[0]
+        return ROOT_NUMBER
 
     def ancestors(self, number: int) -> Iterator[int]:
         """The directory itself and those above it, up to the root."""
@@ -116,19 +105,17 @@ class View:
                 return
             number = place[0]
 
-    def path(self, number: int) -> bytes:
-        """The path of an inode within the DataStore, b"" for the root."""
-        names: list[bytes] = []
-        while number != ROOT_NUMBER and len(names) < MAX_DEPTH and (place := self.place(number)) is not None:
-            names.append(place[1])
-            number = place[0]
+    def path(self, number: int, *below: bytes) -> bytes:
+        """The path of an inode within the DataStore, or the last that it had, with names below it; b"" for the root."""
+        names = list(reversed(below))
+        while number != ROOT_NUMBER and len(names) <= MAX_DEPTH and (place := self.tables.last_place(number)):
+            number, name = place
+            names.append(name)
         return b"/".join(reversed(names))
 
 
-def content_token(view: View, node: Node) -> bytes:
-    """What an expectation names the node's content by."""
-    content = view.overlay.content(node)
-    return blake3(content.data).digest() if isinstance(content, Inline) else content.version_id
+def _token(node: InodeRow) -> bytes:
+    return token_of(feed_pb2.Content.FromString(node.content or b""))
 
 
 def numbers_of(operation: feed_pb2.TreeOperation) -> list[int]:
@@ -141,10 +128,6 @@ def numbers_of(operation: feed_pb2.TreeOperation) -> list[int]:
 
 Knows = Callable[[feed_pb2.TreeOperation, feed_pb2.Expectation], bool]
 """Whether an operation's writer may learn whether an expectation holds."""
-
-
-def _knows_all(operation: feed_pb2.TreeOperation, expectation: feed_pb2.Expectation) -> bool:
-    return True
 
 
 class Violation(Enum):
@@ -160,79 +143,76 @@ class Violation(Enum):
 
 @dataclass(frozen=True)
 class Obstacle:
-    """`errno` and `reason` for the caller."""
+    """`errno` and `reason` are for the caller."""
 
     violation: Violation
     errno: int
-    reason: str
+    detail: str = ""
+
+    @property
+    def reason(self) -> str:
+        return self.detail or self.violation.value
 
 
-def _obstacle(violation: Violation, number: int, reason: str = "") -> Obstacle:
-    return Obstacle(violation, number, reason or violation.value)
-
-
-def find_obstacle(view: View, operation: feed_pb2.TreeOperation, knows: Knows = _knows_all) -> Obstacle | None:
+def find_obstacle(view: View, operation: feed_pb2.TreeOperation, knows: Knows) -> Obstacle | None:
     """The first thing that keeps an operation from being applied as its writer meant it.
 
-    What its writer does not `know` is never as he expected, whatever it is: else he could find it out by guessing.
+    An expectation about something that the writer may not know always fails, so that guessing reveals nothing.
     """
     match operation.WhichOneof("change"):
         case "create":
             create = operation.create
             found = _target(view, create.parent, create.name)
             if found is None and view.node(create.inode) is not None:
-                found = _obstacle(Violation.HOPELESS, errno.EEXIST, "the inode number is in use")
+                found = Obstacle(Violation.HOPELESS, errno.EEXIST, "the inode number is in use")
         case "link":
             link = operation.link
-            found = _inode(view, link.inode)
-            if found is None and view.node(link.inode).is_directory:  # type: ignore[union-attr]  # it is there
-                found = _obstacle(Violation.HOPELESS, errno.EPERM, "a directory has one name")
-            found = found or _target(view, link.parent, link.name)
+            if (node := view.node(link.inode)) is not None and node.is_directory:
+                return Obstacle(Violation.HOPELESS, errno.EPERM, "a directory has one name")
+            found = _inode(view, link.inode) or _target(view, link.parent, link.name)
         case "unlink":
             found = _unlink(view, operation.unlink)
         case "rename":
             found = _rename(view, operation.rename)
-        case "set_content":
-            found = _inode(view, operation.set_content.inode)
-            if found is None and not stat.S_ISREG(view.node(operation.set_content.inode).mode):  # type: ignore[union-attr]
-                found = _obstacle(Violation.HOPELESS, errno.EISDIR, "only a file has content")
-        case "set_attributes" | "set_xattr":
+        case "set_content" if (node := view.node(operation.set_content.inode)) and not stat.S_ISREG(node.mode):
+            found = Obstacle(Violation.HOPELESS, errno.EISDIR, "only a file has content")
+        case "set_content" | "set_attributes" | "set_xattr":
             found = _inode(view, changed_inode(operation))
         case _:
-            found = _obstacle(Violation.HOPELESS, errno.EOPNOTSUPP, "a change of a later version")
+            found = Obstacle(Violation.HOPELESS, errno.EOPNOTSUPP, "a change of a later version")
     return found or _unexpected(view, operation, knows)
 
 
-def find_present_obstacle(tree: CommittedTree, store: DataStore, operation: feed_pb2.TreeOperation) -> Obstacle | None:
-    """What would keep an operation from being applied to the tree as it is committed."""
-    return find_obstacle(View(Overlay(UnchangingTree(tree)), store), operation)
+def find_present_obstacle(reader: Reader, store: DataStore, operation: feed_pb2.TreeOperation) -> Obstacle | None:
+    """What would keep an operation from being applied to the tree as it is committed. Raises: Refused (no key)."""
+    return find_obstacle(View(reader, check_readable(store, reader.own_domain)), operation, lambda *_: True)
 
 
 def _inode(view: View, number: int) -> Obstacle | None:
-    return None if view.node(number) is not None else _obstacle(Violation.INODE_GONE, errno.ENOENT)
+    return None if view.node(number) is not None else Obstacle(Violation.INODE_GONE, errno.ENOENT)
 
 
 def _target(view: View, parent: int, name: bytes) -> Obstacle | None:
     """A name that must be free, in a folder that must be there."""
     return _parent(view, parent) or (
-        _obstacle(Violation.NAME_TAKEN, errno.EEXIST) if view.child(parent, name) is not None else None
+        Obstacle(Violation.NAME_TAKEN, errno.EEXIST) if view.child(parent, name) is not None else None
     )
 
 
 def _parent(view: View, parent: int) -> Obstacle | None:
     folder = view.node(parent)
     if folder is None:
-        return _obstacle(Violation.PARENT_GONE, errno.ENOENT)
+        return Obstacle(Violation.PARENT_GONE, errno.ENOENT)
     if not folder.is_directory:
-        return _obstacle(Violation.HOPELESS, errno.ENOTDIR, "a file is no folder")
+        return Obstacle(Violation.HOPELESS, errno.ENOTDIR, "a file is no folder")
     return None
 
 
 def _standing(view: View, parent: int, name: bytes, inode: int) -> Obstacle | None:
     node = view.child(parent, name)
     if node is None:
-        return _obstacle(Violation.STALE, errno.ENOENT, "it is not there any more")
-    return _obstacle(Violation.STALE, errno.ESTALE) if node.number != inode else None
+        return Obstacle(Violation.STALE, errno.ENOENT, "it is not there any more")
+    return Obstacle(Violation.STALE, errno.ESTALE) if node.number != inode else None
 
 
 def _unlink(view: View, change: feed_pb2.Unlink) -> Obstacle | None:
@@ -240,7 +220,7 @@ def _unlink(view: View, change: feed_pb2.Unlink) -> Obstacle | None:
     if found is None:
         node = view.node(change.inode)
         if node is not None and node.is_directory and not view.is_empty(change.inode):
-            found = _obstacle(Violation.STALE, errno.ENOTEMPTY, "the folder is not empty any more")
+            found = Obstacle(Violation.STALE, errno.ENOTEMPTY, "the folder is not empty any more")
     return found
 
 
@@ -253,27 +233,27 @@ def _rename(view: View, change: feed_pb2.Rename) -> Obstacle | None:
     moved, standing = view.node(change.inode), view.child(change.to_parent, change.to_name)
     assert moved is not None
     if moved.is_directory and change.inode in view.ancestors(change.to_parent):
-        return _obstacle(Violation.HOPELESS, errno.EINVAL, "a folder cannot be moved into itself")
+        return Obstacle(Violation.HOPELESS, errno.EINVAL, "a folder cannot be moved into itself")
     if change.flags & RENAME_EXCHANGE:
         return _exchange(view, change, standing)
     if standing is None or standing.number == moved.number:
         return None
     if change.flags & RENAME_NO_REPLACE or standing.number != change.replaced_inode:
-        return _obstacle(Violation.NAME_TAKEN, errno.EEXIST)
+        return Obstacle(Violation.NAME_TAKEN, errno.EEXIST)
     if standing.is_directory != moved.is_directory:
-        return _obstacle(Violation.NAME_TAKEN, errno.EISDIR if standing.is_directory else errno.ENOTDIR)
+        return Obstacle(Violation.NAME_TAKEN, errno.EISDIR if standing.is_directory else errno.ENOTDIR)
     if standing.is_directory and not view.is_empty(standing.number):
-        return _obstacle(Violation.NAME_TAKEN, errno.ENOTEMPTY, "the folder it should replace is not empty")
+        return Obstacle(Violation.NAME_TAKEN, errno.ENOTEMPTY, "the folder it should replace is not empty")
     return None
 
 
-def _exchange(view: View, change: feed_pb2.Rename, standing: Node | None) -> Obstacle | None:
+def _exchange(view: View, change: feed_pb2.Rename, standing: InodeRow | None) -> Obstacle | None:
     if standing is None:
-        return _obstacle(Violation.STALE, errno.ENOENT, "there is nothing to exchange with any more")
+        return Obstacle(Violation.STALE, errno.ENOENT, "there is nothing to exchange with any more")
     if change.replaced_inode not in (0, standing.number):
-        return _obstacle(Violation.STALE, errno.ESTALE)
+        return Obstacle(Violation.STALE, errno.ESTALE)
     if standing.is_directory and standing.number in view.ancestors(change.from_parent):
-        return _obstacle(Violation.HOPELESS, errno.EINVAL, "a folder cannot be moved into itself")
+        return Obstacle(Violation.HOPELESS, errno.EINVAL, "a folder cannot be moved into itself")
     return None
 
 
@@ -287,7 +267,7 @@ def _unexpected(view: View, operation: feed_pb2.TreeOperation, knows: Knows) -> 
             node = view.child(link.parent, link.name)
             if (node.number if node is not None else 0) == link.inode or _is_free_target(operation, link, node):
                 continue
-            return _obstacle(Violation.STALE, errno.ESTALE if node is not None else errno.ENOENT)
+            return Obstacle(Violation.STALE, errno.ESTALE if node is not None else errno.ENOENT)
         if expectation.HasField("content"):
             found = _unexpected_content(view, operation, expectation.content)
             if found is not None:
@@ -295,7 +275,7 @@ def _unexpected(view: View, operation: feed_pb2.TreeOperation, knows: Knows) -> 
     return None
 
 
-def _is_free_target(operation: feed_pb2.TreeOperation, link: feed_pb2.ExpectedLink, node: Node | None) -> bool:
+def _is_free_target(operation: feed_pb2.TreeOperation, link: feed_pb2.ExpectedLink, node: InodeRow | None) -> bool:
     """What a rename was to replace went away by itself: so much the better. (Its own names were looked at.)"""
     change = operation.rename
     return (
@@ -312,24 +292,44 @@ def _unexpected_content(
     node = view.node(expected.inode)
     if node is None or not stat.S_ISREG(node.mode):
         replaced = operation.HasField("rename") and expected.inode == operation.rename.replaced_inode
-        return None if replaced else _obstacle(Violation.STALE, errno.ESTALE)
-    if _same(view, node, expected):
+        return None if replaced else Obstacle(Violation.STALE, errno.ESTALE)
+    if _same(node, expected):
         return None
     is_its_own = operation.HasField("set_content") and operation.set_content.inode == expected.inode
-    if is_its_own and content_token(view, node) == token_of(operation.set_content.content):
+    if is_its_own and _token(node) == token_of(operation.set_content.content):
         return None  # another home wrote the very same
     return _changed_content(operation, expected.inode)
 
 
 def _changed_content(operation: feed_pb2.TreeOperation, inode: int) -> Obstacle:
     if operation.HasField("set_content") and operation.set_content.inode == inode:
-        return _obstacle(Violation.CONTENT_CHANGED, errno.ESTALE)
+        return Obstacle(Violation.CONTENT_CHANGED, errno.ESTALE)
     if operation.HasField("rename") and operation.rename.replaced_inode == inode != 0:
-        return _obstacle(Violation.NAME_TAKEN, errno.ESTALE, "the file it should replace was changed meanwhile")
-    return _obstacle(Violation.STALE, errno.ESTALE, "the file was changed meanwhile")
+        return Obstacle(Violation.NAME_TAKEN, errno.ESTALE, "the file it should replace was changed meanwhile")
+    return Obstacle(Violation.STALE, errno.ESTALE, "the file was changed meanwhile")
 
 
-def _same(view: View, node: Node, expected: feed_pb2.ExpectedContent) -> bool:
+def _same(node: InodeRow, expected: feed_pb2.ExpectedContent) -> bool:
     if expected.version_id or not expected.inline_hash:
         return (node.version_id or b"") == expected.version_id
-    return node.version_id is None and content_token(view, node) == expected.inline_hash
+    return node.version_id is None and _token(node) == expected.inline_hash
+
+
+def new_name(operation: feed_pb2.TreeOperation) -> tuple[int, bytes] | None:
+    """(inode number of the directory, name) under which an operation puts something, if it does."""
+    places = named_places(operation)
+    return places[-1] if places and not operation.HasField("unlink") else None
+
+
+def find_reservation(
+    reserved: ReservedNames, operation: feed_pb2.TreeOperation, done: Container[bytes]
+) -> Obstacle | None:
+    """What keeps an operation from a name that is reserved for another. `done`: the random parts of the ids of what the
+    same writer had committed just before; their reservations are over."""
+    name = new_name(operation)
+    holder = reserved.get(name) if name is not None else None
+    if holder is None or holder == (operation.id.writer, operation.id.random):
+        return None
+    if holder[0] == operation.id.writer and holder[1] in done:
+        return None
+    return Obstacle(Violation.NAME_TAKEN, errno.EEXIST, "another program is making that name right now")

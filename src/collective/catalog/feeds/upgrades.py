@@ -9,7 +9,7 @@ from __future__ import annotations
 import sqlite3
 from functools import partial
 
-from collective.catalog.entries.entry import decrypt_part, parse_entry
+from collective.catalog.entries.entry import decrypt_part, parse_entry, parse_member_body, parse_store_public
 from collective.catalog.feeds.applier import EntryApplier
 from collective.catalog.state import shadow_tree
 from collective.catalog.state.attempts import attempt
@@ -17,13 +17,7 @@ from collective.catalog.state.copies import apply_statement
 from collective.catalog.state.datastore_claims import forget_unusable
 from collective.catalog.state.epochs import note_entry
 from collective.catalog.state.members import apply_member_operation
-from collective.catalog.state.stores import (
-    apply_store_public,
-    forget_public,
-    note_joined,
-    parse_member_body,
-    parse_store_public,
-)
+from collective.catalog.state.stores import apply_store_public, forget_public, note_joined
 from collective.catalog.tree.inode_tables import InodeTables
 from collective.catalog.tree.operations import LATER_VERSION
 from collective.wire import feed_pb2
@@ -39,7 +33,7 @@ def finish_upgrade(applier: EntryApplier) -> None:
         if _take_request(connection, "reread_statements"):
             _reread_statements(connection)
         if _take_request(connection, "read_later_operations"):
-            _apply_later_operations(connection)
+            _apply_later_operations(applier, connection)
 
 
 def _take_request(connection: sqlite3.Connection, key: str) -> bool:
@@ -55,8 +49,7 @@ def _rederive(applier: EntryApplier, connection: sqlite3.Connection) -> None:
             entry = parse_entry(raw)
             note_entry(connection, feed, entry.header)
             apply_store_public(connection, store_id, parse_store_public(entry.public_part), entry.header.seq)
-        shadow_tree.show(applier.database, connection, feed, shadow_tree.begin(applier.database))
-        connection.execute("UPDATE feeds SET opened_seq = 0 WHERE id = ?", (feed,))
+        shadow_tree.show(applier.database, feed, shadow_tree.begin(applier.database), 0)
         while applier.open_waiting(connection, store_id):
             continue
     note_joined(connection)
@@ -79,7 +72,7 @@ def _reread_statements(connection: sqlite3.Connection) -> None:
                     attempt(connection, partial(apply_statement, connection, domain, statement))
 
 
-def _apply_later_operations(connection: sqlite3.Connection) -> None:
+def _apply_later_operations(applier: EntryApplier, connection: sqlite3.Connection) -> None:
     """Apply operations that were skipped because the version before did not know them.
 
     Only those that mean the same whenever they are applied: `Forget` names what ended before it, and of key backups and
@@ -100,6 +93,8 @@ def _apply_later_operations(connection: sqlite3.Connection) -> None:
         elif key := connection.execute("SELECT key FROM keys WHERE name = ?", (entry.header.key_name,)).fetchone():
             operation = feed_pb2.StoreSealed.FromString(decrypt_part(entry, key[0])).operations[number]
             if operation.HasField("forget"):
-                reason = InodeTables(connection, tree, seq, 0).apply(operation, number)
+                tables = InodeTables(applier.database, tree, seq, 0)
+                reason = tables.apply(operation, number)
+                tables.write()
         if not reason:
             connection.execute("DELETE FROM refused WHERE tree = ? AND seq = ? AND number = ?", (tree, seq, number))
