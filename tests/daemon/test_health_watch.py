@@ -46,7 +46,7 @@ class World:
         return {
             "findings": [{**finding, "subject": BOB}] if self.is_away() else [],
             "peers": [{"member": BOB, "state": "alive", "connected": not self.is_away()}],
-            "datastores": [{"id": "films", "readable": True, "available": not self.is_away()}],
+            "datastores": [{"id": "films", "readable": True, "available": not self.is_away(), "unreadable_at_most": 0}],
         }
 
     def send(self, alert: Alert) -> None:

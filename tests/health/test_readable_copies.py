@@ -6,14 +6,18 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from support.catalogs import TestFederation, put_versions
 from support.reports import status_service
 
 from collective.catalog import Catalog, DataStore, datastores, holdings
+from collective.chunks.object_client import ObjectClient
 from collective.cli.status import _describe_copies
 from collective.core.address import parse_address
+from collective.core.errors import Unreachable
+from collective.daemon.coordinator.health_watch import HealthWatch
 from collective.gossip import State
 from collective.health.finding import exit_code, summary
 from collective.health.history import HealthHistory
@@ -176,3 +180,30 @@ def test_files_that_cannot_be_read_are_an_error_where_another_member_has_the_sam
     assert "unreadable" in [finding["kind"] for finding in report["findings"]]
     assert report["health"] == "HEALTH_ERR"
     federation.close()
+
+
+@pytest.mark.parametrize(
+    ("call", "bob", "share"),
+    [
+        (("sizes", "owner"), State.DEAD, 0.5),
+        (("get", "chunk"), State.DEAD, 0.5),
+        (("sizes", "owner"), State.ALIVE, 1.0),
+        (("put", "chunk", b""), State.DEAD, 1.0),
+        (("delete", "chunk"), State.DEAD, 1.0),
+    ],
+)
+async def test_an_object_store_that_is_down_lowers_availability(
+    alice: Catalog, call: tuple[Any, ...], bob: State, share: float
+) -> None:
+    """Unless another home has the files too, or the store only refuses changes."""
+    objects = Mock(**{f"{name}.side_effect": OSError("refused") for name in ("list", "get", "put", "delete")})
+    with pytest.raises(Unreachable) as failed:
+        getattr(ObjectClient(objects, "s3://films/a"), call[0])(*call[1:])
+    service = status_service(alice)
+    watch = HealthWatch(Mock(), service.history, Mock(), AsyncMock(), alice.clock, Mock())
+    for error in ("", failed.value.message):
+        status = lane_pb2.NodeStatusReply(storage_path="s3://films/a", disk_errors=len(error), last_disk_error=error)
+        report = service.document([replace(ANSWERS, status=status)], peers(bob=bob, carol=State.ALIVE))
+        assert ("An object store reports errors" in summary(report)) == bool(error)
+        await watch.note(report, 30.0)
+    assert service.history.availability(store_of(alice).feed_id.hex()) == share

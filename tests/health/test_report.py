@@ -21,15 +21,17 @@ from collective.cli.main import collective
 from collective.cli.printing import say
 from collective.cli.report_text import _complete, finding_lines, pledge_lines, safety_lines
 from collective.cli.status import _authority_line
+from collective.core.address import parse_address
 from collective.gossip import State
 from collective.health import Finding
 from collective.health.component_findings import slow_findings
 from collective.health.finding import exit_code, summary
 from collective.health.history import DAY_SECONDS, HealthHistory
-from collective.health.store_safety import BACKUP_WITHIN, StoreSafety, assess, backup_findings
+from collective.health.store_safety import BACKUP_WITHIN, StoreSafety, assess, backup_findings, object_store_fails
 from collective.transfer.feeds.gossip_view import PeerState
+from collective.transfer.nodes.directory import NodeRecord
 from collective.transfer.peers.answer_times import AnswerTimes
-from collective.wire import feed_pb2
+from collective.wire import feed_pb2, lane_pb2
 
 ALICE, BOB, CAROL = (f"{name}.media.collective" for name in ("alice", "bob", "carol"))
 SOURCE = Path(__file__).resolve().parents[2] / "src" / "collective"
@@ -208,8 +210,10 @@ def test_a_silent_node_is_not_called_fine() -> None:
 @pytest.mark.parametrize(("path", "words"), [("s3://films/a", "may be out of reach"), ("/mnt", "Everything can")])
 def test_a_failing_object_store_is_not_called_readable(path: str, words: str) -> None:
     """Its node answers all the same. A disk's errors are counted since the start, a store's while they last."""
-    nodes = [{"disk_errors": 1, "storage_path": path}]
-    assert words in summary({"available": True, "healthy": True, "findings": [{"kind": "disk-errors"}], "nodes": nodes})
+    status = lane_pb2.NodeStatusReply(disk_errors=1, storage_path=path)
+    node = NodeRecord(parse_address("node-01@alice.media.collective"), 0, {}, [], [], status=status)
+    report = {"available": True, "healthy": True, "findings": [{"kind": "disk-errors"}]}
+    assert words in summary({**report, "object_store_errors": object_store_fails(node)})
 
 
 def commands_named(text: str) -> Iterator[list[str]]:

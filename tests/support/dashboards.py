@@ -84,6 +84,7 @@ def report(**more: Any) -> dict[str, Any]:
         "health": "HEALTH_OK",
         "available": True,
         "healthy": True,
+        "object_store_errors": False,
         "copies_being_checked": 0,
         "findings": [],
         "notes": [],

@@ -144,7 +144,7 @@ async def test_it_costs_nothing_while_nobody_looks() -> None:
         ({"datastores": [store("/m", unreadable_now=None)], "available": None}, "quiet", "The state is not known yet."),
         ({"datastores": []}, "good", "Everything is safe."),
         (
-            {"nodes": [node("node-01", storage_path="s3://films/a", disk_errors=1)]},
+            {"object_store_errors": True},
             "bad",
             "An object store reports errors. What lies in it alone may be out of reach now.",
         ),

@@ -83,7 +83,7 @@ def safety_lines(store: dict[str, Any]) -> Iterator[str]:
     if store.get("moved_files"):
         yield moved_line(store)
     if (share := store.get("availability_30_days")) is not None:
-        if store.get("unreadable_now"):  # the history counts it at its next look
+        if store.get("unreadable_now") or store.get("unreadable_at_most"):  # the history counts it at its next look
             share = min(share, 1 - 1e-9)
         below = "" if share * 100 >= TARGET_PERCENT else f", below the target of {TARGET_PERCENT} %"
         watched = format_watched(store.get("watched_seconds"))

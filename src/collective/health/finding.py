@@ -68,7 +68,7 @@ def summary(report: Mapping[str, Any]) -> str:
             return f"Everything can be read, and {copies}."
         case 1 if kinds.intersection(NODES_DOWN):
             return "A storage node does not answer. What lies on it alone cannot be read now, everything else can."
-        case 1 if any(row.get("disk_errors") and row["storage_path"].startswith("s3://") for row in report["nodes"]):
+        case 1 if report.get("object_store_errors"):
             return "An object store reports errors. What lies in it alone may be out of reach now, nothing else is."
         case 1:
             return f"Everything can be read, and {copies}; something needs your attention."

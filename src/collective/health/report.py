@@ -40,7 +40,14 @@ from collective.health.pending_changes import ChangesReport, UnsentJournal
 from collective.health.pledges import pledges_document
 from collective.health.returning_space import ReturningSpace
 from collective.health.rollback_status import returned_rights_findings, unverified_document, unverified_findings
-from collective.health.store_safety import StoreSafety, assess, backup_findings, copy_findings, reach_of
+from collective.health.store_safety import (
+    StoreSafety,
+    assess,
+    backup_findings,
+    copy_findings,
+    object_store_fails,
+    reach_of,
+)
 from collective.identity import Credentials, PeerIdentity
 from collective.net.methods import Caller
 from collective.transfer.feeds.gossip_view import PeerState
@@ -133,6 +140,7 @@ class StatusService:
             "federation": self.own.federation_domain,
             "doubt": unverified_document(writer),
             "nodes": [self._node(node) for node in nodes],
+            "object_store_errors": any(map(object_store_fails, nodes)),
             "relayed_bytes": self.relayed_bytes(),
             "loop": holds_document(self.loop()),
             "http": self.http_address(),
@@ -248,6 +256,7 @@ class StatusService:
             "being_checked": being_checked,
             "below_target_now": safety.below_target_now,
             "unreadable_now": safety.unreadable_now,
+            "unreadable_at_most": safety.unreadable_at_most,
             "available": safety.available,
             "availability_30_days": self.history.availability(store.feed_id.hex()),
             "watched_seconds": self.history.watched_seconds(store.feed_id.hex()),

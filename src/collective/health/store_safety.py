@@ -20,6 +20,7 @@ from collective.transfer.nodes.directory import NodeRecord
 from collective.wire import feed_pb2
 
 BACKUP_WITHIN = "backup_within"  # in a DataStore's metadata: how old its newest whole backup may be
+REFUSES_CHANGES = (" cannot be written to: ", " does not delete: ")  # as chunks/object_client words these errors
 
 
 @dataclass(frozen=True)
@@ -30,6 +31,19 @@ class Reach:
     surely: frozenset[str]
     perhaps: frozenset[str]
     silent_nodes: Mapping[str, Sequence[str]]  # of the other members that answer and have such: addresses by member
+    failing: frozenset[str]  # this home, while an object store with chunks of it may not be readable
+
+
+def object_store_fails(node: NodeRecord) -> bool:
+    """Whether the node answers, and reports errors of its object store."""
+    return node.status is not None and node.is_bucket and bool(node.status.disk_errors or node.status.is_read_only)
+
+
+def _may_fail_reads(node: NodeRecord) -> bool:
+    """An object store that only refuses changes, such as a full one, can still be read."""
+    if node.status is None or node.is_empty or not object_store_fails(node):
+        return False
+    return not any(words in node.status.last_disk_error for words in REFUSES_CHANGES)
 
 
 def reach_of(reader: Reader, nodes: Sequence[NodeRecord], peers: Mapping[str, PeerState]) -> Reach | None:
@@ -46,7 +60,8 @@ def reach_of(reader: Reader, nodes: Sequence[NodeRecord], peers: Mapping[str, Pe
         perhaps |= {reader.own_domain}
         if not any(node.withholds_chunks for node in nodes):
             surely |= {reader.own_domain}
-    return Reach(surely, perhaps, silent)
+    failing = frozenset({reader.own_domain} if any(map(_may_fail_reads, nodes)) else ())
+    return Reach(surely, perhaps, silent, failing)
 
 
 @dataclass(frozen=True)
@@ -65,7 +80,7 @@ class StoreSafety:
     copies_by_member: Mapping[str, int]  # versions, old ones included
     backup_at: float | None  # seconds since 1970; None: no backup
     owner_returns: bool  # the owner's keys are backed up at other homes
-    unreadable_at_most: int  # `unreadable_now`, and files that may lie on a silent node alone
+    unreadable_at_most: int  # `unreadable_now`, and files that may lie on a silent node or failing store alone
     silent_nodes: Mapping[str, Sequence[str]]  # as `Reach` has them, of the members that are `away`
 
     @property
@@ -111,10 +126,12 @@ def assess(catalog: Catalog, store: DataStore, reach: Reach | None, history: Hea
     below = counts.versions_with_fewer(store.replicas, members)
     away: tuple[str, ...] = ()
     below_now = unreadable = None
+    at_most = 0
     if reach is not None:
         away = tuple(domain for domain in held if domain not in reach.surely)
         below_now = counts.versions_with_fewer(store.replicas, reach.surely) if away else below
         unreadable = counts.versions_with_fewer(1, reach.perhaps) if below_now else 0
+        at_most = counts.versions_with_fewer(1, reach.surely - reach.failing) if below_now or reach.failing else 0
     heard_lately = members - set(history.long_silent())
     is_own = store.owner == reader.own_domain
     return StoreSafety(
@@ -129,7 +146,7 @@ def assess(catalog: Catalog, store: DataStore, reach: Reach | None, history: Hea
         copies_by_member=held,
         backup_at=counts.newest_complete(store.replicas, heard_lately) if holds_backups else None,
         owner_returns=bool(history.key_backups) if is_own else key_backup(reader, store.owner) is not None,
-        unreadable_at_most=counts.versions_with_fewer(1, reach.surely) if reach and below_now else 0,
+        unreadable_at_most=at_most,
         silent_nodes={domain: reach.silent_nodes[domain] for domain in away if reach and domain in reach.silent_nodes},
     )
 

@@ -144,7 +144,11 @@ class HealthWatch:
 
     async def note(self, report: Mapping[str, Any], elapsed_seconds: float) -> bool:
         """Record one look, so long after the last one; whether an alert was sent."""
-        stores = {store["id"]: store["available"] for store in report["datastores"] if store["readable"]}
+        stores = {
+            store["id"]: store["available"] and not store["unreadable_at_most"]
+            for store in report["datastores"]
+            if store["readable"]
+        }
         members = {peer["member"]: peer["connected"] for peer in report["peers"] if peer["state"] != "invited"}
         self.history.note(self.clock.wall(), elapsed_seconds, stores, members)
         return await self.alerts.look([Finding.read(row) for row in report["findings"]], elapsed_seconds)

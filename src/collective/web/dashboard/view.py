@@ -147,7 +147,7 @@ def _answer(report: Report) -> tuple[str, str, str]:
         return "bad", f"{what} can be read again when a home or disk answers that is off now.", WHAT_HELPS
     if any(finding["kind"] in ("node-down", "member-node-down") for finding in findings):
         return "bad", "A storage node does not answer. What lies on it alone cannot be read now.", WHAT_HELPS
-    if any(row.get("disk_errors") and row["storage_path"].startswith("s3://") for row in report["nodes"]):
+    if report["object_store_errors"]:
         return "bad", "An object store reports errors. What lies in it alone may be out of reach now.", WHAT_HELPS
     if any(finding["severity"] == "error" for finding in findings):
         return "bad", "Your files can be read, but something is broken.", WHAT_HELPS
