@@ -102,7 +102,7 @@ def change(home: str, store: str, stop: Event, out: Queue[Times]) -> None:
     times: Times = []
 
     async def ask() -> None:
-        async with open_control(HomeFolder(Path(home)), SystemClock(), need_running=True) as control:
+        async with open_control(HomeFolder(Path(home)), need_running=True) as control:
             out.put([])
             while not stop.is_set():
                 request = control_pb2.CommitRequest(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Callable, Iterable, Sequence
 from typing import Any
 
 from google.protobuf.message import Message
@@ -11,12 +11,13 @@ from google.protobuf.message import Message
 from collective.cli.printing import note
 from collective.core.address import member_domain, member_identity, path_and_owner
 from collective.core.errors import Refused
-from collective.daemon.commands.control import LARGE_CHANGE_SECONDS, by_path, call_home, new_commit
+from collective.daemon.commands.control import new_commit, open_control
 from collective.daemon.coordinator_calls import CALL_TIMEOUT_SECONDS, Reply
 from collective.daemon.home_folder import HomeFolder
-from collective.daemon.runtime import SystemClock, run
+from collective.daemon.runtime import run
 from collective.wire import control_pb2
 
+LARGE_CHANGE_SECONDS = 24 * 3600.0  # a million names take a quarter of an hour; an end of the coordinator is noticed
 REVOKE_SECONDS = 600.0  # the lists of chunks of tens of terabytes are compared
 RESTORE_THEN_COPY = "restore it within its DataStore, then fetch it and put it there"
 
@@ -30,22 +31,34 @@ def call(
     need_running: bool = False,
 ) -> Reply:
     """The answer. Raises: as `open_control`, and what the home refuses."""
-    return run(call_home(home, SystemClock(), request, reply_type, timeout_seconds, need_running=need_running))
+
+    async def ask() -> Reply:
+        async with open_control(home, need_running=need_running) as control:
+            return await control.call(request, reply_type, timeout_seconds)
+
+    return run(ask())
+
+
+def stream(home: HomeFolder, request: Message, reply_type: type[Reply], take: Callable[[Reply], object]) -> None:
+    """Pass each reply to `take` as it arrives. Raises: as `call`."""
+
+    async def ask() -> None:
+        async with open_control(home) as control:
+            async for reply in control.stream(request, reply_type):
+                take(reply)
+
+    run(ask())
 
 
 def commit(home: HomeFolder, *, is_large: bool = False, **change: Message) -> control_pb2.CommitReply:
-    """Make one change of names (a field of CommitRequest), and print what the person should know about it."""
+    """Make one change of names (a field of CommitRequest). Prints a note if it was kept under another name, or has not
+    reached its owner yet."""
     timeout_seconds = LARGE_CHANGE_SECONDS if is_large else CALL_TIMEOUT_SECONDS
     reply = call(home, new_commit(**change), control_pb2.CommitReply, timeout_seconds)
-    print_commit_notes(reply)
-    return reply
-
-
-def print_commit_notes(reply: control_pb2.CommitReply) -> None:
-    """What the person should know about a change that was made: kept under another name, or not arrived yet."""
     note(*reply.notes)
     if reply.staged:
         note("`collective pending` lists what is kept here")
+    return reply
 
 
 def list_datastores(home: HomeFolder) -> Sequence[control_pb2.DataStoreInfo]:
@@ -90,6 +103,14 @@ def own_path(home: HomeFolder, address: str, action: str) -> bytes:
     if owner and owner != own_domain(home):
         raise Refused(f"{address} belongs to {member_identity(owner)}, who alone can {action}")
     return path
+
+
+def by_path(stores: Iterable[control_pb2.DataStoreInfo], owner: str) -> dict[bytes, control_pb2.DataStoreInfo]:
+    """DataStores as addresses name them: one owner's at their own paths; without `owner` all, where this home shows
+    them."""
+    if owner:
+        return {store.path: store for store in stores if member_domain(store.owner) == owner}
+    return {store.shown_path or store.path: store for store in stores}  # older coordinators send no `shown_path`
 
 
 def locate(

@@ -10,7 +10,7 @@ import click
 
 from collective.catalog.retention.overflow import OVERFLOW
 from collective.cli.arguments import current_folder, current_home, plain_path, shown_name
-from collective.cli.calls import call, commit, list_datastores, own_domain, own_path, place_of
+from collective.cli.calls import call, commit, list_datastores, own_domain, own_path, place_of, stream
 from collective.cli.datastore_limits import limit_lines, limit_options, limits_as_dict, limits_typed
 from collective.cli.datastore_rights import access_lines, grant, grant_dict, grant_line, revoke, why
 from collective.cli.legacy_addresses import full_address
@@ -18,10 +18,8 @@ from collective.cli.printing import confirmed, json_option, note, print_json, pr
 from collective.cli.times import shown_duration
 from collective.core.errors import Conflict, NotFound, Refused
 from collective.core.sizes import format_count, format_size, parse_duration
-from collective.daemon.commands.control import list_path
 from collective.daemon.home import Home
 from collective.daemon.home_folder import HomeFolder
-from collective.daemon.runtime import SystemClock, run
 from collective.health.store_safety import BACKUP_WITHIN
 from collective.wire import control_pb2, feed_pb2
 
@@ -247,7 +245,9 @@ def delete(path: str, recursive: bool, dry_run: bool, undo: bool) -> None:
         return
     info, owner = _own_datastore(home, plain)  # before anything is removed
     shown = shown_name(plain)
-    inside = run(_files_in(home, plain, owner, info.feed_id))
+    listed = control_pb2.ListFilesReply()
+    stream(home, control_pb2.ListFilesRequest(path=plain, owner=owner), control_pb2.ListFilesReply, listed.MergeFrom)
+    inside = [file for file in listed.files if file.store_id == info.feed_id]
     holds = f"{format_count(info.file_count, 'file')}, {format_size(info.size_bytes)}"
     if inside and not recursive:
         raise Conflict(
@@ -321,11 +321,6 @@ def _as_dict(info: control_pb2.DataStoreInfo) -> dict[str, object]:
         **limits_as_dict(info),
         "grants": [grant_dict(grant_) for grant_ in info.grants],
     }
-
-
-async def _files_in(home: HomeFolder, path: bytes, owner: str, store_id: bytes) -> list[control_pb2.FileInfo]:
-    files = list_path(home, path, owner, False, SystemClock())
-    return [file async for file in files if file.store_id == store_id]
 
 
 def _own_datastore(home: HomeFolder, path: bytes) -> tuple[control_pb2.DataStoreInfo, str]:

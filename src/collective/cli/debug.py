@@ -8,12 +8,9 @@ from collections.abc import Iterator
 import click
 
 from collective.cli.arguments import current_folder, shown_name
-from collective.cli.calls import place_of
+from collective.cli.calls import place_of, stream
 from collective.cli.printing import json_option, print_result
 from collective.core.sizes import format_count, format_size
-from collective.daemon.commands.control import open_control
-from collective.daemon.home_folder import HomeFolder
-from collective.daemon.runtime import SystemClock, run
 from collective.wire import control_pb2
 
 ID_DIGITS = 16  # of 64: enough to find a chunk among all of a home
@@ -36,17 +33,9 @@ def chunks(address: str) -> None:
     """Show where each part of a file lies: on which nodes of this home, and at which other homes."""
     home = current_folder()
     path, owner = place_of(home, address)
-    found = run(_read(home, path, owner))
+    found = control_pb2.ShowChunksReply()
+    stream(home, control_pb2.ShowChunksRequest(path=path, owner=owner), control_pb2.ShowChunksReply, found.MergeFrom)
     print_result(_document(address, found), _lines(path, found))
-
-
-async def _read(home: HomeFolder, path: bytes, owner: str) -> control_pb2.ShowChunksReply:
-    whole = control_pb2.ShowChunksReply()
-    async with open_control(home, SystemClock()) as control:
-        request = control_pb2.ShowChunksRequest(path=path, owner=owner)
-        async for reply in control.stream(request, control_pb2.ShowChunksReply):
-            whole.MergeFrom(reply)
-    return whole
 
 
 def _lines(path: bytes, found: control_pb2.ShowChunksReply) -> Iterator[str]:

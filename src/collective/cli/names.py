@@ -7,15 +7,14 @@ import stat
 import sys
 
 import click
+from google.protobuf.message import Message
 
 from collective.cli.arguments import current_folder, shown_name
-from collective.cli.calls import commit, place_of, places_of
+from collective.cli.calls import commit, place_of, places_of, stream
 from collective.cli.printing import json_option, say, wants_json
 from collective.cli.times import at_option, note_what_is_gone, shown_minute
 from collective.core.sizes import format_size
-from collective.daemon.commands.control import list_path
 from collective.daemon.home_folder import HomeFolder
-from collective.daemon.runtime import SystemClock, run
 from collective.wire import control_pb2
 
 
@@ -35,22 +34,28 @@ def ls(address: str, long: bool, recursive: bool, at: float | None) -> None:
     """List the folder at ADDRESS (default: the whole library). Works while other homes are away."""
     home = current_folder()
     path, owner = place_of(home, address)
-    run(_list(home, path, owner, at, long=long, recursive=recursive))
+    request: Message = control_pb2.ListFilesRequest(path=path, owner=owner, recursive=recursive)
     if at is not None:
-        note_what_is_gone(home, path, at, owner)
-
-
-async def _list(home: HomeFolder, path: bytes, owner: str, at: float | None, *, long: bool, recursive: bool) -> None:
-    """Print each name as it arrives: a library may have millions."""
+        request = control_pb2.ListFilesAtRequest(
+            path=path, owner=owner, recursive=recursive, at_milliseconds=int(at * 1000)
+        )
     as_json, before = wants_json(), '{"files": ['
-    async for info in list_path(home, path, owner, recursive, SystemClock(), at):
-        if as_json:
-            sys.stdout.write(before + json.dumps(_file_dict(info)))
-            before = ", "
-        else:
-            say(_file_line(info, path, long), flush=False)
+
+    def show(reply: control_pb2.ListFilesReply) -> None:
+        """Print each name as it arrives: a library may have millions."""
+        nonlocal before
+        for info in reply.files:
+            if as_json:
+                sys.stdout.write(before + json.dumps(_file_dict(info)))
+                before = ", "
+            else:
+                say(_file_line(info, path, long), flush=False)
+
+    stream(home, request, control_pb2.ListFilesReply, show)
     if as_json:
         sys.stdout.write((before if before != ", " else "") + "]}\n")
+    if at is not None:
+        note_what_is_gone(home, path, at, owner)
 
 
 def _file_line(info: control_pb2.FileInfo, top: bytes, long: bool) -> str:
@@ -89,19 +94,24 @@ def rm(addresses: tuple[str, ...], recursive: bool, dry_run: bool) -> None:
         removal = control_pb2.RemovePath(path=path, owner=owner, recursive=recursive)
         if dry_run:
             commit(home, is_large=True, check_removal=removal)  # refused as the removal would be
-            run(_print_removal(home, path, owner))
+            _print_removal(home, path, owner)
         else:
             commit(home, is_large=recursive, remove_path=removal)
 
 
-async def _print_removal(home: HomeFolder, path: bytes, owner: str) -> None:
+def _print_removal(home: HomeFolder, path: bytes, owner: str) -> None:
     """Print what `rm` would remove."""
     count = size = 0
     is_file = False
-    async for info in list_path(home, path, owner, True, SystemClock()):
-        say(f"would remove {shown_name(info.path, owner)}")
-        is_file = info.path == path
-        count, size = count + 1, size + info.size_bytes
+
+    def show(reply: control_pb2.ListFilesReply) -> None:
+        nonlocal count, size, is_file
+        for info in reply.files:
+            say(f"would remove {shown_name(info.path, owner)}")
+            is_file = info.path == path
+            count, size = count + 1, size + info.size_bytes
+
+    stream(home, control_pb2.ListFilesRequest(path=path, owner=owner, recursive=True), control_pb2.ListFilesReply, show)
     if not is_file:
         inside = f"{count} files and folders" if count != 1 else "1 file or folder"
         say(f"would remove {shown_name(path, owner)} with {inside}, {format_size(size)}")

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-import asyncio
 import time
 from typing import Any
 
 import click
 
 from collective.cli.arguments import current_home
-from collective.cli.connections import Paths, ask_paths, path_lines
 from collective.cli.legacy_addresses import full_address
 from collective.cli.printing import json_option, print_json, print_result, say, say_lines, wants_json
+from collective.cli.report_text import Paths, ask_paths, path_lines
 from collective.core.address import member_domain, parse_address
 from collective.core.errors import Misconfigured, NotFound, Unreachable
 from collective.core.sizes import parse_duration
@@ -44,12 +43,12 @@ def ping(member: str, count: int) -> None:
             address = run(ping_member(home, domain, SystemClock()))
         except Unreachable:
             if not wants_json():
-                say_lines(path_lines(run(ask_paths(home)).get(domain, [])))  # and why each fails
+                say_lines(path_lines(ask_paths(home).get(domain, [])))  # and why each fails
             raise
         times.append((time.monotonic() - began) * 1000)
         if not wants_json():
             say(f"{address} answered in {times[-1]:.1f} ms (with connecting)")
-    paths = run(ask_paths(home)).get(domain, [])
+    paths = ask_paths(home).get(domain, [])
     print_result({"member": member, "milliseconds": times, "paths": paths}, path_lines(paths))
 
 
@@ -98,7 +97,7 @@ def network(
     domain = _domain_of(home, member)
     if domain not in known_domains(home):
         raise NotFound(f"{member} is no member", "see `federation members`")
-    events = run(_watch(home, domain, kinds, seconds))
+    events = _watch(home, domain, kinds, seconds)
     reached = any(path["in_use"] and not path["reason"] for path in events[-1]["paths"])
     if wants_json():
         print_json({"member": member, "failed": kinds, "seconds": seconds, "events": events, "reached": reached})
@@ -109,7 +108,7 @@ def network(
         )
 
 
-async def _watch(home: Home, domain: str, kinds: list[str], seconds: float) -> list[dict[str, Any]]:
+def _watch(home: Home, domain: str, kinds: list[str], seconds: float) -> list[dict[str, Any]]:
     """Each change of the path in use, the first: as it was before."""
     blocks = PathBlocks(home.path, SystemClock())
     events: list[dict[str, Any]] = []
@@ -120,7 +119,7 @@ async def _watch(home: Home, domain: str, kinds: list[str], seconds: float) -> l
         if not wants_json():
             say(f"{events[-1]['after_seconds']:6.1f} s  {what}")
 
-    paths = (await ask_paths(home, domain)).get(domain, [])
+    paths = ask_paths(home, domain).get(domain, [])
     record(paths, f"before: {_describe(paths)}")
     if not wants_json():
         say_lines(path_lines(paths), "          ")
@@ -128,17 +127,17 @@ async def _watch(home: Home, domain: str, kinds: list[str], seconds: float) -> l
     blocks.put(domain, kinds, seconds + SPARE_SECONDS)
     try:
         record(paths, f"out of use: {', '.join(kinds)}")
-        await asyncio.sleep(SETTLE_SECONDS)
+        time.sleep(SETTLE_SECONDS)
         before: str | None = None
         while True:
-            paths = (await ask_paths(home, domain)).get(domain, [])
+            paths = ask_paths(home, domain).get(domain, [])
             used = next((path["endpoint"] for path in paths if path["in_use"] and not path["reason"]), "")
             if used != before:
                 before = used
                 record(paths, _describe(paths))
             if time.monotonic() >= ends:
                 break
-            await asyncio.sleep(min(LOOK_SECONDS, max(0.0, ends - time.monotonic())))
+            time.sleep(min(LOOK_SECONDS, max(0.0, ends - time.monotonic())))
     finally:
         blocks.put(domain, kinds, 0.0)
     record(paths, f"in use again when it has answered twice: {', '.join(kinds)}")

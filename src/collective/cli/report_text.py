@@ -1,4 +1,4 @@
-"""Fetches the status report of a home, and has the lines of text that several commands print of it."""
+"""The status report of a home and its paths to other members; the lines that several commands print of them."""
 
 from __future__ import annotations
 
@@ -6,23 +6,27 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
+from collective.cli.calls import call
 from collective.cli.times import shown_minute
+from collective.core.errors import Refused
 from collective.core.sizes import format_count, format_size, format_watched
 from collective.daemon.commands.control import open_control
 from collective.daemon.home_folder import HomeFolder
-from collective.daemon.runtime import SystemClock, run
+from collective.daemon.runtime import run
 from collective.health import Finding, verdict
 from collective.health.finding import CHECKING
 from collective.wire import control_pb2
 
 TARGET_PERCENT = 99.9  # of the time everything in a DataStore can be read
+Paths = list[dict[str, Any]]
+ADDRESSES = ("lan", "direct", "vpn")  # the kinds of path that homes publish themselves
 
 
 def ask_report(home: HomeFolder, *, connections: bool = False) -> dict[str, Any]:
     """The coordinator's report, with `running`, `left` and the mounts; from the database when no coordinator runs."""
 
     async def ask() -> tuple[control_pb2.StatusReply, bool]:
-        async with open_control(home, SystemClock()) as control:
+        async with open_control(home) as control:
             request = control_pb2.StatusRequest(connections=connections)
             return await control.call(request, control_pb2.StatusReply), control.running
 
@@ -150,3 +154,34 @@ def describe_peer(peer: dict[str, Any]) -> str:
     if peer.get("often_away"):
         parts.append("often away: copies of films go there last")
     return ", ".join(parts)
+
+
+def ask_paths(home: HomeFolder, member: str = "") -> dict[str, Paths]:
+    """By member domain, in the order in which they are tried; times in seconds, None where nothing is known."""
+    try:
+        reply = call(home, control_pb2.ShowPathsRequest(member=member, measure=True), control_pb2.ShowPathsReply)
+    except Refused:
+        return {}  # the coordinator has not been started again since an upgrade
+    return {row.member: [_path_document(path) for path in row.paths] for row in reply.members}
+
+
+def _path_document(path: control_pb2.MemberPath) -> dict[str, Any]:
+    return {
+        "type": path.type,
+        "endpoint": path.endpoint,
+        "in_use": path.in_use,
+        "latency_seconds": path.latency_seconds or None,
+        "rests_seconds": path.rests_seconds,
+        "reason": path.reason,
+    }
+
+
+def path_lines(paths: Paths) -> Iterator[str]:
+    """A line for each path; a star marks the one in use. Paths through other homes are listed only while they work."""
+    paths = [path for path in paths if path["type"] in ADDRESSES or path["in_use"] or not path["reason"]]
+    width = max((len(path["endpoint"]) for path in paths), default=0)
+    for path in paths:
+        latency = path["latency_seconds"]
+        state = path["reason"] or ("not tried" if latency is None else f"{latency * 1000:.1f} ms")
+        mark, used = ("*", "  in use") if path["in_use"] and not path["reason"] else (" ", "")
+        yield f"{mark} {path['type']:<9} {path['endpoint']:<{width}}  {state}{used}"

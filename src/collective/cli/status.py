@@ -8,13 +8,14 @@ from typing import Any
 import click
 
 from collective.cli.arguments import current_folder
-from collective.cli.connections import ask_paths, path_lines
 from collective.cli.printing import json_option, note, print_json, print_result, say, say_lines, wants_json
 from collective.cli.report_text import (
+    ask_paths,
     ask_report,
     describe_peer,
     finding_lines,
     holders_line,
+    path_lines,
     pledge_lines,
     returning_lines,
     safety_lines,
@@ -23,7 +24,6 @@ from collective.cli.report_text import (
 from collective.core.address import member_identity
 from collective.core.errors import CollectiveError
 from collective.core.sizes import format_count, format_size
-from collective.daemon.runtime import run
 from collective.health.finding import UNKNOWN, exit_code, summary
 from collective.net.endpoints import parse_host_port, reached_from_here
 from collective.net.paths.connector import LOCAL_PROXY
@@ -41,7 +41,7 @@ def status(show_connections: bool) -> None:
     """
     home = current_folder()
     document = ask_report(home, connections=show_connections)
-    paths = run(ask_paths(home)) if show_connections else {}
+    paths = ask_paths(home) if show_connections else {}
     for connection in document.get("connections", ()):
         connection["paths"] = paths.get(connection["peer"], [])
     if wants_json():

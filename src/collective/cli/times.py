@@ -6,11 +6,10 @@ import datetime
 
 import click
 
-from collective.cli.calls import list_datastores
+from collective.cli.calls import by_path, list_datastores
 from collective.cli.printing import note
 from collective.core.moments import parse_past_moment
 from collective.core.sizes import format_count
-from collective.daemon.commands.control import by_path
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.runtime import SystemClock
 

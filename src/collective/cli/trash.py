@@ -2,19 +2,30 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import click
 
 from collective.cli.arguments import current_folder, shown_name
-from collective.cli.calls import RESTORE_THEN_COPY, call, commit, own_path, place_of, places_of, print_commit_notes
+from collective.cli.calls import (
+    LARGE_CHANGE_SECONDS,
+    RESTORE_THEN_COPY,
+    by_path,
+    call,
+    commit,
+    list_datastores,
+    own_path,
+    place_of,
+    places_of,
+)
 from collective.cli.printing import confirmed, json_option, note, print_json, say, wants_json
 from collective.cli.times import shown_moment
-from collective.core.errors import Refused
+from collective.core.errors import CollectiveError, NotFound, Refused
 from collective.core.sizes import format_count, format_size
-from collective.daemon.commands.control import LARGE_CHANGE_SECONDS
-from collective.daemon.commands.trash_restoring import restore_all
 from collective.daemon.home_folder import HomeFolder
-from collective.daemon.runtime import SystemClock, run
 from collective.wire import control_pb2
+
+PAUSE_NS = 600 * 10**9  # removals without a longer pause belong together, as in catalog/requests/removed
 
 
 @click.group()
@@ -32,8 +43,7 @@ def list_(address: str) -> None:
     """List what was removed at and below ADDRESS (default: everywhere), newest first. A folder counts as one."""
     home = current_folder()
     path, owner = place_of(home, address)
-    request = control_pb2.ListRemovedRequest(path=path, owner=owner)
-    items = call(home, request, control_pb2.ListRemovedReply, LARGE_CHANGE_SECONDS).items
+    items = _removed(home, path, owner)
     if wants_json():
         print_json({"removed": [_item_dict(item) for item in items]})
         return
@@ -62,22 +72,39 @@ def restore(addresses: tuple[str, ...], destination: str) -> None:
     for address in addresses:
         if destination:
             path, target, owner = places_of(home, address, destination, RESTORE_THEN_COPY)
-            change = control_pb2.RestoreRemoved(path=path, owner=owner, destination=target)
-            restored = f"{address} into {destination}" if destination.endswith("/") else destination
-            _print_restored(restored, commit(home, is_large=True, restore_removed=change))
+            shown = f"{address} into {destination}" if destination.endswith("/") else destination
+            _restore(home, shown, path, owner, target)
         else:
-            run(_restore_in_place(home, address, *place_of(home, address)))
+            _restore_in_place(home, address)
 
 
-async def _restore_in_place(home: HomeFolder, address: str, path: bytes, owner: str) -> None:
-    async for place, reply in restore_all(home, path, owner, SystemClock()):
-        print_commit_notes(reply)
-        _print_restored(address if place == path else shown_name(place, owner), reply)
+def _restore_in_place(home: HomeFolder, address: str) -> None:
+    """Bring back what was removed at an address, or last from inside it, in every readable DataStore there.
+
+    Raises: NotFound, Conflict (nothing came back), Refused.
+    """
+    path, owner = place_of(home, address)
+    stores = by_path(list_datastores(home), owner)
+    below = [place for place, store in stores.items() if store.readable and place.startswith(path.rstrip(b"/") + b"/")]
+    affected = removed_last(_removed(home, path, owner), below) if below else set()
+    below = [place for place in below if place in affected]
+    failed: CollectiveError | None = None
+    if b"" in affected or not affected:
+        try:
+            _restore(home, address, path, owner)
+        except CollectiveError as error:
+            failed = error
+    for place in below:
+        _restore(home, shown_name(place, owner), stores[place].path, stores[place].owner)
+    if failed is not None and not (below and isinstance(failed, NotFound)):
+        raise failed
 
 
-def _print_restored(address: str, reply: control_pb2.CommitReply) -> None:
+def _restore(home: HomeFolder, shown: str, path: bytes, owner: str, destination: bytes = b"") -> None:
+    change = control_pb2.RestoreRemoved(path=path, owner=owner, destination=destination)
+    reply = commit(home, is_large=True, restore_removed=change)
     count = f" ({reply.changes} files and folders)" if reply.changes > 1 else ""
-    say(f"Restored {address}{count}")
+    say(f"Restored {shown}{count}")
 
 
 @trash.command()
@@ -125,3 +152,20 @@ def _item_dict(item: control_pb2.RemovedItem) -> dict[str, object]:
         "size_bytes": item.size_bytes,
         "actor": item.actor,
     }
+
+
+def _removed(home: HomeFolder, path: bytes, owner: str) -> Sequence[control_pb2.RemovedItem]:
+    request = control_pb2.ListRemovedRequest(path=path, owner=owner)
+    return call(home, request, control_pb2.ListRemovedReply, LARGE_CHANGE_SECONDS).items
+
+
+def removed_last(items: Sequence[control_pb2.RemovedItem], inside: Sequence[bytes]) -> set[bytes]:
+    """The DataStores of `inside` from which the last removals took something; b"" for what lay in none of them."""
+    found: set[bytes] = set()
+    before = 0
+    for item in sorted(items, key=lambda item: item.removed_nanoseconds, reverse=True):
+        if before - item.removed_nanoseconds > PAUSE_NS:
+            break
+        before = item.removed_nanoseconds
+        found.add(max((path for path in inside if item.path.startswith(path + b"/")), key=len, default=b""))
+    return found

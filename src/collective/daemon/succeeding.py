@@ -72,7 +72,7 @@ async def succeed(
         if not home.is_made:
             pending = kept_request(home)
             if pending is None:
-                async with open_control(old, clock, need_running=True) as control:
+                async with open_control(old, need_running=True) as control:
                     await _until_whole(old, control, waiting)
                     invite = await _hand_over(old, control, successor)
                 pending = await _ask(home, old, invite.code, successor, clock)

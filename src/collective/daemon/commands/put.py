@@ -132,7 +132,7 @@ async def put_path(
     began = clock.monotonic()
     needs_node = any(file.size_bytes > INLINE_LIMIT_BYTES for file in files)
     async with AsyncExitStack() as stack:
-        control = await stack.enter_async_context(open_control(home, clock, need_running=needs_node))
+        control = await stack.enter_async_context(open_control(home, need_running=needs_node))
         side = await stack.enter_async_context(open_read_side(home, clock))
         if removal is not None:
             find = side.reader.tree.find

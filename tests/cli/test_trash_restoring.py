@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collective.daemon.commands.trash_restoring import removed_last
+from collective.cli.trash import removed_last
 from collective.wire import control_pb2
 
 MINUTE_NS = 60 * 10**9
