@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 import click
 
 from collective.cli.legacy_addresses import full_address
+from collective.cli.printing import fields_of
 from collective.cli.times import shown_duration
 from collective.core.address import member_identity
 from collective.core.errors import Misconfigured
@@ -101,10 +102,7 @@ def limits_as_dict(info: control_pb2.DataStoreInfo) -> dict[str, object]:
     """For `--json`."""
     limits = info.limits
     return {
-        "keep_seconds": limits.keep_seconds,
-        "keep_versions": limits.keep_versions,
-        "append_only": limits.append_only,
-        "quota_bytes": limits.quota_bytes,
+        **fields_of(limits, "keep_seconds", "keep_versions", "append_only", "quota_bytes"),
         "member_quotas": dict(limits.member_quotas),
         "stored_bytes": info.stored_bytes,
         "used_by_member": dict(info.used_by_member),

@@ -9,7 +9,7 @@ import click
 
 from collective.cli.arguments import current_folder, shown_name
 from collective.cli.calls import place_of, stream
-from collective.cli.printing import json_option, print_result
+from collective.cli.printing import fields_of, json_option, print_result
 from collective.core.sizes import format_count, format_size
 from collective.wire import control_pb2
 
@@ -93,20 +93,8 @@ def _document(address: str, found: control_pb2.ShowChunksReply) -> dict[str, obj
     nodes = [node.address for node in found.nodes]
     return {
         "file": address,
-        "size_bytes": found.size_bytes,
-        "chunk_size_bytes": found.chunk_size_bytes,
-        "strategy": found.strategy,
-        "replicas": found.replicas,
-        "members": [
-            {
-                "member": member.member,
-                "whole": member.whole,
-                "placed": member.placed,
-                "wrote": member.wrote,
-                "answers": member.answers,
-            }
-            for member in found.members
-        ],
+        **fields_of(found, "size_bytes", "chunk_size_bytes", "strategy", "replicas"),
+        "members": [fields_of(member, "member", "whole", "placed", "wrote", "answers") for member in found.members],
         "nodes": [{"address": node.address, "labels": dict(node.labels)} for node in found.nodes],
         "silent_nodes": sorted(set(found.silent_nodes)),
         "chunks": [

@@ -6,7 +6,7 @@ import click
 
 from collective.cli.arguments import current_folder, shown_name
 from collective.cli.calls import call, place_of
-from collective.cli.printing import json_option, print_json, say, wants_json
+from collective.cli.printing import fields_of, json_option, print_json, say, wants_json
 from collective.core.sizes import format_count, format_size
 from collective.wire import control_pb2
 
@@ -42,12 +42,7 @@ def _set_pin(address: str, *, undo: bool) -> None:
         pins = [
             {
                 "path": one.path.decode(errors="replace"),
-                "owner": one.owner,
-                "files": one.files,
-                "size_bytes": one.size_bytes,
-                "missing_files": one.missing_files,
-                "missing_bytes": one.missing_bytes,
-                "reason": one.reason,
+                **fields_of(one, "owner", "files", "size_bytes", "missing_files", "missing_bytes", "reason"),
                 "popular": one.is_popular,
             }
             for one in found.pins

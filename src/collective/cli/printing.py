@@ -39,6 +39,12 @@ def print_result(document: object, lines: Iterable[str]) -> None:
         say_lines(lines)
 
 
+def fields_of(message: object, *names: str) -> dict[str, Any]:
+    """Fields of a protobuf message that `--json` has under the same names. They are listed, so that a new field does
+    not become part of the public output by itself."""
+    return {name: getattr(message, name) for name in names}
+
+
 def say(
     line: str = "", *, err: bool = False, colour: str | None = None, first: int | None = None, flush: bool = True
 ) -> None:

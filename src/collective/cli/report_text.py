@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from collective.cli.calls import call
+from collective.cli.printing import fields_of
 from collective.cli.times import shown_minute
 from collective.core.errors import Refused
 from collective.core.sizes import format_count, format_size, format_watched
@@ -167,9 +168,7 @@ def ask_paths(home: HomeFolder, member: str = "") -> dict[str, Paths]:
 
 def _path_document(path: control_pb2.MemberPath) -> dict[str, Any]:
     return {
-        "type": path.type,
-        "endpoint": path.endpoint,
-        "in_use": path.in_use,
+        **fields_of(path, "type", "endpoint", "in_use"),
         "latency_seconds": path.latency_seconds or None,
         "rests_seconds": path.rests_seconds,
         "reason": path.reason,

@@ -9,7 +9,7 @@ import click
 
 from collective.cli.arguments import current_folder, shown_name
 from collective.cli.calls import call, list_datastores, revoke_machine
-from collective.cli.printing import json_option, print_json, print_result, say, say_lines, wants_json
+from collective.cli.printing import fields_of, json_option, print_json, print_result, say, say_lines, wants_json
 from collective.cli.report_text import (
     ask_report,
     holders_line,
@@ -172,9 +172,6 @@ def _table(rows: Sequence[tuple[str, ...]]) -> None:
 def _store_dict(info: control_pb2.DataStoreInfo) -> dict[str, Any]:
     return {
         "path": info.path.decode(errors="replace"),
-        "owner": info.owner,
-        "readable": info.readable,
-        "size_bytes": info.size_bytes,
-        "stored_bytes": info.stored_bytes,
+        **fields_of(info, "owner", "readable", "size_bytes", "stored_bytes"),
         "quota_bytes": info.limits.quota_bytes,
     }

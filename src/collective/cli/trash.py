@@ -18,7 +18,7 @@ from collective.cli.calls import (
     place_of,
     places_of,
 )
-from collective.cli.printing import confirmed, json_option, note, print_json, say, wants_json
+from collective.cli.printing import confirmed, fields_of, json_option, note, print_json, say, wants_json
 from collective.cli.times import shown_moment
 from collective.core.errors import CollectiveError, NotFound, Refused
 from collective.core.sizes import format_count, format_size
@@ -145,12 +145,7 @@ def empty(address: str, versions: bool, dry_run: bool, yes: bool) -> None:
 def _item_dict(item: control_pb2.RemovedItem) -> dict[str, object]:
     return {
         "path": item.path.decode(errors="surrogateescape"),
-        "directory": item.directory,
-        "removed_nanoseconds": item.removed_nanoseconds,
-        "keep_seconds": item.keep_seconds,
-        "files": item.files,
-        "size_bytes": item.size_bytes,
-        "actor": item.actor,
+        **fields_of(item, "directory", "removed_nanoseconds", "keep_seconds", "files", "size_bytes", "actor"),
     }
 
 

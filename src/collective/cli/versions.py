@@ -9,7 +9,7 @@ import click
 
 from collective.cli.arguments import current_folder, shown_name, unsent_lines
 from collective.cli.calls import RESTORE_THEN_COPY, call, commit, place_of, places_of
-from collective.cli.printing import json_option, note, print_json, print_result, say, say_lines, wants_json
+from collective.cli.printing import fields_of, json_option, note, print_json, print_result, say, say_lines, wants_json
 from collective.cli.times import shown_moment
 from collective.core.errors import NotFound, Unreachable
 from collective.core.sizes import format_count, format_size
@@ -186,12 +186,7 @@ def _check_discarded(count: int, numbers: Sequence[int], verb: str) -> None:
 def _version_dict(version: control_pb2.FileVersion) -> dict[str, object]:
     return {
         "version": version.seq,
-        "size_bytes": version.size_bytes,
-        "mtime_nanoseconds": version.mtime_nanoseconds,
-        "replaced_nanoseconds": version.replaced_nanoseconds,
-        "actor": version.actor,
-        "current": version.current,
-        "removed": version.removed,
+        **fields_of(version, "size_bytes", "mtime_nanoseconds", "replaced_nanoseconds", "actor", "current", "removed"),
     }
 
 
@@ -200,10 +195,7 @@ def _change_dict(change: control_pb2.PendingChange) -> dict[str, object]:
         "number": change.number,
         "owner": change.owner,
         "path": change.path.decode(errors="replace"),
-        "change": change.change,
-        "state": change.state,
-        "reason": change.reason,
-        "staged_milliseconds": change.staged_milliseconds,
+        **fields_of(change, "change", "state", "reason", "staged_milliseconds"),
     }
 
 
@@ -212,9 +204,7 @@ def _unsent_dicts(journal: UnsentJournal) -> list[dict[str, object]]:
     return [
         {
             "number": 0,
-            "owner": one.owner,
-            "path": one.path,
-            "change": one.change,
+            **fields_of(one, "owner", "path", "change"),
             "state": "unsent",
             "reason": one.reason or journal.reason,
             "staged_milliseconds": journal.since_milliseconds,
