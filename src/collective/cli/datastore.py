@@ -8,13 +8,12 @@ from typing import Any
 
 import click
 
-from collective.catalog.retention.overflow import OVERFLOW
 from collective.cli.arguments import current_folder, current_home, plain_path, shown_name
 from collective.cli.calls import call, commit, list_datastores, own_domain, own_path, place_of, stream
-from collective.cli.datastore_limits import limit_lines, limit_options, limits_as_dict, limits_typed
+from collective.cli.datastore_limits import limit_lines, limit_options, settings_request
 from collective.cli.datastore_rights import access_lines, grant, grant_dict, grant_line, revoke, why
 from collective.cli.legacy_addresses import full_address
-from collective.cli.printing import confirmed, json_option, note, print_json, print_result, say, wants_json
+from collective.cli.printing import confirmed, fields_of, json_option, note, print_json, print_result, say, wants_json
 from collective.cli.times import shown_duration
 from collective.core.errors import Conflict, NotFound, Refused
 from collective.core.sizes import format_count, format_size, parse_duration
@@ -38,11 +37,6 @@ yes_option = click.option(
     is_flag=True,
     help="Do not ask where other members' DataStores at that path then show elsewhere at this home.",
 )
-overflow_option = click.option(
-    "--overflow/--no-overflow",
-    default=None,
-    help="While less than a tenth of this home's storage is free, the files opened longest ago move to other homes.",
-)
 
 
 @click.group()
@@ -62,33 +56,16 @@ datastore.add_command(why)
 @click.option(
     "--replicas", type=click.IntRange(1, 16), help="Copies of each file, in different homes (default: 2; backup: 3)."
 )
-@overflow_option
 @limit_options
 @click.option("--from-folder", is_flag=True, help="Of the folder that stands at PATH, with the files in it.")
 @yes_option
 @json_option
-def create(
-    path: str,
-    owner: str,
-    strategy: str | None,
-    replicas: int | None,
-    overflow: bool | None,
-    from_folder: bool,
-    yes: bool,
-    **limits: Any,
-) -> None:
+def create(path: str, owner: str, from_folder: bool, yes: bool, **settings: Any) -> None:
     """Create a DataStore at PATH, or change the settings of the one that exists there."""
     home = current_home()
-    request = control_pb2.CreateDataStoreRequest(
-        path=own_path(home, path, "create it or change its settings"),
-        owner=full_address(home, owner),
-        strategy=feed_pb2.Strategy.Value(strategy.upper()) if strategy else feed_pb2.STRATEGY_UNSPECIFIED,
-        replicas=replicas or 0,
-        metadata=_overflow_note(overflow),
-        limits=limits_typed(home, **limits),
-        may_move_others=yes,
-        from_folder=from_folder,
-    )
+    plain, identity = own_path(home, path, "create it or change its settings"), full_address(home, owner)
+    request = settings_request(home, plain, identity, **settings)
+    request.may_move_others, request.from_folder = yes, from_folder
     reply = _call_confirmed(home, request)
     note(*reply.notes)
     print_result(
@@ -155,21 +132,13 @@ def rename(path: str, new_path: str, yes: bool) -> None:
     metavar="DURATION",
     help="Warn when the newest backup with all its copies is older, for example 2d; `none`: never.",
 )
-@overflow_option
 @limit_options
 @json_option
 def set_(
-    path: str,
-    strategy: str | None,
-    replicas: int | None,
-    max_replicas: int | None,
-    metadata: tuple[str, ...],
-    backup_within: str | None,
-    overflow: bool | None,
-    **limits: Any,
+    path: str, max_replicas: int | None, metadata: tuple[str, ...], backup_within: str | None, **settings: Any
 ) -> None:
     """Change settings of the DataStore at PATH."""
-    notes = _overflow_note(overflow)
+    notes = {}
     for pair in metadata:
         key, separator, value = pair.partition("=")
         if not separator or not key.strip():
@@ -185,14 +154,8 @@ def set_(
     plain = own_path(home, path, "change its settings")
     # fails where there is none, which the request below would create
     found = call(home, control_pb2.ShowDataStoreRequest(path=plain), control_pb2.DataStoreReply)
-    request = control_pb2.CreateDataStoreRequest(
-        path=plain,
-        owner=found.datastore.owner,
-        strategy=feed_pb2.Strategy.Value(strategy.upper()) if strategy else feed_pb2.STRATEGY_UNSPECIFIED,
-        replicas=replicas or 0,
-        metadata=notes,
-        limits=limits_typed(home, **limits),
-    )
+    request = settings_request(home, plain, found.datastore.owner, **settings)
+    request.metadata.update(notes)
     info = call(home, request, control_pb2.DataStoreReply).datastore
     print_result(_as_dict(info), [f"Set {_one_line(info)}", *(f"  {line}" for line in _setting_lines(info))])
 
@@ -271,11 +234,6 @@ def delete(path: str, recursive: bool, dry_run: bool, undo: bool) -> None:
         note(f"its files are kept for {shown_duration(info.limits.keep_seconds)}; --undo brings {shown} back")
 
 
-def _overflow_note(overflow: bool | None) -> dict[str, str]:
-    """The metadata that stands for `--overflow`; empty when the option was not given."""
-    return {} if overflow is None else {OVERFLOW: "yes" if overflow else ""}
-
-
 def _call_confirmed(
     home: Home, request: control_pb2.CreateDataStoreRequest | control_pb2.RenameDataStoreRequest
 ) -> control_pb2.DataStoreReply:
@@ -318,7 +276,10 @@ def _as_dict(info: control_pb2.DataStoreInfo) -> dict[str, object]:
         "hosts": list(info.hosts),
         "readable": info.readable,
         "metadata": dict(info.metadata),
-        **limits_as_dict(info),
+        **fields_of(info.limits, "keep_seconds", "keep_versions", "append_only", "quota_bytes"),
+        "member_quotas": dict(info.limits.member_quotas),
+        "stored_bytes": info.stored_bytes,
+        "used_by_member": dict(info.used_by_member),
         "grants": [grant_dict(grant_) for grant_ in info.grants],
     }
 

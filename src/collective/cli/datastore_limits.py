@@ -1,4 +1,4 @@
-"""The options of `datastore create | set` about retention, append-only and quotas, and how they are shown."""
+"""The options of `datastore create | set` about overflow, retention, append-only and quotas, and how they are shown."""
 
 from __future__ import annotations
 
@@ -7,22 +7,28 @@ from typing import Any, TypeVar
 
 import click
 
+from collective.catalog.retention.overflow import OVERFLOW
 from collective.cli.legacy_addresses import full_address
-from collective.cli.printing import fields_of
 from collective.cli.times import shown_duration
 from collective.core.address import member_identity
 from collective.core.errors import Misconfigured
 from collective.core.sizes import format_count, format_size, parse_duration, parse_size
 from collective.daemon.home import Home
-from collective.wire import control_pb2
+from collective.wire import control_pb2, feed_pb2
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 NO_QUOTA = "none"
 
 
 def limit_options(command: _Command) -> _Command:
-    """`--keep` and what follows; the command takes them as `**limits`."""
+    """`--overflow` and what follows; the command passes them on to `settings_request`."""
     options = (
+        click.option(
+            "--overflow/--no-overflow",
+            default=None,
+            help="While less than a tenth of this home's storage is free, the files opened longest ago move to"
+            " other homes.",
+        ),
         click.option(
             "--keep",
             metavar="DURATION",
@@ -53,21 +59,34 @@ def limit_options(command: _Command) -> _Command:
     return command
 
 
-def limits_typed(
+def settings_request(
     home: Home,
+    path: bytes,
+    owner: str,
+    strategy: str | None,
+    replicas: int | None,
+    overflow: bool | None,
     keep: str | None,
     keep_versions: int | None,
     append_only: bool | None,
     quota: str | None,
     quota_for: Sequence[tuple[str, str]],
-) -> control_pb2.DataStoreLimits:
+) -> control_pb2.CreateDataStoreRequest:
     """What was typed, as it is sent. Raises: Misconfigured, Refused."""
-    return control_pb2.DataStoreLimits(
+    limits = control_pb2.DataStoreLimits(
         keep_seconds=int(parse_duration(keep)) if keep is not None else None,
         keep_versions=keep_versions,
         append_only=append_only,
         quota_bytes=_quota(quota) if quota is not None else None,
         member_quotas={full_address(home, member): _quota(size) for member, size in quota_for},
+    )
+    return control_pb2.CreateDataStoreRequest(
+        path=path,
+        owner=owner,
+        strategy=feed_pb2.Strategy.Value(strategy.upper()) if strategy else feed_pb2.STRATEGY_UNSPECIFIED,
+        replicas=replicas or 0,
+        metadata={} if overflow is None else {OVERFLOW: "yes" if overflow else ""},
+        limits=limits,
     )
 
 
@@ -96,14 +115,3 @@ def limit_lines(info: control_pb2.DataStoreInfo) -> Iterator[str]:
     for member, quota_bytes in sorted(limits.member_quotas.items()):
         used = info.used_by_member.get(member, 0)
         yield f"quota of {member_identity(member)}: {format_size(used)} of {format_size(quota_bytes)} are used"
-
-
-def limits_as_dict(info: control_pb2.DataStoreInfo) -> dict[str, object]:
-    """For `--json`."""
-    limits = info.limits
-    return {
-        **fields_of(limits, "keep_seconds", "keep_versions", "append_only", "quota_bytes"),
-        "member_quotas": dict(limits.member_quotas),
-        "stored_bytes": info.stored_bytes,
-        "used_by_member": dict(info.used_by_member),
-    }
