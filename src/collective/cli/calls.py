@@ -88,10 +88,9 @@ def _member_domains(home: HomeFolder) -> set[str]:
         owners = {member_domain(store.owner) for store in list_datastores(home)}
         status = read_status(home)
         return {status["address"].rpartition("@")[2], *(peer["member"] for peer in status["peers"]), *owners}
-    from collective.daemon.home import Home  # both load the catalogue, half a second
-    from collective.daemon.library_client import known_domains
+    from collective.daemon.home import Home  # loads the catalogue, half a second
 
-    return known_domains(Home(home.path))
+    return Home(home.path).known_domains()
 
 
 def own_path(home: HomeFolder, address: str, action: str) -> bytes:

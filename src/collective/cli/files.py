@@ -21,7 +21,6 @@ from collective.daemon.commands.get import GetResult, get_path
 from collective.daemon.commands.many_files import Advance
 from collective.daemon.commands.put import ABOUT_ONE_FILE, PutResult, put_path
 from collective.daemon.commands.warm import WarmResult, warm_path
-from collective.daemon.library_client import known_domains
 from collective.daemon.runtime import SystemClock, raise_memory_thresholds, run
 
 FAILURES_SHOWN = 20  # more names do not help on a terminal; --json has them all
@@ -86,7 +85,7 @@ def put(
     if not sources:
         raise click.UsageError("name what to store and where: collective put film.mkv /media/")
     _check_names(sources)
-    folder, owner = path_and_owner(address, known_domains(home))
+    folder, owner = path_and_owner(address, home.known_domains())
     raise_memory_thresholds()
     results: list[PutResult] = []
     problems: dict[str, CollectiveError] = {}  # one that holds for all sources is printed once
@@ -217,7 +216,7 @@ def get(address: str, destination: str, at: float | None, quiet: bool) -> None:
     interruption: it continues where it stopped.
     """
     home = current_home()
-    path, owner = path_and_owner(address, known_domains(home))
+    path, owner = path_and_owner(address, home.known_domains())
     raise_memory_thresholds()
     to_stdout = destination == "-"
     with _progress_bar(address.rsplit("/", 1)[-1], quiet) as advance:
@@ -273,7 +272,7 @@ def warm(path: str, quiet: bool) -> None:
     For tonight's film over a thin line, or a journey. `pin` keeps files on your nodes for good.
     """
     home = current_home()
-    wanted, owner = path_and_owner(path, known_domains(home))
+    wanted, owner = path_and_owner(path, home.known_domains())
     raise_memory_thresholds()
     with _progress_bar(path.rsplit("/", 1)[-1], quiet) as advance:
         result = run(warm_path(home, wanted, owner, advance, SystemClock()))

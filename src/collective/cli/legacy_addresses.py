@@ -11,7 +11,6 @@ from collective.core.address import member_identity, validate_domain
 from collective.core.errors import CollectiveError, Refused
 from collective.core.pasted import as_typed
 from collective.daemon.home import Home
-from collective.daemon.library_client import read_members
 
 
 def full_address(home: Home, text: str) -> str:
@@ -25,7 +24,8 @@ def full_address(home: Home, text: str) -> str:
         return text
     name = text.lower()
     federation = home.config().federation
-    bearing = [row.identity for row in read_members(home) if row.domain.partition(".")[0] == name]
+    with home.reading() as reader:
+        bearing = [member_identity(one.domain) for one in reader.members() if one.domain.partition(".")[0] == name]
     known = bearing or _unknown_yet(name, federation.domain)
     if not known:
         return text  # no name at all: the caller says what is wrong with it

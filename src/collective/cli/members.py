@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import dataclasses
 from collections.abc import Iterator
-from typing import Any
 
 import click
 
@@ -14,32 +12,36 @@ from collective.cli.printing import json_option, print_json, print_result, say, 
 from collective.cli.report_text import describe_peer
 from collective.core.address import member_identity
 from collective.core.errors import Refused
-from collective.wire import control_pb2
+from collective.wire import control_pb2, feed_pb2
 
 TAKE_OVER_SECONDS = 120.0
+PEER_KEYS = ("state", "entries_behind", "entries_ahead", "heard_seconds_ago")  # of the status, in `members --json`
 
 
 @click.command()
 @json_option
 def members() -> None:
     """List the members, their addresses and whether they are reachable."""
-    from collective.daemon.library_client import read_members  # loads the catalogue, which the others here do without
-
     home = current_home()
-    rows = read_members(home)
+    with home.reading() as reader:
+        known = reader.members()
     peers = read_status(home)["peers"] if home.socket.exists() else []  # only a running coordinator knows their state
     seen = {peer["member"]: peer for peer in peers}
-    if wants_json():
-        print_json({"members": [dataclasses.asdict(row) | _seen(seen.get(row.domain)) for row in rows]})
-        return
-    for row in rows:
-        state = "removed" if row.removed else describe_peer(seen[row.domain]) if row.domain in seen else ""
-        say(f"{row.identity}  {row.domain}  {' '.join(row.endpoints)}  {state}".rstrip())
-
-
-def _seen(peer: dict[str, Any] | None) -> dict[str, Any]:
-    keys = ("state", "entries_behind", "entries_ahead", "heard_seconds_ago")
-    return {key: peer[key] if peer else None for key in keys}
+    rows, lines = [], []
+    for member in known:
+        identity, peer, card = member_identity(member.domain), seen.get(member.domain), member.card or feed_pb2.Card()
+        endpoints = [f"{end.type}:{end.grpc}" for end in card.endpoints]
+        row = {
+            "identity": identity,
+            "domain": member.domain,
+            "removed": member.removed,
+            "endpoints": endpoints,
+            "pledge_bytes": card.pledge_bytes,
+        }
+        rows.append(row | {key: peer[key] if peer else None for key in PEER_KEYS})
+        state = "removed" if member.removed else describe_peer(peer) if peer else ""
+        lines.append(f"{identity}  {member.domain}  {' '.join(endpoints)}  {state}".rstrip())
+    print_result({"members": rows}, lines)
 
 
 @click.command()

@@ -15,7 +15,7 @@ from collective.core.address import member_domain, parse_address
 from collective.core.errors import Misconfigured, NotFound, Unreachable
 from collective.core.sizes import parse_duration
 from collective.daemon.home import Home
-from collective.daemon.library_client import known_domains, ping_member
+from collective.daemon.library_client import ping_member
 from collective.daemon.path_blocks import PathBlocks
 from collective.daemon.runtime import SystemClock, run
 
@@ -58,7 +58,7 @@ def _domain_of(home: Home, typed: str) -> str:
     if "@" not in member:
         return member
     domain = parse_address(member).domain
-    return domain if domain in known_domains(home) else member_domain(member)
+    return domain if domain in home.known_domains() else member_domain(member)
 
 
 @click.group()
@@ -95,7 +95,7 @@ def network(
         raise Misconfigured(f"{duration} is no duration of up to 1h")
     home = current_home()
     domain = _domain_of(home, member)
-    if domain not in known_domains(home):
+    if domain not in home.known_domains():
         raise NotFound(f"{member} is no member", "see `federation members`")
     events = _watch(home, domain, kinds, seconds)
     reached = any(path["in_use"] and not path["reason"] for path in events[-1]["paths"])

@@ -13,7 +13,7 @@ from typing import TYPE_CHECKING
 
 from google.protobuf.json_format import MessageToDict, ParseDict, ParseError
 
-from collective.catalog import Catalog, FolderHeadKeeper, upgrade_database
+from collective.catalog import Catalog, FolderHeadKeeper, Reader, upgrade_database
 from collective.core.clock import Clock
 from collective.core.disk_errors import disk_error
 from collective.core.errors import Misconfigured
@@ -21,7 +21,7 @@ from collective.core.observe import SILENT, Observer
 from collective.core.whole_files import replace_file, text_or_empty
 from collective.daemon.home_folder import CARRIED_NODE, LAST_FILE, HomeFolder, is_folder, storage_place
 from collective.health.history import HealthHistory
-from collective.identity import ensure_private_directory
+from collective.identity import Credentials, ensure_private_directory
 from collective.net.paths.choice import PathRules
 from collective.net.port_mapping.gateways import Gateway
 from collective.wire import feed_pb2
@@ -131,6 +131,17 @@ class Home(HomeFolder):
         storage, remembered = self.storage_path(storage_path), self.path / f"{CARRIED_NODE}.disk"
         folders = [self.heads, Path(storage, "heads")] if is_folder(storage) else [self.heads]
         return folders, lambda: not remembered.exists() or is_mounted(self, CARRIED_NODE, Path(storage))
+
+    def reading(self) -> contextlib.closing[Reader]:
+        """This home's catalogue, read-only, for a `with` block. Raises: Misconfigured when there is no home."""
+        self.check()
+        own_domain = Credentials.load(self.identity, "client").identity.member_domain
+        return contextlib.closing(Reader.open(self.database, own_domain))
+
+    def known_domains(self) -> set[str]:
+        """The member domains that this home knows; whatever else follows an @ is part of a name."""
+        with self.reading() as reader:
+            return {member.domain for member in reader.members()}
 
     def catalog_opener(
         self,

@@ -25,7 +25,7 @@ from collective.admission.join_by_code import (
     request_to_enrol,
     take_new_key,
 )
-from collective.catalog import Reader, maintenance
+from collective.catalog import maintenance
 from collective.core.backoff import Backoff
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, Misconfigured, NotFound, Refused, Unreachable
@@ -150,7 +150,7 @@ async def _ask_first(places: Sequence[str], question: bytes) -> admission_pb2.Gu
 
 async def _introduce(home: Home, domain: str, places: Sequence[str]) -> None:
     """Send this home's first entries to the home that admitted it: no member can dial it yet, and perhaps never."""
-    with contextlib.closing(Reader.open(home.database, domain)) as reader:
+    with home.reading() as reader:
         feed = next(member.feed_id for member in reader.members() if member.domain == domain)
         entries = reader.entries_after(feed, 0, max_bytes=ENTRIES_BYTES, max_entries=ENTRIES_COUNT)
     first = admission_pb2.FirstEntries(feed_id=feed, entries=entries)

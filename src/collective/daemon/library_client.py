@@ -14,7 +14,7 @@ from dataclasses import dataclass
 from functools import partial
 
 from collective.catalog import Reader, VersionReference
-from collective.core.address import FederatedAddress, member_identity
+from collective.core.address import FederatedAddress
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.observe import SILENT, Observer
@@ -165,39 +165,6 @@ async def open_read_side(
         await coordinators.channels.close()
         await paths.connector.close()
         reader.close()
-
-
-@dataclass(frozen=True)
-class MemberRow:
-    """One member for people: identity, domain, where its coordinator is reached, what it pledges."""
-
-    identity: str
-    domain: str
-    removed: bool
-    endpoints: list[str]
-    pledge_bytes: int
-
-
-def read_members(home: Home) -> list[MemberRow]:
-    """The member list, from this home's database. Raises: Misconfigured when there is no home."""
-    home.check()
-    own_domain = Credentials.load(home.identity, "client").identity.member_domain
-    with contextlib.closing(Reader.open(home.database, own_domain)) as reader:
-        return [
-            MemberRow(
-                identity=member_identity(member.domain),
-                domain=member.domain,
-                removed=member.removed,
-                endpoints=[f"{end.type}:{end.grpc}" for end in (member.card.endpoints if member.card else ())],
-                pledge_bytes=member.card.pledge_bytes if member.card else 0,
-            )
-            for member in reader.members()
-        ]
-
-
-def known_domains(home: Home) -> set[str]:
-    """The member domains that this home knows; whatever else follows an @ is part of a name."""
-    return {row.domain for row in read_members(home)}
 
 
 async def ping_member(home: Home, domain: str, clock: Clock) -> str:

@@ -15,10 +15,8 @@ import json
 import os
 import shutil
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import closing
 
 from collective.admission.join_by_code import request_to_join
-from collective.catalog import Reader
 from collective.core.address import member_identity
 from collective.core.clock import Clock
 from collective.core.errors import NotFound, Refused, Unreachable
@@ -130,10 +128,10 @@ async def _ask(home: Home, old: Home, code: str, successor: str, clock: Clock) -
 async def _until_readable(home: Home, old: Home, domain: str, clock: Clock, waiting: Callable[[str], None]) -> None:
     """Until the new home has the keys of everything that the old member owned. Raises: Refused when that member
     was removed before."""
-    with closing(Reader.open(old.database, domain)) as reader:
+    with old.reading() as reader:
         owned = {store.feed_id for store in reader.own_datastores() if not store.is_deleted}
     while owned and not owned <= (await meet_the_others(home, clock, wanted=owned)).keys():
-        with closing(Reader.open(home.database, home.config().federation.member_domain)) as reader:
+        with home.reading() as reader:
             if domain in reader.removed_members():
                 raise Refused(
                     f"{member_identity(domain)} was removed before it had handed over the keys of all its DataStores",
