@@ -67,15 +67,6 @@ async def fetch_file(
         await source.close()
 
 
-async def write_to_stdout(side: ReadSide, tree: FileTree, node: Node, advance: Callable[[int], None]) -> None:
-    """A file's bytes, in order. Raises: as `fetch_file`."""
-    content = tree.content(node)
-    if isinstance(content, Inline):
-        await asyncio.to_thread(write_all, STDOUT, content.data)
-    else:
-        await stream_file(side, content, STDOUT, advance)
-
-
 async def stream_file(
     side: ReadSide,
     content: VersionReference,

@@ -15,7 +15,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from collective.catalog import Node, VersionReference, is_returning
+from collective.catalog import Inline, Node, VersionReference, is_returning
 from collective.catalog.queries.past_tree import PastTree
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Full, Misconfigured, Refused
@@ -30,11 +30,12 @@ from collective.daemon.commands.fetch_file import (
     children,
     fetch_file,
     replacing,
-    write_to_stdout,
+    stream_file,
 )
 from collective.daemon.commands.many_files import Advance, Failures, LeftOut, Progress, portions
 from collective.daemon.home import Home
 from collective.daemon.library_client import ReadSide, open_read_side
+from collective.transfer.version_stream import write_all
 
 FILES_AT_ONCE = 8  # small files wait for answers and syncs, not for bytes
 
@@ -83,7 +84,10 @@ async def get_path(
         if destination is None:
             if not stat.S_ISREG(node.mode):
                 raise Refused("only a file can be written to stdout")
-            await write_to_stdout(side, tree, node, Progress(node.size_bytes, advance).of_file())
+            if isinstance(content := tree.content(node), Inline):
+                await asyncio.to_thread(write_all, STDOUT, content.data)
+            else:
+                await stream_file(side, content, STDOUT, Progress(node.size_bytes, advance).of_file())
         else:
             if not node.is_directory and (into or destination.is_dir()):
                 destination = destination / os.fsdecode(path.rsplit(b"/", 1)[-1])

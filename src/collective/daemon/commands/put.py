@@ -89,14 +89,6 @@ class _Ready:
 
 
 @dataclass(frozen=True)
-class _Small:
-    """A small file as the commit needs it, and its encrypted chunk by id, if it has one."""
-
-    put: control_pb2.PutFile
-    chunk: Mapping[bytes, memoryview]
-
-
-@dataclass(frozen=True)
 class _Stored:
     """What was committed together, to wait for its level."""
 
@@ -183,50 +175,40 @@ def _leads_on(side: ReadSide, path: bytes, owner: str) -> bool:
         return False
 
 
+@dataclass
 class _Put:
     """The files of one DataStore on their way."""
 
-    def __init__(
-        self,
-        control: CoordinatorCalls,
-        side: ReadSide,
-        store: DataStore,
-        owner: str,
-        result: PutResult,
-        progress: Progress,
-        removal: SourceRemoval | None,
-        level_timeout_seconds: float,
-    ) -> None:
-        self._control = control
-        self._side = side
-        self._store = store
-        self._owner = owner
-        self._result = result
-        self._progress = progress
-        self._removal = removal
-        self._level_timeout_seconds = level_timeout_seconds
-        self._gate = asyncio.Semaphore(FILES_AT_ONCE)
-        self._stored: list[_Stored] = []
-        self._errors: dict[bytes, CollectiveError] = {}  # by path in the library
+    control: CoordinatorCalls
+    side: ReadSide
+    store: DataStore
+    owner: str
+    result: PutResult
+    progress: Progress
+    removal: SourceRemoval | None
+    level_timeout_seconds: float
+    _gate: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(FILES_AT_ONCE))
+    _stored: list[_Stored] = field(default_factory=list)
+    _errors: dict[bytes, CollectiveError] = field(default_factory=dict)  # by path in the library
 
     async def run(self, files: list[LocalFile], level: str | None) -> list[_Stored]:
         """Store them, portion after portion; one is committed while the next is encrypted."""
-        first = control_pb2.BeginUploadRequest(path=files[0].path, owner=self._owner)
+        first = control_pb2.BeginUploadRequest(path=files[0].path, owner=self.owner)
         if files[0].is_folder:
             first.path += b"/-"  # a user who may write in the folder need not be allowed to change it
-        usual = await self._control.call(first, control_pb2.BeginUploadReply)
+        usual = await self.control.call(first, control_pb2.BeginUploadReply)
         if (level or usual.default_level) == "two":
-            self._result.asked, self._result.insists = "two", level is not None
+            self.result.asked, self.result.insists = "two", level is not None
         async with asyncio.TaskGroup() as group:
             committing: asyncio.Task[None] | None = None
             for portion in portions(files, lambda file: file.size_bytes):
-                if committing is not None and self._removal is not None:
+                if committing is not None and self.removal is not None:
                     await committing  # no more than one portion lies twice on this disk
                 ready = await self._encrypt(portion)
                 if committing is not None:
                     await committing
                 committing = group.create_task(self._commit(ready))
-        failed = {name for name, _ in self._result.failures.errors}
+        failed = {name for name, _ in self.result.failures.errors}
         folders = [file for file in files if file.is_folder and str(file.source) not in failed]
         for portion in portions(folders, lambda file: 0):  # again: what was made in them has changed their times
             await self._commit(await self._encrypt(portion))
@@ -234,7 +216,7 @@ class _Put:
 
     def _fail(self, file: LocalFile, error: CollectiveError) -> None:
         self._errors[file.path] = error
-        self._result.failures.add(file.source, error)
+        self.result.failures.add(file.source, error)
 
     # ------------------------------------------------------------ contents
 
@@ -257,7 +239,7 @@ class _Put:
         async with AsyncExitStack() as stack:
             upload = None
             if large:
-                upload = await stack.enter_async_context(open_upload(self._control, self._side, large, self._owner))
+                upload = await stack.enter_async_context(open_upload(self.control, self.side, large, self.owner))
             async with asyncio.TaskGroup() as group:
                 by_itself = [file.size_bytes > SMALL_BYTES for file in portion]
                 tasks = [group.create_task(self._encrypt_one(file, upload)) for file in compress(portion, by_itself)]
@@ -274,7 +256,7 @@ class _Put:
         """As `_encrypt_one` for each, with one thread and one way to the node for all."""
         async with self._gate:
             made = await asyncio.to_thread(lambda: [self._encrypt_small(file, upload) for file in files])
-            chunks = {id_: encrypted for one in made if one is not None for id_, encrypted in one.chunk.items()}
+            chunks = {id_: encrypted for _, chunk in filter(None, made) for id_, encrypted in chunk.items()}
             try:
                 sent = await upload.client.send_many(chunks) if upload is not None and chunks else set()
             except ABOUT_ONE_FILE:
@@ -284,16 +266,19 @@ class _Put:
             if one is None:
                 found.append(await self._encrypt_one(file, upload))
                 continue
-            size_bytes = one.put.content.size_bytes
-            self._progress.of_file()(size_bytes)
-            was_sent = not one.put.content.version_id or bool(one.chunk.keys() & sent)  # with the commit, or a chunk
-            found.append(_Ready(file, one.put, size_bytes if was_sent else 0))
-            sent -= one.chunk.keys()  # the same bytes in another file were not sent again
+            put, chunk = one
+            size_bytes = put.content.size_bytes
+            self.progress.of_file()(size_bytes)
+            was_sent = not put.content.version_id or bool(chunk.keys() & sent)  # with the commit, or a chunk
+            found.append(_Ready(file, put, size_bytes if was_sent else 0))
+            sent -= chunk.keys()  # the same bytes in another file were not sent again
         return found
 
-    def _encrypt_small(self, file: LocalFile, upload: PortionUpload | None) -> _Small | None:
-        """What is to be sent and committed of a small file; None when it is to go by itself, which also tells what is
-        wrong with it."""
+    def _encrypt_small(
+        self, file: LocalFile, upload: PortionUpload | None
+    ) -> tuple[control_pb2.PutFile, Mapping[bytes, memoryview]] | None:
+        """A small file as the commit needs it, and its encrypted chunk by id, if it has one. None when it is to go by
+        itself, which also tells what is wrong with it."""
         try:
             put = self._describe(file)
             chunk: Mapping[bytes, memoryview] | None = {}
@@ -302,10 +287,10 @@ class _Put:
                 self._keep_version(put)
         except ABOUT_ONE_FILE:
             return None
-        return None if chunk is None else _Small(put, chunk)
+        return None if chunk is None else (put, chunk)
 
     async def _encrypt_one(self, file: LocalFile, upload: PortionUpload | None) -> _Ready | CollectiveError:
-        advance = self._progress.of_file()
+        advance = self.progress.of_file()
         async with self._gate:
             try:
                 put = await asyncio.to_thread(self._describe, file)
@@ -325,7 +310,7 @@ class _Put:
         put = describe(file)
         if not (file.has_content or put.symlink_target):
             return put
-        standing = self._side.reader.tree.find(file.path, self._owner or None) if self._store.readable else None
+        standing = self.side.reader.tree.find(file.path, self.owner or None) if self.store.readable else None
         if file.has_content:
             if standing is not None:
                 put.expected_inode, put.expected_version_id = standing.number, standing.version_id or b""
@@ -342,13 +327,13 @@ class _Put:
     def _keep_version(self, put: control_pb2.PutFile) -> None:
         """When the version that stands there has these very chunks, and this home holds it, it stays: another would be
         copied to every holder again."""
-        reader, store_id, standing = self._side.reader, self._store.feed_id, put.expected_version_id
+        reader, store_id, standing = self.side.reader, self.store.feed_id, put.expected_version_id
         if not standing or reader.own_domain not in reader.holders(store_id, standing):
             return
         layout = reader.layout(store_id, standing)
         if (layout.size_bytes, layout.pages) != (put.layout.size_bytes, put.layout.pages):
             return
-        content = reader.tree.content(reader.tree.resolve(put.path, self._owner or None)).to_content()
+        content = reader.tree.content(reader.tree.resolve(put.path, self.owner or None)).to_content()
         if content.version_id == standing:
             put.content.CopyFrom(content)
             for name in ("layout", "pages", "key_pages"):
@@ -365,7 +350,7 @@ class _Put:
         if not ready:
             return
         try:
-            reply = await self._control.call(self._request(ready), control_pb2.CommitReply)
+            reply = await self.control.call(self._request(ready), control_pb2.CommitReply)
         except ABOUT_ONE_FILE as error:
             if len(ready) > 1:
                 for one in ready:
@@ -377,15 +362,15 @@ class _Put:
             return
         self._stored.append(_Stored(reply, [one.put.content.version_id for one in ready if one.put.content.version_id]))
         files = [one for one in ready if stat.S_ISREG(one.put.mode)]
-        self._result.files += len(files)
-        self._result.staged += len(files) if reply.staged else 0
-        self._result.links += sum(stat.S_ISLNK(one.put.mode) for one in ready)
-        self._result.bytes += sum(one.put.content.size_bytes for one in files)
-        self._result.sent_bytes += sum(one.sent_bytes for one in files)
-        self._result.notes += reply.notes
-        self._result.refused_by_members |= reply.refused_by_members
-        if self._removal is not None:
-            await self._remove_sources(self._removal, [one.file for one in ready], reply)
+        self.result.files += len(files)
+        self.result.staged += len(files) if reply.staged else 0
+        self.result.links += sum(stat.S_ISLNK(one.put.mode) for one in ready)
+        self.result.bytes += sum(one.put.content.size_bytes for one in files)
+        self.result.sent_bytes += sum(one.sent_bytes for one in files)
+        self.result.notes += reply.notes
+        self.result.refused_by_members |= reply.refused_by_members
+        if self.removal is not None:
+            await self._remove_sources(self.removal, [one.file for one in ready], reply)
 
     async def _remove_sources(
         self, removal: SourceRemoval, files: list[LocalFile], reply: control_pb2.CommitReply
@@ -397,11 +382,11 @@ class _Put:
         if reply.staged:
             removal.keep(files, "its new owner has not taken it yet")
             return
-        reached = PutResult(asked=self._result.asked, insists=self._result.insists)
-        await _await_level(self._control, self._stored[-1:], self._level_timeout_seconds, reached)
+        reached = PutResult(asked=self.result.asked, insists=self.result.insists)
+        await _await_level(self.control, self._stored[-1:], self.level_timeout_seconds, reached)
         if reached.asked == "two" != reached.level:
             removal.keep(files, f"no second home holds it yet ({reached.reason})")
-            self._level_timeout_seconds = min(self._level_timeout_seconds, LATER_PATIENCE_SECONDS)
+            self.level_timeout_seconds = min(self.level_timeout_seconds, LATER_PATIENCE_SECONDS)
         else:
             await asyncio.to_thread(removal.remove, files)
 
@@ -409,9 +394,9 @@ class _Put:
         request = new_commit()
         if len(ready) == 1 and ready[0].file.has_content:
             request.put_file.CopyFrom(ready[0].put)
-            request.put_file.owner = self._owner
+            request.put_file.owner = self.owner
         else:
-            request.put_many.path, request.put_many.owner = ready[0].put.path, self._owner
+            request.put_many.path, request.put_many.owner = ready[0].put.path, self.owner
             request.put_many.files.extend(one.put for one in ready)
         return request
 

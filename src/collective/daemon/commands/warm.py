@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import io
 import os
 import stat
 from collections.abc import Iterator
@@ -56,15 +57,12 @@ async def warm_path(home: Home, path: bytes, owner: str, advance: Advance, clock
                 "mount with a larger --vfs-cache-max-size, or name fewer files",
             )
         progress = Progress(needed, advance)
-        nowhere = os.open(os.devnull, os.O_WRONLY | os.O_CLOEXEC)
-        try:
+        with io.FileIO(os.devnull, "w") as nowhere:
             for name, content in wanted:
                 try:
-                    await stream_file(side, content, nowhere, progress.of_file(), cache.has_written)
+                    await stream_file(side, content, nowhere.fileno(), progress.of_file(), cache.has_written)
                 except CollectiveError as error:
                     result.failures.add(os.fsdecode(name), error)
-        finally:
-            os.close(nowhere)
         await cache.has_written(0)
         if cache.lacks_room:
             raise Full(
