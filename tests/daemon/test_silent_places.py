@@ -15,9 +15,9 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from collective.core.errors import Refused
 from collective.core.observe import SILENT, Observer
 from collective.daemon import node_registration
+from collective.daemon.certificates import renew_if_ended
 from collective.daemon.home import Home
 from collective.daemon.joining import finish_joining, keep_request, kept_request
-from collective.daemon.late_renewal import renew_if_ended
 from collective.daemon.node_registration import Registration
 from collective.daemon.runtime import SystemClock
 from collective.identity import (

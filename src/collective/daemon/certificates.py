@@ -1,23 +1,34 @@
-"""Running processes take over the certificates that the coordinator renews in their home.
+"""How nodes, mounts and clients get the certificates that their coordinator renews.
 
-Those of a node or client on another machine are renewed when it registers, or late (daemon/late_renewal).
+In the coordinator's home they reload the files. A node on another machine gets its certificate when it registers. A
+machine whose certificates are not valid cannot connect, and asks without one: it was off until they had expired, or
+they were made while a clock was ahead.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from pathlib import Path
 
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import Encoding
+
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError
+from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.full_seconds import sleep_about
 from collective.core.observe import Observer
-from collective.identity import Credentials, TrustStore
+from collective.core.sizes import format_span
+from collective.identity import Credentials, TrustStore, save_certificate
+from collective.identity.renewal import sign_renewal, take_authorities
+from collective.net.data.guests import ask_first_as_guest
+from collective.net.endpoints import parse_host_port
+from collective.wire import admission_pb2
 
 LOOK_SECONDS = 60.0  # 30 days are left when one is due
 CLOCK_SECONDS = 4.0  # sooner when somebody sets the clock, as after many a start, or when no certificate counts
 SET_SECONDS = 60.0  # by less it is set all the time
+SKEW_SECONDS = 300.0  # a difference between two clocks that is worth reporting
 
 
 async def until_next_look(
@@ -43,3 +54,39 @@ async def stay_renewed(
                 trust.set_root(credentials.root)
         except CollectiveError as error:
             observer.warning("certificate.not_taken_over", reason=error.message)
+
+
+async def renew_if_ended(credentials: Credentials, directory: Path, places: Sequence[str], clock: Clock) -> bool:
+    """Get new certificates into the identity `directory` and take them over, when these do not count; whether it did.
+    `places`: where the coordinator may be.
+
+    Earlier releases answer at the next port alone. Raises: Unreachable, Refused, Misconfigured (this machine's clock is
+    wrong).
+    """
+    if credentials.count(clock.wall()):
+        return False
+    from collective.admission.join_by_code import read_reply  # loads the catalogue, which a node does without
+
+    der = credentials.certificate.public_bytes(Encoding.DER)
+    renew = admission_pb2.RenewEnded(certificate=der, signature=sign_renewal(der, credentials.key))
+    question = admission_pb2.GuestRequest(renew=renew).SerializeToString()
+    ports = [(host, port + further) for further in (0, 1) for host, port in map(parse_host_port, places)]
+    reply = await ask_first_as_guest(ports, question, read_reply, (CollectiveError,))
+    take_authorities(directory, reply.current_root_certificate, reply.enrolment.member_ca_certificate)
+    take_renewed(credentials, directory, reply.enrolment.certificate)
+    credentials.reload(directory)
+    ahead = clock.wall() - reply.wall_milliseconds / 1000
+    if not credentials.count(clock.wall()) and abs(ahead) > SKEW_SECONDS:
+        how = "ahead of" if ahead > 0 else "behind"
+        raise Misconfigured(
+            f"this machine's clock is {format_span(abs(ahead))} {how} its coordinator's",
+            "set the wrong one: sudo timedatectl set-ntp true",
+        )
+    return True
+
+
+def take_renewed(credentials: Credentials, directory: Path, certificate_der: bytes) -> None:
+    """Use a renewed certificate from now on, and save it. Raises: Refused when it is for another key or component."""
+    renewed = x509.load_der_x509_certificate(certificate_der)
+    credentials.take_over(renewed)
+    save_certificate(directory / f"{credentials.identity.address.local_part}.crt", renewed)

@@ -10,10 +10,10 @@ from dataclasses import dataclass, field
 from cryptography.hazmat.primitives.hashes import SHA256
 
 from collective.core.clock import Clock
+from collective.daemon.certificates import renew_if_ended
 from collective.daemon.coordinator_calls import CoordinatorCalls, over_network
 from collective.daemon.home import Home
 from collective.daemon.home_folder import HomeFolder
-from collective.daemon.late_renewal import renew_if_ended
 from collective.daemon.runtime import output_of
 from collective.identity import Credentials, TrustStore, load_certificate
 from collective.identity.keys import FIRST_ROOT

@@ -19,9 +19,9 @@ from collective.core.address import FederatedAddress
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, Unreachable
 from collective.core.observe import Observer
+from collective.daemon.certificates import renew_if_ended, take_renewed
 from collective.daemon.coordinator_calls import over_network
-from collective.daemon.late_renewal import renew_if_ended
-from collective.identity import Credentials, TrustStore, can_renew, is_due, save_certificate
+from collective.identity import Credentials, TrustStore, can_renew, is_due
 from collective.identity.renewal import take_authorities
 from collective.net.calls import REGISTER_NODE
 from collective.net.data.connection import DataConnection
@@ -159,9 +159,7 @@ class Registration:
         self.policy.update(_signing_key(reply.signing_certificate, self.credentials), reply.policy_epoch)
         take_authorities(self.identity, reply.root_certificate, reply.member_ca_certificate)
         if reply.certificate:
-            renewed = x509.load_der_x509_certificate(reply.certificate)
-            self.credentials.take_over(renewed)
-            save_certificate(self.identity / f"{self.credentials.identity.address.local_part}.crt", renewed)
+            take_renewed(self.credentials, self.identity, reply.certificate)
             self._renewed()
         if self.credentials.reload(self.identity):
             self._renewed()

@@ -23,9 +23,8 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.observe import Observer
 from collective.core.sizes import format_span
-from collective.daemon.certificates import LOOK_SECONDS, until_next_look
+from collective.daemon.certificates import LOOK_SECONDS, SKEW_SECONDS, until_next_look
 from collective.daemon.coordinator.background import guarded
-from collective.daemon.runtime import Writer
 from collective.health.finding import Finding
 from collective.identity import Credentials, RootAuthority, TrustStore, load_certificate, renew_all
 from collective.identity.renewal import renew_authorities, take_authorities
@@ -39,7 +38,6 @@ from collective.wire import admission_pb2, feed_pb2
 ASK_ROUNDS = 5  # members that are away are asked at once and every so many minutes: a clock may be wrong
 FIRST_LOOK_SECONDS = 16.0  # who can be connected is by then
 KEY_SECONDS = 365 * 86400.0  # left of the root, when a key that was put away has to come back
-CLOCK_SECONDS = 300.0  # a difference between two homes that is worth a word
 
 
 @dataclass
@@ -63,7 +61,7 @@ class Certificates:
         self._try(lambda: self.credentials.reload(self.directory))
         self.trust.set_root(self.credentials.root)
 
-    async def run(self, write: Writer, states: Callable[[], Mapping[str, PeerState]], book: PeerDirectory) -> None:
+    async def run(self, states: Callable[[], Mapping[str, PeerState]], book: PeerDirectory) -> None:
         """Keep at it. Ends by cancellation."""
         rounds, before = 0, set[str]()  # how many looks there were, and who was away at the last
 
@@ -74,11 +72,11 @@ class Certificates:
                 del self.ahead_seconds[domain]
             asked = away if not self.credentials.count(self.clock.wall()) or rounds % ASK_ROUNDS == 1 else away - before
             if rounds or asked is away:
-                await asyncio.gather(*(self._ask(write, domain, book.endpoints(domain)) for domain in asked))
+                await asyncio.gather(*(self._ask(domain, book.endpoints(domain)) for domain in asked))
             before.clear()
             before.update(away)
             self._seen = self.catalog.reader.root_state()
-            await write(self.renew)
+            await self.catalog.write(self.renew)
 
         while True:
             await guarded(self.observer, "certificates", look)
@@ -150,7 +148,7 @@ class Certificates:
     def _first_root(self) -> bytes:
         return self.catalog.writer.applier.root_certificate.public_bytes(Encoding.DER)
 
-    async def _ask(self, write: Writer, domain: str, endpoints: Iterable[feed_pb2.Endpoint]) -> None:
+    async def _ask(self, domain: str, endpoints: Iterable[feed_pb2.Endpoint]) -> None:
         places = [parse_host_port(end.lane) for end in endpoints if end.lane and not is_indirect(end)]
         question = admission_pb2.GuestRequest(authorities=self.catalog.own_domain).SerializeToString()
         try:
@@ -158,14 +156,14 @@ class Certificates:
         except CollectiveError:
             return
         ahead = self.clock.wall() - reply.wall_milliseconds / 1000
-        if abs(ahead) > CLOCK_SECONDS:
+        if abs(ahead) > SKEW_SECONDS:
             if domain not in self.ahead_seconds:
                 self.observer.warning("clock.differs", member=domain, ahead_seconds=round(ahead))
             self.ahead_seconds[domain] = ahead
         else:
             self.ahead_seconds.pop(domain, None)
         answer = reply.current_root_certificate, reply.member_ca_certificate
-        await write(lambda: self._try(lambda: self._note(take_authorities(self.directory, *answer))))
+        await self.catalog.write(lambda: self._try(lambda: self._note(take_authorities(self.directory, *answer))))
 
     def _note(self, names: Iterable[str]) -> None:
         for name in names:

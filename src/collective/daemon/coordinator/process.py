@@ -113,7 +113,7 @@ async def _serve(
 
         begin(
             {
-                "certificates": partial(context.certificates.run, context.writer, parts.gossip.states, context.book),
+                "certificates": partial(context.certificates.run, parts.gossip.states, context.book),
                 "http": partial(parts.http.run, settings.http, context.config.coordinator.http_names, sources),
                 "home": partial(_watch_home, context.home, context.catalog),
                 "heirs": partial(keep_recovering_journals, context.home.path, leases, context.clock, context.observer),
