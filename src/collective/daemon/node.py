@@ -86,15 +86,7 @@ async def run_node(
         host, port = parse_host_port(settings.lane, DEFAULT_PORT + 2)
         coordinator = settings.coordinator and join_host_port(*parse_host_port(settings.coordinator, DEFAULT_PORT))
         port = await server.start(host, port)
-        registration = Registration(
-            dial=dial,
-            credentials=credentials,
-            policy=policy,
-            trust=trust,
-            identity=home.identity,
-            clock=clock,
-            observer=observer,
-        )
+        registration = Registration(dial, credentials, policy, trust, home.identity, clock, observer)
         request = control_pb2.RegisterNodeRequest(
             federated_address=str(own.address),
             capacity=settings.storage_bytes,

@@ -20,7 +20,7 @@ from collective.daemon.config import CoordinatorConfig
 from collective.daemon.coordinator.certificates import Certificates
 from collective.daemon.coordinator.own_endpoints import own_endpoints
 from collective.daemon.home import Home
-from collective.daemon.home_folder import CARRIED_NODE, bucket_of, is_folder
+from collective.daemon.home_folder import CARRIED_NODE, bucket_of
 from collective.daemon.path_blocks import PathBlocks
 from collective.daemon.runtime import Writer
 from collective.health.history import HealthHistory
@@ -49,11 +49,11 @@ class CoordinatorSettings:
     owner agrees that the router opens them. `pledge_bytes`: the most that others may use; None: all storage.
     `start_line`: what was typed after `collective`, for messages that say how to start it again."""
 
-    listen: str
-    lane: str
-    node_lane: str
-    storage_bytes: int
-    storage_path: str
+    listen: str = ""
+    lane: str = ""
+    node_lane: str = ""
+    storage_bytes: int = 0
+    storage_path: str = ""
     without: tuple[str, ...] = ()
     come_back: bool = False
     http: str = ""
@@ -169,21 +169,20 @@ class HomeContext:
         self.catalog.close()
 
 
-def _node_disk(settings: CoordinatorSettings | None) -> Path | None:
-    """At the first start the node has not made the folder yet."""
-    if settings is None or not settings.storage_bytes or bucket_of(settings.storage_path)[0]:
-        return None
-    return Path(settings.storage_path)
-
-
 def open_context(
     home: Home, clock: Clock, observer: Observer, settings: CoordinatorSettings | None = None
 ) -> HomeContext:
-    """Open the home; its lock must be held. Raises: Misconfigured."""
-    config = home.config()
+    """Open the home; its lock must be held. `settings`: None in a command, which neither listens nor starts a node.
+    Raises: Misconfigured."""
+    config, node_disk = home.config(), None
+    if settings is None:
+        section = config.coordinator
+        settings = CoordinatorSettings(storage_bytes=section.storage_capacity, pledge_bytes=section.pledge)
+    elif settings.storage_bytes and not bucket_of(settings.storage_path)[0]:
+        node_disk = Path(settings.storage_path)  # at the first start the node has not made the folder yet
     home_keys = open_home_keys(home.identity)
     root = load_certificate(home.identity / "root-ca.crt")
-    heads = NodeHeads(*home.head_folders(settings.storage_path if settings else ""), observer)
+    heads = NodeHeads(*home.head_folders(settings.storage_path), observer)
     if not home.database.exists() and not heads.feeds():
         heads.note_recovered()  # only `identity/` was brought back: what it signed is with others alone
     catalog = home.catalog_opener(clock, observer, heads=heads)(home_keys, root)
@@ -197,7 +196,7 @@ def open_context(
     dial = Dialer(home_keys.coordinator, trust, paths, clock)
     nodes = NodeDirectory(dial, observer)
     nodes.awaited = catalog.reader.own_member_record().nodes
-    carried = settings is not None and settings.storage_bytes and is_folder(settings.storage_path)
+    carried = node_disk is not None and node_disk.is_dir()
     heads.attach(nodes, frozenset({f"{CARRIED_NODE}@{own_domain}"} if carried else ()))
     connections = ConnectionPool(dial, clock, paths)
     book = PeerDirectory(catalog.reader, without_indirect(home.saved_peers()), home.save_peers)
@@ -213,9 +212,9 @@ def open_context(
         catalog=catalog,
         clock=clock,
         observer=observer,
-        storage_bytes=settings.storage_bytes if settings else config.coordinator.storage_capacity,
-        pledged_bytes=settings.pledge_bytes if settings else config.coordinator.pledge,
-        copy_rate=parse_schedule((settings.bwlimit if settings else "") or config.network.bwlimit),
+        storage_bytes=settings.storage_bytes,
+        pledged_bytes=settings.pledge_bytes,
+        copy_rate=parse_schedule(settings.bwlimit or config.network.bwlimit),
         trust=trust,
         paths=paths,
         book=book,
@@ -227,8 +226,8 @@ def open_context(
         writer=writer,
         choose_members=MemberChooser(catalog, nodes, own_domain, book.present, history.often_away),
         history=history,
-        endpoints=own_endpoints(config, catalog.reader, settings),
-        node_disk=_node_disk(settings),
+        endpoints=own_endpoints(config, catalog.reader, settings.listen, settings.lane),
+        node_disk=node_disk,
     )
     context.refresh_trust()
     return context

@@ -65,6 +65,7 @@ class Maintenance:
     async def run(self) -> None:
         """Rounds after changes, and now and then. Ends by cancellation."""
         started = self._now()
+        compare = partial(compare_heads, self._catalog.writer, self._nodes, self._catalog.observer, self._catalog.write)
         status_due, known_nodes, told = 0.0, 0, self._nodes.untrusted
 
         async def look(now: float) -> None:
@@ -75,7 +76,7 @@ class Maintenance:
                 status_due, known_nodes = now + NODE_STATUS_SECONDS, len(self._nodes.all())
                 keeps_absent = now - started < FORGET_NODES_SECONDS
                 await self._guarded("nodes", self._nodes.refresh)
-                await self._guarded("heads", self._compare_heads)
+                await self._guarded("heads", compare)
                 await self._guarded("card", lambda: self._update_member_record(keeps_absent))
                 await self._guarded("keys", self._update_keys)
             await self._guarded("tend", self._tend)
@@ -89,9 +90,6 @@ class Maintenance:
             return False
         self._context.tickets.policy_epoch = self._nodes.policy_epoch = self._relay_policy.policy_epoch = epoch
         return True
-
-    async def _compare_heads(self) -> None:
-        await compare_heads(self._catalog.writer, self._nodes, self._catalog.observer, self._catalog.write)
 
     async def _tend(self) -> None:
         """Decrypt entries whose key arrived after them, in slices on the writer thread, then take care of the rest.

@@ -56,19 +56,19 @@ class Membership:
             observer=AuditedObserver(audit, context.observer),
             after_change=context.after_change,
         )
-        self._admission = admission = OfflineJoinService(catalog, home)
-        self._enrolment = EnrolmentService(catalog, home)
-        self._recovery = RecoveryService(catalog, home, self._answers)
-        self._invites = InviteCommands(catalog, home)
+        admission = OfflineJoinService(catalog, home)
+        enrolment = EnrolmentService(catalog, home)
+        recovery = RecoveryService(catalog, home, self._answers)
+        invites = InviteCommands(catalog, home)
         self.guests = InviteService(
-            catalog, home, admission, self._enrolment, self._recovery, forward=self._forward, take_entries=taker.take
+            catalog, home, admission, enrolment, recovery, forward=self._forward, take_entries=taker.take
         )
         """Answers homes that have an invite and no certificate yet."""
-        self._removal = RemovalService(catalog, home, admission, withdrawal)
-        self._deputies = DeputyService(
+        removal = RemovalService(catalog, home, admission, withdrawal)
+        deputies = DeputyService(
             catalog, home, admission, self._can_be_asked, self._collect_root_feed, context.certificates.renew
         )
-        self._leaving = LeaveService(
+        leaving = LeaveService(
             catalog,
             context.home.note_left,
             context.home.come_back,
@@ -76,25 +76,22 @@ class Membership:
             stop,
             lambda: count_unsent(context.home.mounts),
         )
-
-    def handlers(self) -> Mapping[str, Handler]:
-        """By method."""
-        return {
+        self.handlers: Mapping[str, Handler] = {
             "Admit": self.guests.admit_for_member,
-            "Bundle": self._admission.bundle,
-            "CreateInvite": self._invites.create,
-            "CreateToken": self._enrolment.create,
-            "ListInvites": self._invites.list,
-            "RevokeInvite": self._invites.revoke,
-            "ConfirmMember": self._invites.confirm,
-            "SetRecoveryKey": self._recovery.set_key,
-            "AllowRecovery": self._recovery.allow,
-            "HandOver": SuccessionService(self._invites).hand_over,
-            "Leave": self._leaving.leave,
-            "RemoveMember": self._removal.remove_member,
-            "AddDeputy": self._deputies.add,
-            "TakeOver": self._deputies.take_over,
-            "RevokeMachine": self._removal.revoke_machine,
+            "Bundle": admission.bundle,
+            "CreateInvite": invites.create,
+            "CreateToken": enrolment.create,
+            "ListInvites": invites.list,
+            "RevokeInvite": invites.revoke,
+            "ConfirmMember": invites.confirm,
+            "SetRecoveryKey": recovery.set_key,
+            "AllowRecovery": recovery.allow,
+            "HandOver": SuccessionService(invites).hand_over,
+            "Leave": leaving.leave,
+            "RemoveMember": removal.remove_member,
+            "AddDeputy": deputies.add,
+            "TakeOver": deputies.take_over,
+            "RevokeMachine": removal.revoke_machine,
         }
 
     async def _forward(self, domain: str, request: admission_pb2.AdmitRequest) -> admission_pb2.AdmitReply:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from collective.catalog.queries.reader import Reader
 from collective.core.observe import Observer
@@ -13,18 +12,13 @@ from collective.daemon.own_addresses import own_addresses
 from collective.net.endpoints import DEFAULT_PORT, EVERYWHERE, join_host_port, parse_host_port
 from collective.wire import feed_pb2
 
-if TYPE_CHECKING:
-    from collective.daemon.coordinator.context import CoordinatorSettings
-
 EVERYWHERE_BY_DEFAULT = f"0.0.0.0:{DEFAULT_PORT}"  # where `coordinator --federation` listens
 
 
-def own_endpoints(
-    config: CoordinatorConfig, reader: Reader, settings: CoordinatorSettings | None
-) -> list[feed_pb2.Endpoint]:
-    """As configured, else this machine's addresses.
+def own_endpoints(config: CoordinatorConfig, reader: Reader, listen: str, lane: str) -> list[feed_pb2.Endpoint]:
+    """As configured, else this machine's addresses. `listen` and `lane`: where the coordinator listens.
 
-    A command that works without the coordinator (no `settings`) tells what the coordinator published last.
+    A command that works without the coordinator (both are "") tells what the coordinator published last.
     """
     if config.network.endpoints is not None:
         return [
@@ -33,10 +27,10 @@ def own_endpoints(
             )
             for endpoint in config.network.endpoints
         ]
-    if settings is None and (told := reader.own_member_record().endpoints):
+    if not listen and (told := reader.own_member_record().endpoints):
         return list(told)
-    host, port = parse_host_port(settings.listen if settings else config.coordinator.listen or EVERYWHERE_BY_DEFAULT)
-    data_host, data_port = parse_host_port(settings.lane) if settings else (host, port + 1)
+    host, port = parse_host_port(listen or config.coordinator.listen or EVERYWHERE_BY_DEFAULT)
+    data_host, data_port = parse_host_port(lane) if lane else (host, port + 1)
     if not port or not data_port:
         return []  # free ones, which are not known yet
     return [

@@ -168,7 +168,7 @@ def _network_jobs(parts: CoordinatorServices, settings: CoordinatorSettings, her
     if not to_open and is_lan_only and is_wanted(None, listening.host):
         hint = "--open-ports has the router open this home's ports; or forward them there"
         context.observer.warning("outside.not_reachable", reason="only this network's addresses are known", hint=hint)
-    look = partial(own_endpoints, context.config, context.catalog.reader, settings)
+    look = partial(own_endpoints, context.config, context.catalog.reader, settings.listen, settings.lane)
     addresses = AddressWatch(look, context.endpoints, context.catalog.notifier.notify, context.observer)
 
     def moved() -> None:

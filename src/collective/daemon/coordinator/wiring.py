@@ -145,7 +145,7 @@ class CoordinatorServices:
             "CheckReach": reach.ask_all,
             "ShowPaths": path_report.show,
             **self.storage.handlers(),
-            **self.membership.handlers(),
+            **self.membership.handlers,
         }
 
         def path_of(store_id: bytes, version_id: bytes) -> str:
