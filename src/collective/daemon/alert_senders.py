@@ -9,12 +9,12 @@ import smtplib
 import ssl
 from base64 import b64encode
 from collections import Counter
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import closing, suppress
-from dataclasses import dataclass
 from email.message import EmailMessage
 from email.utils import formatdate, make_msgid
-from typing import Protocol
+from functools import partial
+from typing import NamedTuple
 from urllib.parse import urlsplit
 
 from collective.core.errors import Refused
@@ -27,83 +27,71 @@ SMTP_AUTHENTICATED, SMTP_CONTINUE = 235, 334
 HTTP_NO_CONTENT, HTTP_REDIRECT = 204, 300  # and above: nothing was done
 
 
-class AlertSender(Protocol):
-    """One way out. `name` is unique, stays the same over restarts, and holds no secret."""
+class AlertSender(NamedTuple):
+    """One way out. `name` is unique, stays the same over restarts, and holds no secret.
 
-    @property
-    def name(self) -> str: ...
-    def send(self, alert: Alert) -> str:
-        """Return when the other side accepted it: whom it did not reach, "" when all have it. Raises: CollectiveError,
-        when nobody has it."""
+    `send` returns when the other side accepted the alert: whom it did not reach, "" when all have it. It raises a
+    CollectiveError when nobody has it.
+    """
+
+    name: str
+    send: Callable[[Alert], str]
 
 
 def alert_senders(config: AlertsSection) -> Iterator[AlertSender]:
     """All that are configured."""
     if config.email is not None:
-        yield _Email(config.email)
+        yield AlertSender(f"e-mail to {', '.join(config.email.to)}", partial(_send_email, config.email))
     taken: Counter[str] = Counter()  # receivers may differ in their secrets alone
     for webhook in config.webhooks:
         url = urlsplit(webhook.url)  # its path may be all that a stranger needs: ntfy's topic, apprise's key
         name = f"{webhook.type} at {url.scheme}://{url.netloc.rpartition('@')[2]}"
         taken[name] += 1
-        yield _Webhook(webhook, name if taken[name] == 1 else f"{name} ({taken[name]})")
+        yield AlertSender(name if taken[name] == 1 else f"{name} ({taken[name]})", partial(_send_webhook, webhook))
 
 
-@dataclass(frozen=True)
-class _Email:
-    config: EmailConfig
-
-    @property
-    def name(self) -> str:
-        return f"e-mail to {', '.join(self.config.to)}"
-
-    def send(self, alert: Alert) -> str:
-        message = EmailMessage()
-        message["From"] = sender = self.config.sender or self.config.to[0]
-        message["To"] = ", ".join(self.config.to)
-        message["Subject"] = f"[collective] {alert.title}"
-        message["Date"] = formatdate(localtime=True)
-        message["Message-ID"] = make_msgid(domain=alert.home.rpartition("@")[2])
-        message["Auto-Submitted"] = "auto-generated"  # RFC 3834: no holiday program answers
-        message.set_content(alert.text)
-        host, port = parse_host_port(self.config.server)
-        trusted = ssl.create_default_context()
-        try:
-            if port == TLS_PORT or self.config.security == "tls":
-                server: smtplib.SMTP = smtplib.SMTP_SSL(host, port, timeout=TIMEOUT_SECONDS, context=trusted)
-            else:
-                server = smtplib.SMTP(host, port, timeout=TIMEOUT_SECONDS)
-            with closing(server):
-                if not isinstance(server, smtplib.SMTP_SSL):
-                    server.starttls(context=trusted)
-                if self.config.user:
-                    _log_in(server, self.config.user, read_secret(self.config.password_file))
-                refused = server.send_message(message, from_addr=sender, to_addrs=list(self.config.to))
-                with suppress(OSError):  # the server has accepted the mail, however it ends the session
-                    server.quit()
-        except smtplib.SMTPException as error:
-            raise Refused(f"{self.config.server} did not take the mail: {_words(error)}") from error
-        except OSError as error:
-            raise unreachable(self.config.server, error) from error
-        return f"{self.config.server} refused {_reasons(refused)}" if refused else ""
+def _send_email(config: EmailConfig, alert: Alert) -> str:
+    message = EmailMessage()
+    message["From"] = sender = config.sender or config.to[0]
+    message["To"] = ", ".join(config.to)
+    message["Subject"] = f"[collective] {alert.title}"
+    message["Date"] = formatdate(localtime=True)
+    message["Message-ID"] = make_msgid(domain=alert.home.rpartition("@")[2])
+    message["Auto-Submitted"] = "auto-generated"  # RFC 3834: no holiday program answers
+    message.set_content(alert.text)
+    host, port = parse_host_port(config.server)
+    trusted = ssl.create_default_context()
+    try:
+        if port == TLS_PORT or config.security == "tls":
+            server: smtplib.SMTP = smtplib.SMTP_SSL(host, port, timeout=TIMEOUT_SECONDS, context=trusted)
+        else:
+            server = smtplib.SMTP(host, port, timeout=TIMEOUT_SECONDS)
+        with closing(server):
+            if not isinstance(server, smtplib.SMTP_SSL):
+                server.starttls(context=trusted)
+            if config.user:
+                _log_in(server, config.user, read_secret(config.password_file))
+            refused = server.send_message(message, from_addr=sender, to_addrs=list(config.to))
+            with suppress(OSError):  # the server has accepted the mail, however it ends the session
+                server.quit()
+    except smtplib.SMTPException as error:
+        raise Refused(f"{config.server} did not take the mail: {_words(error)}") from error
+    except OSError as error:
+        raise unreachable(config.server, error) from error
+    return f"{config.server} refused {_reasons(refused)}" if refused else ""
 
 
-@dataclass(frozen=True)
-class _Webhook:
-    config: WebhookConfig
-    name: str
-
-    def send(self, alert: Alert) -> str:
-        token = read_secret(self.config.token_file) if self.config.token_file else ""
-        wanted = write_webhook(self.config.type, self.config.url, token, alert)
-        answer = call_web(wanted.url, wanted.headers, wanted.document)
-        if answer.status == wanted.partly_status:
-            return "it could not tell all of its addresses; its log says which"
-        if answer.status >= HTTP_REDIRECT:
-            raise Refused(f"it answered {answer.status} {answer.reason}")
-        if answer.status == HTTP_NO_CONTENT and not wanted.no_content:
-            raise Refused("it has no addresses to send to", "save a configuration under that key there")
-        return ""
+def _send_webhook(config: WebhookConfig, alert: Alert) -> str:
+    token = read_secret(config.token_file) if config.token_file else ""
+    wanted = write_webhook(config.type, config.url, token, alert)
+    answer = call_web(wanted.url, wanted.headers, wanted.document)
+    if answer.status == wanted.partly_status:
+        return "it could not tell all of its addresses; its log says which"
+    if answer.status >= HTTP_REDIRECT:
+        raise Refused(f"it answered {answer.status} {answer.reason}")
+    if answer.status == HTTP_NO_CONTENT and not wanted.no_content:
+        raise Refused("it has no addresses to send to", "save a configuration under that key there")
+    return ""
 
 
 def _log_in(server: smtplib.SMTP, user: str, password: str) -> None:

@@ -14,6 +14,8 @@ from __future__ import annotations
 import asyncio
 import os
 import time
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager
 
 from collective.core.clock import Clock
 from collective.core.full_seconds import up_to
@@ -43,9 +45,8 @@ class LoopWatch:
 
     async def run(self) -> None:
         """Look until cancelled."""
-        queue, growth = _Queue(), GrowthWatch()
-        try:
-            queued, busy = queue.seconds(), time.process_time()
+        with _queue_time() as queued_seconds, closing(GrowthWatch()) as growth:
+            queued, busy = queued_seconds(), time.process_time()
             tick, since, busy_since = TICK_SECONDS, self._clock.monotonic(), busy
             while True:
                 wait = up_to(tick)
@@ -53,7 +54,7 @@ class LoopWatch:
                 await asyncio.sleep(wait)
                 growth.look()
                 now, queued_before, busy_before = self._clock.monotonic(), queued, busy
-                queued, busy = queue.seconds(), time.process_time()
+                queued, busy = queued_seconds(), time.process_time()
                 held = now - due - (queued - queued_before)
                 if tick == IDLE_TICK_SECONDS or now - since > IDLE_AFTER_SECONDS:
                     # over a while: a short task each second is no work, though it fills the tick that it falls into
@@ -66,24 +67,15 @@ class LoopWatch:
                     worked = round((busy - busy_before) * 1000)
                     log = self._observer.warning if held > LOGGED_SECONDS else self._observer.debug
                     log("loop.held", milliseconds=round(held * 1000), worked_milliseconds=worked)
-        finally:
-            queue.close()
-            growth.close()
 
 
-class _Queue:
-    """What this thread waited for a processor; always 0 where the kernel does not count it."""
-
-    def __init__(self) -> None:
-        try:
-            self._descriptor = os.open("/proc/thread-self/schedstat", os.O_RDONLY | os.O_CLOEXEC)
-        except FileNotFoundError:
-            self._descriptor = -1
-
-    def seconds(self) -> float:
-        """Since the thread began; the second of the file's three numbers."""
-        return int(os.pread(self._descriptor, 96, 0).split()[1]) / 1e9 if self._descriptor >= 0 else 0.0
-
-    def close(self) -> None:
-        if self._descriptor >= 0:
-            os.close(self._descriptor)
+@contextmanager
+def _queue_time() -> Iterator[Callable[[], float]]:
+    """Reads how many seconds this thread has waited for a processor: the second of the file's three numbers. Always 0
+    where the kernel does not count it."""
+    path = "/proc/thread-self/schedstat"
+    if not os.path.exists(path):
+        yield lambda: 0
+        return
+    with open(path, "rb", buffering=0) as file:
+        yield lambda: int(os.pread(file.fileno(), 96, 0).split()[1]) / 1e9

@@ -37,7 +37,8 @@ from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZerocon
 from collective.core.errors import Unreachable
 from collective.core.full_seconds import sleep_about
 from collective.core.observe import Observer
-from collective.daemon.own_addresses import NetworkNews
+from collective.daemon.own_addresses import Address, NetworkNews
+from collective.net.endpoints import join_host_port
 
 SERVICE = "_collective._tcp.local."
 INSTANCE_CONTEXT = "collective 2026 mdns instance 1"
@@ -50,7 +51,6 @@ LOOK_SECONDS = 10.0  # until a changed address of this machine is noticed
 ANSWER_SECONDS = 4.0
 RETRY_SECONDS = 10.0  # where there is no multicast, or no network yet
 
-Address = ipaddress.IPv4Address | ipaddress.IPv6Address
 Interface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
 SEARCH_SECONDS = 1.5
 MAX_HOMES = 16
@@ -174,7 +174,7 @@ class _Network:
         found = [place for place in answers.places if self._may_be(place[0])]
         some = random.sample(found, min(len(found), MAX_PLACES))
         some.sort(key=lambda place: not self._is_near(place[0]))
-        return [f"[{address}]:{port}" if address.version == 6 else f"{address}:{port}" for address, port in some]
+        return [join_host_port(str(address), port) for address, port in some]
 
     def _may_be(self, address: Address) -> bool:
         """Only addresses of this network count: a false answer must not send a home elsewhere, or to itself."""
