@@ -7,7 +7,7 @@ from pathlib import Path
 from support.catalogs import TestFederation
 
 from collective.catalog import datastores
-from collective.health.returning_space import ReturningSpace
+from collective.health.space import ReturningSpace
 from collective.transfer.deletion.outlook import Ending, Outlook
 from collective.wire import control_pb2
 

@@ -19,7 +19,7 @@ from collective.catalog.retention.running_time import DAY_SECONDS, note_running
 from collective.core.errors import Conflict, NotFound
 from collective.core.layout import ChunkReference
 from collective.health.finding import Finding
-from collective.health.returning_space import ReturningSpace
+from collective.health.space import ReturningSpace
 from collective.transfer.deletion.outlook import outlook
 from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.nodes.chunk_guard import ChunkGuard

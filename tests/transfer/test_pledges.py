@@ -8,7 +8,7 @@ from support.catalogs import TestFederation, put_versions
 
 from collective.catalog import datastores, holdings
 from collective.catalog.hosted import counted_here, note_arrived, note_counted
-from collective.health.pledges import pledges_document
+from collective.health.space import pledges_document
 
 
 def test_given_and_used_are_told_for_each_member(tmp_path: Path) -> None:

@@ -37,8 +37,7 @@ class UnsentJournal(Protocol):
 
 @dataclass(frozen=True)
 class ChangesReport:
-    """Made anew for each report, which reads the database once. `journals`: those that hold something for the
-    library."""
+    """Made anew for each report, which reads the database once. `journals`: those whose changes are held up."""
 
     catalog: Catalog
     journals: Sequence[UnsentJournal]
@@ -46,10 +45,7 @@ class ChangesReport:
     def pending(self) -> list[dict[str, Any]]:
         """Changes of this home that are not settled, by their DataStore's owner and state; then what is held up in the
         journals of mounts."""
-        return [*self._queued, *map(self._in_journal, self._held_up())]
-
-    def _held_up(self) -> list[UnsentJournal]:
-        return [journal for journal in self.journals if journal.reason]
+        return [*self._queued, *map(self._in_journal, self.journals)]
 
     def _in_journal(self, journal: UnsentJournal) -> dict[str, Any]:
         return {
@@ -99,7 +95,7 @@ class ChangesReport:
 
     def findings(self, now: float) -> Iterable[Finding]:
         """`now` in seconds since 1970."""
-        for journal in self._held_up():
+        for journal in self.journals:
             yield _journal_finding(journal)
         for row in self._queued:
             if row["state"] == "refused":

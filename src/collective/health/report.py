@@ -37,9 +37,8 @@ from collective.health.history import HealthHistory
 from collective.health.key_safety import key_findings, key_notes, keys_document, other_homes_notes, stolen_homes
 from collective.health.member_findings import access_findings, authority_findings
 from collective.health.pending_changes import ChangesReport, UnsentJournal
-from collective.health.pledges import pledges_document
-from collective.health.returning_space import ReturningSpace
 from collective.health.rollback_status import returned_rights_findings, unverified_document, unverified_findings
+from collective.health.space import ReturningSpace, pledges_document
 from collective.health.store_safety import (
     StoreSafety,
     assess,
@@ -109,7 +108,7 @@ class StatusService:
         """The report as plain values; sizes in bytes, times in seconds."""
         reader, writer, now = self.catalog.reader, self.catalog.writer, self.catalog.clock.wall()
         self.history.key_backups = homes_with_backup(writer, self.history.key_backups)
-        changes = ChangesReport(self.catalog, self.journals())
+        changes = ChangesReport(self.catalog, [journal for journal in self.journals() if journal.reason])
         invited = {member.domain for member in reader.members() if member.card is None}
         unchecked, moved = self.chunk_repair.unchecked(), elsewhere(writer)
         stores = self._assess(nodes, peers)

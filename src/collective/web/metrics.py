@@ -31,17 +31,8 @@ AnswerTimes = Mapping[tuple[str, str], PathTimes]
 Paths = Sequence[tuple[str, PathView]]
 Rows = Iterable[tuple[Sequence[str], object]]  # the labels' values, and the value
 _Family = TypeVar("_Family", GaugeMetricFamily, CounterMetricFamily)
-PLAIN_LABELS = {
-    "kind",
-    "severity",
-    "certificate",
-    "state",
-    "path",
-    "copies",
-    "method",
-    "code",
-    "le",
-}  # they tell no names
+# their values are no names
+PLAIN_LABELS = {"kind", "severity", "certificate", "state", "path", "copies", "method", "code", "le"}
 WORD_DIGITS = 10  # in place of a name: two of a thousand are the same in one of a million homes
 HEALTH_STATES = ("HEALTH_OK", "HEALTH_WARN", "HEALTH_ERR")
 
@@ -55,20 +46,16 @@ class _Scrape(Collector):
     hide_with: bytes
 
     def collect(self) -> Iterable[Metric]:
-        return (_without_names(family, self.hide_with) for family in self.metrics) if self.hide_with else self.metrics
+        for family in self.metrics:
+            if self.hide_with:
+                family.samples = [sample._replace(labels=self._hidden(sample.labels)) for sample in family.samples]
+            yield family
 
-
-def _without_names(family: Metric, key: bytes) -> Metric:
-    family.samples = [
-        sample._replace(
-            labels={
-                label: value if not value or label in PLAIN_LABELS else word_for(value, key)
-                for label, value in sample.labels.items()
-            }
-        )
-        for sample in family.samples
-    ]
-    return family
+    def _hidden(self, labels: Mapping[str, str]) -> dict[str, str]:
+        return {
+            label: value if not value or label in PLAIN_LABELS else word_for(value, self.hide_with)
+            for label, value in labels.items()
+        }
 
 
 def word_for(name: str, key: bytes) -> str:

@@ -23,18 +23,13 @@ STOP_SECONDS = 1.0  # that an answer under way may still take
 HOST_CHARACTERS_SHOWN = 100
 
 
-def make_application(sources: Sources, names: Set[str]) -> web.Application:
-    """All pages. `names`: as in `HttpListener`, in lower case."""
+async def serve(listening: socket.socket, sources: Sources, names: Set[str]) -> web.AppRunner:
+    """Answer on a socket that listens, until the runner is cleaned up. `names`: as in `HttpListener`, in lower case."""
     application = web.Application(middlewares=[_guarded(names)], client_max_size=REQUEST_BYTES)
     _add_probes(application, sources)
     add_metrics(application, sources)
     add_dashboard(application, sources)
-    return application
-
-
-async def serve(listening: socket.socket, sources: Sources, names: Set[str]) -> web.AppRunner:
-    """Answer on a socket that listens, until the runner is cleaned up."""
-    runner = web.AppRunner(make_application(sources, names), access_log=None, shutdown_timeout=STOP_SECONDS)
+    runner = web.AppRunner(application, access_log=None, shutdown_timeout=STOP_SECONDS)
     await runner.setup()
     await web.SockSite(runner, listening).start()
     return runner

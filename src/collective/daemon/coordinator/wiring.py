@@ -34,7 +34,7 @@ from collective.health.component_findings import (
 )
 from collective.health.expected_absence import parse_machine_names
 from collective.health.report import StatusService
-from collective.health.returning_space import ReturningSpace
+from collective.health.space import ReturningSpace
 from collective.identity.renewal import next_certificate
 from collective.net.data.responses import DataHandler
 from collective.net.methods import COORDINATOR_DATA, Handler, guarded
