@@ -1,4 +1,7 @@
-"""`mdns`: announces one home in the local network until stdin ends. Hidden; kept for scripts that start it by hand."""
+"""`mdns`: announces one home in the local network until stdin ends. Hidden.
+
+A coordinator of the first release that still runs after an upgrade starts it. Nodes and clients start `--search`.
+"""
 
 from __future__ import annotations
 
