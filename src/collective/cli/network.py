@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import time
 from typing import Any
 
@@ -43,12 +44,12 @@ def ping(member: str, count: int) -> None:
             address = run(ping_member(home, domain, SystemClock()))
         except Unreachable:
             if not wants_json():
-                say_lines(path_lines(ask_paths(home).get(domain, [])))  # and why each fails
+                say_lines(path_lines(run(ask_paths(home)).get(domain, [])))  # and why each fails
             raise
         times.append((time.monotonic() - began) * 1000)
         if not wants_json():
             say(f"{address} answered in {times[-1]:.1f} ms (with connecting)")
-    paths = ask_paths(home).get(domain, [])
+    paths = run(ask_paths(home)).get(domain, [])
     print_result({"member": member, "milliseconds": times, "paths": paths}, path_lines(paths))
 
 
@@ -97,7 +98,7 @@ def network(
     domain = _domain_of(home, member)
     if domain not in home.known_domains():
         raise NotFound(f"{member} is no member", "see `federation members`")
-    events = _watch(home, domain, kinds, seconds)
+    events = run(_watch(home, domain, kinds, seconds))
     reached = any(path["in_use"] and not path["reason"] for path in events[-1]["paths"])
     if wants_json():
         print_json({"member": member, "failed": kinds, "seconds": seconds, "events": events, "reached": reached})
@@ -108,7 +109,7 @@ def network(
         )
 
 
-def _watch(home: Home, domain: str, kinds: list[str], seconds: float) -> list[dict[str, Any]]:
+async def _watch(home: Home, domain: str, kinds: list[str], seconds: float) -> list[dict[str, Any]]:
     """Each change of the path in use, the first: as it was before."""
     blocks = PathBlocks(home.path, SystemClock())
     events: list[dict[str, Any]] = []
@@ -119,7 +120,7 @@ def _watch(home: Home, domain: str, kinds: list[str], seconds: float) -> list[di
         if not wants_json():
             say(f"{events[-1]['after_seconds']:6.1f} s  {what}")
 
-    paths = ask_paths(home, domain).get(domain, [])
+    paths = (await ask_paths(home, domain)).get(domain, [])
     record(paths, f"before: {_describe(paths)}")
     if not wants_json():
         say_lines(path_lines(paths), "          ")
@@ -127,17 +128,17 @@ def _watch(home: Home, domain: str, kinds: list[str], seconds: float) -> list[di
     blocks.put(domain, kinds, seconds + SPARE_SECONDS)
     try:
         record(paths, f"out of use: {', '.join(kinds)}")
-        time.sleep(SETTLE_SECONDS)
+        await asyncio.sleep(SETTLE_SECONDS)
         before: str | None = None
         while True:
-            paths = ask_paths(home, domain).get(domain, [])
+            paths = (await ask_paths(home, domain)).get(domain, [])
             used = next((path["endpoint"] for path in paths if path["in_use"] and not path["reason"]), "")
             if used != before:
                 before = used
                 record(paths, _describe(paths))
             if time.monotonic() >= ends:
                 break
-            time.sleep(min(LOOK_SECONDS, max(0.0, ends - time.monotonic())))
+            await asyncio.sleep(min(LOOK_SECONDS, max(0.0, ends - time.monotonic())))
     finally:
         blocks.put(domain, kinds, 0.0)
     record(paths, f"in use again when it has answered twice: {', '.join(kinds)}")

@@ -6,7 +6,6 @@ import json
 from collections.abc import Iterator
 from typing import Any
 
-from collective.cli.calls import call
 from collective.cli.printing import fields_of
 from collective.cli.times import shown_minute
 from collective.core.errors import Refused
@@ -157,12 +156,14 @@ def describe_peer(peer: dict[str, Any]) -> str:
     return ", ".join(parts)
 
 
-def ask_paths(home: HomeFolder, member: str = "") -> dict[str, Paths]:
+async def ask_paths(home: HomeFolder, member: str = "") -> dict[str, Paths]:
     """By member domain, in the order in which they are tried; times in seconds, None where nothing is known."""
-    try:
-        reply = call(home, control_pb2.ShowPathsRequest(member=member, measure=True), control_pb2.ShowPathsReply)
-    except Refused:
-        return {}  # the coordinator has not been started again since an upgrade
+    async with open_control(home) as control:
+        request = control_pb2.ShowPathsRequest(member=member, measure=True)
+        try:
+            reply = await control.call(request, control_pb2.ShowPathsReply)
+        except Refused:
+            return {}  # the coordinator has not been started again since an upgrade
     return {row.member: [_path_document(path) for path in row.paths] for row in reply.members}
 
 

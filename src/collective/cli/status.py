@@ -24,6 +24,7 @@ from collective.cli.report_text import (
 from collective.core.address import member_identity
 from collective.core.errors import CollectiveError
 from collective.core.sizes import format_count, format_size
+from collective.daemon.runtime import run
 from collective.health.finding import UNKNOWN, exit_code, summary
 from collective.net.endpoints import parse_host_port, reached_from_here
 from collective.net.paths.connector import LOCAL_PROXY
@@ -41,7 +42,7 @@ def status(show_connections: bool) -> None:
     """
     home = current_folder()
     document = ask_report(home, connections=show_connections)
-    paths = ask_paths(home) if show_connections else {}
+    paths = run(ask_paths(home)) if show_connections else {}
     for connection in document.get("connections", ()):
         connection["paths"] = paths.get(connection["peer"], [])
     if wants_json():
