@@ -13,7 +13,7 @@ import pytest
 from aiohttp import ClientResponse, ClientSession, CookieJar
 from support.dashboards import NOW, Served, access, finding, node, peer, report, store
 
-from collective.web.dashboard.speeds import Speeds
+from collective.web.dashboard.pages import Speeds
 from collective.web.dashboard.view import make_view, plain, span
 
 HOSTILE = "</script><img src=x onerror=alert(1)>\u202e"
@@ -144,7 +144,7 @@ async def test_it_costs_nothing_while_nobody_looks() -> None:
         ({"datastores": [store("/m", unreadable_now=None)], "available": None}, "quiet", "The state is not known yet."),
         ({"datastores": []}, "good", "Everything is safe."),
         (
-            {"nodes": [node("node-01", storage_path="s3://films/a", disk_errors=1)]},
+            {"object_store_errors": True},
             "bad",
             "An object store reports errors. What lies in it alone may be out of reach now.",
         ),

@@ -8,13 +8,14 @@ from typing import Any
 import click
 
 from collective.cli.arguments import current_folder
-from collective.cli.connections import ask_paths, path_lines
 from collective.cli.printing import json_option, note, print_json, print_result, say, say_lines, wants_json
 from collective.cli.report_text import (
+    ask_paths,
     ask_report,
     describe_peer,
     finding_lines,
     holders_line,
+    path_lines,
     pledge_lines,
     returning_lines,
     safety_lines,

@@ -37,10 +37,16 @@ from collective.health.history import HealthHistory
 from collective.health.key_safety import key_findings, key_notes, keys_document, other_homes_notes, stolen_homes
 from collective.health.member_findings import access_findings, authority_findings
 from collective.health.pending_changes import ChangesReport, UnsentJournal
-from collective.health.pledges import pledges_document
-from collective.health.returning_space import ReturningSpace
 from collective.health.rollback_status import returned_rights_findings, unverified_document, unverified_findings
-from collective.health.store_safety import StoreSafety, assess, backup_findings, copy_findings, reach_of
+from collective.health.space import ReturningSpace, pledges_document
+from collective.health.store_safety import (
+    StoreSafety,
+    assess,
+    backup_findings,
+    copy_findings,
+    object_store_fails,
+    reach_of,
+)
 from collective.identity import Credentials, PeerIdentity
 from collective.net.methods import Caller
 from collective.transfer.feeds.gossip_view import PeerState
@@ -102,7 +108,7 @@ class StatusService:
         """The report as plain values; sizes in bytes, times in seconds."""
         reader, writer, now = self.catalog.reader, self.catalog.writer, self.catalog.clock.wall()
         self.history.key_backups = homes_with_backup(writer, self.history.key_backups)
-        changes = ChangesReport(self.catalog, self.journals())
+        changes = ChangesReport(self.catalog, [journal for journal in self.journals() if journal.reason])
         invited = {member.domain for member in reader.members() if member.card is None}
         unchecked, moved = self.chunk_repair.unchecked(), elsewhere(writer)
         stores = self._assess(nodes, peers)
@@ -133,6 +139,7 @@ class StatusService:
             "federation": self.own.federation_domain,
             "doubt": unverified_document(writer),
             "nodes": [self._node(node) for node in nodes],
+            "object_store_errors": any(map(object_store_fails, nodes)),
             "relayed_bytes": self.relayed_bytes(),
             "loop": holds_document(self.loop()),
             "http": self.http_address(),
@@ -248,6 +255,7 @@ class StatusService:
             "being_checked": being_checked,
             "below_target_now": safety.below_target_now,
             "unreadable_now": safety.unreadable_now,
+            "unreadable_at_most": safety.unreadable_at_most,
             "available": safety.available,
             "availability_30_days": self.history.availability(store.feed_id.hex()),
             "watched_seconds": self.history.watched_seconds(store.feed_id.hex()),
