@@ -13,7 +13,7 @@ import pytest
 from aiohttp import ClientResponse, ClientSession, CookieJar
 from support.dashboards import NOW, Served, access, finding, node, peer, report, store
 
-from collective.web.dashboard.pages import Speeds
+from collective.web.dashboard.speeds import Speeds
 from collective.web.dashboard.view import make_view, plain, span
 
 HOSTILE = "</script><img src=x onerror=alert(1)>\u202e"

@@ -4,10 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
-from collections import deque
-from collections.abc import Iterable, Mapping
 from importlib import resources
-from typing import Any
 
 from aiohttp import web
 from jinja2 import DictLoader, Environment, StrictUndefined
@@ -15,6 +12,7 @@ from markupsafe import Markup
 
 from collective.core.errors import CollectiveError
 from collective.web.dashboard.access import brings_cookie, greet
+from collective.web.dashboard.speeds import Speeds
 from collective.web.dashboard.view import View, make_view
 from collective.web.sources import Sources
 
@@ -29,32 +27,6 @@ HEADERS = {
     "X-Content-Type-Options": "nosniff",
     "Cache-Control": "no-store",
 }
-LOOK_BACK_SECONDS = 600.0
-LEAST_SECONDS = 4.0  # before that a speed is a guess
-
-
-class Speeds:
-    """How fast copies travel, from how much had arrived at each look of the last ten minutes. Nothing is remembered
-    while no page is open."""
-
-    def __init__(self) -> None:
-        self._seen: dict[str, deque[tuple[float, int]]] = {}
-
-    def note(self, copies: Iterable[Mapping[str, Any]], now: float) -> dict[str, float]:
-        """Bytes a second to each member that something arrived at. `now` in monotonic seconds."""
-        speeds: dict[str, float] = {}
-        for row in copies:
-            seen = self._seen.setdefault(row["domain"], deque())
-            moved = row["moved_bytes"]
-            if seen and moved < seen[-1][1]:  # the home started again, or files were removed
-                seen.clear()
-            seen.append((now, moved))
-            while now - seen[0][0] > LOOK_BACK_SECONDS:
-                seen.popleft()
-            elapsed, arrived = now - seen[0][0], moved - seen[0][1]
-            if arrived > 0 and elapsed >= LEAST_SECONDS:
-                speeds[row["domain"]] = arrived / elapsed
-        return speeds
 
 
 class Dashboard:

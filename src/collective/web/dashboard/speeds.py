@@ -1,0 +1,33 @@
+"""How fast copies travel, computed from how much had arrived at each look."""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import Iterable, Mapping
+from typing import Any
+
+LOOK_BACK_SECONDS = 600.0
+LEAST_SECONDS = 4.0  # before that a speed is a guess
+
+
+class Speeds:
+    """Remembers the last ten minutes of looks; nothing is remembered while no page is open."""
+
+    def __init__(self) -> None:
+        self._seen: dict[str, deque[tuple[float, int]]] = {}
+
+    def note(self, copies: Iterable[Mapping[str, Any]], now: float) -> dict[str, float]:
+        """Bytes a second to each member that something arrived at. `now` in monotonic seconds."""
+        speeds: dict[str, float] = {}
+        for row in copies:
+            seen = self._seen.setdefault(row["domain"], deque())
+            moved = row["moved_bytes"]
+            if seen and moved < seen[-1][1]:  # the home started again, or files were removed
+                seen.clear()
+            seen.append((now, moved))
+            while now - seen[0][0] > LOOK_BACK_SECONDS:
+                seen.popleft()
+            elapsed, arrived = now - seen[0][0], moved - seen[0][1]
+            if arrived > 0 and elapsed >= LEAST_SECONDS:
+                speeds[row["domain"]] = arrived / elapsed
+        return speeds
