@@ -273,11 +273,6 @@ class Overlay:
         """(ino of the directory, name) of an inode, one of them; None of a DataStore's root and of what is gone."""
         return self.places.get(ino) or self.base.place_of(ino)
 
-    def place_before(self, ino: int) -> tuple[int, bytes] | None:
-        """Where an inode stood that lost its last name here; None of all others."""
-        override = self.nodes.get(ino)
-        return override.place if override is not None else None
-
 
 class StoreState:
     """One DataStore of an overlay, as the rules of the tree see it; notes what an operation touched."""
@@ -408,7 +403,6 @@ class StoreState:
             kept.xattrs = dict(self._overlay.xattrs(ino))
         override = self._override(number)
         override.node = override.content = None
-        override.place = (self._prefix | parent, name)
         self._overlay.places.pop(ino, None)
         for change in self._overlay.overridden_xattrs.get(ino, {}).values():
             change.value = None

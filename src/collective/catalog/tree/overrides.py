@@ -21,10 +21,9 @@ class Override:
 
 @dataclass(slots=True, eq=False)
 class NodeOverride(Override):
-    """`node` None: the inode is gone, from `place`. `content` None: the base's."""
+    """`node` None: the inode is gone. `content` None: the base's."""
 
     ino: int = 0
-    place: tuple[int, bytes] | None = None
     node: Node | None = None
     content: Contents | None = None
 
