@@ -102,7 +102,7 @@ def bundle(member: str, request_file: Path | None, out: Path) -> None:
         home.check()
     ask = partial(call, home, reply_type=control_pb2.BundleReply)
     with ExitStack() as until_written, _new_file(out) as file:
-        if join_request:
+        if join_request or not os.access(home.identity, os.W_OK):  # then the coordinator makes the key
             reply = ask(control_pb2.BundleRequest(member=member, join_request=join_request))
         else:
             reply = until_written.enter_context(bundle_with_key(home.identity, member, ask))
