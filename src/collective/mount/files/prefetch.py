@@ -27,7 +27,7 @@ from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError
 from collective.core.layout import INLINE_LIMIT_BYTES
 from collective.mount.library_interface import Names
-from collective.mount.read.reader import ContentReader
+from collective.mount.read.reader import PLAYED_BYTES, ContentReader
 
 FOLDERS = 64  # looked through at one time
 REMEMBERED_SECONDS = 200.0  # prefetched tickets end soon after
@@ -164,7 +164,16 @@ class Prefetcher:
     def nearly_played(self, ino: int) -> None:
         """A player is in the last quarter of this file, and will open the next one of the same kind."""
         try:
-            entries = iter(self._names.list(self._names.parent(ino), b"", MOST_SORTED))
+            parent = self._names.parent(ino)
+            folder = self._folders.get(parent)
+            if folder is not None and folder.last[1].ino == ino:
+                if folder.plan is not None and folder.last[1].size_bytes < PLAYED_BYTES:
+                    return  # a program copies photos, say: the plan has the next ones
+                entries = islice(chain([folder.last], self._by_name(parent, folder.last[0])), MOST_SORTED)
+            elif self._names.get(ino).size_bytes >= PLAYED_BYTES:  # else not worth listing the folder for its name
+                entries = islice(self._by_name(parent, b""), MOST_SORTED)
+            else:
+                return
             kind = suffix(next((name for name, node in entries if node.ino == ino), b""))
             following = next((node for name, node in entries if suffix(name) == kind and S_ISREG(node.mode)), None)
             if following is not None and (content := self._unread(following)) is not None:
