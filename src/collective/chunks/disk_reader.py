@@ -5,44 +5,28 @@ from __future__ import annotations
 import os
 from collections.abc import Callable, Sequence
 from contextlib import ExitStack, suppress
+from dataclasses import dataclass
 from pathlib import Path
 
 from collective.chunks.chunk_file import BrokenFileError, OpenFile, read_trailer
 from collective.chunks.disk import chunk_file
+from collective.chunks.encryption import range_of
 from collective.core.errors import Corrupt, NotFound
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 
 
+@dataclass(frozen=True)
 class DiskReader:
-    """`folders` returns the chunk folders of this home's nodes on this machine. No file stays open: the node may delete
-    a chunk at any moment."""
+    """`folders` returns the chunk folders of this home's nodes on this machine; `folder_of` that of one node by its
+    name, unless it wants all reads to pass it. No file stays open: the node may delete a chunk at any moment."""
 
-    def __init__(self, folders: Callable[[], Sequence[Path]]) -> None:
-        self._folders = folders
-
-    def read(
-        self, id_: bytes, size_bytes: int, first: int, count: int, into: memoryview, *, hashes: bool
-    ) -> tuple[int, int]:
-        """Encrypted segments of a chunk of this encrypted size, the hash list before them if asked for: how many bytes
-        the list has, and all. Blocks. Raises: NotFound (no disk here has it), Corrupt."""
-        for folder in self._folders():
-            try:
-                file = OpenFile(chunk_file(folder, id_, size_bytes), size_bytes)
-            except OSError:  # not there, or the disk is not
-                continue
-            try:
-                return file.read_short(id_, first, count, into, hashes=hashes)
-            except (BrokenFileError, OSError) as error:
-                raise Corrupt(f"a stored chunk cannot be read: {error}") from error
-            finally:
-                file.dropped = True
-                file.close_if_unused()
-        raise NotFound("no disk of this machine has that chunk")
+    folders: Callable[[], Sequence[Path]]
+    folder_of: Callable[[str], Path | None] = lambda node: None
 
     def read_beginnings(self, wanted: Sequence[tuple[bytes, int, int]]) -> list[tuple[bytes, bytes] | None]:
         """The hash lists of several chunks and their first encrypted segments, by (id, encrypted size, segments); None
         for what no disk here has whole. The disks read all of them at the same time. Blocks."""
-        folders = self._folders()
+        folders = self.folders()
         with ExitStack() as opened:
             files = [self._begin(opened, folders, *one) for one in wanted]
             return [None if file is None else _beginning(file, *one) for file, one in zip(files, wanted, strict=True)]
@@ -59,6 +43,28 @@ class DiskReader:
                 os.posix_fadvise(file, size_bytes, 0, os.POSIX_FADV_WILLNEED)
                 return file
         return None
+
+
+def read_run(
+    folders: Sequence[Path], id_: bytes, size_bytes: int, first: int, count: int, memory: memoryview, *, hashes: bool
+) -> tuple[bytes, memoryview]:
+    """The hash list of a chunk of this encrypted size, if asked for, and encrypted segments, in `memory` as
+    `ChunkStore.read_segments` puts them there. Blocks. Raises: NotFound (no folder has it), Corrupt."""
+    for folder in folders:
+        try:
+            file = OpenFile(chunk_file(folder, id_, size_bytes), size_bytes)
+        except OSError:  # not there, or the disk is not
+            continue
+        try:
+            return file.hash_list(id_) if hashes else b"", file.read(
+                memory, *range_of(size_bytes, first, count, memory)
+            )
+        except (BrokenFileError, OSError) as error:
+            raise Corrupt(f"a stored chunk cannot be read: {error}") from error
+        finally:
+            file.dropped = True
+            file.close_if_unused()
+    raise NotFound("no disk of this machine has that chunk")
 
 
 def _beginning(file: int, id_: bytes, size_bytes: int, segments: int) -> tuple[bytes, bytes] | None:

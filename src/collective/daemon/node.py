@@ -19,7 +19,7 @@ from collective.daemon.certificates import stay_renewed
 from collective.daemon.event_loop_monitor import LoopWatch
 from collective.daemon.home_folder import HomeFolder, bucket_of
 from collective.daemon.node_registration import Places, Registration, fixed_places
-from collective.daemon.own_disks import note_disk, note_owner, noted_disk, refuse_other_owner
+from collective.daemon.own_disks import note_disk, note_limits, note_owner, noted_disk, refuse_other_owner
 from collective.daemon.runtime import ready
 from collective.identity import Credentials, TrustStore
 from collective.identity.trust import certified_key_hash
@@ -207,5 +207,6 @@ async def _open_disk(home: HomeFolder, settings: NodeSettings, ca_key_hash: byte
     if expected is None:
         replace_file(remembered, f"{store.marker}\n".encode(), 0o600)
     note_disk(home, settings.name, folder)
+    note_limits(home, settings.name, limits_reads=settings.limits.limit_reads)
     note_owner(folder, ca_key_hash)
     return store

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import os
 import shlex
 from pathlib import Path
 
@@ -13,6 +14,7 @@ from collective.core.whole_files import replace_file, text_or_empty
 from collective.daemon.home_folder import HomeFolder
 
 SUFFIX = ".folder"
+LIMITED = ".limited"  # beside that note, while the node limits its reads
 OWNER = "collective-home"  # on a disk: whose it is, as the hash of the member CA's key
 
 
@@ -40,6 +42,16 @@ def note_disk(home: HomeFolder, node: str, folder: Path) -> None:
             replace_file(home.path / f"{node}{SUFFIX}", bytes(folder.absolute()) + b"\n")
 
 
+def note_limits(home: HomeFolder, node: str, *, limits_reads: bool) -> None:
+    """Have programs of this machine read through a node that limits its reads, and past any other."""
+    note = home.path / f"{node}{LIMITED}"
+    with contextlib.suppress(OSError):
+        if limits_reads:
+            note.touch()
+        else:
+            note.unlink()
+
+
 def noted_disk(home: HomeFolder, node: str) -> str:
     """The folder noted last for this node, "" for none."""
     return text_or_empty(home.path / f"{node}{SUFFIX}").removesuffix("\n")
@@ -61,4 +73,9 @@ def own_disks(home: HomeFolder) -> list[Path]:
 
 def disk_reader(home: HomeFolder) -> DiskReader:
     """Reads the chunks of a home's nodes on this machine, whether they run or not."""
-    return DiskReader(lambda: own_disks(home))
+
+    def folder_of(node: str) -> Path | None:
+        folder = noted_disk(home, node)
+        return Path(folder) if folder and not os.path.exists(f"{home.path}/{node}{LIMITED}") else None
+
+    return DiskReader(lambda: own_disks(home), folder_of)

@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 from functools import partial
 
 from collective.catalog import VersionReference
-from collective.chunks import HASH_BYTES, DiskReader, cipher_of, compute_layout_hash, verify_hashes
+from collective.chunks import HASH_BYTES, DiskReader, cipher_of, compute_layout_hash, room_for, verify_hashes
 from collective.core.bounded_map import BoundedMap
 from collective.core.buffers import BufferPool
 from collective.core.clock import Clock
@@ -76,7 +76,8 @@ class Fetcher:
     cache: DiskCache | None = None
 
     def __post_init__(self) -> None:
-        self.absences, self.own_disk = Absences(self.clock), OwnDisk(self.disks, self.clock)
+        self.absences = Absences(self.clock)
+        self.own_disk = None if self.disks is None else OwnDisk(self.disks, self.clock)
         self.short_reads = ShortReads(self.clock.monotonic, self.served, partial(self.back_off, reason="it is silent"))
 
     def back_off(self, holder: Holder, reason: str) -> None:
@@ -131,6 +132,8 @@ class Fetcher:
 
     async def close(self) -> None:
         self.short_reads.close()
+        if self.own_disk is not None:
+            self.own_disk.close()
         await self.connections.close()
 
 
@@ -461,34 +464,37 @@ class VersionSource:
 
     async def _read(self, holder: Holder, wanted: WantedRun) -> ArrivedRun:
         """Read encrypted bytes from one holder into a buffer of their own, which goes with the result."""
-        ask_hashes = wanted.chunk_id not in self._hashes
-        list_bytes = HASH_BYTES * segment_count(wanted.size_bytes) if ask_hashes else 0
-        buffer = self._fetcher.memory.take(list_bytes + wanted.encrypted_bytes())
-        into = memoryview(buffer)[: list_bytes + wanted.encrypted_bytes()]
-        ask = partial(holder.read, *wanted.place(), into, hashes=ask_hashes)
-        if holder.domain == self._fetcher.own_domain:
-            ask = partial(self._fetcher.own_disk.read, ask, self._may_read, wanted, into, hashes=ask_hashes)
-        rate = self._fetcher.rate_of(holder.domain)
-        question = None if rate is None else rate.asked(self._fetcher.clock.monotonic())
+        fetcher, with_hashes = self._fetcher, wanted.chunk_id not in self._hashes
+        list_bytes = HASH_BYTES * segment_count(wanted.size_bytes) if with_hashes else 0
+        size_bytes = list_bytes + wanted.encrypted_bytes()
+        buffer = fetcher.memory.take(room_for(size_bytes))
+        memory = memoryview(buffer)
+
+        async def ask() -> tuple[bytes, memoryview]:
+            rate = fetcher.rate_of(holder.domain)
+            question = None if rate is None else rate.asked(fetcher.clock.monotonic())
+            if await holder.read(*wanted.place(), memory[:size_bytes], hashes=with_hashes) != (list_bytes, size_bytes):
+                raise Corrupt("the answer has another length than was asked for")
+            if rate is not None and question is not None:
+                rate.answered(question, size_bytes, fetcher.clock.monotonic())
+            return bytes(memory[:list_bytes]), memory[list_bytes:size_bytes]
+
         try:
-            hash_bytes, got = await ask()
+            if fetcher.own_disk is not None and holder.domain == fetcher.own_domain and self._may_read():
+                found = await fetcher.own_disk.read(holder.node_name, ask, wanted, memory, hashes=with_hashes)
+            else:
+                found = await ask()
         except CollectiveError:
-            self._fetcher.memory.give_back(buffer)
+            fetcher.memory.give_back(buffer)
             raise
-        if hash_bytes != list_bytes or got != list_bytes + wanted.encrypted_bytes():
-            self._fetcher.memory.give_back(buffer)
-            raise Corrupt("the answer has another length than was asked for")
-        if rate is not None and question is not None:
-            rate.answered(question, got, self._fetcher.clock.monotonic())
-        return ArrivedRun(buffer, list_bytes)
+        return ArrivedRun(buffer, *found)
 
     async def _accept(self, arrived: ArrivedRun, holder: Holder, wanted: WantedRun, out: memoryview) -> None:
         """Verify the bytes, decrypt them into `out`, and count them. Raises: Corrupt."""
         give_back, is_kept = partial(self._fetcher.memory.give_back, arrived.buffer), False
         try:
-            view = memoryview(arrived.buffer)
-            if arrived.list_bytes:
-                hashes = bytes(view[: arrived.list_bytes])
+            hashes, encrypted = arrived.hashes, arrived.encrypted
+            if hashes:
                 verify_hashes(wanted.chunk_id, hashes, encrypted_size(wanted.size_bytes))
                 self._hashes[wanted.chunk_id] = hashes
             else:
@@ -496,7 +502,6 @@ class VersionSource:
                 if not hashes:
                     raise Unreachable("the chunk's hash list was dropped meanwhile; it is asked again")
             part = hashes[wanted.first * HASH_BYTES : (wanted.first + wanted.count) * HASH_BYTES]
-            encrypted = view[arrived.list_bytes : arrived.list_bytes + wanted.encrypted_bytes()]
             if wanted.count <= SMALL_SEGMENTS:
                 wanted.open(encrypted, part, out)  # in less time than a thread is woken
             else:

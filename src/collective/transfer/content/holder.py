@@ -107,6 +107,12 @@ class Holder:
         """After so long without an answer another holder is asked too."""
         return min(max(HEDGE_LEAST_SECONDS, HEDGE_FACTOR * self.latency_seconds), HEDGE_MOST_SECONDS)
 
+    @property
+    def node_name(self) -> str:
+        """Of the node that gave the last bytes, or of the only one that the ticket names; else ""."""
+        is_known = self._route_of or sum(not route.stands_in for route in self._routes) == 1
+        return self._route.node.address.partition("@")[0] if self._route is not None and is_known else ""
+
     def shown(self, chunk_id: bytes, page_index: int) -> TicketedConnection | None:
         """A connection over which this chunk can be asked for at once; never one of a coordinator that relays."""
         route = self._route_of.get(chunk_id, self._route)

@@ -1,15 +1,22 @@
-"""Reads chunks from this machine's own disks while this home's coordinator and node are stopped.
+"""Reads chunks from this machine's own disks, past the node: TLS and its copies would cost more than all the rest.
 
-The node is asked first, since it knows what is broken and has the files open. When it does not answer the disk is read,
-and for a moment the node is not asked again. When no disk here has the chunk, the node's error counts.
+the version's node is                   a run is read from
+known, and on this machine              its disk; where that fails from the node, which sets broken chunks aside
+one of several, or on another machine   the nodes: their indexes find a chunk without waking every disk
+silent, or its coordinator is           any disk here, and for a moment the node is not asked again
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
 
-from collective.chunks import DiskReader
+from collective.chunks.disk_reader import DiskReader, read_run
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, NotFound, Unreachable
 from collective.core.layout import encrypted_size
@@ -17,48 +24,63 @@ from collective.transfer.content.segment_runs import WantedRun
 
 NOT_ASKED_SECONDS = 1.0  # at least: to ask a node that is stopped takes longer than to read its disk
 ASKING_SHARE = 20  # one part in so many of a film's time: a suspended coordinator or node takes seconds to fail
+FOLDER_SECONDS = 5.0  # a node may start again with another folder, or with limits
+READERS = 4  # threads of each disk: one that hangs holds up neither other disks nor decryption
 
 
 class OwnDisk:
-    """One for each process. `disks` None: read nothing but through the node."""
+    """One for each process."""
 
-    def __init__(self, disks: DiskReader | None, clock: Clock) -> None:
+    def __init__(self, disks: DiskReader, clock: Clock) -> None:
         self._disks = disks
         self._clock = clock
         self._ask_again = float("-inf")
+        self._folders: dict[str, tuple[float, Path | None]] = {}  # by node: valid until, and its folder
+        self._readers = defaultdict[tuple[Path, ...], ThreadPoolExecutor](lambda: ThreadPoolExecutor(READERS, "disk"))
 
     async def read(
         self,
-        ask_node: Callable[[], Awaitable[tuple[int, int]]],
-        may_read: Callable[[], bool],
+        node: str,
+        ask_node: Callable[[], Awaitable[tuple[bytes, memoryview]]],
         wanted: WantedRun,
-        into: memoryview,
+        memory: memoryview,
         *,
         hashes: bool,
-    ) -> tuple[int, int]:
-        """As `Holder.read`, which `ask_node` calls. `may_read`: whether this home may read the DataStore."""
-        if self._clock.monotonic() < self._ask_again and may_read():
-            try:
-                return await self._read(wanted, into, hashes=hashes)
-            except NotFound:  # another node of this home has it
-                return await ask_node()
+    ) -> tuple[bytes, memoryview]:
+        """As `read_run`. `node`: the name of the one that has the version, "" if unknown. The caller checks that this
+        home may read the DataStore, and gives `memory` up when it is cancelled. Raises: what `ask_node` raises."""
+
+        async def read(folders: Sequence[Path]) -> tuple[bytes, memoryview]:
+            run = wanted.chunk_id, encrypted_size(wanted.size_bytes), wanted.first, wanted.count
+            reading = partial(read_run, folders, *run, memory, hashes=hashes)
+            return await asyncio.get_running_loop().run_in_executor(self._readers[tuple(folders)], reading)
+
+        if node and (folder := self._folder_of(node)) is not None:
+            with suppress(CollectiveError):
+                return await read([folder])
         asked = self._clock.monotonic()
+        if asked < self._ask_again:
+            try:
+                return await read(self._disks.folders())
+            except NotFound:  # another machine of this home has it
+                return await ask_node()
         try:
             return await ask_node()
         except Unreachable as error:
-            if self._disks is None or not may_read():
-                raise
             try:
-                found = await self._read(wanted, into, hashes=hashes)
+                found = await read(self._disks.folders())
             except CollectiveError:
                 raise error from None
             now = self._clock.monotonic()
             self._ask_again = now + max(NOT_ASKED_SECONDS, ASKING_SHARE * (now - asked))
             return found
 
-    async def _read(self, wanted: WantedRun, into: memoryview, *, hashes: bool) -> tuple[int, int]:
-        assert self._disks is not None
-        size = encrypted_size(wanted.size_bytes)
-        return await asyncio.to_thread(
-            self._disks.read, wanted.chunk_id, size, wanted.first, wanted.count, into, hashes=hashes
-        )
+    def _folder_of(self, node: str) -> Path | None:
+        now, known = self._clock.monotonic(), self._folders.get(node)
+        if known is None or known[0] <= now:
+            known = self._folders[node] = now + FOLDER_SECONDS, self._disks.folder_of(node)
+        return known[1]
+
+    def close(self) -> None:
+        for readers in self._readers.values():
+            readers.shutdown(wait=False)

@@ -11,10 +11,11 @@ from collective.core.layout import SEGMENT_BYTES, encrypted_size
 
 @dataclass(frozen=True)
 class ArrivedRun:
-    """The hash list, if it was asked for, and the encrypted segments."""
+    """The hash list, if it was asked for, and the encrypted segments, which lie in `buffer`."""
 
     buffer: mmap.mmap
-    list_bytes: int
+    hashes: bytes
+    encrypted: memoryview
 
 
 @dataclass(frozen=True)
