@@ -30,7 +30,7 @@ class Bench:
         self.sync_begun = threading.Event()
         self._settled = threading.Condition()
         real_file_system, real_folder, real_fsync = sync_file_system, sync_folder, os.fsync
-        real_rename = Path.rename
+        real_rename = os.rename
 
         def file_system(descriptor: int) -> None:
             self._step("syncfs")
@@ -49,14 +49,14 @@ class Bench:
                 self._step(f"data {name}")
             real_fsync(descriptor)
 
-        def rename(path: Path, target: Path) -> Path:
-            self._step(f"rename {path.name}")
-            return real_rename(path, target)
+        def rename(path: str, target: str) -> None:
+            self._step(f"rename {Path(path).name}")
+            real_rename(path, target)
 
         monkeypatch.setattr(group_commit, "sync_file_system", file_system)
         monkeypatch.setattr(group_commit, "sync_folder", folder_sync)
         monkeypatch.setattr(os, "fsync", fsync)
-        monkeypatch.setattr(Path, "rename", rename)
+        monkeypatch.setattr(os, "rename", rename)
         for name in ("a", "b"):
             (folder / name).mkdir()
         self.committer = GroupCommitter(folder)
@@ -77,7 +77,7 @@ class Bench:
                 self.answers[name] = error
                 self._settled.notify_all()
 
-        self.committer.submit(WrittenFile(temporary, self.folder / into / name, 1, descriptor, settle))
+        self.committer.submit(WrittenFile(str(temporary), str(self.folder / into / name), 1, descriptor, settle))
 
     def wait_for(self, count: int) -> None:
         with self._settled:
@@ -111,8 +111,7 @@ def test_those_who_come_while_a_sync_runs_share_the_next_one(bench: Bench) -> No
     group = bench.steps[bench.steps.index("answer first") + 1 :]
     assert group[0] == "syncfs"
     assert group[1 : 1 + len(many)] == [f"rename {name}.tmp" for name in many]
-    assert sorted(group[1 + len(many) : 3 + len(many)]) == ["folder a", "folder b"]
-    assert group[3 + len(many) :] == [f"answer {name}" for name in many]
+    assert group[1 + len(many) :] == ["syncfs", *(f"answer {name}" for name in many)]
 
 
 def test_where_syncfs_is_not_believed_each_file_is_synced_before_and_after_its_rename(

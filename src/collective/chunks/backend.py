@@ -6,14 +6,21 @@ from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
 from dataclasses import dataclass, field
 from pathlib import Path
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 from collective.chunks.heads import FeedHeads
 from collective.core.errors import CollectiveError, Misconfigured
 
 GONE = "it is gone"  # why a chunk is set aside of which nothing is left
-Settle = Callable[[CollectiveError | None], None]
-"""Called once when a write came to its end: with None when the chunk is durable."""
+
+
+class NewChunk(NamedTuple):
+    """A verified chunk. `settle` is called once when its write came to its end: with None when it is durable."""
+
+    id: bytes
+    encrypted: memoryview
+    hashes: bytes
+    settle: Callable[[CollectiveError | None], None]
 
 
 class ReadOnlyDisk(Misconfigured):
@@ -59,6 +66,7 @@ class Backend(Protocol):
     directory: Path  # of this machine, with the feed heads in it
     marker: str  # the same at every opening, and nowhere else
     heads: FeedHeads
+    is_local: bool  # whether a write waits for no server, so that several threads would not speed small ones up
     is_scrubbed: bool  # whether its chunks are read again and again, to find those that broke
 
     @property
@@ -72,8 +80,8 @@ class Backend(Protocol):
         """What it still has for us, whatever the pledge. Raises: Misconfigured, ReadOnlyDisk, Unreachable (it takes
         nothing now)."""
 
-    def write(self, id_: bytes, encrypted: memoryview, hashes: bytes, settle: Settle) -> None:
-        """Store a chunk; `encrypted` is not used after the return, and every outcome goes to `settle`."""
+    def write(self, chunks: Iterable[NewChunk]) -> None:
+        """Store chunks; their bytes are not used after the return, and every outcome goes to `settle`."""
 
     def reading(self, id_: bytes, size_bytes: int) -> AbstractContextManager[StoredChunk]:
         """The chunk, for as long as the block lasts. Raises: FileNotFoundError (it is gone for good)."""

@@ -23,7 +23,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from collective.chunks.backend import GONE, Changes, Settle
+from collective.chunks.backend import GONE, Changes, NewChunk
 from collective.chunks.chunk_file import BrokenFileError, check_segments, trailer_bytes, trailer_of, verified_hashes
 from collective.chunks.encryption import range_of
 from collective.chunks.heads import FeedHeads
@@ -113,6 +113,7 @@ class StoredObject:
 class Bucket:
     """`objects` is the store below the bucket's prefix, `url` its address, `directory` the node's own folder."""
 
+    is_local = False
     is_scrubbed = False  # the store checks its disks itself, and reading 20 TB from a rented one is expensive
 
     def __init__(self, objects: Objects, url: str, directory: Path, clock: Clock) -> None:
@@ -242,7 +243,11 @@ class Bucket:
     def load(self, folder: int) -> Iterable[tuple[bytes, int]]:
         return {name.id: name.size_bytes for name, reason in self._index.objects(folder).items() if not reason}.items()
 
-    def write(self, id_: bytes, encrypted: memoryview, hashes: bytes, settle: Settle) -> None:
+    def write(self, chunks: Iterable[NewChunk]) -> None:
+        for id_, encrypted, hashes, settle in chunks:
+            settle(self._put(id_, encrypted, hashes))
+
+    def _put(self, id_: bytes, encrypted: memoryview, hashes: bytes) -> CollectiveError | None:
         name = ObjectName(id_, len(encrypted), secrets.token_bytes(SUFFIX_BYTES))
         refusal: CollectiveError | None = None
         self._arriving.add(name)
@@ -255,7 +260,7 @@ class Bucket:
             self._leaving[name] = None  # the store may have it all the same, and the next attempt takes another name
             self._breaker.write_failed(error, _object_bytes(name))
         self._arriving.discard(name)
-        settle(refusal)
+        return refusal
 
     @contextlib.contextmanager
     def reading(self, id_: bytes, size_bytes: int) -> Iterator[StoredObject]:

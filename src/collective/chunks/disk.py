@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 
-from collective.chunks.backend import Changes, ReadOnlyDisk, Settle
+from collective.chunks.backend import Changes, NewChunk, ReadOnlyDisk
 from collective.chunks.chunk_file import Descriptors, OpenFile, write_chunk
 from collective.chunks.file_sync import sync_everything, syncs_as_one
 from collective.chunks.group_commit import GroupCommitter, WrittenFile
@@ -80,7 +80,7 @@ class Disk:
         self.heads = FeedHeads(directory / "heads", self.ensure_ours)
         self._files = Descriptors(OPEN_FILES)
         self._committer = GroupCommitter(directory)
-        self._is_local = syncs_as_one(lock_descriptor)  # FUSE and network file systems have their own ideas of O_DIRECT
+        self.is_local = syncs_as_one(lock_descriptor)  # FUSE and network file systems have their own ideas of O_DIRECT
 
     @classmethod
     def open(cls, directory: Path, expected_marker: str | None) -> Disk:
@@ -170,22 +170,25 @@ class Disk:
         with os.scandir(self._chunks / f"{folder:02x}") as entries:
             yield from _parsed(folder, (entry.name for entry in entries))
 
-    def write(self, id_: bytes, encrypted: memoryview, hashes: bytes, settle: Settle) -> None:
-        """Write a temporary file, and leave it to the committer."""
-        temporary = self.temporary / f"{id_.hex()}-{secrets.token_hex(4)}"
-        descriptor = -1
-        try:
-            descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
-            write_chunk(descriptor, encrypted, hashes, direct=self._is_local)
-        except OSError as error:
-            if descriptor >= 0:
-                with contextlib.suppress(OSError):  # emptied at the next opening
-                    os.close(descriptor)
-                    temporary.unlink()
-            settle(disk_error(error, f"a chunk cannot be written to {self.directory}"))
-            return
-        path = self.chunk_path(id_, len(encrypted))
-        self._committer.submit(WrittenFile(temporary, path, len(encrypted), descriptor, settle))
+    def write(self, chunks: Iterable[NewChunk]) -> None:
+        """Write temporary files, and leave them to the committer together."""
+        written = []
+        for id_, encrypted, hashes, settle in chunks:
+            temporary = f"{self.temporary}/{id_.hex()}-{secrets.token_hex(4)}"
+            descriptor = -1
+            try:
+                descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+                write_chunk(descriptor, encrypted, hashes, direct=self.is_local)
+            except OSError as error:
+                if descriptor >= 0:
+                    with contextlib.suppress(OSError):  # emptied at the next opening
+                        os.close(descriptor)
+                        os.unlink(temporary)
+                settle(disk_error(error, f"a chunk cannot be written to {self.directory}"))
+            else:
+                final = chunk_file(self.directory, id_, len(encrypted))
+                written.append(WrittenFile(temporary, final, len(encrypted), descriptor, settle))
+        self._committer.submit(*written)
 
     def reading(self, id_: bytes, size_bytes: int) -> contextlib.AbstractContextManager[OpenFile]:
         """Raises: OSError."""

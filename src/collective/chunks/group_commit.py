@@ -2,7 +2,7 @@
 
 Writers create temporary files and wait. One thread takes all that wait, up to 64 MiB, syncs their data (each file when
 there are few or the file system cannot sync as one, else the whole file system), renames them into place, syncs their
-folders, and answers all together. While it syncs the next group gathers, so a single writer never waits for others. A
+folders likewise, and answers all. While it syncs the next group gathers, so a single writer never waits for others. A
 failed sync is a failed write: the file is removed and its writer gets the error; a sync is never repeated on data that
 the kernel may have dropped (Rebello et al., "Can applications recover from fsync failures?", 2020). The sync of a file
 system tells an error once, and it may be of a file that is still being written: from then on each file is asked itself.
@@ -14,7 +14,7 @@ import contextlib
 import os
 import queue
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
@@ -33,8 +33,8 @@ FEW_FILES = 4  # up to here each file is synced by itself: syncfs also waits for
 class WrittenFile:
     """A temporary file, written and still open; `settle` is called once, with None when it is durable as `final`."""
 
-    temporary: Path
-    final: Path
+    temporary: str
+    final: str
     size_bytes: int
     descriptor: int
     settle: Callable[[CollectiveError | None], None]
@@ -46,20 +46,20 @@ class GroupCommitter:
     def __init__(self, root: Path) -> None:
         self._root = os.open(root, os.O_RDONLY | os.O_DIRECTORY | os.O_CLOEXEC)
         self._pool = None if syncs_as_one(self._root) else ThreadPoolExecutor(SYNCS_AT_ONCE, "file-sync")
-        self._queue: queue.SimpleQueue[WrittenFile | None] = queue.SimpleQueue()
+        self._queue: queue.SimpleQueue[Sequence[WrittenFile] | None] = queue.SimpleQueue()
         self._closing = threading.Lock()
         self._closed = False
         self._has_failed = False
         self._thread = threading.Thread(target=self._work, name="durability", daemon=True)
         self._thread.start()
 
-    def submit(self, file: WrittenFile) -> None:
-        """Make a written file durable; its descriptor is closed here. The answer comes through `file.settle`."""
+    def submit(self, *files: WrittenFile) -> None:
+        """Make written files durable, in one group; their descriptors are closed here."""
         with self._closing:
             if not self._closed:
-                self._queue.put(file)
+                self._queue.put(files)
                 return
-        _take_back([file], Unreachable("the storage is closing"))
+        _take_back(files, Unreachable("the storage is closing"))
 
     def close(self) -> None:
         """Finish what waits, then end the thread; later submissions fail. May be repeated."""
@@ -80,46 +80,51 @@ class GroupCommitter:
             size_bytes = 0
             while size_bytes < GROUP_BYTES and len(group) < GROUP_FILES:
                 try:
-                    file = self._queue.get(block=not group)
+                    files = self._queue.get(block=not group)
                 except queue.Empty:
                     break
-                if file is None:
+                if files is None:
                     ending = True
                     break
-                group.append(file)
-                size_bytes += file.size_bytes
+                group += files
+                size_bytes += sum(file.size_bytes for file in files)
             if group:
                 self._commit(group)
 
     def _commit(self, group: list[WrittenFile]) -> None:
         descriptors = [file.descriptor for file in group]
+        as_one = self._pool is None and not self._has_failed and len(group) > FEW_FILES
         try:
-            if self._pool is not None or self._has_failed or len(group) <= FEW_FILES:
-                sync_each_file(descriptors, self._pool)
-            else:
+            if as_one:
                 sync_file_system(self._root)
+            else:
+                sync_each_file(descriptors, self._pool)
             for file in group:
-                file.temporary.rename(file.final)
+                os.rename(file.temporary, file.final)
             if self._pool is not None:
                 sync_each_file(descriptors, self._pool)  # under their new names
-            for folder in {file.final.parent for file in group}:
-                sync_folder(folder)
+            if as_one:  # each lies in another folder, whose sync would be a commit of its own
+                sync_file_system(self._root)
+            else:
+                for folder in {Path(file.final).parent for file in group}:
+                    sync_folder(folder)
         except OSError as error:
             self._has_failed = True
-            _take_back(group, disk_error(error, f"chunks could not be made durable in {group[0].final.parent.parent}"))
+            where = Path(group[0].final).parents[1]
+            _take_back(group, disk_error(error, f"chunks could not be made durable in {where}"))
         else:
             for file in group:
                 _close(file.descriptor)
                 file.settle(None)
 
 
-def _take_back(group: list[WrittenFile], error: CollectiveError) -> None:
+def _take_back(group: Sequence[WrittenFile], error: CollectiveError) -> None:
     """Leave nothing under a final name that may not be durable, and tell every writer."""
     for file in group:
         _close(file.descriptor)
         for path in (file.temporary, file.final):
             with contextlib.suppress(OSError):  # the other of the two, or a disk that refuses everything
-                path.unlink()
+                os.unlink(path)
         file.settle(error)
 
 

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from typing_extensions import Buffer
 
-from collective.chunks.backend import Backend, Changes, ReadOnlyDisk, StoredChunk
+from collective.chunks.backend import Backend, Changes, NewChunk, ReadOnlyDisk, StoredChunk
 from collective.chunks.chunk_file import BrokenFileError
 from collective.chunks.disk import FOLDERS, Disk
 from collective.chunks.encryption import HASH_BYTES, chunk_id, hash_segments, range_of
@@ -163,7 +163,8 @@ class ChunkStore:
     async def _write_uncancelled(self, chunks: Sequence[tuple[bytes, memoryview]]) -> None:
         """Write in threads, and wait for their end even when cancelled: until then they read the caller's buffers."""
         loop = asyncio.get_running_loop()
-        parts = [part for first in range(WRITERS) if (part := chunks[first::WRITERS])]
+        threads = 1 if self._backend.is_local else WRITERS
+        parts = [part for first in range(threads) if (part := chunks[first::threads])]
         writing: list[asyncio.Future[None]] = []
         for part in parts:
             try:
@@ -177,13 +178,15 @@ class ChunkStore:
 
     def _write(self, chunks: Sequence[tuple[bytes, memoryview]]) -> None:
         """Check chunks and give them to the backend. Every outcome goes to `_settle`."""
+        verified = []
         for id_, view in chunks:
             settle = partial(self._settle, id_, len(view))
             hashes = hash_segments(view)
             if chunk_id(hashes) == id_:
-                self._backend.write(id_, view, hashes, settle)
+                verified.append(NewChunk(id_, view, hashes, settle))
             else:
                 settle(Corrupt("the bytes of a chunk are not the ones its id names"))
+        self._backend.write(verified)
 
     # ------------------------------------------------------------ reading
 

@@ -4,21 +4,24 @@
 
 One flush of a file is under way at a time; one that is asked for meanwhile waits for it, in its place in the queue, and
 takes the content as it was when it was asked for last. Where its content is not wanted any more, it is cancelled.
-Small contents go in the create that is still queued where there is one. Of the others a few are uploaded at a time;
-what cannot be uploaded stays in the journal and is retried until it can.
+Inline contents go in the create that is still queued where there is one. Small ones are read from the journal in
+batches, so that they reach the node together and share its calls and syncs. What cannot be uploaded stays in the
+journal and is retried until it can.
 """
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable
 from typing import NamedTuple
 
 from collective.catalog.tree.namespace import NUMBER_MASK
+from collective.core.batching import Batcher
 from collective.core.errors import CollectiveError, Conflict, Unreachable
 from collective.core.layout import INLINE_LIMIT_BYTES
 from collective.core.observe import Observer
-from collective.core.sizes import MIB
+from collective.core.sizes import KIB, MIB
 from collective.mount.changes.operations import OperationMaker, fill_create
 from collective.mount.coordinator_interface import Author, Committer, PlainContent
 from collective.mount.journal.journal import Journal
@@ -26,13 +29,14 @@ from collective.mount.journal.records import FillRecord, FlushRecord
 from collective.mount.library_interface import OpenSource
 from collective.mount.writeback.dirty_files import DirtyFile, DirtyTable, Frozen, base_of, base_size
 from collective.mount.writeback.flush import Flush
-from collective.mount.writeback.flush_reader import FrozenBytes, Pace, read_journal
+from collective.mount.writeback.flush_reader import FrozenBytes, Pace, Parts, read_journal
 from collective.mount.writeback.send_queue import Queued, StoreQueue
 from collective.wire import feed_pb2, submit_pb2
 
-LARGE_BYTES = MIB
-SMALL_UPLOADS = 8  # at a time: small contents wait for syncs, which they share
-LARGE_UPLOADS = 2  # each has 64 MiB of chunks in memory
+SMALL_BYTES = 256 * KIB
+UPLOADS_AT_ONCE = {SMALL_BYTES: 64, MIB: 8, math.inf: 2}
+"""By the largest size. Each has its plain and its encrypted bytes in memory, a large one 64 MiB of them."""
+GATHER_SECONDS = 0.05  # between two batches of small contents
 FIRST_PAUSE_SECONDS = 0.1
 LAST_PAUSE_SECONDS = 5.0
 
@@ -72,8 +76,8 @@ class Contents:
         self._under_way: dict[int, Flush] = {}  # by ino
         self._asked: dict[int, Flush] = {}
         self._tasks: asyncio.TaskGroup | None = None
-        self._small = asyncio.Semaphore(SMALL_UPLOADS)
-        self._large = asyncio.Semaphore(LARGE_UPLOADS)
+        self._gates = {most_bytes: asyncio.Semaphore(count) for most_bytes, count in UPLOADS_AT_ONCE.items()}
+        self._small_reads = Batcher[Parts, None](self._read_together, GATHER_SECONDS)
         self._overdue: dict[int, list[int]] = {}
         self.arrived: list[Arrived] = []
         """In the batch that is being settled."""
@@ -231,6 +235,7 @@ class Contents:
                 await asyncio.Event().wait()
             finally:
                 self._tasks = None
+                await self._small_reads.close()
 
     def _start(self, flush: Flush) -> None:
         self._under_way[flush.file.ino] = flush
@@ -261,7 +266,7 @@ class Contents:
         pause = 0.0
         while flush.item.staged is None:
             try:
-                async with self._large if frozen.size_bytes > LARGE_BYTES else self._small:
+                async with next(gate for most_bytes, gate in self._gates.items() if frozen.size_bytes <= most_bytes):
                     self._ready(flush, await self._upload(flush, frozen))
             except CollectiveError as error:
                 if not pause:  # said once, not at every attempt
@@ -285,7 +290,8 @@ class Contents:
     async def _upload(self, flush: Flush, frozen: Frozen) -> submit_pb2.StagedOperation:
         if flush.content is not None:
             return self._staged(frozen, flush.content)
-        plain = FrozenBytes(frozen, self._journal, self._open_source, self._pace)
+        read = self._small_reads.submit if frozen.size_bytes <= SMALL_BYTES else self._journal.read_many
+        plain = FrozenBytes(frozen, read, self._open_source, self._pace)
         try:
             if frozen.size_bytes <= INLINE_LIMIT_BYTES:
                 data = bytearray(frozen.size_bytes)
@@ -301,6 +307,9 @@ class Contents:
         staged.pages.extend(encrypted.pages)
         staged.key_pages.extend(encrypted.key_pages)
         return staged
+
+    async def _read_together(self, contents: list[Parts]) -> None:
+        await self._journal.read_many([part for parts in contents for part in parts])
 
     def _staged(self, frozen: Frozen, content: feed_pb2.Content) -> submit_pb2.StagedOperation:
         operation = self._maker.set_content(

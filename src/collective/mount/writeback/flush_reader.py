@@ -24,6 +24,9 @@ from collective.mount.writeback.extents import BASE, ZEROS
 QUIET_SECONDS = 0.05
 BUSY_BYTES_PER_SECOND = 32 * MIB
 MUCH_BYTES = 64 * KIB  # in one write; smaller ones leave the processor to others anyway
+Parts = list[tuple[int, int, memoryview]]
+ReadParts = Callable[[Parts], Awaitable[None]]
+"""As `Journal.read_many`."""
 
 
 class Pace:
@@ -70,10 +73,10 @@ class FrozenBytes:
     """The bytes of one frozen content, read at the pace that leaves programs their share. `read` may be called several
     times at once. Close it when done."""
 
-    def __init__(self, frozen: Frozen, journal: Journal, open_source: OpenSource, pace: Pace) -> None:
+    def __init__(self, frozen: Frozen, read_parts: ReadParts, open_source: OpenSource, pace: Pace) -> None:
         self._frozen = frozen
         self._pace = pace
-        self._journal = journal
+        self._read_parts = read_parts
         self._open_source = open_source
         self._source: Source | None = None
         self._opening = asyncio.Lock()
@@ -82,7 +85,7 @@ class FrozenBytes:
         """Fill the view. Raises: CollectiveError."""
         if len(into) >= PACED_BYTES:
             await self._pace.give_way(len(into))
-        journalled: list[tuple[int, int, memoryview]] = []
+        journalled: Parts = []
         for piece in self._frozen.plan(offset, len(into)):
             view = into[piece.start - offset : piece.end - offset]
             if piece.seq == ZEROS:
@@ -92,7 +95,7 @@ class FrozenBytes:
             else:
                 journalled.append((piece.seq, piece.skip, view))
         if journalled:
-            await self._journal.read_many(journalled)
+            await self._read_parts(journalled)
 
     async def _read_base(self, offset: int, view: memoryview) -> None:
         base = self._frozen.base

@@ -197,7 +197,7 @@ class WriteBack:
         file.busy += 1
         seq = 0
         try:
-            if not file.unowned and file.chunks.more_for(offset, len(data)) > 0:
+            if not file.unowned and not self._dirty.need.fits(file.chunks.more_for(offset, len(data))):
                 await self.room_at_nodes(partial(file.chunks.more_for, offset, len(data)))
             await self._journal.room(len(data))  # now, so that what the file lies on is still true when that is written
             first = len(data) < THREAD_BYTES and file.is_blank

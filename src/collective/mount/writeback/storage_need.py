@@ -14,7 +14,7 @@ from collections.abc import Callable
 from math import inf
 
 from collective.core.errors import Full
-from collective.core.layout import INLINE_LIMIT_BYTES, MAX_CHUNK_SIZE_BYTES, encrypted_size
+from collective.core.layout import INLINE_LIMIT_BYTES, MAX_CHUNK_SIZE_BYTES, MAX_ENCRYPTED_CHUNK_BYTES, encrypted_size
 from collective.core.sizes import format_shortfall
 from collective.mount.library_interface import Space
 from collective.mount.writeback.reserved_room import ReservedRoom
@@ -130,7 +130,7 @@ def _stored_bytes(chunks: int, with_last: bool, size_bytes: int) -> int:
     if size_bytes <= INLINE_LIMIT_BYTES:
         return 0
     rest = size_bytes % CHUNK
-    return (chunks - with_last) * encrypted_size(CHUNK) + (encrypted_size(rest) if with_last and rest else 0)
+    return (chunks - with_last) * MAX_ENCRYPTED_CHUNK_BYTES + (encrypted_size(rest) if with_last and rest else 0)
 
 
 class StorageNeed:
@@ -140,6 +140,7 @@ class StorageNeed:
         self._space = space
         self._now = now
         self._stored: deque[tuple[float, int]] = deque()  # (when, bytes) that the free space may not know of
+        self._stored_bytes = 0  # their sum
         self.waiting_bytes = 0
         """What the nodes will have to store."""
         self.reserved = ReservedRoom()
@@ -150,18 +151,23 @@ class StorageNeed:
     def stored(self, size_bytes: int) -> None:
         """So much of it is at a node since now."""
         self._stored.append((self._now(), size_bytes))
+        self._stored_bytes += size_bytes
 
     def taken_bytes(self) -> int:
         """What waits or is reserved, and what is at a node and still counted as free."""
         as_of = self._space().as_of
         while self._stored and self._stored[0][0] < as_of:
-            self._stored.popleft()
-        return self.waiting_bytes + self.reserved.left_bytes + sum(size for _, size in self._stored)
+            self._stored_bytes -= self._stored.popleft()[1]
+        return self.waiting_bytes + self.reserved.left_bytes + self._stored_bytes
 
     def space(self) -> Space:
         """For `df`: what programs may still write."""
         reported = self._space()
         return Space(reported.total_bytes, max(0, reported.free_bytes - self.taken_bytes()), reported.as_of)
+
+    def fits(self, size_bytes: int) -> bool:
+        """Whether so much more surely does; else ask `room`."""
+        return size_bytes <= 0 or size_bytes <= self._space().free_bytes - self.taken_bytes()
 
     async def room(self, more: Callable[[], int], is_sending: Callable[[], bool]) -> None:
         """Return when `more()` bytes fit. While contents are on their way, or arrived so lately that the free space may

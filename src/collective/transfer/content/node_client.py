@@ -14,13 +14,14 @@ from typing import TypeVar
 
 from collective.core.address import parse_address
 from collective.core.backoff import Backoff
+from collective.core.batching import Batcher
 from collective.core.errors import CollectiveError, Full, Unreachable
 from collective.core.layout import AES_GCM, CHACHA20_POLY1305
 from collective.core.tasks import end_all
 from collective.net.calls import PRESENT
 from collective.net.data.connection import DataConnection
 from collective.transfer.content.shared_memory import SharedSender
-from collective.transfer.content.small_chunks import Chunk, ask_present, bundles, write_bundle
+from collective.transfer.content.small_chunks import SMALL_BYTES, Chunk, ask_present, bundles, write_bundle
 from collective.transfer.peers.dialing import Dial, dial_first
 from collective.transfer.time_slices import by_count
 from collective.wire import control_pb2, lane_pb2
@@ -66,6 +67,7 @@ class NodeClient:
     def __init__(self, plan: UploadPlan, dial: Dial, *, is_own: bool = True) -> None:
         """Not `is_own`: the nodes are another member's."""
         self._nodes = [_Node(node, plan.signed_ticket, dial, SharedSender(works=is_own)) for node in plan.nodes]
+        self._small = Batcher[tuple[bytes, memoryview], set[bytes]](lambda chunks: self.send_many(dict(chunks)))
 
     async def present(self, ids: Sequence[bytes], encrypted_sizes: Sequence[int], *, check: bool = False) -> list[bool]:
         """Which chunks are there; with `check` the nodes check them first. What only a silent node has counts as
@@ -90,8 +92,10 @@ class NodeClient:
         return found
 
     async def send(self, id_: bytes, encrypted: memoryview) -> bool:
-        """Send a chunk unless a node has it; whether it was sent. Returns when it is durable. Raises: Full (no node has
-        room), Unreachable and others."""
+        """Send a chunk unless a node has it; whether it was sent. Returns when it is durable. Small chunks of
+        concurrent callers go together. Raises: Full (no node has room), Unreachable and others."""
+        if len(encrypted) <= SMALL_BYTES:
+            return id_ in await self._small.submit((id_, encrypted))
         return bool(await self.send_many({id_: encrypted}))
 
     async def send_many(self, chunks: Mapping[bytes, memoryview]) -> set[bytes]:
@@ -133,6 +137,7 @@ class NodeClient:
         raise reasons.pop()  # a variable that refers to it would keep this frame, and so the chunks
 
     async def aclose(self) -> None:
+        await self._small.close()
         for node in self._nodes:
             await node.close()
 

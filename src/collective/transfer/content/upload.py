@@ -25,6 +25,7 @@ from collective.core.errors import Conflict, Corrupt, Misconfigured
 from collective.core.layout import (
     CHUNKS_PER_PAGE,
     MAX_ENCRYPTED_CHUNK_BYTES,
+    SEGMENT_BYTES,
     ChunkReference,
     VersionLayout,
     encode_page,
@@ -254,7 +255,8 @@ class _Upload:
                 if number not in pages:
                     pages = {number: await previous.page(number)}
                 self._chunks[index], self._keys[index] = pages[number][0][inside], pages[number][1][inside]
-        await self._want_missing()
+        if previous is not None:
+            await self._want_missing()
         self._progress(sum(chunk.size_bytes for chunk in self._chunks if chunk is not None))
 
     def _touched(self, changed: Sequence[tuple[int, int]]) -> set[int]:
@@ -273,6 +275,9 @@ class _Upload:
     async def run(self) -> None:
         """Read, encrypt and send what waits. Raises: the first failure."""
         count = min(CHUNKS_AT_ONCE, len(self.waiting))
+        if count == 1:
+            await self._work()
+            return
         # not a TaskGroup: before Python 3.13 a failure in one hides that its caller was cancelled (gh-116720)
         workers = [asyncio.create_task(self._work()) for _ in range(count)]
         try:
@@ -289,8 +294,11 @@ class _Upload:
             async with self._reading:
                 await self._source.read(index * self.shape.chunk_size_bytes, view)
             taken = self._chunks[index]
-            async with self._encrypting:
-                made = await asyncio.to_thread(_encrypt, self._plan, self._keys[index], view, encrypted)
+            if len(view) <= SEGMENT_BYTES:  # in less time than a thread is woken
+                made = _encrypt(self._plan, self._keys[index], view, encrypted)
+            else:
+                async with self._encrypting:
+                    made = await asyncio.to_thread(_encrypt, self._plan, self._keys[index], view, encrypted)
             if taken is not None and (made is None or made[1] != taken.id):
                 raise Corrupt("a chunk of the version before is not what it was")
             self._chunks[index] = ChunkReference(made[1] if made else None, len(view))
