@@ -9,14 +9,14 @@ from typing import Any
 import click
 
 from collective.cli.arguments import current_home
-from collective.cli.connections import Paths, ask_paths, path_lines
 from collective.cli.legacy_addresses import full_address
 from collective.cli.printing import json_option, print_json, print_result, say, say_lines, wants_json
+from collective.cli.report_text import Paths, ask_paths, path_lines
 from collective.core.address import member_domain, parse_address
 from collective.core.errors import Misconfigured, NotFound, Unreachable
 from collective.core.sizes import parse_duration
 from collective.daemon.home import Home
-from collective.daemon.library_client import known_domains, ping_member
+from collective.daemon.library_client import ping_member
 from collective.daemon.path_blocks import PathBlocks
 from collective.daemon.runtime import SystemClock, run
 
@@ -59,7 +59,7 @@ def _domain_of(home: Home, typed: str) -> str:
     if "@" not in member:
         return member
     domain = parse_address(member).domain
-    return domain if domain in known_domains(home) else member_domain(member)
+    return domain if domain in home.known_domains() else member_domain(member)
 
 
 @click.group()
@@ -96,7 +96,7 @@ def network(
         raise Misconfigured(f"{duration} is no duration of up to 1h")
     home = current_home()
     domain = _domain_of(home, member)
-    if domain not in known_domains(home):
+    if domain not in home.known_domains():
         raise NotFound(f"{member} is no member", "see `federation members`")
     events = run(_watch(home, domain, kinds, seconds))
     reached = any(path["in_use"] and not path["reason"] for path in events[-1]["paths"])

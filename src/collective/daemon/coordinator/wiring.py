@@ -34,7 +34,7 @@ from collective.health.component_findings import (
 )
 from collective.health.expected_absence import parse_machine_names
 from collective.health.report import StatusService
-from collective.health.returning_space import ReturningSpace
+from collective.health.space import ReturningSpace
 from collective.identity.renewal import next_certificate
 from collective.net.data.responses import DataHandler
 from collective.net.methods import COORDINATOR_DATA, Handler, guarded
@@ -142,7 +142,7 @@ class CoordinatorServices:
             "CheckReach": reach.ask_all,
             "ShowPaths": path_report.show,
             **self.storage.handlers(),
-            **self.membership.handlers(),
+            **self.membership.handlers,
         }
 
         def path_of(store_id: bytes, version_id: bytes) -> str:
