@@ -12,7 +12,14 @@ from support.catalogs import FEDERATION, TestFederation
 
 from collective.admission import AdmittingHome, RecoveryService, open_home_keys
 from collective.admission.join_by_code import Offer, request_to_recover
-from collective.admission.key_backup import backed_up_keys, furnish_again, is_of, make_backup, open_backup
+from collective.admission.key_backup import (
+    backed_up_keys,
+    furnish_again,
+    is_of,
+    is_recovered_elsewhere,
+    make_backup,
+    open_backup,
+)
 from collective.admission.member_keys import furnish
 from collective.catalog import datastores
 from collective.catalog.enrolments import find_enrolment
@@ -102,6 +109,25 @@ async def test_the_keys_are_given_out_once_and_make_the_same_member(world: World
     backup = key_backup(world.bob.reader, ALICE)
     assert backup is not None
     assert not is_of(backup, backed_up_keys(again)), "the new machine's keys are to be backed up too"
+
+
+def test_only_another_machines_backup_shows_that_it_came_first(world: World, tmp_path: Path) -> None:
+    """Revoked keys alone would shut out that machine itself, and all later ones if it renewed no backup."""
+    world.back_up()
+    keys = admission_pb2.BackedUpKeys.FromString(backed_up_keys(world.identity))
+    machines, root = (tmp_path / "first", tmp_path / "second"), world.root.certificate
+    for machine in machines:
+        furnish_again(machine, keys, (root, root), world.ca, world.federation.clock.wall())
+
+    def shut_out() -> list[bool]:
+        return [is_recovered_elsewhere(world.alice.reader, machine, keys.machine_keys) for machine in machines]
+
+    assert shut_out() == [False, False]
+    world.alice.writer.publish(*(feed_pb2.Revocation(public_key_hash=key) for key in keys.machine_keys))
+    assert shut_out() == [False, False]
+    world.identity = machines[0]
+    world.back_up()
+    assert shut_out() == [False, True]
 
 
 async def test_a_home_that_answers_is_not_lost(world: World) -> None:

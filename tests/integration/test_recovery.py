@@ -71,6 +71,59 @@ def test_a_burnt_home_comes_back(federation: Federation, tmp_path: Path) -> None
         again.stop()
 
 
+def test_of_two_recovered_machines_the_first_to_run_is_the_home(federation: Federation, tmp_path: Path) -> None:
+    """The other says so, also after a restart, and gives back what was stored there. Its remedy works."""
+    alice = federation.found("alice")
+    alice.start()
+    bob = federation.join("bob")
+    bob.start()
+    alice.ok("datastore", "create", "/media")
+    alice.ok("datastore", "grant", "/media", "read", "*@*.collective")
+    federation.connected()
+    words = recovery_words_from(alice.command("recovery", "setup"))
+    wait_for(lambda: alice.status()["recovery"]["homes"], "bob's home to have alice's keys")
+    alice.kill()
+    film = tmp_path / "film"
+    film.write_bytes(os.urandom(1 << 20))
+
+    def recovered(name: str) -> Home:
+        code = bob.ok("recovery", "allow", "alice", "--json").json["recover"].split()[-1]
+        assert recover(federation.home(name), code, " ".join(words)).code == 0
+        return federation.homes[name]
+
+    def stores_for_bob(home: Home, path: str) -> None:
+        wait_for(lambda: home.status()["doubt"] is None, f"the {home.name} machine to write")
+        home.ok("put", film, path)
+        wait_for(lambda: bob.run("get", path, tmp_path / Path(path).name).code == 0, f"bob to read {path}")
+
+    def is_replaced(home: Home) -> bool:
+        return any(one["kind"] == "replaced" and "stop this one" in one["mend"] for one in home.status()["findings"])
+
+    first, second = recovered("first"), recovered("second")
+    first.start()
+    stores_for_bob(first, "/media/before")
+    second.start()
+    wait_for(lambda: is_replaced(second) and second.run("ls", "/media/before").code == 0, "the second machine to know")
+    late = second.run("put", "--move", film, "/media/late")
+    assert (late.code, film.exists(), "stop this one" in late.err) == (1, True, True), late.err
+    assert "/media/late" in second.run("pending").out
+    second.ok("get", "/media/late", tmp_path / "back")
+    assert (tmp_path / "back").read_bytes() == film.read_bytes()
+    stores_for_bob(first, "/media/beside")
+    assert not is_replaced(first)
+
+    first.kill()
+    second.stop()
+    second.start()
+    wait_for(lambda: is_replaced(second), "the second machine to know again")
+    second.stop()
+    assert "epoch_opened" not in (second.path / "coordinator.log").read_text()
+    third = recovered("third")
+    third.start()
+    stores_for_bob(third, "/media/after")
+    assert bob.ok("ls", "/media").out.split() == ["after", "before", "beside"]
+
+
 @pytest.mark.parametrize("lost", ["database", "keys", "machine"])
 def test_files_with_one_copy_outlive_the_database(federation: Federation, tmp_path: Path, lost: str) -> None:
     """No friend has their lists of chunks. The disk with the chunks has, also in a new machine."""

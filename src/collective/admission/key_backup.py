@@ -6,6 +6,7 @@ recover --the words--> open_backup --> furnish_again: the same member, with new 
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from hashlib import sha256
 from pathlib import Path
 
@@ -16,6 +17,8 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey, X
 
 from collective.admission.member_keys import COMPONENTS, MemberSecrets, furnish, open_home_keys
 from collective.admission.offline_join import parse_form
+from collective.catalog import Reader
+from collective.catalog.key_backups import key_backup
 from collective.core.errors import Corrupt, Misconfigured
 from collective.identity import (
     MemberAuthority,
@@ -67,6 +70,20 @@ def make_backup(keys: bytes, words_key: bytes, member_domain: str) -> feed_pb2.K
 def is_of(backup: feed_pb2.KeyBackup, keys: bytes) -> bool:
     """Whether these are the keys in a backup."""
     return backup.keys_hash == sha256(keys).digest()
+
+
+def is_recovered_elsewhere(reader: Reader, directory: Path, lost_keys: Sequence[bytes]) -> bool:
+    """Whether another machine has taken the place of the lost one, which the home with this identity folder was made
+    for: `lost_keys` are revoked, and the latest backup is neither this machine's nor the lost one's."""
+    if not lost_keys or not {(reader.own_domain, key) for key in lost_keys} <= set(reader.revoked_keys()):
+        return False
+    backup = key_backup(reader, reader.own_domain)
+    if backup is None or not can_renew(directory):
+        return False
+    own = backed_up_keys(directory)
+    lost = admission_pb2.BackedUpKeys.FromString(own)
+    lost.machine_keys[:] = lost_keys
+    return not is_of(backup, own) and not is_of(backup, lost.SerializeToString(deterministic=True))
 
 
 def open_backup(words_key: X25519PrivateKey, encrypted: bytes, member_domain: str) -> admission_pb2.BackedUpKeys:

@@ -86,11 +86,15 @@ async def succeed(
 
 
 async def _until_whole(old: Home, control: CoordinatorCalls, waiting: Callable[[str], None]) -> None:
-    """Until the old member's feeds are back, and the stolen machine is refused."""
+    """Until the old member's feeds are back, and the stolen machine is refused. Raises: Refused."""
     told: list[str] = []
     while True:
         status = await control.call(control_pb2.StatusRequest(), control_pb2.StatusReply)
-        doubt = json.loads(status.json)["doubt"]
+        report = json.loads(status.json)
+        for finding in report["findings"]:
+            if finding["kind"] == "replaced":
+                raise Refused(finding["message"], "stop that machine; then recover with a new code and another --home")
+        doubt = report["doubt"]
         if doubt is None and not old.lost_machine_keys():
             return
         awaited = list(doubt["awaited"]) if doubt else []

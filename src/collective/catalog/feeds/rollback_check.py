@@ -35,6 +35,7 @@ FOREIGN = "entries came that this home signed and does not know"
 BEHIND = "the database is older than what others already received"
 LOST = "this home's database was lost"
 RECOVERED = "this home was brought back from a backup, or moved to another disk"
+REPLACED = "this home was recovered on another machine first, so nothing that is stored here reaches other homes"
 
 
 class Responses:
@@ -48,6 +49,7 @@ class Responses:
         self.heads: dict[tuple[str, bytes], int] = {}  # (member, feed) -> the highest seq they reported
         self.stopped: set[bytes] = set()  # feeds of which foreign entries came: not mended while this process runs
         self.lost: set[bytes] = set()  # feeds of which heads are kept and nothing is known anywhere
+        self.is_replaced = False  # as `REPLACED` says: no epoch is opened
 
     def note_heads(self, domain: str, heads: Iterable[feed_pb2.FeedHead]) -> None:
         """What a member reported of how far it is."""
@@ -193,6 +195,11 @@ def refusal(writer: FeedWriter, feed_id: bytes) -> Misconfigured:
 
 def mend(writer: FeedWriter) -> str:
     """What a person can do about unverified feeds."""
+    if writer.member_responses.is_replaced:
+        return (
+            "use the other machine, and stop this one; before that, `collective get` fetches what `collective pending`"
+            " lists. If the other is lost too, recover again, with a new code and another --home"
+        )
     if writer.member_responses.stopped:
         return "find the second copy of this home and stop it, then start this coordinator again"
     if not writer.own_is_admitted() and known_contacts(writer) in (set(), {writer.own_domain}):

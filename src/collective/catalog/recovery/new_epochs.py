@@ -18,6 +18,8 @@ def open_epochs(writer: FeedWriter) -> bool:
     was opened."""
     if not writer.unverified_feeds() or not writer.own_is_admitted() or awaited(writer) or lists_no_others(writer):
         return False
+    if writer.member_responses.is_replaced:
+        return False
     own = _own_feed_ids(writer)
     if any(writer.applier.waits_to_be_opened(feed_id) for feed_id in own):
         return False  # a change would be judged by a tree that is not all there

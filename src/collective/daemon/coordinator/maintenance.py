@@ -8,7 +8,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from copy import copy
 from functools import partial
 
-from collective.admission.key_backup import backed_up_keys, is_of, make_backup
+from collective.admission.key_backup import backed_up_keys, is_of, is_recovered_elsewhere, make_backup
 from collective.admission.machines import machine_keys
 from collective.catalog import datastores, holdings, maintenance
 from collective.catalog.datastores import MADE_AT
@@ -55,6 +55,7 @@ class Maintenance:
         self._less_room_since: float | None = None  # since when there is less room than the member record states
         self._silent_since: dict[str, float] = {}  # by address, of the nodes that do not answer
         self._identity_stamp = 0  # the identity folder's time of change when the keys were last read
+        self._is_recovering = bool(context.home.lost_machine_keys())  # from `recover` until this home may sign
 
     async def begin(self) -> None:
         """Work that is done once, before the rounds. While feeds are unverified nothing can be written, but reading
@@ -80,6 +81,9 @@ class Maintenance:
                 await self._guarded("card", lambda: self._update_member_record(keeps_absent))
                 await self._guarded("keys", self._update_keys)
             await self._guarded("tend", self._tend)
+            if self._is_recovering and not self._catalog.writer.own_feed_is_unverified():
+                self._is_recovering = False
+                await self._guarded("keys", self._update_keys)  # at once: a second recovered machine goes by this
 
         await at_changes(self._catalog, "background", look)
 
@@ -99,6 +103,7 @@ class Maintenance:
         def care() -> bool | None:
             if next(steps, False) is None:
                 return None  # a slice was opened; together with the rest, so that an idle home has one thread to wake
+            self._check_replaced()
             changed = maintenance.maintain_feeds(self._catalog.writer, self._catalog.clock.wall())
             now = self._now()
             lazily, waits = now < self._statement_due, now < self._further_statement_due
@@ -120,6 +125,14 @@ class Maintenance:
             self._catalog.notifier.notify()
         if await self._placement.tick(self._now()) or changed:
             self._catalog.notifier.notify()
+
+    def _check_replaced(self) -> None:
+        """Keep this home in recovery mode when `recover` was typed on another machine too, which ran first. Call it on
+        the writer thread, before epochs are opened."""
+        home, writer = self._context.home, self._catalog.writer
+        responses = writer.member_responses
+        if self._is_recovering and not responses.is_replaced and writer.own_feed_is_unverified():
+            responses.is_replaced = is_recovered_elsewhere(writer.reader, home.identity, home.lost_machine_keys())
 
     async def _update_member_record(self, keeps_absent: bool = True) -> None:
         """State in the member feed which machines this home has and where it can be reached, when that changed.

@@ -7,6 +7,7 @@ from functools import cached_property
 
 from cryptography.hazmat.primitives.hashes import SHA256
 
+from collective.catalog.feeds import rollback_check
 from collective.catalog.proofs import failed_members
 from collective.core.errors import CollectiveError
 from collective.daemon.audit_log import AuditLog, audited
@@ -87,6 +88,9 @@ class CoordinatorServices:
 
     def refusals(self) -> list[str]:
         """Why nothing that is stored here reaches another home, and never will."""
+        writer = self.context.catalog.writer
+        if writer.member_responses.is_replaced:
+            return [f"{rollback_check.REPLACED}; {rollback_check.mend(writer)}"]
         refusing = who_replaced(self.context.own.member_domain, self.gossip.states())
         return [f"{replaced_words(refusing)}; {REPLACED_MEND}"] if refusing else []
 
