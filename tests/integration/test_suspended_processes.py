@@ -12,6 +12,9 @@ from pathlib import Path
 import pytest
 from support.homes import Federation, wait_for
 
+from collective.core.processes import is_suspended
+from collective.mount import find_mount
+
 pytestmark = [
     pytest.mark.long,
     pytest.mark.skipif(not Path("/dev/fuse").exists() or os.geteuid() != 0, reason="mounting needs /dev/fuse and root"),
@@ -23,6 +26,7 @@ def suspended(pid: int) -> Iterator[str]:
     """What continues the process."""
     os.kill(pid, signal.SIGSTOP)
     try:
+        wait_for(lambda: is_suspended(pid), "the signal to take effect")  # not while it waits for a disk or processor
         yield f"kill -CONT {pid}"
     finally:
         os.kill(pid, signal.SIGCONT)
@@ -47,7 +51,7 @@ def test_commands_beside_suspended_processes(federation: Federation, tmp_path: P
         for command in ("mount", "umount"):
             refused = alice.run(command, library, timeout=30)
             assert (refused.code, remedy in refused.err) == (3, True), refused.err
-        assert os.path.ismount(library)
+        assert find_mount(library)  # a stat would wait for the process once the kernel's cache has expired
         alice.ok("umount", "--lazy", library, timeout=30)
         assert not os.path.ismount(library)
     wait_for(lambda: alice.run("ls", "/media").out.split() == ["note"], "what was written there")
