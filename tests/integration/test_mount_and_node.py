@@ -218,6 +218,12 @@ def test_a_separate_node(federation: Federation, tmp_path: Path) -> None:
     log.close()
     try:
         wait_for(lambda: any(row["answers"] for row in alice.status()["nodes"]), "the node to be registered")
+        process.terminate()
+        assert process.wait(DEADLINE_SECONDS) == 0
+        said = alice.run("health", "check").out
+        assert ("does not answer" in said, "on it alone" in said) == (True, False), "it is empty"
+        process = subprocess.Popen(process.args)
+        wait_for(lambda: any(row["answers"] for row in alice.status()["nodes"]), "the node to be back")
         alice.ok("put", tmp_path / "film", "/media/film")
         alice.ok("get", "/media/film", tmp_path / "back")
         assert (tmp_path / "back").read_bytes() == (tmp_path / "film").read_bytes()

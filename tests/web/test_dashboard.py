@@ -131,6 +131,14 @@ async def test_it_costs_nothing_while_nobody_looks() -> None:
         ),
         ({"findings": [finding("error", "a", "b")]}, "bad", "Your files can be read, but something is broken."),
         (
+            {
+                "findings": [finding("error", "a", "b", "node-down") | {"subject": "node-02"}],
+                "nodes": [report()["nodes"][0] | {"address": "node-02", "answers": False, "empty": True}],
+            },
+            "bad",
+            "Your files can be read, but something is broken.",
+        ),
+        (
             {"findings": [finding("error", "a", "b", "node-down")]},
             "bad",
             "A storage node does not answer. What lies on it alone cannot be read now.",

@@ -55,6 +55,12 @@ def exit_code(report: Mapping[str, Any]) -> int:
     return UNKNOWN if kinds else HEALTHY
 
 
+def _silent_node_may_hold_files(report: Mapping[str, Any]) -> bool:
+    """Whether a storage node is down that is not known to be empty."""
+    empty = {node["address"] for node in report.get("nodes", ()) if node.get("empty")}
+    return any(one.get("kind") in NODES_DOWN and one.get("subject") not in empty for one in report["findings"])
+
+
 def summary(report: Mapping[str, Any]) -> str:
     """Whether everything is safe, in words."""
     kinds = {finding.get("kind") for finding in report["findings"]}
@@ -66,7 +72,7 @@ def summary(report: Mapping[str, Any]) -> str:
     match exit_code(report):
         case 0:
             return f"Everything can be read, and {copies}."
-        case 1 if kinds.intersection(NODES_DOWN):
+        case 1 if _silent_node_may_hold_files(report):
             return "A storage node does not answer. What lies on it alone cannot be read now, everything else can."
         case 1 if report.get("object_store_errors"):
             return "An object store reports errors. What lies in it alone may be out of reach now, nothing else is."

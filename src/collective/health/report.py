@@ -179,6 +179,7 @@ class StatusService:
             "lane": node.data_addresses,
             "pledged_bytes": node.capacity_bytes,
             "answers": status is not None,
+            "empty": node.is_empty,
             "labels": node.labels,
             "draining": str(node.address) in self.nodes.draining,
         }

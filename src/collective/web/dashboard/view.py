@@ -145,7 +145,8 @@ def _answer(report: Report) -> tuple[str, str, str]:
     if unreadable or report["available"] is False:
         what = count(unreadable, "file") if unreadable else "Some files"
         return "bad", f"{what} can be read again when a home or disk answers that is off now.", WHAT_HELPS
-    if any(finding["kind"] in ("node-down", "member-node-down") for finding in findings):
+    empty = {node["address"] for node in report["nodes"] if node.get("empty")}
+    if any(one["kind"] in ("node-down", "member-node-down") and one["subject"] not in empty for one in findings):
         return "bad", "A storage node does not answer. What lies on it alone cannot be read now.", WHAT_HELPS
     if report["object_store_errors"]:
         return "bad", "An object store reports errors. What lies in it alone may be out of reach now.", WHAT_HELPS
