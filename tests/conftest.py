@@ -4,9 +4,13 @@ SQLite alone."""
 from __future__ import annotations
 
 import contextlib
+import gc
 import os
 import sys
+from collections.abc import Generator
 from pathlib import Path
+
+import pytest
 
 TOP = Path(__file__).resolve().parent.parent
 DATABASE = "catalog.db"
@@ -25,6 +29,18 @@ def _refuse_open_database(event: str, arguments: tuple[object, ...]) -> None:
             with contextlib.suppress(OSError):  # the one with which that folder was listed
                 if os.path.samestat(os.fstat(int(descriptor)), wanted):
                     raise AssertionError(f"{name} is open in SQLite: have SQLite read or copy it")
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_collection() -> Generator[None, object, object]:
+    """What is imported and collected stays. Searching it for garbage took 4 s of each worker in a fresh clone."""
+    gc.disable()
+    try:
+        return (yield)
+    finally:
+        gc.collect()
+        gc.freeze()
+        gc.enable()
 
 
 sys.addaudithook(_refuse_open_database)

@@ -10,6 +10,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from support.catalogs import FEDERATION, TestFederation, operation_id
+from support.memory import tmp_path as tmp_path
 
 from collective.admission import AdmittingHome, EnrolmentService
 from collective.admission.join_by_code import Offer, request_to_enrol, take_new_key

@@ -13,6 +13,7 @@ import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from support.catalogs import FEDERATION, TestFederation, operation_id
+from support.memory import tmp_path as tmp_path
 
 from collective.admission import (
     AdmittingHome,

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 from support.catalogs import TestFederation
+from support.memory import tmp_path as tmp_path
 
 from collective.admission import LeaveService
 from collective.core.errors import Unreachable

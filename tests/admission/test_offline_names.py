@@ -8,6 +8,7 @@ import pytest
 from click.testing import CliRunner
 from cryptography.hazmat.primitives.serialization import Encoding
 from support.catalogs import FEDERATION, TestFederation
+from support.memory import tmp_path as tmp_path
 
 from collective.admission.offline_join import join_with_bundle, make_join_request, parse_form, read_csr
 from collective.catalog import Catalog

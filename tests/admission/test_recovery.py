@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from support.catalogs import FEDERATION, TestFederation
+from support.memory import tmp_path as tmp_path
 
 from collective.admission import AdmittingHome, RecoveryService, open_home_keys
 from collective.admission.join_by_code import Offer, request_to_recover

@@ -8,19 +8,13 @@ from pathlib import Path
 
 import pytest
 from support.catalogs import TestFederation
-from support.memory import MEMORY, folder_in_memory, has_memory
-
-
-@pytest.fixture
-def tmp_path(tmp_path: Path) -> Iterator[Path]:
-    """In memory where there is such a place: each write of a database is synced, and no test here is about that."""
-    with folder_in_memory(tmp_path) as folder:
-        yield folder
+from support.memory import MEMORY, has_memory
+from support.memory import tmp_path as tmp_path
 
 
 @pytest.fixture(scope="module", autouse=True)
 def folders_in_memory() -> Iterator[None]:
-    """The same for those that a test makes itself, one for each example."""
+    """Like `tmp_path`, for the folders that a test makes itself, one for each example."""
     if not has_memory():
         yield
         return

@@ -16,6 +16,7 @@ from unittest.mock import Mock
 
 import pytest
 from click.testing import CliRunner, Result
+from support.memory import folder_in_memory
 from support.power import synced_inodes
 
 from collective.catalog import Reader
@@ -54,8 +55,9 @@ class Library:
 
 
 @pytest.fixture
-def library(tmp_path: Path) -> Library:
-    return Library(tmp_path)
+def library(tmp_path: Path) -> Iterator[Library]:
+    with folder_in_memory(tmp_path) as folder:
+        yield Library(folder)
 
 
 @pytest.fixture

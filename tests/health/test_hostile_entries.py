@@ -22,6 +22,7 @@ from hypothesis import strategies as st
 from support.catalogs import FEDERATION, TestFederation, a_layout, operation_id, put, tree_of
 from support.forgers import Forger
 from support.laws import law
+from support.memory import tmp_path as tmp_path
 from support.odd_messages import BYTES, OddMessages
 from support.reports import status_service
 

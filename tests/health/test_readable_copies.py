@@ -10,6 +10,7 @@ from unittest.mock import AsyncMock, Mock
 
 import pytest
 from support.catalogs import TestFederation, put_versions
+from support.memory import tmp_path as tmp_path
 from support.reports import status_service
 
 from collective.catalog import Catalog, DataStore, datastores, holdings

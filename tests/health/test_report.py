@@ -14,6 +14,7 @@ from typing import Any
 import click
 import pytest
 from support.catalogs import TestFederation, put_versions
+from support.memory import tmp_path as tmp_path
 from support.reports import status_service
 
 from collective.catalog import Catalog, datastores, holdings

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from support.catalogs import TestFederation
+from support.memory import tmp_path as tmp_path
 
 from collective.catalog import datastores
 from collective.health.space import ReturningSpace

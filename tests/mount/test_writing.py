@@ -18,6 +18,7 @@ from home_in_memory import ALICE, Coordinator, MemoryCommitter, Mount, coordinat
 from memory_library import until
 from replay_world import SETTINGS, submitted
 from support.catalogs import FEDERATION, TestFederation
+from support.memory import tmp_path as tmp_path
 
 from collective.catalog import DataStore, Reader, datastores
 from collective.catalog.commit.batch import commit_operations

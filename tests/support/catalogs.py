@@ -138,10 +138,13 @@ class TestFederation:
         """Everything the target may follow and lacks, in order; how many entries."""
         count = 0
         contacts.note_contact(source.writer, target.own_domain)
+        offered, have = source.reader.heads(), target.reader.heads()
         for feed in source.reader.in_dependency_order(source.reader.feeds_for(target.own_domain, self.clock.wall())):
-            have = target.reader.heads()
+            if have.get(feed) == offered.get(feed):
+                continue
             for entry in source.writer.entries_beyond(feed, have.get(feed)):
                 count += target.receiver.receive(entry)
+            have = target.reader.heads()
         return count
 
     def pull_from(self, source: str, target: str) -> bool:

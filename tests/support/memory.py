@@ -8,6 +8,8 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
+import pytest
+
 MEMORY = "/dev/shm"
 
 
@@ -23,3 +25,10 @@ def folder_in_memory(otherwise: Path) -> Iterator[Path]:
         return
     with tempfile.TemporaryDirectory(dir=MEMORY) as folder:
         yield Path(folder)
+
+
+@pytest.fixture
+def tmp_path(tmp_path: Path) -> Iterator[Path]:
+    """Takes the place of pytest's own where it is imported: a federation is made in 0.10 s, and in 0.16 s on a disk."""
+    with folder_in_memory(tmp_path) as folder:
+        yield folder

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from support.catalogs import FEDERATION, TestFederation, operation_id, put_versions
+from support.memory import tmp_path as tmp_path
 
 from collective.catalog import datastores
 from collective.catalog.hosted import room_to_state

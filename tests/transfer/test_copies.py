@@ -13,6 +13,7 @@ from unittest.mock import AsyncMock
 import pytest
 from support.catalogs import TestFederation, copies_to_send, operation_id, put_versions, steps
 from support.grpc_only import calls_by_grpc
+from support.memory import tmp_path as tmp_path
 
 from collective.catalog import Catalog, datastores, holdings
 from collective.catalog.hosted import hosted_here

@@ -13,6 +13,7 @@ from unittest.mock import AsyncMock, patch
 
 import pytest
 from support.catalogs import TestFederation, check_copies, put_versions
+from support.memory import tmp_path as tmp_path
 
 from collective.catalog import datastores, holdings
 from collective.catalog.proofs import failed_members, unproven_members

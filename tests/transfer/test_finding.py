@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 from support.catalogs import FEDERATION, TestFederation
 from support.clocks import ManualClock
 from support.grpc_only import calls_by_grpc
+from support.memory import tmp_path as tmp_path
 from support.writing import Events
 
 from collective.core.address import FederatedAddress

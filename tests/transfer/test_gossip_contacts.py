@@ -11,6 +11,7 @@ from typing import Any
 
 import pytest
 from support.catalogs import TestFederation
+from support.memory import tmp_path as tmp_path
 
 from collective.core.address import FederatedAddress
 from collective.gossip import LAN, Self

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from google.protobuf.message import Message
 from support.catalogs import FEDERATION, TestFederation
+from support.memory import tmp_path as tmp_path
 from support.writing import Events
 
 from collective.catalog import datastores, maintenance

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from support.catalogs import TestFederation, put_versions
+from support.memory import tmp_path as tmp_path
 
 from collective.catalog import datastores, holdings
 from collective.catalog.retention.pins import pin

@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from simulation.disks import Disk
 from support.catalogs import TestFederation, a_layout, put_versions
+from support.memory import tmp_path as tmp_path
 
 from collective.catalog import Catalog, datastores, holdings, maintenance
 from collective.catalog.holdings import versions_with_chunks

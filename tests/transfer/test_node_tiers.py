@@ -8,6 +8,7 @@ from types import SimpleNamespace
 from typing import Any, cast
 
 from support.catalogs import TestFederation, put_versions
+from support.memory import tmp_path as tmp_path
 
 from collective.catalog.datastores import create_datastore
 from collective.catalog.retention.overflow import note_opened

@@ -13,6 +13,7 @@ import pytest
 from google.protobuf.message import Message
 from support.catalogs import TestFederation, operation_id
 from support.clocks import ManualClock
+from support.memory import tmp_path as tmp_path
 
 from collective.core.address import FederatedAddress
 from collective.core.errors import Full, Refused, Unreachable

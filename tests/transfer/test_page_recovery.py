@@ -7,6 +7,7 @@ from typing import Any
 
 import pytest
 from support.catalogs import TestFederation, put_versions
+from support.memory import tmp_path as tmp_path
 
 from collective.catalog import datastores, holdings
 from collective.catalog.recovery import missing_pages

@@ -5,6 +5,7 @@ from __future__ import annotations
 from pathlib import Path
 
 from support.catalogs import TestFederation, put_versions
+from support.memory import tmp_path as tmp_path
 
 from collective.catalog import datastores, holdings
 from collective.catalog.hosted import counted_here, note_arrived, note_counted

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import pytest
 from support.catalogs import FEDERATION, TestFederation, put
+from support.memory import tmp_path as tmp_path
 
 from collective.catalog import Catalog, datastores, maintenance
 from collective.core.clock import Clock

@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 from support.catalogs import TestFederation, put
+from support.memory import tmp_path as tmp_path
 from support.writing import FOLDER, World, WritingMember
 
 from collective.catalog import Catalog, datastores, maintenance, rights

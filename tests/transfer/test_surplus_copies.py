@@ -10,6 +10,7 @@ from typing import Any
 import pytest
 from simulation.disks import Disk
 from support.catalogs import TestFederation, copies_to_send, operation_id, put_versions
+from support.memory import tmp_path as tmp_path
 
 from collective.catalog import Catalog, datastores, holdings
 from collective.catalog.hosted import hosted_here, note_arrived, room_to_state

@@ -9,6 +9,7 @@ from types import SimpleNamespace
 
 import pytest
 from support.catalogs import FEDERATION, TestFederation, put
+from support.memory import tmp_path as tmp_path
 
 from collective.catalog import datastores, maintenance
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Refused
