@@ -80,11 +80,11 @@ async def test_what_was_acknowledged_before_kill_9_is_there_and_whole(tmp_path: 
     ("few_files", "injection"),
     [
         pytest.param(1000, "fsync:error=EIO:when=1+", id="the data of each file"),
-        pytest.param(0, "fsync:error=EIO:when=1+", id="the folder of the names"),
         pytest.param(0, "rename:error=EIO:when=1+", id="the name"),
-        # strace counts by thread, and the opening syncs once: the committer's first group is let pass too
-        pytest.param(0, "syncfs:error=EIO:when=2+", id="the file system's data"),
-        pytest.param(0, "syncfs:error=ENOSPC:when=2+", id="no space found at the sync"),
+        # strace counts by thread, and the opening syncs once: the committer's first sync is let pass too
+        pytest.param(0, "syncfs:error=EIO:when=2", id="the file system's names"),
+        pytest.param(0, "syncfs:error=EIO:when=3+", id="the file system's data"),
+        pytest.param(0, "syncfs:error=ENOSPC:when=3+", id="no space found at the sync"),
     ],
 )
 async def test_a_write_whose_sync_fails_is_a_failed_write(

@@ -4,10 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from typing import Generic, TypeVar
 
-from collective.core.tasks import Tasks
+from collective.core.tasks import Tasks, end_all
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -29,8 +28,8 @@ class Batcher(Generic[Item, Result]):
         self._tasks = Tasks()
 
     async def submit(self, item: Item) -> Result:
-        """The result of the batch that had this item. A batch that has begun goes on with the item of a caller that is
-        cancelled. Raises: what `work` raises for this item."""
+        """The result of the batch that had this item. A batch that has begun goes on with all its items until the last
+        of its callers is cancelled. Raises: what `work` raises for this item."""
         done: asyncio.Future[list[Result]] = asyncio.get_running_loop().create_future()
         self._waiting[done] = item
         if not self._is_running:
@@ -40,18 +39,29 @@ class Batcher(Generic[Item, Result]):
         return results[0] if results else await self._work([item])
 
     async def close(self) -> None:
-        """Stop work for callers that were cancelled. Call it when no other is left."""
+        """Stop the batch that runs. Callers that still wait go on alone."""
         await self._tasks.cancel()
+        self._answer(list(self._waiting), [])
+        self._is_running = False
 
     async def _run(self) -> None:
-        while batch := {done: item for done, item in self._waiting.items() if not done.cancelled()}:
-            self._waiting.clear()
-            results = []
-            with suppress(Exception):  # the callers meet it again
-                results.append(await self._work(list(batch.values())))
-            for done in batch:
-                if not done.cancelled():
-                    done.set_result(results)
+        while batch := list(self._waiting):
+            wanted = [done for done in batch if not done.cancelled()]
+            self._answer(batch, await self._attempt(wanted) if wanted else [])
             await asyncio.sleep(self._pause_seconds)
-        self._waiting.clear()
         self._is_running = False
+
+    async def _attempt(self, batch: list[asyncio.Future[list[Result]]]) -> list[Result]:
+        working = asyncio.ensure_future(self._work([self._waiting[done] for done in batch]))
+        deserted = asyncio.ensure_future(asyncio.wait(batch))
+        try:
+            await asyncio.wait([working, deserted], return_when=asyncio.FIRST_COMPLETED)
+        finally:
+            await end_all([working, deserted])
+        return [] if working.cancelled() or working.exception() else [working.result()]
+
+    def _answer(self, batch: list[asyncio.Future[list[Result]]], results: list[Result]) -> None:
+        for done in batch:
+            del self._waiting[done]
+            if not done.cancelled():
+                done.set_result(results)
