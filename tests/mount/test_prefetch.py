@@ -292,6 +292,15 @@ def test_a_folder_that_cannot_be_read_any_more(names: MemoryNames) -> None:
     assert folder.fetched == []
 
 
+def test_reading_photos_to_their_end_does_not_list_the_folder_for_each(names: MemoryNames) -> None:
+    folder = Folder(names, range(500))
+    folder.parent, folder.get, folder.fetch_edge = names.parent, names.get, folder.fetch_beginning
+    for number in range(500):
+        folder.open(number)
+        folder.prefetcher.nearly_played(folder.ino_of[number])
+    assert sum(folder.listed) <= MOST_SORTED + 4 * 500
+
+
 # ------------------------------------------------------------ with a reader
 
 

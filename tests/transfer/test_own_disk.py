@@ -1,37 +1,105 @@
-"""While this home's own coordinator or node is silent, its disks are read instead."""
+"""A home reads the disks of its own machine past the node, and also while its coordinator or node is silent."""
 
 from __future__ import annotations
 
+import os
+from dataclasses import replace
+
 import pytest
 from support.clocks import ManualClock
+from support.nodes import CHUNK
 
-from collective.core.errors import Unreachable
-from collective.transfer.content.own_disk import OwnDisk
+from collective.chunks import DiskReader
+from collective.core.errors import Corrupt, Unreachable
+from collective.daemon.home_folder import HomeFolder
+from collective.daemon.own_disks import disk_reader, note_disk, note_limits
+from collective.transfer.content import own_disk
+from collective.transfer.content.own_disk import FOLDER_SECONDS, OwnDisk
 from collective.transfer.content.segment_runs import WantedRun
 
 WANTED = WantedRun(b"chunk", b"key", 1 << 20, 0, b"page", 0, 16)
+CONTENT = os.urandom(2 * CHUNK + 70_001)
 
 
-class Disk:
-    def read(self, *wanted: object, hashes: bool) -> tuple[int, int]:
-        return 0, 1 << 20
+@pytest.fixture
+async def node(world, tmp_path):
+    node = await world.node("alice")
+    await world.put(node, CONTENT)
+    note_disk(HomeFolder(tmp_path), node.name, node.folder)
+    return node
+
+
+@pytest.fixture
+async def fetcher(world, node, tmp_path):
+    fetcher = replace(world.fetcher(), own_domain=node.domain, disks=disk_reader(HomeFolder(tmp_path)))
+    yield fetcher
+    await fetcher.close()
+
+
+async def test_the_node_is_not_asked(world, node, fetcher):
+    assert await world.read_all(fetcher) == CONTENT
+    assert node.service.served_bytes == 0
+    assert fetcher.served[node.domain] == len(CONTENT)
+
+
+async def test_a_node_is_asked_for_as_long_as_it_limits_its_reads(world, node, fetcher, tmp_path):
+    clock = ManualClock()
+    fetcher.own_disk = OwnDisk(fetcher.disks, clock)
+    for limits_reads in (False, True, False):
+        note_limits(HomeFolder(tmp_path), node.name, limits_reads=limits_reads)
+        clock.advance(FOLDER_SECONDS)
+        node.service.served_bytes = 0
+        assert await world.read_all(fetcher) == CONTENT
+        assert (node.service.served_bytes >= len(CONTENT)) == limits_reads
+
+
+async def test_the_node_is_asked_where_its_folder_cannot_be_read(world, node, fetcher, tmp_path):
+    """As in a container, which sees the disk at another path."""
+    note_disk(HomeFolder(tmp_path), node.name, tmp_path / "elsewhere")
+    assert await world.read_all(fetcher) == CONTENT
+    assert node.service.served_bytes >= len(CONTENT)
+
+
+async def test_of_several_disks_only_the_one_with_the_version_is_touched(world, node, fetcher, tmp_path, monkeypatch):
+    """The others may be spun down."""
+    ticket, touched, read_run = world.ticket(node), set(), own_disk.read_run
+    ticket.nodes.insert(0, type(node.location)(address=f"node-02@{node.domain}"))
+    note_disk(HomeFolder(tmp_path), "node-02", tmp_path / "asleep")
+
+    def noted(folders, *run, hashes):
+        touched.update(folders)
+        return read_run(folders, *run, hashes=hashes)
+
+    monkeypatch.setattr(world, "ticket", lambda node: ticket)
+    monkeypatch.setattr(own_disk, "read_run", noted)
+    assert await world.read_all(fetcher) == CONTENT
+    assert touched == {node.folder}
+
+
+@pytest.mark.parametrize("damage", [lambda data: data[:1000], lambda data: data[:1000] + bytes(16) + data[1016:]])
+async def test_a_damaged_chunk_is_refused(world, node, fetcher, damage):
+    chunk = next(node.folder.glob("chunks/*/*"))
+    chunk.write_bytes(damage(chunk.read_bytes()))
+    with pytest.raises(Corrupt):
+        await world.read_all(fetcher)
 
 
 @pytest.mark.parametrize("silence_seconds", [0.0, 4.0])
-async def test_a_film_hardly_waits_for_a_suspended_process(silence_seconds: float) -> None:
+async def test_a_film_hardly_waits_for_a_suspended_process(silence_seconds, monkeypatch):
     """It takes seconds to find out that nobody answers, so that is tried again the later the longer it took."""
     clock = ManualClock()
-    disk = OwnDisk(Disk(), clock)  # type: ignore[arg-type]
+    disk = OwnDisk(DiskReader(list), clock)
+    monkeypatch.setattr(own_disk, "read_run", lambda *run, hashes: (b"", b"film"))
     asked = 0
 
-    async def ask_node() -> tuple[int, int]:
+    async def ask_node():
         nonlocal asked
         asked += 1
         clock.advance(silence_seconds)
         raise Unreachable("no answer")
 
     while clock.monotonic() < 600:
-        assert await disk.read(ask_node, lambda: True, WANTED, memoryview(b""), hashes=False) == (0, 1 << 20)
+        assert await disk.read("", ask_node, WANTED, memoryview(b""), hashes=False) == (b"", b"film")
         clock.advance(0.2)  # until the next part of the film is needed
     assert asked * silence_seconds <= 600 / 20 + 4
     assert asked > 5, "it may go on"
