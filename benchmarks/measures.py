@@ -22,7 +22,7 @@ BIG_BYTES = 1 << 30
 FIRST_FILES, FIRST_BYTES = 600, 1 << 20
 LIST_FOLDERS, LIST_FILES = 100, 100
 RANDOM_READS, RANDOM_BYTES = 400, 64 << 10
-SMALL_FOLDERS, SMALL_FILES, SMALL_BYTES = 100, 100, 4096
+SMALL_FILES = 100  # in each folder
 IDLE_WITHIN_SECONDS = 300
 LOOK_SECONDS, QUIET_LOOKS, IDLE_SHARE = 0.5, 6, 0.02  # idle: for three seconds under a fiftieth of a core
 
@@ -83,16 +83,27 @@ def make_source(part: str, folder: Path, big_bytes: int) -> None:
         raise ValueError(part)
 
 
-def read_once(contender: Contender, root: Path) -> dict[str, object]:
+def read_once(contender: Contender, path: Path) -> dict[str, object]:
     """One cold sequential read in 1 MiB steps, from the open to the end."""
     meter = CostMeter(contender)
-    count, seconds = timed_read(root / "big.bin")
+    count, seconds = timed_read(path)
     cost = meter.stop()
     return {
         "mb_per_s": round(count / seconds / 1e6, 1),
         "cpu_seconds_per_gb": round(cost.total / (count / 1e9), 2),
         "cpu_by_role": cost.seconds,
     }
+
+
+def read_own_once(contender: Contender, root: Path, size_bytes: int) -> dict[str, object]:
+    """As `read_once`, of a file that the contender has stored itself, in its first turn."""
+    film = root / "own.bin"
+    if not film.exists():
+        meter = CostMeter(contender)
+        make_noise(film, size_bytes)
+        meter.stop_when_idle()
+        drop_caches()
+    return read_once(contender, film)
 
 
 def random_once(contender: Contender, root: Path, seed: int) -> dict[str, object]:
@@ -192,20 +203,19 @@ def hash_of(path: Path) -> tuple[str, int, float]:
     return digest.hexdigest(), count, time.monotonic() - began
 
 
-def small_once(contender: Contender, root: Path, number: int) -> dict[str, object]:
-    """Create 10,000 files of 4 KiB in 100 folders, list them with their attributes, read them; each from fresh
+def small_once(contender: Contender, top: Path, folders: int, size_bytes: int) -> dict[str, object]:
+    """Create folders of different small files, list them with their attributes, read them; each from fresh
     kernel caches for the reading (dropped between), the clock waits for the calls alone."""
-    top = root / f"small-{number}"
-    content = os.urandom(SMALL_BYTES)
+    content = os.urandom(size_bytes - 6)  # after the names of folder and file: equal contents would be stored once
     meter = CostMeter(contender)
     began = time.perf_counter()
     top.mkdir()
-    for folder in range(SMALL_FOLDERS):
+    for folder in range(folders):
         inner = top / f"{folder:03}"
         inner.mkdir()
         for file in range(SMALL_FILES):
             with (inner / f"{file:03}").open("xb", buffering=0) as out:
-                out.write(content)
+                out.write(b"%03d%03d%b" % (folder, file, content))
     created = time.perf_counter() - began
     cost = meter.stop_when_idle()
     drop_caches()
@@ -214,7 +224,7 @@ def small_once(contender: Contender, root: Path, number: int) -> dict[str, objec
     found = sum(os.lstat(os.path.join(path, name)).st_size for path, _, names in os.walk(top) for name in names)
     listed = time.perf_counter() - began
     list_cost = meter.stop()
-    if found != SMALL_FOLDERS * SMALL_FILES * SMALL_BYTES:
+    if found != folders * SMALL_FILES * size_bytes:
         raise SystemExit(f"{contender.name} lists {found} bytes")
     drop_caches()
     meter = CostMeter(contender)
@@ -222,7 +232,7 @@ def small_once(contender: Contender, root: Path, number: int) -> dict[str, objec
     for path, _, names in os.walk(top):
         for name in names:
             with open(os.path.join(path, name), "rb", buffering=0) as small:
-                if small.read(SMALL_BYTES + 1) != content:
+                if small.read(size_bytes + 1) != (path[-3:] + name).encode() + content:
                     raise SystemExit(f"{contender.name} gives other bytes than were written")
     read = time.perf_counter() - began
     read_cost = meter.stop()

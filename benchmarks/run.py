@@ -1,6 +1,6 @@
 """The benchmarks' one driver: Collective beside sshfs and rclone on this machine.
 
-    python benchmarks/run.py read|random|list|first-byte|streams|small|write|memory|all …
+    python benchmarks/run.py read|random|list|first-byte|streams|small|documents|write|read-own|memory|all …
                              [--rounds 5] [--json] [--only NAME,…] [--cores 0.5]
 
 Contenders take turns within each round, so that a busy moment of the machine hits all of them; figures are medians
@@ -35,6 +35,7 @@ from measures import (
     make_source,
     random_once,
     read_once,
+    read_own_once,
     small_once,
     write_once,
 )
@@ -54,7 +55,7 @@ PARTS = {
     "first-byte": ("first",),
     "streams": ("streams",),
 }
-WRITING = ("small", "write")  # into an empty folder that the contender lets us write to
+WRITING = ("small", "documents", "write", "read-own")  # into an empty folder that the contender lets us write to
 NAMES = ("collective", "sshfs", "sshfs aes-gcm", "rclone off", "rclone full", "glusterfs")
 PROCESSOR = {  # what a turn cost, of all processes involved
     "read": ("cpu_seconds_per_gb",),
@@ -63,7 +64,9 @@ PROCESSOR = {  # what a turn cost, of all processes involved
     "first-byte": ("cpu_ms_per_file", "cpu_ms_per_file_with_seek"),
     "streams": ("cpu_seconds_per_gb_10",),
     "small": ("create_cpu_seconds", "list_cpu_seconds", "read_cpu_seconds"),
+    "documents": ("create_cpu_seconds", "read_cpu_seconds"),
     "write": ("cpu_seconds_per_gb",),
+    "read-own": ("cpu_seconds_per_gb",),
 }
 HEADLINES = {
     "read": ("mb_per_s",),
@@ -72,10 +75,12 @@ HEADLINES = {
     "first-byte": ("median_ms", "other_order_median_ms", "seek_median_ms"),
     "streams": ("p999_ms_10", "p999_ms_20"),
     "small": ("create_seconds", "list_seconds", "read_seconds"),
+    "documents": ("create_seconds", "read_seconds"),
     "write": ("mb_per_s",),
+    "read-own": ("mb_per_s",),
 }
 SETTLE_SECONDS = 2.0  # a mount that is there may still be connecting to others
-LESS_IS_BETTER = {"list", "first-byte", "streams", "small"}
+LESS_IS_BETTER = {"list", "first-byte", "streams", "small", "documents"}
 
 
 def main() -> None:
@@ -198,12 +203,14 @@ def make_writing_contenders(only: list[str], source: Path, folder: Path) -> list
 def turn(what: str, contender: Contender, number: int, big_bytes: int, quota: Quota | None) -> dict[str, Any]:
     """One measurement on a fresh mount with nothing cached."""
     measures: dict[str, Callable[[Path], dict[str, object]]] = {
-        "read": lambda root: read_once(contender, root),
+        "read": lambda root: read_once(contender, root / "big.bin"),
         "random": lambda root: random_once(contender, root, seed=number),
         "list": lambda root: list_once(contender, root),
         "first-byte": lambda root: first_byte_once(contender, root),
         "streams": lambda root: streams_once(contender, root),
-        "small": lambda root: small_once(contender, root, number),
+        "small": lambda root: small_once(contender, root / f"small-{number}", 100, 4096),
+        "documents": lambda root: small_once(contender, root / f"documents-{number}", 20, 30_000),
+        "read-own": lambda root: read_own_once(contender, root, big_bytes),
         "write": lambda root: write_once(contender, root, number, big_bytes),
     }
     root = contender.mount()
