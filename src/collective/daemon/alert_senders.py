@@ -31,7 +31,7 @@ class AlertSender(NamedTuple):
     """One way out. `name` is unique, stays the same over restarts, and holds no secret.
 
     `send` returns when the other side accepted the alert: whom it did not reach, "" when all have it. It raises a
-    CollectiveError when nobody has it.
+    CollectiveError when no recipient has it.
     """
 
     name: str

@@ -27,8 +27,8 @@ def own_endpoints(config: CoordinatorConfig, reader: Reader, listen: str, lane: 
             )
             for endpoint in config.network.endpoints
         ]
-    if not listen and (told := reader.own_member_record().endpoints):
-        return list(told)
+    if not listen and (announced := reader.own_member_record().endpoints):
+        return list(announced)
     host, port = parse_host_port(listen or config.coordinator.listen or EVERYWHERE_BY_DEFAULT)
     data_host, data_port = parse_host_port(lane) if lane else (host, port + 1)
     if not port or not data_port:

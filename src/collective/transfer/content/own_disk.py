@@ -1,4 +1,4 @@
-"""Reads chunks from this machine's own disks, past the node: TLS and its copies would cost more than all the rest.
+"""Reads chunks directly from this machine's disks: TLS to the node would take half of the processor time.
 
 the version's node is                   a run is read from
 known, and on this machine              its disk; where that fails from the node, which sets broken chunks aside
