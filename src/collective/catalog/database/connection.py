@@ -101,6 +101,11 @@ class Database:
                 self._readers.append(reader)
         return reader
 
+    def memo(self) -> dict[Any, Any]:
+        """Where to keep what is derived from the queries that follow, until the next commit. Only a
+        `RememberingDatabase` returns the same one twice."""
+        return {}
+
     def rows(self, query: str, *values: object) -> list[tuple[Any, ...]]:
         """All rows of a query. Raises: what `database_error` makes of a failure."""
         connection, lock = self._connection()

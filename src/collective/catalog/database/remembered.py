@@ -20,9 +20,8 @@ from typing import Any
 
 from collective.catalog.database.connection import Database
 
-MOST_ANSWERS = 512
+MOST_ANSWERS = 2048
 MOST_ROWS = 2  # of one answer: pages of folders are asked for once
-Question = tuple[Any, ...]
 Rows = list[tuple[Any, ...]]
 HEADER_BYTES = 48
 VERSION = 3007000  # of the format, in the first four bytes
@@ -36,7 +35,7 @@ class RememberingDatabase(Database):
     def __init__(self, path: Path) -> None:
         super().__init__(path)
         self._index: WalIndex | None = None
-        self._answers: tuple[bytes, dict[Question, Rows]] = (b"", {})
+        self._answers: tuple[bytes, dict[Any, Any]] = (b"", {})
 
     def watch_index(self) -> None:
         """Begin to remember; a connection is open. Without a WAL index every question goes to SQLite."""
@@ -46,22 +45,23 @@ class RememberingDatabase(Database):
         self._index = None  # SQLite may cut the file now
         super().close()
 
-    def rows(self, query: str, *values: object) -> Rows:
+    def memo(self) -> dict[Any, Any]:
         index = self._index
         if index is None:
-            return super().rows(query, *values)
+            return {}
         state = index.header()  # before SQLite is asked: an answer may only be newer than its state
         seen, answers = self._answers
-        if seen != state:
+        if seen != state or len(answers) >= MOST_ANSWERS:
             answers = {}
             self._answers = state, answers
-        question = query, *values
-        found = answers.get(question)
+        return answers
+
+    def rows(self, query: str, *values: object) -> Rows:
+        answers, question = self.memo(), (query, *values)
+        found: Rows | None = answers.get(question)
         if found is None:
             found = super().rows(query, *values)
             if len(found) <= MOST_ROWS:
-                if len(answers) >= MOST_ANSWERS:
-                    answers.clear()
                 answers[question] = found
         return found
 

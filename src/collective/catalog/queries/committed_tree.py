@@ -9,6 +9,7 @@ import builtins
 import json
 import stat
 from collections.abc import Sequence
+from itertools import repeat
 from shlex import quote
 from typing import TYPE_CHECKING, Any
 
@@ -24,6 +25,7 @@ from collective.wire import feed_pb2
 if TYPE_CHECKING:
     from collective.catalog.queries.reader import Reader
 
+MOST_KNOWN = 8192  # nodes: 5 MB
 _NODE_COLUMNS = (
     "i.number, i.mode, i.uid, i.gid, i.size_bytes, i.mtime_ns, i.ctime_ns, i.atime_ns, i.link_count,"
     " i.symlink_target, i.version_id, i.rdev, i.creator,"
@@ -98,6 +100,17 @@ class CommittedTree:
 
     def get(self, ino: int) -> Node:
         """Raises: NotFound; Refused inside a DataStore that is not readable here."""
+        known = self._known()
+        return known.get(ino) or known.setdefault(ino, self._get(ino))
+
+    def _known(self) -> dict[int | tuple[int, bytes], Node]:
+        """Nodes that were read since the last commit, by ino and by (folder, name): programs open what they listed."""
+        known: dict[int | tuple[int, bytes], Node] = self._database.memo().setdefault(self, {})
+        if len(known) > MOST_KNOWN:
+            known.clear()
+        return known
+
+    def _get(self, ino: int) -> Node:
         if ino in self.namespace.synthetic:
             return leading_folder(ino)
         store = self._store_of(ino)
@@ -119,6 +132,12 @@ class CommittedTree:
 
     def lookup(self, parent_ino: int, name: bytes) -> Node:
         """Raises: NotFound; Refused below a DataStore that is not readable here."""
+        known = self._known()
+        node = known.get((parent_ino, name)) or self._lookup(parent_ino, name)
+        known[parent_ino, name] = known[node.ino] = node
+        return node
+
+    def _lookup(self, parent_ino: int, name: bytes) -> Node:
         standing = self.namespace.children.get(parent_ino, {}).get(name)
         if standing is not None:
             return self.get(standing)
@@ -135,10 +154,12 @@ class CommittedTree:
         inside = self.namespace.children.get(ino, {})
         found = [(name, self.get(child)) for name, child in inside.items() if name > after]
         if ino not in self.namespace.synthetic:
-            store = self._readable_store(ino)
+            store, known = self._readable_store(ino), self._known()
             rows = self._database.rows(_PAGE, store.store_number, ino & NUMBER_MASK, after, limit)
-            listed = zip([row[-1] for row in rows], _nodes(store, rows), strict=True)
+            names, nodes = [row[-1] for row in rows], _nodes(store, rows)
+            listed = zip(names, nodes, strict=True)
             if not inside:
+                known.update(zip(zip(repeat(ino), names), nodes, strict=True))
                 return list(listed)  # as the database sorted them
             found += [entry for entry in listed if entry[0] not in inside]
         return sorted(found, key=lambda pair: pair[0])[:limit]

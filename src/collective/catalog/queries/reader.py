@@ -73,7 +73,11 @@ class Reader:
 
     def counters(self) -> Counters:
         """All counters, from one read."""
-        return Counters(*self.database.rows(_COUNTERS)[0])
+        memo = self.database.memo()
+        counters: Counters | None = memo.get(Counters)
+        if counters is None:
+            counters = memo[Counters] = Counters(*self.database.rows(_COUNTERS)[0])
+        return counters
 
     def change_counter(self) -> int:
         """Grows with every applied entry and with every change that is queued here."""
