@@ -1,6 +1,6 @@
-"""Files of a distant home beside sshfs: the first bytes of each, and a copied folder of small ones.
+"""Files of a distant home beside sshfs: the first bytes of each, and copied folders.
 
-    python benchmarks/distant.py [--delay MS] [--rate MBIT] [--rounds 3]
+    python benchmarks/distant.py [--delay MS] [--rate MBIT] [--rounds 3] [--only collective]
 
 Two network namespaces with a line between them (30 ms and 50 Mbit/s unless told otherwise), alice's home and an sshd in
 the one, bob's in the other. Both mount afresh for each round, in turns, and read files that nobody there opened before.
@@ -17,6 +17,7 @@ import statistics
 import subprocess
 import tempfile
 import time
+from collections import defaultdict
 from collections.abc import Callable
 from contextlib import ExitStack
 from pathlib import Path
@@ -26,21 +27,26 @@ from support.homes import Federation, Home, wait_for
 from support.networks import Host, Line, Network
 
 LARGE, LARGE_BYTES = 12, 1 << 20  # files a round, and the size of each
-SMALL, SMALL_BYTES = 100, 20_000
+TREES = {  # folders, files in each, and the size of a file
+    "one folder": (1, 100, 20_000),
+    "small folders": (40, 5, 20_000),
+    "pictures": (5, 12, 300_000),
+    "photos": (2, 8, 3_000_000),
+}
 READ_BYTES = 4096
 PORT = 2222
-Figures = tuple[float, float, float]
-"""Milliseconds of the first file after mounting, median of further ones, seconds of `cp -r`."""
+Figures = tuple[float, ...]
+"""Milliseconds of the first file after mounting, median of further ones, seconds of `cp -r` for each tree."""
 
 
 def make_files(folder: Path, rounds: int) -> None:
-    """Files of their own for each round: `0/large/7`, `0/small/42`."""
+    """Files of their own for each round: `0/large/0/7`, `0/photos/1/4`."""
     for number in range(rounds):
-        for kind, count, size in (("large", LARGE + 1, LARGE_BYTES), ("small", SMALL, SMALL_BYTES)):
-            inner = folder / str(number) / kind
-            inner.mkdir(parents=True)
-            for index in range(count):
-                (inner / str(index)).write_bytes(os.urandom(size))
+        for kind, (folders, count, size) in {"large": (1, LARGE + 1, LARGE_BYTES), **TREES}.items():
+            for inner in (folder / str(number) / kind / str(index) for index in range(folders)):
+                inner.mkdir(parents=True)
+                for index in range(count):
+                    (inner / str(index)).write_bytes(os.urandom(size))
 
 
 def first_bytes(path: Path) -> float:
@@ -51,15 +57,20 @@ def first_bytes(path: Path) -> float:
     return (time.perf_counter() - began) * 1000
 
 
-def measure(top: Path, scratch: Path) -> Figures:
-    """Open the large files in no order, and copy the small ones."""
-    names = random.Random(1).sample(range(LARGE + 1), LARGE + 1)
-    first, *others = [first_bytes(top / "large" / str(name)) for name in names]
+def copy(tree: Path, scratch: Path) -> float:
+    """Seconds of `cp -r`."""
     began = time.perf_counter()
-    subprocess.run(["cp", "-r", top / "small", scratch], check=True)
+    subprocess.run(["cp", "-r", tree, scratch], check=True)
     seconds = time.perf_counter() - began
     shutil.rmtree(scratch)
-    return first, statistics.median(others), seconds
+    return seconds
+
+
+def measure(top: Path, scratch: Path) -> Figures:
+    """Open the large files in no order, and copy the trees."""
+    names = random.Random(1).sample(range(LARGE + 1), LARGE + 1)
+    first, *others = [first_bytes(top / "large" / "0" / str(name)) for name in names]
+    return first, statistics.median(others), *(copy(top / kind, scratch) for kind in TREES)
 
 
 def start_sshd(folder: Path, host: Host) -> subprocess.Popen[bytes]:
@@ -104,8 +115,9 @@ def main() -> None:
     options.add_argument("--delay", type=float, default=30.0, metavar="MS", help="there and back")
     options.add_argument("--rate", type=float, default=50.0, metavar="MBIT", help="each way")
     options.add_argument("--rounds", type=int, default=3)
+    options.add_argument("--only", choices=["collective"], help="without sshfs, which takes minutes")
     asked = options.parse_args()
-    rows: dict[str, list[Figures]] = {"collective": [], "sshfs": []}
+    rows: dict[str, list[Figures]] = defaultdict(list)
     with ExitStack() as stack:
         folder = Path(tempfile.mkdtemp(prefix="distant-"))
         stack.callback(shutil.rmtree, folder, ignore_errors=True)
@@ -126,8 +138,8 @@ def main() -> None:
         alice.ok("datastore", "create", "/media", "--replicas", "1")
         alice.ok("datastore", "grant", "/media", "read", "bob@media.collective")
         alice.ok("put", files, "/media/files")
-        last = f"/media/files/{asked.rounds - 1}/small"
-        wait_for(lambda: str(SMALL - 1) in bob.run("ls", last).out, "bob seeing what alice stored")
+        alice.ok("mkdir", "/media/last")
+        wait_for(lambda: "last" in bob.run("ls", "/media").out, "bob seeing what alice stored")
         sshd = start_sshd(folder / "ssh", there)
         stack.callback(sshd.wait)
         stack.callback(sshd.terminate)
@@ -141,14 +153,18 @@ def main() -> None:
 
             rows["collective"].append(by_collective(bob, mountpoints[0], read))
             place = f"root@{there.address}:{files}"
-            rows["sshfs"].append(by_sshfs(here, place, folder / "ssh" / "user", mountpoints[1], read))
+            if not asked.only:
+                rows["sshfs"].append(by_sshfs(here, place, folder / "ssh" / "user", mountpoints[1], read))
     print(f"{asked.delay:g} ms, {asked.rate:g} Mbit/s; medians of {asked.rounds} rounds")
     for name, found in rows.items():
-        first, others, seconds = (statistics.median(column) for column in zip(*found, strict=True))
-        print(
-            f"  {name:11} first 4 KiB after mounting {first:5.0f} ms, of further files {others:5.0f} ms;"
-            f" cp -r of {SMALL} files of {SMALL_BYTES // 1000} KB {seconds:5.1f} s"
-        )
+        first, others, *copies = (statistics.median(column) for column in zip(*found, strict=True))
+        print(f"  {name}: first 4 KiB after mounting {first:.0f} ms, of further files {others:.0f} ms")
+        for (folders, count, size), seconds in zip(TREES.values(), copies, strict=True):
+            least_seconds = folders * count * size * 8 / (asked.rate * 1e6)
+            print(
+                f"    cp -r of {folders:2} x {count:3} files of {size // 1000:4} KB {seconds:5.1f} s,"
+                f" {seconds / least_seconds:4.1f} times what the line needs"
+            )
 
 
 if __name__ == "__main__":
