@@ -43,6 +43,7 @@ class MemoryNames:
         self._nodes: dict[int, Node] = {ROOT_INO: memory_node(ROOT_INO, stat.S_IFDIR | 0o755, link_count=2)}
         self._children: dict[int, dict[bytes, int]] = {ROOT_INO: {}}
         self._contents: dict[int, Inline | VersionReference] = {}
+        self._places: dict[int, tuple[int, bytes]] = {}
         self._unreadable: set[int] = set()
         self._last_ino = ROOT_INO
         self._counter = 1
@@ -72,6 +73,9 @@ class MemoryNames:
     def parent(self, ino: int) -> int:
         return next(parent for parent, children in self._children.items() if ino in children.values())
 
+    def place_of(self, ino: int) -> tuple[int, bytes] | None:
+        return self._places.get(ino)
+
     def list(self, ino: int, after: bytes = b"", limit: int = 1000) -> Sequence[tuple[bytes, Node]]:
         self._check_readable(ino)
         names = sorted(self._children[ino])
@@ -99,8 +103,8 @@ class MemoryNames:
 
     def make_file(self, name: bytes, data: bytes, parent: int = ROOT_INO) -> int:
         node = memory_node(self._next_ino(), stat.S_IFREG | 0o644, len(data))
-        self._set_content(node.ino, data, version=1)
-        return self._add(name, parent, node)
+        self._set_content(self._add(name, parent, node), data, version=1)
+        return node.ino
 
     def replace_content(self, ino: int, data: bytes, version: int) -> None:
         self._set_content(ino, data, version)
@@ -123,10 +127,12 @@ class MemoryNames:
         version_id = ino.to_bytes(8, "big") + version.to_bytes(8, "big")
         self.bytes_of[version_id] = data
         self._contents[ino] = VersionReference(b"store", version_id, len(data), (), b"key")
+        self._nodes[ino] = self._nodes[ino]._replace(store_id=b"store", version_id=version_id)
 
     def _add(self, name: bytes, parent: int, node: Node) -> int:
         self._nodes[node.ino] = node
         self._children[parent][name] = node.ino
+        self._places[node.ino] = parent, name
         if stat.S_ISDIR(node.mode):
             self._children[node.ino] = {}
         self._counter += 1

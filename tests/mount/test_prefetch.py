@@ -7,15 +7,15 @@ import os
 import random
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import AbstractAsyncContextManager
-from pathlib import Path
+from pathlib import Path, PurePath
 from typing import Any, cast
 
 import pytest
-from memory_library import ROOT_INO, MemoryNames, MemorySources, pattern_bytes, until
+from memory_library import ROOT_INO, MemoryNames, MemorySource, MemorySources, pattern_bytes, until
 
 from collective.core.observe import Observer
 from collective.core.sizes import KIB, MIB
-from collective.mount.files import prefetch
+from collective.mount.files import traversal
 from collective.mount.files.open_files import OpenFiles
 from collective.mount.files.prefetch import (
     DISTANT_IN_ORDER,
@@ -25,19 +25,18 @@ from collective.mount.files.prefetch import (
     FIRST_WITHOUT_ORDER,
     MOST_IN_ORDER,
     MOST_LOOKED_AT,
-    MOST_SORTED,
     MOST_SUFFIXES,
     MOST_WITHOUT_ORDER,
-    PAGE,
     Prefetcher,
 )
+from collective.mount.files.traversal import MOST_SORTED, PAGE
 from collective.mount.library_interface import Sources
 from collective.mount.read.reader import EDGE_BYTES, ContentReader
 from collective.mount.settings import MountSettings
 from collective.transfer.content.tickets_ahead import VERSIONS_PER_CALL
 
 COUNT = 40
-CONTENT = bytes(5 * KIB)
+CONTENT = bytes(64 * KIB)
 BOTH_HOMES = pytest.mark.parametrize("distant", [False, True], ids=["near", "distant"])
 
 
@@ -81,6 +80,10 @@ class Folder:
     def fetch_beginning(self, content: Any) -> None:
         self.note([self.numbers[content.version_id]])
 
+    def open_prefetched(self, content: Any) -> bool:
+        assert self.numbers[content.version_id] in self.fetched
+        return True
+
     def note(self, numbers: Sequence[int]) -> None:
         assert not self.opened & {self.ino_of[number] for number in numbers}
         if new := [number for number in numbers if number not in self.fetched]:
@@ -91,7 +94,7 @@ class Folder:
         """Whether it was fetched before."""
         was_fetched, ino = number in self.fetched, self.ino_of[number]
         self.opened.add(ino)
-        self.prefetcher.opened(ROOT_INO, self.name(number), self.names.get(ino))
+        self.prefetcher.opened(*self.names.place_of(ino), self.names.get(ino))
         return was_fetched
 
     def misses(self, numbers: Iterable[int]) -> int:
@@ -171,7 +174,7 @@ def test_a_folder_is_seldom_sorted(
     names: MemoryNames, monkeypatch: pytest.MonkeyPatch, most: int, step: int, times: int
 ) -> None:
     """Once; where it is too large, or a program opens a file here and there, again when twice as many followed."""
-    monkeypatch.setattr(prefetch, "MOST_SORTED", most)
+    monkeypatch.setattr(traversal, "MOST_SORTED", most)
     made = shuffled(200, 1)
     folder = Folder(names, made, distant=True)
     folder.misses(made[::step])
@@ -186,6 +189,106 @@ def test_near_and_distant_homes_in_one_folder(names: MemoryNames) -> None:
     ahead = {number for number in folder.fetched if number >= 50}
     assert ahead & folder.distant == set(range(50, 50 + DISTANT_IN_ORDER, 2))
     assert max(ahead) > 50 + DISTANT_IN_ORDER
+
+
+def test_more_small_files_than_large_ones_come_from_a_distant_home(names: MemoryNames) -> None:
+    tree = Tree(names, [f"{number:03}" for number in range(100)], distant=True, content=bytes(5 * KIB))
+    tree.misses(range(50))
+    assert 50 + DISTANT_IN_ORDER < max(tree.fetched) < 50 + DOUBLED_TO
+
+
+# ------------------------------------------------------------ folder after folder
+
+
+class Tree(Folder):
+    """Files at these paths, made in this order and numbered so."""
+
+    def __init__(self, names: MemoryNames, paths: Sequence[str], *, distant=False, content=CONTENT) -> None:
+        super().__init__(names, ())
+        self.place_of, self.get = names.place_of, names.get
+        self.paths, self.folders = [PurePath(path) for path in paths], {PurePath(): ROOT_INO}
+        for number, path in enumerate(self.paths):
+            for above in reversed(path.parents):
+                if above not in self.folders:
+                    self.folders[above] = names.make_directory(above.name.encode(), self.folders[above.parent])
+            self.ino_of[number] = names.make_file(path.name.encode(), content, self.folders[path.parent])
+            self.numbers[self.version(self.ino_of[number])] = number
+        self.distant = set(self.ino_of) if distant else set()
+
+    def order_of(self, program: str) -> list[int]:
+        def key(number: int) -> Any:
+            path = self.paths[number]
+            inos = [*(self.folders[above] for above in reversed(path.parents)), self.ino_of[number]]
+            return {"tar": path.parts, "rsync": (path.parent.parts, path.name), "cp": inos}[program]
+
+        return sorted(self.ino_of, key=key)
+
+
+def random_paths(seed: int, count: int) -> list[str]:
+    """Three files to a folder, their names among those of its subfolders."""
+    draw, folders = random.Random(seed), ["."]
+    for _ in range(count // 3):
+        folders.append(f"{draw.choice(folders)}/{draw.getrandbits(40):x}")
+    return [f"{draw.choice(folders)}/{draw.getrandbits(40):x}.{draw.choice('abc')}" for _ in range(count)]
+
+
+@BOTH_HOMES
+@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("program", ["tar", "rsync", "cp"])
+def test_a_tree_of_small_folders(names: MemoryNames, program: str, seed: int, distant: bool) -> None:
+    tree = Tree(names, random_paths(seed, 600), distant=distant)
+    assert tree.misses(tree.order_of(program)) <= 30
+
+
+@BOTH_HOMES
+@pytest.mark.parametrize("opened", [(0,), (1, 0), (0, 1, 0)])
+def test_a_library_with_a_folder_for_each_film(names: MemoryNames, opened: Sequence[int], distant: bool) -> None:
+    """Nothing is fetched of other kinds, nor outside the library."""
+    inside = ["film.mkv", "poster.jpg", *(f"{language}.srt" for language in range(10))]
+    paths = [f"films/{film:03}/{name}" for film in range(100) for name in inside]
+    tree = Tree(names, [*paths, "private/film.mkv"], distant=distant)
+    order = [film * len(inside) + one for film in range(100) for one in opened]
+    assert tree.misses(order) <= 3 * len(opened)
+    assert set(tree.fetched) <= set(order)
+
+
+def test_two_programs_in_trees_of_their_own(names: MemoryNames) -> None:
+    tree = Tree(names, [f"{top}/{number // 2:03}/{number % 2}" for top in "ab" for number in range(300)])
+    turns = random.Random(1).sample([iter(range(300)), iter(range(300, 600))] * 300, 600)
+    assert tree.misses(map(next, turns)) <= 150
+
+
+def test_folders_in_no_order_are_seldom_searched(names: MemoryNames) -> None:
+    tree = Tree(names, [f"{number:04}/film" for number in range(2000)])
+    tree.misses(shuffled(2000, 1))
+    assert len(tree.listed) < 2000
+    assert len(tree.fetched) < 20
+
+
+@BOTH_HOMES
+@pytest.mark.parametrize("seed", range(10))
+def test_any_way_through_a_tree_that_changes(names: MemoryNames, seed: int, distant: bool) -> None:
+    tree, draw, at = Tree(names, random_paths(seed, 200), distant=distant), random.Random(seed), 0
+    order = tree.order_of(draw.choice(["tar", "rsync", "cp"]))
+    for _ in range(300):
+        at = draw.choice([at + 1] * 6 + [at - 1, at + 3, draw.randrange(200)]) % len(order)
+        tree.open(order[at])
+        if draw.random() < 0.2:
+            names.remove(*reversed(names.place_of(tree.ino_of[order.pop(at)])))
+        if draw.random() < 0.01:
+            names.make_unreadable(draw.choice([*tree.folders.values()][1:]))
+    assert tree.fetched
+
+
+def test_a_plan_passes_unreadable_folders_and_takes_its_time_for_empty_ones(names: MemoryNames) -> None:
+    tree = Tree(names, [f"{number:02}/film" for number in range(20)])
+    names.make_unreadable(tree.folders[PurePath("10")])
+    for number in range(3000):
+        names.make_directory(b"empty %d" % number)
+    for number in (*range(10), *range(11, 20)):
+        tree.listed.clear()
+        assert tree.open(number) or number < 2
+        assert len(tree.listed) < 100
 
 
 # ------------------------------------------------------------ in no order
@@ -294,7 +397,7 @@ def test_a_folder_that_cannot_be_read_any_more(names: MemoryNames) -> None:
 
 def test_reading_photos_to_their_end_does_not_list_the_folder_for_each(names: MemoryNames) -> None:
     folder = Folder(names, range(500))
-    folder.parent, folder.get, folder.fetch_edge = names.parent, names.get, folder.fetch_beginning
+    folder.place_of, folder.get, folder.fetch_edge = names.place_of, names.get, folder.fetch_beginning
     for number in range(500):
         folder.open(number)
         folder.prefetcher.nearly_played(folder.ino_of[number])
@@ -309,11 +412,11 @@ async def test_copying_a_folder_through_the_kernel(
 ) -> None:
     """The files after those that were read are asked for, once, and nothing when they are read again."""
     for number in range(COUNT):
-        names.make_file(b"%04d" % number, pattern_bytes(number, 20 * KIB))
+        names.make_file(b"%04d" % number, pattern_bytes(number, 64 * KIB))
 
     def read(first: int, last: int) -> None:
         for number in range(first, last):
-            assert (directory / os.fsdecode(b"%04d" % number)).read_bytes() == pattern_bytes(number, 20 * KIB)
+            assert (directory / os.fsdecode(b"%04d" % number)).read_bytes() == pattern_bytes(number, 64 * KIB)
 
     async with mounted() as directory:
         await asyncio.to_thread(read, 0, 10)
@@ -321,6 +424,44 @@ async def test_copying_a_folder_through_the_kernel(
         await asyncio.to_thread(read, 10, COUNT)
         await asyncio.to_thread(read, 0, COUNT)
         assert sources.opened == COUNT
+
+
+@pytest.mark.parametrize("size", [300 * KIB, 3 * MIB])
+@pytest.mark.parametrize("ahead_bytes", [0, 32 * MIB])
+async def test_files_of_a_kind_that_is_read_whole_are_fetched_ahead(
+    names: MemoryNames, sources: MemorySources, observer: Observer, tmp_path: Path, size: int, ahead_bytes: int
+) -> None:
+    """Each byte once. Of the songs between the pictures the program reads the tags alone, and no more is fetched."""
+    for number in range(24):
+        names.make_file(b"%02d.%s" % (number, (b"jpg", b"mp3")[number % 2]), pattern_bytes(number, size))
+    settings = MountSettings(tmp_path, read_ahead_bytes=ahead_bytes)
+    async with ContentReader(Sources(sources.open), settings, observer) as reader:
+        files = OpenFiles(names, reader)
+        prefetcher = Prefetcher(names, files.unread, reader, lambda: 0.0)
+        for number, (name, node) in enumerate(names.list(ROOT_INO)):
+            handle, waited = files.open(node, os.O_RDONLY).handle, reader.statistics.waited
+            prefetcher.opened(ROOT_INO, name, node)
+            await until(lambda: not reader._tasks)
+            wanted = pattern_bytes(number, size)[: 60 * KIB if number % 2 else size]
+            found = [bytes(await files.read(handle, at, 60 * KIB)) for at in range(0, len(wanted), 60 * KIB)]
+            assert b"".join(found) == wanted
+            assert (reader.statistics.waited == waited) == bool(ahead_bytes and number and not number % 2)
+            files.release(handle)
+        assert sources.filled_bytes == 12 * (size + 64 * KIB)
+
+
+async def test_files_that_nobody_reads_yet_share_a_thin_line(
+    names: MemoryNames, sources: MemorySources, observer: Observer, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(MemorySource, "ahead_bytes", 256 * KIB)
+    sources.gate.clear()
+    async with ContentReader(Sources(sources.open), MountSettings(tmp_path), observer) as reader:
+        for number in range(4):
+            reader.read_ahead(names.content(names.get(names.make_file(b"%d" % number, bytes(MIB)))), MIB)
+        await until(lambda: sources.fills and len(reader._tasks) == len(sources.fills))
+        assert sum(count for _, _, count in sources.fills) * 64 * KIB == 256 * KIB
+        sources.gate.set()
+        await until(lambda: sources.filled_bytes == 4 * MIB)
 
 
 async def test_the_next_episode_comes_in_the_last_quarter(

@@ -176,7 +176,7 @@ class World:
     def issuer_ahead(self, version_id: bytes) -> str | None:
         return next((node.domain for node in self.nodes.values() if node.member in self.ahead), None)
 
-    def take_ahead(self, holder: str, store_id: bytes, version_id: bytes) -> TicketAhead | None:
+    def take_ahead(self, holder: str, version_id: bytes) -> TicketAhead | None:
         node = self.nodes[holder.split(".")[0]]
         return TicketAhead(holder, math.inf, self.ticket(node), b"") if node.member in self.ahead else None
 

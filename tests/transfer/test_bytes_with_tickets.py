@@ -104,6 +104,20 @@ async def test_first_bytes_are_asked_of_homes_that_are_far(monkeypatch: pytest.M
     ]
 
 
+async def test_a_home_with_a_slow_disk_is_not_far(monkeypatch: pytest.MonkeyPatch) -> None:
+    """TCP's round trip is long there, since acknowledgements wait for the answers."""
+
+    async def call(*asked: object) -> control_pb2.PingReply:
+        return control_pb2.PingReply()
+
+    monkeypatch.setattr(ticket_client, "FAR_SECONDS", 100.0)
+    connections = SimpleNamespace(opened=lambda address: SimpleNamespace(round_trip_seconds=200.0))
+    provider = RpcTicketProvider(SimpleNamespace(call=call, connections=connections), "carol.media.collective")
+    assert (provider.is_far(ALICE), provider.is_far("carol.media.collective")) == (True, False)
+    await provider.ping(ALICE)
+    assert not provider.is_far(ALICE)
+
+
 async def test_fewer_pages_than_were_asked_for_are_corrupt() -> None:
     """The reader asks the next holder then."""
     coordinators: Any = SimpleNamespace(call=AsyncMock(return_value=control_pb2.FetchPagesReply(pages=[b"one"])))

@@ -110,7 +110,7 @@ async def stay_connected(side: ReadSide) -> None:
                     control_pb2.NodeLocation(address=f"coord@{domain}", lane_addresses=addresses), 0
                 )
             try:
-                reply = await side.coordinators.call(domain, PING, control_pb2.PingRequest(), DIAL_TIMEOUT_SECONDS)
+                reply = await side.provider.ping(domain)
             except CollectiveError as error:
                 absences.failed(domain, error)
                 raise
@@ -118,6 +118,8 @@ async def stay_connected(side: ReadSide) -> None:
                 await side.fetcher.connections.get(side.coordinators.located(domain, node), 0)
             if reply.nodes:  # its coordinator alone has no bytes
                 absences.answered(domain)
+            if side.provider.is_far(domain):  # the first ping may have waited for handshakes
+                await side.provider.ping(domain)
 
     while True:
         members = side.book.domains()
@@ -145,7 +147,7 @@ async def open_read_side(
     dial = Dialer(credentials, trust, paths, clock, DIAL_TIMEOUT_SECONDS)
     connections = ConnectionPool(dial, clock, paths)
     coordinators = open_peer_calls(dial, book, connections)
-    provider = RpcTicketProvider(coordinators, with_beginnings=with_beginnings)
+    provider = RpcTicketProvider(coordinators, own_domain, with_beginnings=with_beginnings)
     fetcher = Fetcher(
         reader=reader,
         provider=provider,

@@ -67,8 +67,11 @@ def is_mounted(home: HomeFolder, node: str, folder: Path) -> bool:
 
 def own_disks(home: HomeFolder) -> list[Path]:
     """The folders noted last."""
-    noted = (noted_disk(home, note.stem) for note in home.path.glob(f"*{SUFFIX}"))
-    return [Path(folder) for folder in noted if folder]
+    try:
+        nodes = [name.removesuffix(SUFFIX) for name in os.listdir(home.path) if name.endswith(SUFFIX)]
+    except OSError:
+        return []
+    return [Path(folder) for node in nodes if (folder := noted_disk(home, node))]
 
 
 def disk_reader(home: HomeFolder) -> DiskReader:

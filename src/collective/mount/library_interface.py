@@ -61,6 +61,10 @@ class Names(Protocol):
         """The directory in which an inode stands, by one of its names."""
         ...
 
+    def place_of(self, ino: int) -> tuple[int, bytes] | None:
+        """That directory and that name; None at the top of a DataStore, or of a merged tree."""
+        ...
+
     def list(self, ino: int, after: bytes = b"", limit: int = 1000) -> Sequence[tuple[bytes, Node]]:
         """The next `limit` children by name, after the name `after`; fewer than `limit` means the end."""
         ...
@@ -134,6 +138,8 @@ class Sources:
     one call. Returns those for which that is not possible."""
     may_read: Callable[[VersionReference], bool] = lambda reference: True
     """Whether this home may read it now."""
+    note_opened: Callable[[VersionReference], None] = lambda reference: None
+    """A program opens it: a holder that `prefetch` asked for it logs that."""
 
 
 @dataclass(frozen=True)

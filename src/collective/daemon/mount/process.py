@@ -135,7 +135,9 @@ async def _open(home: Home, settings: MountSettings, clock: Clock, observer: Obs
         parts.pauses.end()
         return side.fetcher.open_at_once(reference)
 
-    sources = Sources(open_source, open_at_once, side.prefetch, partial(_may_read, side, clock))
+    sources = Sources(
+        open_source, open_at_once, side.prefetch, partial(_may_read, side, clock), side.provider.ahead.note_opened
+    )
     reader = ContentReader(sources, settings, observer)
     parts = _Parts(home, settings, side, reader, watch, clock, observer)
     if not settings.read_only:

@@ -1,45 +1,70 @@
-"""Fetches the first bytes of the files that a program will open next; each would take two round trips otherwise.
+"""Fetches the files that a program will open next; each would take two round trips otherwise.
 
-Each folder in which programs open files has one *plan*: the files that are expected next, of the suffixes that were
-opened there, since many a program wants only the films. A file that is opened and was planned is a hit, and hits let
-the plan grow. Misses decide its order.
+A *scan* is a program that opens one file after the other. Its *plan* has the files that are expected next, of the
+suffixes that it opened, since many a program wants only the films. A file that is opened and was planned is a hit, and
+hits let the plan grow. Misses decide its order.
 
-    files are opened                  the plan begins    has at most                        from a distant home
-    by name                           with the 2nd file  2, doubled by each hit; later 48   the first 8 of the plan
-    backwards, or by inode (`cp -r`)  with the 4th       the same                           the same
-    in no order                       after 4 misses     128, 7 more for a hit, 256         the last 64 of the folder
+    files are opened                  the plan begins      has at most                        from a distant home
+    by name                           with the 2nd file    2, doubled by each hit; later 48   the first 8; if small, 24
+    backwards, or by inode (`cp -r`)  with the 4th         the same                           the same
+    folder after folder               with the 2nd folder  the same                           the same
+    in no order                       after 4 misses       128, 7 more for a hit, 256         the last 64 of the folder
 
-A home that is near sends many planned files with one answer. From a distant one each takes a call of its own, and time
-on a thin line, so they wait in the plan until they are likely to be needed.
+A home that is near sends the first bytes of many planned files with one answer. From a distant one each takes a call of
+its own, and time on a thin line, so they wait in the plan until they are likely to be needed.
+
+Read-ahead goes on from file to file: a scan that read some bytes of whole files has as many fetched of the next ones
+with that suffix.
 """
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
-from itertools import chain, islice, takewhile
+from itertools import accumulate, chain, islice, takewhile
 from stat import S_ISREG
-from typing import NamedTuple
 
 from collective.catalog.models import Node, VersionReference
 from collective.core.bounded_map import BoundedMap
-from collective.core.errors import CollectiveError
+from collective.core.errors import CollectiveError, NotFound
 from collective.core.layout import INLINE_LIMIT_BYTES
+from collective.core.sizes import MIB
+from collective.mount.files.traversal import (
+    BY_INO,
+    BY_NAME,
+    FILES_FIRST,
+    MOST_SORTED,
+    Entries,
+    Entry,
+    Order,
+    by_name,
+    in_folder,
+    in_tree,
+    path_to,
+)
 from collective.mount.library_interface import Names
 from collective.mount.read.reader import PLAYED_BYTES, ContentReader
+from collective.mount.read.short_reads import MOST_SHORT_BYTES
 
-FOLDERS = 64  # looked through at one time
+FOLDERS = 128  # in which files were opened lately, or are planned
 REMEMBERED_SECONDS = 200.0  # prefetched tickets end soon after
-PAGE = 64  # entries listed at a time
 MOST_LOOKED_AT = 512  # entries for one open: 3 ms
-MOST_SORTED = 4000  # entries: 10 ms
 MOST_SKIPPED = 7  # files between two that are opened in an order
 MOST_SUFFIXES = 12  # a program that opened so many wants all files: the parts of an archive each have their own
+MOST_AHEAD_BYTES = 4 * MIB  # from there on a file's own read-ahead keeps the line busy
+
+FOLDER_ORDERS = {BY_NAME: 1, BY_INO: 3, Order(backwards=True): 3, Order(by_ino=True, backwards=True): 3}
+"""How many files in a row must follow each other before the folder is listed to confirm the order."""
+TREE_ORDERS = (BY_NAME, FILES_FIRST, BY_INO)
+MOST_UNSEARCHED = 63  # changes of folder between two searches of the tree, while those find nothing
 
 DOUBLED_TO = 24  # files in a plan; beyond, it has as many as it had hits …
 MOST_IN_ORDER = 48  # … up to so many. It grows by a third at a time: 16 files, which one call carries
-DISTANT_IN_ORDER = 8
+DECRYPTED_AT_ONCE = 16  # in one loop the processor's caches stay warm, which saves a seventh of a scan's time
+DISTANT_IN_ORDER, DISTANT_SMALL_BYTES = 8, MIB // 2  # so many files, or more that together are so small
 
 MISSES_WITHOUT_ORDER = 4  # in a row; such a plan also grows only with every fourth file …
 LARGEST_STEP = 32  # … by so many
@@ -48,46 +73,38 @@ DISTANT_LAST = 64  # of more, most would leave the cache before they are read
 DISTANT_LEAST_SHARE = 4  # of the planned files, one in so many was opened
 DISTANT_STEP = 4  # what the program asks for next waits behind them
 
-Entry = tuple[bytes, Node]
 
+@dataclass(slots=True)
+class _Planned:
+    """A file that is expected. `is_begun`: its first bytes were asked for; `is_decrypted`: from a near home."""
 
-class _Order(NamedTuple):
-    """Of the files of a folder. So many steps in a row are needed before the folder is listed to confirm it."""
-
-    by_ino: bool
-    backwards: bool
-    least_steps: int
-
-    def key(self, entry: Entry) -> tuple[int, bytes]:
-        return (entry[1].ino, b"") if self.by_ino else (0, entry[0])
-
-    def follows(self, entry: Entry, before: Entry) -> bool:
-        later, earlier = (before, entry) if self.backwards else (entry, before)
-        return later[1].ino > earlier[1].ino if self.by_ino else later[0] > earlier[0]
-
-
-BY_NAME = _Order(by_ino=False, backwards=False, least_steps=1)
-ORDERS = (BY_NAME, _Order(True, False, 3), _Order(False, True, 3), _Order(True, True, 3))
+    entry: Entry
+    content: VersionReference
+    is_distant: bool = False
+    is_begun: bool = False
+    is_decrypted: bool = False
 
 
 @dataclass(eq=False, slots=True)
 class _Plan:
-    """`files` are expected and not opened yet, by name, each with its content for as long as that is not fetched.
-    `rest` lists the entries behind them, and is None at their end."""
+    """`files` are expected and not opened yet, by inode. `rest` lists the entries behind them, and is None at their
+    end. `overtaken` were fetched, and later files were opened before them."""
 
-    order: _Order | None
-    rest: Iterator[Entry] | None
+    order: Order | None
+    rest: Entries | None
     hits: int = 0
     opened: int = 0
-    files: dict[bytes, VersionReference | None] = field(default_factory=dict)
+    has_distant: bool = False
+    files: dict[int, _Planned] = field(default_factory=dict)
+    overtaken: deque[int] = field(default_factory=lambda: deque(maxlen=MOST_SKIPPED))
 
-    def hit(self, name: bytes) -> None:
+    def hit(self, ino: int) -> _Planned:
         """A planned file was opened; in an order, those before it were skipped."""
         self.hits += 1
-        if self.order is not None:
-            for skipped in list(takewhile(lambda other: other != name, self.files)):
-                del self.files[skipped]
-        del self.files[name]
+        while self.order is not None and (skipped := next(iter(self.files))) != ino:
+            if self.files.pop(skipped).is_begun:
+                self.overtaken.append(skipped)
+        return self.files.pop(ino)
 
     def growth(self) -> int:
         """How many files to add now: many at a time, since one call for all takes little more than one for each."""
@@ -99,34 +116,62 @@ class _Plan:
         most = min(FIRST_WITHOUT_ORDER + MORE_FOR_A_HIT * self.hits, MOST_WITHOUT_ORDER)
         return max(0, min(most - len(self.files), 2 * (self.opened + MISSES_WITHOUT_ORDER), LARGEST_STEP))
 
-    def due(self) -> list[bytes]:
+    def due(self) -> list[_Planned]:
         """The files of distant homes that are worth their calls now."""
+        if not self.has_distant:
+            return []
         if self.order is not None:
-            return [name for name in islice(self.files, DISTANT_IN_ORDER) if self.files[name] is not None]
+            files = list(islice(self.files.values(), DOUBLED_TO))
+            small = bisect_right([*accumulate(file.content.size_bytes for file in files)], DISTANT_SMALL_BYTES)
+            return [file for file in files[: max(DISTANT_IN_ORDER, small)] if not file.is_begun]
         left = len(self.files)
         if self.rest is not None or left > DISTANT_LAST or self.hits * DISTANT_LEAST_SHARE < self.hits + left:
             return []
-        return [name for name, content in self.files.items() if content is not None][:DISTANT_STEP]
+        return [file for file in self.files.values() if not file.is_begun][:DISTANT_STEP]
+
+    def to_decrypt(self) -> list[_Planned]:
+        """The next files of near homes, once all that were decrypted are opened."""
+        first = next(iter(self.files.values()), None)
+        if self.order is None or first is None or first.is_distant or first.is_decrypted:
+            return []
+        return [file for file in islice(self.files.values(), DECRYPTED_AT_ONCE) if not file.is_distant]
 
 
 @dataclass(eq=False, slots=True)
-class _Folder:
-    """`steps`: how many files in a row followed each other, in each order. `needed`: so many have to before the folder
-    is listed; more each time that was in vain."""
+class _Scan:
+    """`steps`: how many files of one folder followed each other in a row, in each order. `needed`: so many have to
+    before the folder is listed; more each time that was in vain. `top` is the highest folder that it went through, and
+    no plan leaves that. `whole_bytes`, by suffix: of the last files, as long as each was read to its end."""
 
-    ino: int
     last: Entry
     opened_at: float
     suffixes: set[bytes]
-    steps: dict[_Order, int] = field(default_factory=lambda: dict.fromkeys(ORDERS, 0))
-    needed: dict[_Order, int] = field(default_factory=lambda: {order: order.least_steps for order in ORDERS})
+    top: int = 0
+    steps: dict[Order, int] = field(default_factory=dict)
+    needed: dict[Order, int] = field(default_factory=FOLDER_ORDERS.copy)
     latest: deque[bytes] = field(default_factory=lambda: deque(maxlen=2 * MISSES_WITHOUT_ORDER))  # names
     misses: int = 1  # in a row
     plan: _Plan | None = None
+    whole_bytes: dict[bytes, int] = field(default_factory=lambda: BoundedMap(MOST_SUFFIXES))
 
     def wants(self, name: bytes) -> bool:
-        """Whether a file is of a kind that programs open here."""
+        """Whether a file is of a kind that it opens."""
         return len(self.suffixes) >= MOST_SUFFIXES or suffix(name) in self.suffixes
+
+    def expects(self, entry: Entry) -> bool:
+        plan, ino = self.plan, entry.node.ino
+        return entry.folder == self.last.folder or (plan is not None and (ino in plan.files or ino in plan.overtaken))
+
+    def step_to(self, entry: Entry) -> None:
+        before, self.last = self.last, entry
+        if entry.folder == before.folder:
+            self.latest.append(before.name)
+            self.steps = {one: self.steps.get(one, 0) + 1 for one in FOLDER_ORDERS if one.follows(entry, before)}
+        else:
+            self.latest.clear()
+            self.steps, self.needed, self.misses = {}, FOLDER_ORDERS.copy(), 0
+        if len(self.suffixes) < MOST_SUFFIXES:
+            self.suffixes.add(suffix(entry.name))
 
 
 class Prefetcher:
@@ -144,121 +189,176 @@ class Prefetcher:
         self._unread = unread
         self._reader = reader
         self._now = now
-        self._folders = BoundedMap[int, _Folder](FOLDERS)
+        self._scans = BoundedMap[int, _Scan](FOLDERS)  # by folder
+        self._last_folder = 0
+        self._unexplained = 0  # changes of folder in a row that no order explains
 
     def opened(self, parent_ino: int, name: bytes, node: Node) -> None:
         """A program opened a file that `has_chunks`, to read it."""
-        now, folder = self._now(), self._folders.get(parent_ino)
-        if folder is None or now - folder.opened_at > REMEMBERED_SECONDS:
-            folder = _Folder(parent_ino, (name, node), now, {suffix(name)})
-        self._folders[parent_ino], folder.opened_at = folder, now
-        if name == folder.last[0]:  # the first one; and players open the same file again and again
+        entry, scan = Entry(parent_ino, name, node), self._scan_in(parent_ino)
+        if scan is not None and scan.last.node.ino == node.ino:  # players open the same file again and again
+            scan.opened_at = self._now()
             return
         try:
-            self._choose_plan(folder, (name, node))
-            if folder.plan is not None:
-                self._fetch(folder.plan, folder)
+            if scan is not None and scan.expects(entry):
+                before = scan.last
+                self._choose_plan(scan, entry)
+            elif (scan := self._scan_in(self._last_folder)) is not None and (plan := self._plan_in_tree(scan, entry)):
+                before, scan.plan = scan.last, plan
+                scan.step_to(entry)
+            else:
+                before, scan = None, _Scan(entry, 0.0, {suffix(name)})
+            self._scans[parent_ino], self._last_folder, scan.opened_at = scan, parent_ino, self._now()
+            if scan.plan is not None:
+                self._fetch(scan.plan, scan)
+            if before is not None:
+                self._read_ahead(scan, before)
         except CollectiveError:  # the folder is gone, or not readable any more
-            del self._folders[parent_ino]
+            self._scans.pop(parent_ino, None)
 
     def nearly_played(self, ino: int) -> None:
         """A player is in the last quarter of this file, and will open the next one of the same kind."""
-        try:
-            parent = self._names.parent(ino)
-            folder = self._folders.get(parent)
-            if folder is not None and folder.last[1].ino == ino:
-                if folder.plan is not None and folder.last[1].size_bytes < PLAYED_BYTES:
-                    return  # a program copies photos, say: the plan has the next ones
-                entries = islice(chain([folder.last], self._by_name(parent, folder.last[0])), MOST_SORTED)
-            elif self._names.get(ino).size_bytes >= PLAYED_BYTES:  # else not worth listing the folder for its name
-                entries = islice(self._by_name(parent, b""), MOST_SORTED)
-            else:
+        with suppress(CollectiveError):  # removed meanwhile
+            if (place := self._names.place_of(ino)) is None:
                 return
-            kind = suffix(next((name for name, node in entries if node.ino == ino), b""))
-            following = next((node for name, node in entries if suffix(name) == kind and S_ISREG(node.mode)), None)
-            if following is not None and (content := self._unread(following)) is not None:
-                self._reader.fetch_edge(content)
-        except CollectiveError:  # removed meanwhile
-            pass
+            folder, name = place
+            scan = self._scans.get(folder)
+            is_alone = scan is not None and scan.plan is None and scan.last.node.ino == ino
+            if not is_alone and self._names.get(ino).size_bytes < PLAYED_BYTES:
+                return  # a program copies photos, say: the plan has the next ones
+            for _, other, node in islice(by_name(self._names, folder, name), MOST_SORTED):
+                if suffix(other) == suffix(name) and S_ISREG(node.mode):
+                    if (content := self._unread(node)) is not None:
+                        self._reader.fetch_edge(content)
+                    return
 
-    def _choose_plan(self, folder: _Folder, entry: Entry) -> None:
-        """Go on with the folder's plan while it has the files that are opened, else look for a better one."""
-        name, plan = entry[0], folder.plan
-        before, folder.last = folder.last, entry
-        folder.latest.append(before[0])
-        for order in ORDERS:
-            folder.steps[order] = folder.steps[order] + 1 if order.follows(entry, before) else 0
-        if is_other_kind := not folder.wants(name):
-            folder.suffixes.add(suffix(name))
-        folder.misses += 1
+    def _scan_in(self, folder: int) -> _Scan | None:
+        scan = self._scans.get(folder)
+        return scan if scan is not None and self._now() - scan.opened_at <= REMEMBERED_SECONDS else None
+
+    # ------------------------------------------------------------------ which files come next
+
+    def _choose_plan(self, scan: _Scan, entry: Entry) -> None:
+        """Go on with the plan while it has the files that are opened, else look for a better one."""
+        before, plan, is_other_kind = scan.last, scan.plan, not scan.wants(entry.name)
+        scan.step_to(entry)
+        scan.misses += 1
         if plan is not None:
             plan.opened += 1
-            if name in plan.files:
-                was_fetched = plan.files[name] is None
-                plan.hit(name)
-                folder.misses = 0
-                if was_fetched or plan.order is not None:
+            if (ino := entry.node.ino) in plan.files or ino in plan.overtaken:
+                scan.misses = 0
+                if ino not in plan.files or plan.hit(ino).is_begun or plan.order is not None:
                     return
-        if (in_order := self._plan_in_order(folder, before)) is not None:
-            folder.plan, folder.misses = in_order, 0
+        if (in_order := self._plan_in_folder(scan, before)) is not None:
+            scan.plan, scan.misses = in_order, 0
             return
         is_without_order = plan is not None and plan.order is None
-        if (is_without_order and is_other_kind) or (not is_without_order and folder.misses >= MISSES_WITHOUT_ORDER):
-            start = min(folder.latest)
-            earlier = takewhile(lambda other: other[0] < start, self._by_name(folder.ino, b""))
-            folder.plan = _Plan(None, chain(self._by_name(folder.ino, start), earlier))
-            folder.needed[BY_NAME] = max(folder.needed[BY_NAME], MISSES_WITHOUT_ORDER)  # fewer follow by chance
+        if (is_without_order and is_other_kind) or (not is_without_order and scan.misses >= MISSES_WITHOUT_ORDER):
+            start = min(scan.latest, default=b"")
+            earlier = takewhile(lambda other: other.name < start, by_name(self._names, entry.folder))
+            scan.plan = _Plan(None, chain(by_name(self._names, entry.folder, start), earlier))
+            scan.needed[BY_NAME] = max(scan.needed[BY_NAME], MISSES_WITHOUT_ORDER)  # fewer follow by chance
 
-    def _plan_in_order(self, folder: _Folder, before: Entry) -> _Plan | None:
-        """A plan in the order in which the last file is one of the next after the one before, if there is one."""
-        for order, steps in folder.steps.items():
-            if steps < folder.needed[order]:
+    def _plan_in_folder(self, scan: _Scan, before: Entry) -> _Plan | None:
+        """A plan in an order in which the last file is one of the next after the one before, if there is one."""
+        for order, steps in scan.steps.items():
+            if steps < scan.needed[order]:
                 continue
-            rest = self._after(folder.ino, order, before)
-            files = (name for name, node in islice(rest, MOST_LOOKED_AT) if has_chunks(node))
-            if folder.last[0] in islice(files, MOST_SKIPPED + 1):
-                folder.needed[order] = min(folder.needed[order], MISSES_WITHOUT_ORDER)
+            rest = in_folder(self._names, order, before.folder, before)
+            if _skipped_until(scan.last, rest, scan) is not None:
+                scan.needed[order] = min(scan.needed[order], MISSES_WITHOUT_ORDER)
                 return _Plan(order, rest, hits=steps)
-            folder.steps[order], folder.needed[order] = 0, 2 * folder.needed[order] + 1
+            scan.steps[order], scan.needed[order] = 0, 2 * scan.needed[order] + 1
         return None
 
-    def _fetch(self, plan: _Plan, folder: _Folder) -> None:
-        """Let the plan grow, and fetch what is due of it."""
-        if added := self._next_files(plan, folder, plan.growth()):
-            distant = {content.version_id for content in self._reader.sources.prefetch(list(added.values()))}
-            plan.files.update((name, one if one.version_id in distant else None) for name, one in added.items())
-        for name in plan.due():
-            content, plan.files[name] = plan.files[name], None
-            assert content is not None
-            self._reader.fetch_beginning(content)
+    def _plan_in_tree(self, scan: _Scan, entry: Entry) -> _Plan | None:
+        """The same for a file of another folder, in the order that skips the fewest. Programs that jump about pay for
+        ever fewer searches."""
+        self._unexplained += 1
+        if self._unexplained.bit_count() > 1 and self._unexplained % (MOST_UNSEARCHED + 1):
+            return None
+        try:
+            path, above = path_to(self._names, scan.last), {one.folder for one in path_to(self._names, entry)}
+        except CollectiveError:  # the program removed what it had read
+            return None
+        if not (common := [one.folder for one in path if one.folder in above]):
+            return None
+        top = scan.top if scan.top in common else common[-1]
+        found: dict[int, _Plan] = {}  # by the files skipped
+        for order in sorted(TREE_ORDERS, key=lambda one: scan.plan is None or one != scan.plan.order):
+            rest = in_tree(self._names, order, path[common.index(top) :])
+            if 0 not in found and (skipped := _skipped_until(entry, rest, scan)) is not None:
+                found.setdefault(skipped, _Plan(order, rest, hits=1))
+        if not found:
+            return None
+        scan.top, self._unexplained = top, 0
+        return found[min(found)]
 
-    def _next_files(self, plan: _Plan, folder: _Folder, count: int) -> dict[bytes, VersionReference]:
-        """Up to so many files behind the plan that are worth fetching."""
-        found: dict[bytes, VersionReference] = {}
-        for _ in range(MOST_LOOKED_AT):
-            if plan.rest is None or len(found) >= count:
+    # ------------------------------------------------------------------ fetching them
+
+    def _fetch(self, plan: _Plan, scan: _Scan) -> None:
+        """Let the plan grow, and fetch what is due of it."""
+        if added := self._next_files(plan, scan, plan.growth()):
+            distant = self._reader.sources.prefetch([file.content for file in added.values()])
+            for file in added.values():
+                file.is_distant = file.content in distant
+                file.is_begun = not file.is_distant
+            plan.files |= added
+            plan.has_distant |= bool(distant)
+        for file in plan.due():
+            file.is_begun = True
+            with suppress(NotFound):  # it may have been read or removed since it was planned
+                if self._unread(file.entry.node) is not None:
+                    self._reader.fetch_beginning(file.content)
+        for file in plan.to_decrypt():
+            file.is_decrypted = self._reader.open_prefetched(file.content)
+            if not file.is_decrypted:  # nor have those behind it arrived
                 break
-            if (entry := next(plan.rest, None)) is None:
-                plan.rest = None
-            elif has_chunks(entry[1]) and folder.wants(entry[0]) and (content := self._unread(entry[1])):
-                found[entry[0]] = content
+
+    def _next_files(self, plan: _Plan, scan: _Scan, count: int) -> dict[int, _Planned]:
+        """Up to so many files behind the plan that are worth fetching."""
+        found: dict[int, _Planned] = {}
+        if plan.rest is None or count <= 0:
+            return found
+        for looked_at, entry in enumerate(plan.rest, start=1):
+            if entry and has_chunks(entry.node) and scan.wants(entry.name) and (content := self._unread(entry.node)):
+                found[entry.node.ino] = _Planned(entry, content)
+                self._scans[entry.folder] = scan
+            if len(found) >= count or looked_at >= MOST_LOOKED_AT:
+                return found
+        plan.rest = None
         return found
 
-    def _after(self, folder_ino: int, order: _Order, entry: Entry) -> Iterator[Entry]:
-        """What follows an entry in an order; nothing where the folder would have to be sorted and is too large."""
-        if order == BY_NAME:
-            return self._by_name(folder_ino, entry[0])
-        entries = self._names.list(folder_ino, b"", MOST_SORTED + 1)
-        following = [other for other in entries if order.follows(other, entry)] if len(entries) <= MOST_SORTED else []
-        return iter(sorted(following, key=order.key, reverse=order.backwards))
+    def _read_ahead(self, scan: _Scan, before: Entry) -> None:
+        """For a scan that reads whole files: fetch the one that it opened, and from a distant home the next ones."""
+        if before.node.size_bytes > MOST_SHORT_BYTES:
+            earlier_bytes = scan.whole_bytes.pop(suffix(before.name), 0)
+            if self._reader.was_read_whole(before.node):
+                scan.whole_bytes[suffix(before.name)] = min(earlier_bytes + before.node.size_bytes, MOST_AHEAD_BYTES)
+        if not scan.whole_bytes:
+            return
+        _, name, node = scan.last
+        if isinstance(content := self._names.content(node), VersionReference):
+            self._reader.read_ahead(content, scan.whole_bytes.get(suffix(name), 0))
+        if scan.plan is not None and scan.plan.order is not None and node.size_bytes < PLAYED_BYTES:
+            between_bytes = 0
+            for file in islice(scan.plan.files.values(), DISTANT_IN_ORDER):
+                ahead_bytes = scan.whole_bytes.get(suffix(file.entry.name), 0)
+                if file.is_distant and 2 * between_bytes < ahead_bytes:
+                    self._reader.read_ahead(file.content, ahead_bytes // 2)
+                between_bytes += file.content.size_bytes
 
-    def _by_name(self, folder_ino: int, after: bytes) -> Iterator[Entry]:
-        while True:
-            page = self._names.list(folder_ino, after, PAGE)
-            yield from page
-            if len(page) < PAGE:
-                return
-            after = page[-1][0]
+
+def _skipped_until(wanted: Entry, entries: Entries, scan: _Scan) -> int | None:
+    """Take entries up to this file: how many of the scan's kinds stood before it. None: it is not among the next."""
+    skipped = 0
+    for entry in filter(None, islice(entries, MOST_LOOKED_AT)):
+        if entry.node.ino == wanted.node.ino:
+            return skipped
+        skipped += has_chunks(entry.node) and scan.wants(entry.name)
+        if skipped > MOST_SKIPPED:
+            break
+    return None
 
 
 def has_chunks(node: Node) -> bool:

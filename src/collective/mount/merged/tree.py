@@ -145,6 +145,10 @@ class MergedTree:
     def parent(self, ino: int) -> int:
         return self._place(ino)[0] if ino != ROOT_INO else ROOT_INO
 
+    def place_of(self, ino: int) -> tuple[int, bytes] | None:
+        place = self._places.get(ino)
+        return place and (place[0], self._entry(*place).name)
+
     def list(self, ino: int, after: bytes = b"", limit: int = 1000) -> Sequence[tuple[bytes, Node]]:
         folder = self._folder(ino)
         start = bisect_right(folder.names, after) if after else 0

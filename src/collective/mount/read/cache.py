@@ -56,9 +56,11 @@ class Slot:
         return self.view[first * SEGMENT_BYTES : min(self.size_bytes, (first + count) * SEGMENT_BYTES)]
 
     def take(self, beginning: memoryview) -> None:
-        """Whole segments from the first on, which were fetched before."""
-        self.view[: len(beginning)] = beginning
-        self.valid |= segment_mask(0, -(-len(beginning) // SEGMENT_BYTES))
+        """Whole segments from the first on, which were fetched before; unless some are here, or on their way."""
+        mask = segment_mask(0, -(-len(beginning) // SEGMENT_BYTES))
+        if self.absent(mask) == mask:
+            self.view[: len(beginning)] = beginning
+            self.valid |= mask
 
     def absent(self, mask: int) -> int:
         return mask & ~(self.valid | self.pending)

@@ -63,6 +63,9 @@ class ContentTable:
     def __len__(self) -> int:
         return len(self._contents)
 
+    def find(self, key: Hashable) -> Content | None:
+        return self._contents.get(key)
+
     def acquire(self, reference: VersionReference) -> Content:
         """The content of `reference` with one user more."""
         key = content_key(reference)

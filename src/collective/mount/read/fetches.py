@@ -61,6 +61,7 @@ class Fetches:
         self._start = start
         self._room: set[asyncio.Future[None]] = set()
         self._ahead_count = 0
+        self._coming_bytes = 0
         self.count = 0
         """Under way now."""
         self._hungry: dict[Content, None] = {}
@@ -87,13 +88,17 @@ class Fetches:
         source, blocks = content.source, content.blocks
         if source is None or blocks is None or self._closing:
             return
+        if not content.readahead.wants_more:
+            self.forget(content)
+            return
         now = asyncio.get_running_loop().time()
         step, most_bytes = step_of(source), source.ahead_bytes
         # while a program waits for bytes, the wire and the processors are for those; a thin line has its own limit
         is_waited_for = self.count > self._ahead_count and step == RUN_BYTES
         allowed = BESIDE_DEMANDED if is_waited_for else self._settings.parallel_fetches
         while self._ahead_count < min(allowed, self._settings.parallel_fetches):
-            if content.coming_bytes + step > most_bytes:
+            # a file that nobody reads yet gets what all others leave of the line
+            if (content.coming_bytes if content.readahead.proven_bytes else self._coming_bytes) + step > most_bytes:
                 break
             span = content.readahead.take(now, step)
             if span is None:
@@ -134,6 +139,7 @@ class Fetches:
             content.busy += 1
             content.coming[done] = count * SEGMENT_BYTES
             content.coming_bytes += count * SEGMENT_BYTES
+            self._coming_bytes += count * SEGMENT_BYTES
             self._ahead_count += ahead
             self.count += 1
             chunk, segment = blocks.place(index, first)
@@ -193,6 +199,7 @@ class Fetches:
             slot.pending &= ~fetch.mask
             slot.fetches.remove(fetch)
             content.busy -= 1
+            self._coming_bytes -= content.coming[fetch.done]
             content.coming_bytes -= content.coming.pop(fetch.done)
             self._ahead_count -= fetch.ahead
             self.count -= 1

@@ -93,6 +93,19 @@ class ReadAhead:
         for stream in self._streams:
             self._expect_more(stream, stream.frontier - stream.proven)
 
+    def expect(self, start: int, end: int, now: float) -> None:
+        """A reader will go from the first byte to `end` at least; what lies before `start` is fetched already."""
+        if not self._streams:
+            self._streams.append(Stream(frontier=0, scheduled=0, began=now))
+        stream, end = self._streams[0], min(end, self._maximum_bytes)
+        stream.scheduled, stream.seen = max(stream.scheduled, start), now
+        stream.first_end = max(stream.first_end, end)
+
+    @property
+    def proven_bytes(self) -> int:
+        """The most that one reader has read without a gap."""
+        return max((stream.proven for stream in self._streams), default=0)
+
     def _expect_more(self, stream: Stream, start: int) -> None:
         if self._first_bytes and self._reads_on(start):
             stream.window = max(stream.window, self._first_bytes)
@@ -101,7 +114,12 @@ class ReadAhead:
     def _reads_on(self, offset: int) -> bool:
         """Whether who begins there will read on: at the beginning, in the index at the end, a player that jumps."""
         is_edge = not offset or offset >= self._size_bytes - INDEX_BYTES
-        return is_edge or any(stream.proven >= RUN_BYTES for stream in self._streams)
+        return is_edge or self.proven_bytes >= RUN_BYTES
+
+    @property
+    def wants_more(self) -> bool:
+        """False when `take` would certainly return nothing."""
+        return any(stream.scheduled < self._limit(stream) for stream in self._streams)
 
     def take(self, now: float, step_bytes: int = RUN_BYTES) -> Span | None:
         """The next bytes to fetch ahead, up to an edge of steps, the most recent reader first; None when there is
@@ -161,10 +179,12 @@ class ReadAhead:
         idle = [stream for stream in self._streams if now - stream.seen > IDLE_SECONDS]
         return min(idle or self._streams, key=_BY_PROOF)
 
-    def _next(self, stream: Stream, step_bytes: int) -> Span | None:
+    def _limit(self, stream: Stream) -> int:
         limit = stream.frontier + stream.window if stream.proven >= RUN_BYTES else stream.first_end
-        limit = min(self._size_bytes, limit)
-        start = stream.scheduled
+        return min(self._size_bytes, limit)
+
+    def _next(self, stream: Stream, step_bytes: int) -> Span | None:
+        start, limit = stream.scheduled, self._limit(stream)
         if start >= limit:
             return None
         end = (start // step_bytes + 1) * step_bytes

@@ -14,7 +14,7 @@ from contextlib import suppress
 from functools import partial
 from types import TracebackType
 
-from collective.catalog.models import VersionReference
+from collective.catalog.models import Node, VersionReference
 from collective.core.buffers import fresh_buffer
 from collective.core.errors import CollectiveError, Refused, Unreachable
 from collective.core.layout import SEGMENT_BYTES
@@ -23,7 +23,7 @@ from collective.core.sizes import MIB
 from collective.mount.library_interface import ReadStatistics, Source, Sources
 from collective.mount.read.blocks import Blocks
 from collective.mount.read.cache import Slot, SlotCache, segment_mask
-from collective.mount.read.contents import Content, ContentTable
+from collective.mount.read.contents import Content, ContentTable, content_key
 from collective.mount.read.fetches import Fetches, step_of, unexpected
 from collective.mount.read.read_ahead import RUN_BYTES, Stream
 from collective.mount.read.retry import Patience
@@ -91,6 +91,7 @@ class ContentReader:
 
     def open(self, reference: VersionReference) -> Content:
         """One more reader of this content; no call is made yet."""
+        self.sources.note_opened(reference)
         return self._contents.acquire(reference)
 
     def check_right(self, reference: VersionReference, valid_seconds: float = RIGHT_SECONDS) -> None:
@@ -105,6 +106,8 @@ class ContentReader:
     def prepare(self, content: Content) -> None:
         """Ask where the content's bytes are, and for the first of them, since it will be read in a moment."""
         if content.source is not None or content in self._opening or self._fetches.is_shut:
+            return
+        if self._short.find(content, 0, content.size_bytes):  # prefetched whole, and its source forgotten since
             return
         if self._opened_at_once(content):
             self._begin_beginning(content)
@@ -121,6 +124,16 @@ class ContentReader:
         elif (arriving := self._begin_beginning(content)) is not None:
             arriving.add_done_callback(partial(self._beginning_ended, content))
         else:
+            self.close(content)
+
+    def open_prefetched(self, reference: VersionReference) -> bool:
+        """Verify and decrypt what `Sources.prefetch` brought of a content. False: nothing has arrived."""
+        if self._fetches.is_shut:
+            return False
+        content = self._contents.acquire(reference)
+        try:
+            return content.source is not None or content in self._opening or self._opened_at_once(content)
+        finally:
             self.close(content)
 
     def _beginning_ended(self, content: Content, done: asyncio.Future[bool]) -> None:
@@ -143,9 +156,29 @@ class ContentReader:
         if (arriving := self._begin_beginning(content)) is not None:
             await arriving
 
+    def was_read_whole(self, node: Node) -> bool:
+        """Whether a program read this file in order lately. The kernel's requests overtake each other, so most of it
+        will do."""
+        content = self._contents.find((node.store_id, node.version_id))
+        return content is not None and content.readahead.proven_bytes >= content.size_bytes * 3 // 4
+
+    def read_ahead(self, reference: VersionReference, size_bytes: int) -> None:
+        """Fetch so many of the first bytes, since a program will probably read them. May be repeated."""
+
+        async def fetch(content: Content, source: Source) -> None:
+            await self._short.beginning_fetched(content)
+            content.readahead.expect(len(self._short.beginning(content)), size_bytes, asyncio.get_running_loop().time())
+            self._fetches.fetch_ahead(content)
+
+        size_bytes = min(size_bytes, reference.size_bytes)
+        if size_bytes > MOST_SHORT_BYTES and not self._fetches.is_shut:
+            content = self._contents.find(content_key(reference))
+            if content is None or all(stream.first_end < size_bytes for stream in content.readahead.streams):
+                self._start(self._prefetch(self._contents.acquire(reference), fetch))
+
     def is_nearly_played(self, content: Content) -> bool:
         """Whether somebody reads the last quarter in order; said once."""
-        if not any(stream.proven >= min(PLAYED_BYTES, content.size_bytes // 4) for stream in content.readahead.streams):
+        if content.readahead.proven_bytes < min(PLAYED_BYTES, content.size_bytes // 4):
             return False
         content.last_quarter = content.size_bytes
         return True
@@ -166,9 +199,8 @@ class ContentReader:
 
     def close(self, content: Content) -> None:
         """One reader less; what is known of the content stays for a while."""
-        if streams := content.readahead.streams:  # programs that look through a folder do the same with each file
-            reads_on = any(stream.proven > SEGMENT_BYTES for stream in streams)
-            self._beginning_bytes = MOST_SHORT_BYTES if reads_on else SEGMENT_BYTES
+        if read_bytes := content.readahead.proven_bytes:  # programs that look through a folder do the same with each
+            self._beginning_bytes = MOST_SHORT_BYTES if read_bytes > SEGMENT_BYTES else SEGMENT_BYTES
         for forgotten in self._contents.release(content):
             self._fetches.forget(forgotten)
             if forgotten.source is not None and not forgotten.source.is_idle:
@@ -269,9 +301,8 @@ class ContentReader:
         slot = await self._fetches.make_room(content, blocks, index)
         slot.pins += 1
         try:
-            if not index and not slot.valid and not slot.pending:
+            if not index and slot.absent(segment_mask(0, 1)):
                 await self._short.beginning_fetched(content)
-            if not index and not slot.valid and not slot.pending:
                 slot.take(self._short.beginning(content))
             while not slot.holds(needed):
                 if slot.absent(needed):

@@ -68,7 +68,7 @@ class TicketProvider(Protocol):
         """The member whose ticket of this version was fetched ahead, if one was."""
         ...
 
-    def take_ahead(self, holder_domain: str, store_id: bytes, version_id: bytes) -> TicketAhead | None:
+    def take_ahead(self, holder_domain: str, version_id: bytes) -> TicketAhead | None:
         """That ticket, if it is this holder's; once."""
         ...
 
@@ -140,7 +140,7 @@ class Holder:
 
     def take_ahead(self) -> TicketAhead | None:
         """The first ticket, if it was fetched ahead."""
-        ahead = self.provider.take_ahead(self.domain, self.store_id, self.version_id)
+        ahead = self.provider.take_ahead(self.domain, self.version_id)
         if ahead is not None:
             self._use(ahead.ticket)
         return ahead

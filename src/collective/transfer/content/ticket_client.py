@@ -5,12 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Sequence
+from math import inf
 
 from collective.core.address import FederatedAddress
 from collective.core.buffers import BufferPool
 from collective.core.errors import Corrupt, Unreachable
 from collective.core.sizes import MIB
-from collective.net.calls import FETCH_PAGES, OPEN_VERSION, OPEN_VERSIONS
+from collective.net.calls import FETCH_PAGES, OPEN_VERSION, OPEN_VERSIONS, PING
 from collective.net.data.connection import DataConnection
 from collective.net.decoding import decoded
 from collective.transfer.content.tickets_ahead import ManyOpened, TicketAhead, TicketsAhead
@@ -28,11 +29,12 @@ STREAM_SECONDS = 30.0  # 8 MiB at 2 Mbit/s; a silent holder is overtaken by the 
 class RpcTicketProvider:
     """Holders' coordinators as `Holder` asks them."""
 
-    def __init__(self, coordinators: PeerCalls, *, with_beginnings: bool = False) -> None:
+    def __init__(self, coordinators: PeerCalls, own_domain: str = "", *, with_beginnings: bool = False) -> None:
         """`with_beginnings`: of large versions too the first bytes are wanted with the ticket, from homes that are
         far: another question to a near one takes less than sending them twice through its coordinator."""
         self._coordinators = coordinators
         self._answer_seconds: dict[str, float] = {}  # by member: how long a ticket takes when neither side is busy
+        self._ping_seconds = {own_domain: 0.0}
         self._with_beginnings = with_beginnings
         self._known_nodes: dict[str, tuple[float, list[control_pb2.NodeLocation], list[control_pb2.NodeLocation]]] = {}
         self.ahead = TicketsAhead(self._open_many)
@@ -47,9 +49,10 @@ class RpcTicketProvider:
         """
         if with_content:
             await self.ahead.arrived(version_id)
-            if (ahead := self.take_ahead(holder_domain, store_id, version_id)) is not None:
+            if (ahead := self.take_ahead(holder_domain, version_id)) is not None:
                 ahead.ticket.sealed = ahead.encrypted
                 return ahead.ticket
+        self.ahead.note_asked(holder_domain, store_id, version_id)
         request = control_pb2.OpenVersionRequest(
             store_id=store_id,
             version_id=version_id,
@@ -64,18 +67,25 @@ class RpcTicketProvider:
         self._locate(holder_domain, reply)
         return reply
 
+    async def ping(self, domain: str) -> control_pb2.PingReply:
+        """Ask a member for its nodes, and note how far it is. Raises: Unreachable, Refused."""
+        began = asyncio.get_running_loop().time()
+        reply = await self._coordinators.call(domain, PING, control_pb2.PingRequest(), TIMEOUT_SECONDS)
+        self._ping_seconds[domain] = asyncio.get_running_loop().time() - began
+        return reply
+
     def issuer_ahead(self, version_id: bytes) -> str | None:
         """See `holder.TicketProvider`."""
         return self.ahead.issuer(version_id)
 
-    def take_ahead(self, holder_domain: str, store_id: bytes, version_id: bytes) -> TicketAhead | None:
+    def take_ahead(self, holder_domain: str, version_id: bytes) -> TicketAhead | None:
         """See `holder.TicketProvider`."""
-        return self.ahead.take(holder_domain, store_id, version_id)
+        return self.ahead.take(holder_domain, version_id)
 
     def is_far(self, domain: str) -> bool:
-        """See `holder.TicketProvider`. By its quickest answer, or by the line alone: a home that is near may be
-        busy, or its disk slow."""
-        if self._answer_seconds.get(domain, FAR_SECONDS) < FAR_SECONDS:
+        """See `holder.TicketProvider`. Only if tickets, the last ping and TCP all say so: a home that is near may have
+        a slow disk, and TCP's round trip includes that time when the acknowledgement comes with the answer."""
+        if min(self._answer_seconds.get(domain, inf), self._ping_seconds.get(domain, inf)) < FAR_SECONDS:
             return False
         connection = self._connection(domain)
         return connection is None or (connection.round_trip_seconds or FAR_SECONDS) >= FAR_SECONDS

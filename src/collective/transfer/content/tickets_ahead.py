@@ -13,6 +13,8 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
+from collective.catalog import VersionReference
+from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError
 from collective.core.sizes import MIB
 from collective.core.tasks import Tasks
@@ -49,6 +51,7 @@ class TicketsAhead:
         self._tickets: OrderedDict[bytes, TicketAhead] = OrderedDict()  # by version
         self._kept_bytes = 0
         self._coming: dict[bytes, asyncio.Task[None]] = {}  # by version
+        self._unopened = BoundedMap[bytes, str](2 * MOST_KEPT)  # version -> the member that was asked
         self._used: dict[tuple[str, bytes], list[bytes]] = {}  # (member, store id) -> versions to be reported
         self._tasks = Tasks()
         self._reporting: asyncio.TimerHandle | None = None
@@ -57,6 +60,7 @@ class TicketsAhead:
     def fetch(self, domain: str, store_id: bytes, version_ids: Sequence[bytes]) -> None:
         """Ask this member for tickets of versions in one DataStore, in the background."""
         wanted = [version_id for version_id in dict.fromkeys(version_ids) if not self._has(domain, version_id)]
+        self._unopened.update(dict.fromkeys(wanted, domain))
         for at in range(0, len(wanted), VERSIONS_PER_CALL):
             part = wanted[at : at + VERSIONS_PER_CALL]
             task = self._tasks.start(self._fetch(domain, store_id, part))
@@ -76,19 +80,25 @@ class TicketsAhead:
         if (coming := self._coming.get(version_id)) is not None:
             await asyncio.wait([coming], timeout=AWAITED_SECONDS)
 
-    def take(self, domain: str, store_id: bytes, version_id: bytes) -> TicketAhead | None:
-        """The ticket, if it is here, for a program that opens the file; once."""
+    def take(self, domain: str, version_id: bytes) -> TicketAhead | None:
+        """The ticket, if it is here; once."""
         kept = self._tickets.get(version_id)
         if kept is None or kept.issuer != domain:
             return None
         self._drop(version_id)
-        loop = asyncio.get_running_loop()
-        if kept.until < loop.time():
-            return None
-        self._used.setdefault((domain, store_id), []).append(version_id)
-        if self._reporting is None:
-            self._reporting = loop.call_later(REPORT_SECONDS, self._report)
-        return kept
+        return kept if kept.until >= asyncio.get_running_loop().time() else None
+
+    def note_opened(self, reference: VersionReference) -> None:
+        """A program opens a file: report it to the member that was asked ahead for it, if one was."""
+        if (domain := self._unopened.pop(reference.version_id, None)) is not None:
+            self._used.setdefault((domain, reference.store_id), []).append(reference.version_id)
+            if self._reporting is None:
+                self._reporting = asyncio.get_running_loop().call_later(REPORT_SECONDS, self._report)
+
+    def note_asked(self, domain: str, store_id: bytes, version_id: bytes) -> None:
+        """The member is asked for this ticket alone, which it counts as an opening: it needs no report."""
+        if version_id in (used := self._used.get((domain, store_id), [])):
+            used.remove(version_id)
 
     def _keep(self, version_id: bytes, kept: TicketAhead) -> None:
         self._drop(version_id)
