@@ -21,6 +21,7 @@ from collective.identity import ComponentKind
 from collective.net.methods import Caller
 from collective.transfer.api.federation import AHEAD_BYTES, FederationService
 from collective.transfer.content import tickets_ahead
+from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.content.tickets_ahead import ManyOpened, TicketsAhead
 from collective.wire import control_pb2, feed_pb2
 
@@ -55,7 +56,7 @@ async def settled(ahead: TicketsAhead) -> None:
 
 def opens(ahead: TicketsAhead, *versions: bytes) -> None:
     for version in versions:
-        ahead.note_opened(SimpleNamespace(store_id=STORE, version_id=version))
+        ahead.note_opened(STORE, version)
 
 
 async def test_each_ticket_is_used_once_and_reported(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -84,6 +85,15 @@ async def test_each_ticket_is_used_once_and_reported(monkeypatch: pytest.MonkeyP
     ahead.note_asked(ALICE, STORE, b"gone")
     await ahead.close()
     assert list(coordinator.asked[3].opened) == [b"3"]
+
+
+async def test_a_ticket_that_a_command_uses_is_reported() -> None:
+    coordinator, provider = Coordinator(b"1", b"2"), RpcTicketProvider(None)
+    provider.ahead = TicketsAhead(coordinator.ask)
+    provider.ahead.fetch(ALICE, STORE, [b"1", b"2"])
+    assert (await provider.open(ALICE, STORE, b"1", with_content=True)).signed_ticket == b"for 1"
+    await provider.ahead.close()
+    assert list(coordinator.asked[-1].opened) == [b"1"]
 
 
 async def test_a_home_that_is_away() -> None:

@@ -138,8 +138,8 @@ class Sources:
     one call. Returns those for which that is not possible."""
     may_read: Callable[[VersionReference], bool] = lambda reference: True
     """Whether this home may read it now."""
-    note_opened: Callable[[VersionReference], None] = lambda reference: None
-    """A program opens it: a holder that `prefetch` asked for it logs that."""
+    note_opened: Callable[[bytes, bytes], None] = lambda store_id, version_id: None
+    """A program opens a version: a holder that `prefetch` asked for it logs that."""
 
 
 @dataclass(frozen=True)

@@ -91,7 +91,7 @@ class ContentReader:
 
     def open(self, reference: VersionReference) -> Content:
         """One more reader of this content; no call is made yet."""
-        self.sources.note_opened(reference)
+        self.sources.note_opened(reference.store_id, reference.version_id)
         return self._contents.acquire(reference)
 
     def check_right(self, reference: VersionReference, valid_seconds: float = RIGHT_SECONDS) -> None:

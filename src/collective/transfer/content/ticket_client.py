@@ -50,6 +50,7 @@ class RpcTicketProvider:
         if with_content:
             await self.ahead.arrived(version_id)
             if (ahead := self.take_ahead(holder_domain, version_id)) is not None:
+                self.ahead.note_opened(store_id, version_id)
                 ahead.ticket.sealed = ahead.encrypted
                 return ahead.ticket
         self.ahead.note_asked(holder_domain, store_id, version_id)

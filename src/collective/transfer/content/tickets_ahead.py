@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from collective.catalog import VersionReference
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError
 from collective.core.sizes import MIB
@@ -88,10 +87,10 @@ class TicketsAhead:
         self._drop(version_id)
         return kept if kept.until >= asyncio.get_running_loop().time() else None
 
-    def note_opened(self, reference: VersionReference) -> None:
+    def note_opened(self, store_id: bytes, version_id: bytes) -> None:
         """A program opens a file: report it to the member that was asked ahead for it, if one was."""
-        if (domain := self._unopened.pop(reference.version_id, None)) is not None:
-            self._used.setdefault((domain, reference.store_id), []).append(reference.version_id)
+        if (domain := self._unopened.pop(version_id, None)) is not None:
+            self._used.setdefault((domain, store_id), []).append(version_id)
             if self._reporting is None:
                 self._reporting = asyncio.get_running_loop().call_later(REPORT_SECONDS, self._report)
 
