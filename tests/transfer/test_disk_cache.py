@@ -65,6 +65,22 @@ async def test_a_last_segment_counts_with_the_bytes_that_it_has(tmp_path: Path) 
     await fetcher.close()
 
 
+async def test_the_first_read_of_a_cached_file_can_be_a_short_one(tmp_path: Path) -> None:
+    """Prefetching takes no other way."""
+    world, content = World(Parts(), tmp_path), os.urandom(20_000)
+    node = await world.node("alice")
+    await world.put(node, content)
+    await read_in_new_process(world, tmp_path / "cache")
+    await node.stop()
+    fetcher, out = world.fetcher(), bytearray(len(content))
+    fetcher.cache = open_cache(tmp_path / "cache")
+    await fetcher.cache.open()
+    assert await fetcher.open_at_once(world.reference()).read_short(0, 0, memoryview(out))
+    assert out == content
+    fetcher.cache.close()
+    await fetcher.close()
+
+
 async def test_a_damaged_page_is_replaced(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A disk that was full for a moment has a part of it. Without the page a film that is all here would not play once
     its holders are away."""

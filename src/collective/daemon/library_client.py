@@ -74,13 +74,11 @@ class ReadSide:
         return await self.fetcher.open(reference)
 
     def prefetch(self, references: Sequence[VersionReference]) -> list[VersionReference]:
-        """Programs will probably open these files of one folder soon: ask for their tickets and first bytes, many with
-        one question. Returns those that lie where that is not possible."""
-        references = [reference for reference in references if not self.fetcher.has_cached(reference)]
-        if not references:
-            return []
+        """Programs will probably open these files of one DataStore soon: ask for their tickets and first bytes, many with
+        one question. Returns those that lie where that is not possible, or in the disk cache."""
         store_id = references[0].store_id
-        holders = self.reader.first_holders(store_id, [reference.version_id for reference in references])
+        uncached = [reference.version_id for reference in references if not self.fetcher.has_cached(reference)]
+        holders = self.reader.first_holders(store_id, uncached)
         by_holder: dict[str, list[bytes]] = defaultdict(list)
         for version_id, holder in holders.items():
             by_holder[holder].append(version_id)

@@ -328,9 +328,11 @@ class VersionSource:
 
     async def _read_cached(self, cached: CachedVersion, chunk_index: int, first: int, out: memoryview) -> bool:
         """A short read from the disk cache, else from a holder."""
-        if (page := self._pages.known(chunk_index // CHUNKS_PER_PAGE)) is None:
+        (index, inside), count = divmod(chunk_index, CHUNKS_PER_PAGE), segment_count(len(out))
+        if self._pages.known(index) is None:
+            await self._take_cached(index, partial(self._pages.take, index))
+        if (page := self._pages.known(index)) is None:
             return False
-        inside, count = chunk_index % CHUNKS_PER_PAGE, segment_count(len(out))
         id_, key = page.chunks[inside].id, page.keys[inside]
         if id_ is None or key is None:
             return False

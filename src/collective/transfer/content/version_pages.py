@@ -60,9 +60,9 @@ class VersionPages:
             public = self._stored(self._layout.pages[index])
             encrypted = self._stored(self._reference.key_pages[index])
             if public is not None and encrypted is not None:
-                self._take(index, public, encrypted)
+                self.take(index, public, encrypted)
             else:
-                await fetch(index, lambda public, encrypted: self._take(index, public, encrypted))
+                await fetch(index, lambda public, encrypted: self.take(index, public, encrypted))
             return self._pages[index]
 
     def learn(self, opened: control_pb2.OpenVersionReply) -> None:
@@ -71,9 +71,9 @@ class VersionPages:
             return  # a holder that names another layout teaches nothing
         for index, (public, encrypted) in enumerate(zip(opened.pages, opened.key_pages, strict=False)):
             with contextlib.suppress(Corrupt):
-                self._take(index, public, encrypted)
+                self.take(index, public, encrypted)
 
-    def _take(self, index: int, public: bytes, encrypted: bytes) -> None:
+    def take(self, index: int, public: bytes, encrypted: bytes) -> None:
         """Keep a page that is the one the layout names. Raises: Corrupt."""
         if index >= len(self._layout.pages) or page_name(public) != self._layout.pages[index]:
             raise Corrupt("a page is not the one the layout names")
