@@ -14,13 +14,14 @@ from support.nodes import CLOCK, Parts, RunningNode
 from collective.chunks import derive_chunk_key, encrypt_chunk
 from collective.chunks.disk import Disk
 from collective.core.address import FederatedAddress
-from collective.core.errors import Misconfigured, NotFound, Refused, Unreachable
+from collective.core.errors import Full, Misconfigured, NotFound, Refused, Unreachable
 from collective.core.observe import SILENT
 from collective.daemon.home import Home as HomeFiles
 from collective.health.component_findings import node_findings
 from collective.identity import ComponentKind
 from collective.net.data.connection import DataConnection
 from collective.transfer.nodes.directory import NodeDirectory
+from collective.transfer.nodes.free_space import JournalDisk, nodes_room, space_of
 from collective.transfer.replicas import node_drain
 from collective.transfer.replicas.node_drain import ROUND_SECONDS, NodeDrain
 from collective.wire import control_pb2, feed_pb2, lane_pb2
@@ -343,3 +344,24 @@ async def test_a_buckets_broken_chunk_counts_only_until_it_is_repaired(home: Hom
         home.nodes.unrepaired = unrepaired
         await home.nodes.refresh()
         assert [node.status and node.status.quarantined_count for node in home.nodes.all()] == counts
+
+
+async def test_free_space_counts_a_shared_disk_once_and_no_drained_node(
+    home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Each node offers 1 GiB of a disk that has one and a half, whether the journals lie on it or not."""
+    disk_bytes = 3 << 29
+    monkeypatch.setattr(Disk, "free_bytes", lambda disk: disk_bytes)
+
+    async def free_bytes() -> set[int]:
+        await home.nodes.refresh()
+        disks = [JournalDisk(name, disk_bytes, 0, 0) for name in (home.first.store.file_system, b"other")]
+        return {*nodes_room(home.nodes.all()), *(space_of(home.nodes.all(), disk, 0).free_bytes for disk in disks)}
+
+    assert await free_bytes() == {disk_bytes}
+    with pytest.raises(Full):
+        await home.nodes.all_for_writing(b"key", disk_bytes + 1)
+    home.drain.begin("node-01")
+    assert await free_bytes() == {1 << 30}
+    await home.second.server.stop()
+    assert await free_bytes() == {0}

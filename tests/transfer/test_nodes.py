@@ -306,5 +306,7 @@ def test_what_journals_take_of_a_node_s_disk_counts_as_free() -> None:
     assert space_of([node], replace(there, file_system=b"other"), 0.5) == StorageSpace(500, 200, 0.5, 0)
     node.capacity_bytes = 400
     assert space_of([node], there, 0.5).free_bytes == 100, "the pledge is less than the disk"
+    node.status.lacks_inodes, node.status.free_bytes = True, 0
+    assert space_of([node], there, 0.5).free_bytes == 0, "the disk takes no more files"
     node.status = None
     assert space_of([node], there, 0.5) == StorageSpace(0, 0, 0.5, 0)

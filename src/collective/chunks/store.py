@@ -396,8 +396,8 @@ class ChunkStore:
 
     def _status(self, free_on_disk: int, refusal: CollectiveError | None = None) -> StoreStatus:
         error = self._last_disk_error or refusal
-        used = self._index.total_bytes
-        capacity = min(self._capacity_bytes, used + max(0, free_on_disk - self._reserve_bytes))
+        used, disk_room = self._index.total_bytes, max(0, free_on_disk - self._reserve_bytes)
+        capacity = min(self._capacity_bytes, used + disk_room)
         return StoreStatus(
             capacity_bytes=capacity,
             used_bytes=used,
@@ -405,6 +405,7 @@ class ChunkStore:
             chunk_count=len(self._index),
             quarantined_count=self._quarantined_count,
             reserve_bytes=self._reserve_bytes,
+            disk_room_bytes=disk_room,
             disk_errors=self._disk_errors,
             last_disk_error=error.message if error else "",
             last_disk_hint=error.hint if error else "",

@@ -1,4 +1,4 @@
-"""The status that a disk of chunks reports."""
+"""The status that a disk of chunks reports. `NodeStatusReply` has each field under the same name."""
 
 from __future__ import annotations
 
@@ -15,6 +15,7 @@ class StoreStatus:
     chunk_count: int
     quarantined_count: int
     reserve_bytes: int
+    disk_room_bytes: int  # free beyond the reserve, whatever the pledge
     disk_errors: int = 0  # since the opening: what the disk did not let be written or read
     last_disk_error: str = ""
     lacks_inodes: bool = False  # it takes no more files, whatever is free

@@ -83,6 +83,17 @@ class NodeRecord:
         return control_pb2.NodeLocation(address=str(self.address), lane_addresses=self.data_addresses)
 
 
+def free_together(statuses: Iterable[lane_pb2.NodeStatusReply]) -> int:
+    """The bytes that nodes can still take: those on one file system share what is free of it. Nodes of earlier releases
+    do not report that, and count each by itself."""
+    by_disk: dict[bytes | int, int] = {}
+    for index, status in enumerate(sorted(statuses, key=lambda status: status.disk_room_bytes)):
+        disk = status.file_system or index
+        free = by_disk.get(disk, 0) + status.free_bytes
+        by_disk[disk] = min(free, status.disk_room_bytes or free)
+    return sum(by_disk.values())
+
+
 def reachable_addresses(
     theirs: Iterable[feed_pb2.Endpoint], own: Sequence[feed_pb2.Endpoint]
 ) -> list[feed_pb2.Endpoint]:
@@ -200,7 +211,8 @@ class NodeDirectory:
         none answers), Full (together they have no room).
         """
         candidates = await self._candidates()
-        free = sum(candidate.free_bytes for candidate in candidates) - self.promised_bytes()
+        statuses = (self._nodes[candidate.name].room for candidate in candidates)
+        free = free_together(filter(None, statuses)) - self.promised_bytes()
         if needed_bytes and needed_bytes > free:
             self.when_full(needed_bytes)
             raise self._full(needed_bytes, free)
@@ -346,8 +358,8 @@ class NodeDirectory:
     async def _refresh_one(self, node: NodeRecord) -> None:
         try:
             status, node.missing = await self._ask_status(node)
-            if str(node.address) in self.draining:
-                status.capacity_bytes, status.free_bytes = status.used_bytes, 0
+            if str(node.address) in self.draining:  # it has no share in what is free of its file system
+                status.capacity_bytes, status.free_bytes, status.file_system = status.used_bytes, 0, b""
             node.status, node.is_empty = status, not status.chunk_count
             node.is_reported_silent, node.trouble = False, ("", "")
             if node.is_bucket:  # its quarantine is never emptied, and it does not see repairs on other nodes

@@ -8,10 +8,11 @@ as free here. What waits in them does not (`LeaseService` subtracts it).
 from __future__ import annotations
 
 from collections.abc import Iterable
+from copy import copy
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from collective.transfer.nodes.directory import NodeRecord
+from collective.transfer.nodes.directory import NodeRecord, free_together
 
 
 class StorageSpace(NamedTuple):
@@ -37,21 +38,22 @@ class JournalDisk:
 def nodes_room(nodes: Iterable[NodeRecord]) -> tuple[int, int]:
     """(free bytes, all bytes) of the nodes that can be written to, as they tell them."""
     known = [node.room for node in nodes if node.room is not None]
-    return sum(status.free_bytes for status in known), sum(status.capacity_bytes for status in known)
+    free = free_together(known)
+    return free, free + sum(status.capacity_bytes - status.free_bytes for status in known)
 
 
 def space_of(nodes: Iterable[NodeRecord], journals: JournalDisk, age_seconds: float) -> StorageSpace:
-    """Nodes that do not answer, or are read-only, have none."""
-    total = free = reserve = 0
+    """Nodes that do not answer, are read-only or are being emptied have no free space."""
+    known, reserve = [], 0
     for node in nodes:
-        status = node.room
-        if status is None:
+        if (status := copy(node.room)) is None:
             continue
-        room = status.free_bytes
-        if status.file_system and status.file_system == journals.file_system:
+        if status.file_system and status.file_system == journals.file_system and not status.lacks_inodes:
             reserve = max(reserve, status.reserve_bytes)
             on_disk = journals.free_bytes - max(journals.reserve_bytes, status.reserve_bytes) + journals.size_bytes
-            room = max(0, min(node.capacity_bytes - status.used_bytes, on_disk))
-        free += room
-        total += max(status.capacity_bytes, status.used_bytes + room)
-    return StorageSpace(total, free, age_seconds, reserve)
+            status.disk_room_bytes = max(0, on_disk)
+            status.free_bytes = max(0, min(node.capacity_bytes - status.used_bytes, on_disk))
+        known.append(status)
+    free = free_together(known)
+    taken = sum(max(status.capacity_bytes - status.free_bytes, status.used_bytes) for status in known)
+    return StorageSpace(taken + free, free, age_seconds, reserve)

@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import asdict, dataclass, field
 
 from google.protobuf.message import DecodeError, Message
 from typing_extensions import Buffer
@@ -349,25 +349,14 @@ class NodeService:
         self.policy.policy_epoch = max(self.policy.policy_epoch, request.policy_epoch)
         if request.HasField("untrusted"):
             self.shut_out(request.untrusted)
-        status = self.store.status()
         return lane_pb2.NodeStatusReply(
-            capacity_bytes=status.capacity_bytes,
-            used_bytes=status.used_bytes,
-            free_bytes=status.free_bytes,
-            chunk_count=status.chunk_count,
-            quarantined_count=status.quarantined_count,
+            **asdict(self.store.status()),
             served_bytes=self.served_bytes,
             received_bytes=self.received_bytes,
             storage_path=self.storage_path,
             missing_chunks=self.store.missing(request.missing_after, MISSING_TOLD),
             loop=self.loop(),
-            reserve_bytes=status.reserve_bytes,
             file_system=self.store.file_system,
-            disk_errors=status.disk_errors,
-            last_disk_error=status.last_disk_error,
-            last_disk_hint=status.last_disk_hint,
-            lacks_inodes=status.lacks_inodes,
-            is_read_only=status.is_read_only,
         )
 
     async def chunks(self, caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
