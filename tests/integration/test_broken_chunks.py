@@ -118,3 +118,30 @@ def test_a_chunk_lost_for_good_leaves_the_rest_readable(federation: Federation, 
     assert not (tmp_path / "got").exists()
     alice.ok("put", tmp_path / "film", "/media/again")
     wait_for(lambda: holders(alice) == ["alice"], "the same chunk, put again, to make the first film whole")
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("reader", ["get", "mount"])
+def test_a_read_has_a_small_file_repaired(federation: Federation, film: bytes, tmp_path: Path, reader: str) -> None:
+    """Its bytes come with the ticket, and the friend's copy hides from the program that they were damaged."""
+    alice, photos, read = federation.homes["alice"], tmp_path / "photos", tmp_path / "read"
+    alice.stop()
+    (alice.path / "node-01.checked").write_text(" 86400")  # else the first scrub finds it
+    alice.start()
+    photos.mkdir()
+    for number in range(10, 30):
+        (photos / str(number)).write_bytes(os.urandom(30_000 + number))
+    alice.ok("put", photos, "/media/photos", "--level", "two")
+    chunk = sorted((alice.path / "storage" / "chunks").rglob("*-300??"), key=lambda path: path.stat().st_size)[15]
+    whole = chunk.read_bytes()
+    chunk.write_bytes(bytes(100) + whole[100:])
+    if reader == "get":
+        alice.ok("get", "/media/photos", read)
+    else:
+        read.mkdir()
+        alice.ok("mount", read)
+        read /= "media/photos"
+    assert all((read / photo.name).read_bytes() == photo.read_bytes() for photo in sorted(photos.iterdir()))
+    wait_for((alice.path / "storage" / "quarantine" / chunk.name).exists, "the chunk to be set aside")
+    wait_for(chunk.exists, "the chunk to come back")
+    assert chunk.read_bytes() == whole

@@ -8,8 +8,10 @@ import gc
 import os
 import random
 import weakref
+from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from support.clocks import ManualClock
@@ -23,6 +25,7 @@ from collective.net.data.requests import DataReply
 from collective.transfer.content.small_chunks import ask_present
 from collective.transfer.nodes.service import node_handlers
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
+from collective.transfer.replicas.forwarding import Elsewhere
 from collective.wire import lane_pb2
 
 
@@ -165,6 +168,69 @@ async def test_a_broken_byte_is_never_given_out(world: World, segment: int) -> N
     assert not chunk.exists(), "the reader's complaint had the holder check its disk"
     assert alice.store.missing(b"", 10) == [bytes.fromhex(chunk.name.split("-")[0])]
     assert bob.store.missing(b"", 10) == []
+
+
+async def damaged_at_alice(world: World, content: bytes) -> tuple[Path, bytes, int]:
+    """One chunk, which is whole at bob's: its file at alice's, its id and its encrypted size."""
+    alice = await world.node("alice")
+    await world.put(alice, content)
+    await copy(world, alice, await world.node("bob"))
+    (path,) = alice.folder.glob("chunks/*/*")
+    path.write_bytes(b"broken" + path.read_bytes()[6:])
+    id_, size = path.name.split("-")
+    return path, bytes.fromhex(id_), int(size)
+
+
+async def test_damage_that_came_with_a_ticket_is_reported(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    content = os.urandom(30_000)
+    path, id_, size = await damaged_at_alice(world, content)
+    alice, ticket = world.nodes["alice"], world.ticket
+    inline = ticket(alice)
+    inline.hashes, inline.sealed = alice.store.read_hashes(id_), path.read_bytes()[:size]
+    monkeypatch.setattr(world, "ticket", lambda node: inline if node is alice else ticket(node))
+    fetcher = world.fetcher()
+    assert await world.read_all(fetcher) == content
+    await fetcher.close()
+    assert alice.store.missing(b"", 10) == [id_]
+
+
+async def test_damage_is_reported_again_when_the_check_failed(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    _, id_, _ = await damaged_at_alice(world, os.urandom(30_000))
+    store, fetcher = world.nodes["alice"].store, world.fetcher()
+    source = await fetcher.open(world.reference())
+    for check in (Mock(side_effect=Unreachable("the storage is closing")), store.check):
+        monkeypatch.setattr(store, "check", check)
+        fetcher.backed_off.clear()
+        await source.fill(0, 0, 1, memoryview(bytearray(30_000)))
+        await source.close()  # waits for the report
+    await fetcher.close()
+    assert store.missing(b"", 10) == [id_]
+
+
+async def test_damage_that_a_repair_meets_is_reported(world: World) -> None:
+    _, id_, size = await damaged_at_alice(world, os.urandom(30_000))
+    carol, fetcher = await world.node("carol"), world.fetcher()
+    catalog = SimpleNamespace(reader=world, own_domain=carol.domain, clock=CLOCK)
+    elsewhere = Elsewhere(catalog, world, fetcher.connections, None)
+    brought = elsewhere.bring((STORE_ID, b""), world.uploaded.pages, [(id_, size)], carol.store.put)
+    assert [one async for one in brought] == [size]
+    await fetcher.close()
+    assert world.nodes["alice"].store.missing(b"", 10) == [id_]
+
+
+async def test_a_node_checks_a_chunk_that_its_recipient_refuses(world: World) -> None:
+    """Else it would send the same bytes until its next scrub, and count as a holder meanwhile."""
+    _, id_, _ = await damaged_at_alice(world, os.urandom(30_000))
+    alice, carol = world.nodes["alice"], await world.node("carol")
+    request = lane_pb2.PushRequest(
+        lane_addresses=carol.location.lane_addresses,
+        node_address=carol.location.address,
+        signed_ticket=carol.office.upload(alice.domain, STORE_ID, 1 << 30)[0],
+        chunk_ids=[id_],
+    )
+    with pytest.raises(Corrupt):
+        await alice.service.push(None, request)
+    assert alice.store.missing(b"", 10) == [id_]
 
 
 async def test_a_broken_copy_beside_a_holder_that_is_away_may_be_waited_for(world: World) -> None:

@@ -3,29 +3,27 @@
 from __future__ import annotations
 
 from collective.core.errors import CollectiveError
-from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 from collective.core.observe import Observer
 from collective.core.tasks import Tasks
 from collective.transfer.content.holder import Holder
-from collective.transfer.content.segment_runs import WantedRun
 
 PATIENCE_SECONDS = 2.0  # a reader that is done waits so long for a holder to look at its disk
 
 
 class Complaints:
-    """Those of one reader, each made once."""
+    """Those of one reader, each made once unless it fails or the chunk was broken: then it may be needed again."""
 
     def __init__(self, observer: Observer) -> None:
         self._observer = observer
         self._made: set[tuple[str, bytes]] = set()
         self._under_way = Tasks()
 
-    def make(self, holder: Holder, wanted: WantedRun) -> None:
+    def make(self, holder: Holder, chunk_id: bytes, page_index: int, page: bytes) -> None:
         """Have the holder check that chunk, in the background."""
-        key = (holder.domain, wanted.chunk_id)
+        key = (holder.domain, chunk_id)
         if key not in self._made:
             self._made.add(key)
-            self._under_way.start(self._ask_to_check(holder, wanted))
+            self._under_way.start(self._ask_to_check(holder, chunk_id, page_index, page))
 
     @property
     def is_idle(self) -> bool:
@@ -37,9 +35,9 @@ class Complaints:
         await self._under_way.ended(PATIENCE_SECONDS)
         await self._under_way.cancel()
 
-    async def _ask_to_check(self, holder: Holder, wanted: WantedRun) -> None:
-        buffer = memoryview(bytearray(ENCRYPTED_SEGMENT_BYTES))
+    async def _ask_to_check(self, holder: Holder, chunk_id: bytes, page_index: int, page: bytes) -> None:
         try:
-            await holder.read(wanted.chunk_id, wanted.page_index, wanted.page, 0, 1, buffer, hashes=False, check=True)
+            await holder.check(chunk_id, page_index, page)
         except CollectiveError as error:
+            self._made.discard((holder.domain, chunk_id))
             self._observer.info("fetch.holder_checked", holder=holder.domain, outcome=error.message)

@@ -309,6 +309,7 @@ class VersionSource:
             chunk_id, hashes = beginning.open(page.chunks[0], page.keys[0], out)
         except Corrupt as error:
             self._fetcher.failed(beginning.holder, error)
+            self._complaints.make(beginning.holder, page.chunks[0].id or b"", 0, page.public)
             return False
         self._hashes[chunk_id] = hashes
         if self._cached is not None:
@@ -418,7 +419,7 @@ class VersionSource:
             reasons.append(f"{holder.domain}: {error.message}")
             all_know = all_know and isinstance(error, Corrupt | NotFound)
             if isinstance(error, Corrupt):
-                self._complaints.make(holder, wanted)
+                self._complaints.make(holder, wanted.chunk_id, wanted.page_index, wanted.page)
 
         try:
             while waiting or running:

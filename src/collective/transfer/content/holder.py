@@ -17,6 +17,7 @@ from typing import Protocol
 from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, NotFound, Refused, Unreachable
+from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 from collective.transfer.content.routes import NodeRoute, StreamRoute, TicketedConnection, WantedSegments
 from collective.transfer.content.tickets_ahead import TicketAhead
 from collective.transfer.content.upload import TICKETS_TRIED
@@ -195,6 +196,11 @@ class Holder:
             with suppress(Refused):  # the ticket ended or was voided; whether the right did, the coordinator says
                 return await self._read(opened, wanted, into)
         return await self._read(await self.ready(), wanted, into)
+
+    async def check(self, chunk_id: bytes, page_index: int, page: bytes) -> None:
+        """Have it verify a chunk on its disk. Raises: Corrupt when it was broken, and is set aside now."""
+        buffer = memoryview(bytearray(ENCRYPTED_SEGMENT_BYTES))
+        await self.read(chunk_id, page_index, page, 0, 1, buffer, hashes=False, check=True)
 
     async def _read(
         self, opened: control_pb2.OpenVersionReply, wanted: WantedSegments, into: memoryview

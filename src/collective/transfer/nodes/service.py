@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import asdict, dataclass, field
 
 from google.protobuf.message import DecodeError, Message
@@ -325,7 +326,13 @@ class NodeService:
                     encrypted = await asyncio.to_thread(self._read_whole, chunks)
                 for id_, size in chunks:
                     await self._limit_cache(id_, size)
-                await write_chunks(connection, handle, chunks, encrypted, PUSH_CHUNK_TIMEOUT_SECONDS)
+                try:
+                    await write_chunks(connection, handle, chunks, encrypted, PUSH_CHUNK_TIMEOUT_SECONDS)
+                except Corrupt:  # only the recipient verifies them
+                    for id_, _ in chunks:
+                        with suppress(CollectiveError):
+                            await asyncio.to_thread(self.store.check, id_)
+                    raise
                 return size_bytes
 
         tasks = [

@@ -7,6 +7,7 @@ home gave its own copy up (`--overflow`) and may have no room for it.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass
 
 from collective.catalog import Catalog
@@ -67,6 +68,9 @@ class Elsewhere:
                     raise
                 except CollectiveError as error:
                     reasons.append(f"{holder.domain}: {error.message}")
+                    if isinstance(error, Corrupt):
+                        with suppress(CollectiveError):
+                            await holder.check(id_, index, pages[index])
             else:
                 raise Unreachable(f"a lost chunk is nowhere to be had: {'; '.join(reasons) or 'no other copy'}")
             yield size
