@@ -32,6 +32,7 @@ from collective.catalog.recovery.late_answers import unanswered
 from collective.catalog.recovery.reapply import replay
 from collective.catalog.recovery.return_entries import superseded_entries
 from collective.core.errors import Conflict, Corrupt, Full, Misconfigured
+from collective.health.rollback_status import unverified_findings
 from collective.identity import MemberAuthority
 from collective.wire import control_pb2, feed_pb2
 
@@ -606,3 +607,27 @@ def test_signing_a_returned_entry_again_takes_no_longer_in_a_large_datastore(thr
     alice = three.catalogs["alice"]
     alice.writer.append_store(alice.reader.datastores()[0].feed_id, layouts=[a_layout() for _ in range(1000)])
     assert steps_of_sqlite(b"/media/two") < small + 1000
+
+
+def test_the_files_of_two_copies_that_recovered_at_once_are_merged(three: TestFederation) -> None:
+    """Both open an epoch with one number on the same base, and create a file. The one that nobody follows stops, and
+    takes the other's file at its next start."""
+    three.keys["copy"] = three.keys["alice"]
+    copy = three.catalogs["copy"] = three.open("copy")
+    alice = three.restart("alice", {})
+    for name, machine in (("alice", alice), ("copy", copy)):
+        rollback_check.record_unverified(machine.writer, rollback_check.ALL_FEEDS, rollback_check.LOST)
+        while machine.writer.unverified_feeds():
+            three.pull_from("bob", name)
+            three.pull_from("carol", name)
+            maintenance.maintain(machine.writer, three.clock.wall())
+        put(machine, f"/media/of {name}".encode())
+    three.exchange("alice", "bob", "carol")
+    for _ in copy.reader.heads():
+        three.pull_from("bob", "copy")
+    (finding,) = unverified_findings(copy.writer)
+    assert (finding.kind, "second copy" in finding.mend) == ("replaced", True)
+    copy = three.restart("copy")
+    three.pull_from("carol", "copy")
+    three.exchange("copy", "bob")
+    assert names(three.catalogs["bob"]) == {b"before", b"of alice", b"of copy"}

@@ -407,9 +407,10 @@ def test_who_did_not_send_everything_comes_after_those_who_wait() -> None:
     assert entropy.begin_pull("quick", [FEED], 4.0) == [FEED], "whose pull ended early waits now"
 
 
-def test_two_entries_for_one_place_are_fetched_until_one_pull_ends_well() -> None:
+@pytest.mark.parametrize("theirs", [Head(0, b"e", 3, b"theirs"), Head(0, b"a rival epoch", 2, b"theirs")])
+def test_two_entries_for_one_place_are_fetched_until_one_pull_ends_well(theirs: Head) -> None:
     """Once: it is evidence, and nothing more of it is taken. A pull that did not begin, or broke off, was none."""
-    mine, theirs = Head(0, b"e", 3, b"mine"), Head(0, b"e", 3, b"theirs")
+    mine = Head(0, b"e", 3, b"mine")
     entropy = AntiEntropy(LAN, lambda member, feed: True, "me", {FEED: mine})
     digest = Digest(heads=[feed_head(FEED, theirs)])
     assert entropy.begin_pull("peer", [SECRET], 0.0) == [SECRET]

@@ -124,6 +124,82 @@ def test_of_two_recovered_machines_the_first_to_run_is_the_home(federation: Fede
     assert bob.ok("ls", "/media").out.split() == ["after", "before", "beside"]
 
 
+def lose_alice(federation: Federation, tmp_path: Path) -> str:
+    """She has /media/before, which bob reads; her recovery words."""
+    bob, alice = federation.found("bob"), federation.join("alice")
+    bob.start()
+    alice.start()
+    alice.ok("datastore", "create", "/media")
+    alice.ok("datastore", "grant", "/media", "read", "*@*.collective")
+    federation.connected()
+    (tmp_path / "note").write_text("a note")
+    alice.ok("put", tmp_path / "note", "/media/before")
+    words = recovery_words_from(alice.command("recovery", "setup"))
+    wait_for(lambda: alice.status()["recovery"]["homes"], "bob's home to have alice's keys")
+    alice.kill()
+    return " ".join(words)
+
+
+def new_code(friend: Home) -> str:
+    return str(friend.ok("recovery", "allow", "alice", "--json").json["recover"].split()[-1])
+
+
+def test_two_machines_that_recover_at_once_lose_no_file(federation: Federation, tmp_path: Path) -> None:
+    """Both have written before bob follows one. The other says so though it is further on, and its remedy works."""
+    words, bob, note = lose_alice(federation, tmp_path), federation.homes["bob"], tmp_path / "note"
+    carol = federation.join("carol")
+    carol.start()
+    federation.connected()
+    carol.stop()  # both wait for her, and so neither is first
+    first, second = federation.home("first"), federation.home("second")
+    for machine in (first, second):
+        assert recover(machine, new_code(bob), words).code == 0
+        machine.start()
+        wait_for(lambda machine=machine: machine.run("ls", "/media/before").code == 0, "the names to come back")
+        machine.stop()
+    bob.stop()
+    for machine, names in ((second, "bcd"), (first, "a")):
+        machine.start("--without", "bob", "--without", "carol")
+        wait_for(lambda machine=machine: machine.status()["doubt"] is None, "new epochs")
+        for name in names:
+            machine.ok("put", note, f"/media/{name}")
+    second.stop()
+    bob.start()
+    wait_for(lambda: bob.run("ls", "/media/a").code == 0, "bob to follow the first")
+    second.start()
+    wait_for(lambda: "/media@" in str(second.status()["doubt"]), "the second to know")
+    late = second.run("put", "--move", note, "/media/late")
+    assert (late.code, note.exists(), "second copy of this home" in late.err) == (1, True, True), late.err
+
+    first.stop()
+    second.stop()
+    second.start("--without", "carol")
+    wait_for(lambda: bob.run("ls", "/media").out.split() == ["a", "b", "before", "c", "d", "late"], "all files")
+
+
+def test_recover_stolen_on_the_later_machine_ends_with_a_remedy(federation: Federation, tmp_path: Path) -> None:
+    words, bob = lose_alice(federation, tmp_path), federation.homes["bob"]
+    first, later, last = (federation.home(name) for name in ("first", "later", "last"))
+
+    def recover_stolen(home: Home, code: str) -> Outcome:
+        return home.run("recover", "--code", code, "--stolen", "alice-2", *home.endpoint_option, input=words)
+
+    code = new_code(bob)
+    later.path.mkdir(mode=0o700)
+    assert recover(Home(later.path / "stolen", "alice"), code, words).code == 0  # as far as an interrupted one got
+    assert recover(first, new_code(bob), words).code == 0
+    first.start()
+    wait_for(lambda: not (first.path / "lost-machine").exists(), "the lost machine to be revoked")
+    wait_for(lambda: first.run("datastore", "create", "/new").code == 0, "the first machine to write")
+    wait_for(lambda: "/new" in bob.ok("datastore", "list").out, "bob to follow it")
+    refused = recover_stolen(later, code)
+    assert (refused.code, "stop that machine" in refused.err) == (1, True), refused.err
+    assert first.status()["doubt"] is None
+    first.stop()
+    done = recover_stolen(last, new_code(bob))
+    assert "This home is alice-2@media.collective now" in done.out, done.err
+
+
 @pytest.mark.parametrize("lost", ["database", "keys", "machine"])
 def test_files_with_one_copy_outlive_the_database(federation: Federation, tmp_path: Path, lost: str) -> None:
     """No friend has their lists of chunks. The disk with the chunks has, also in a new machine."""

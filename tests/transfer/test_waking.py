@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Iterator
 from pathlib import Path
 from types import SimpleNamespace
+from unittest.mock import AsyncMock
 
 import pytest
 from support.catalogs import FEDERATION, TestFederation, put
@@ -15,7 +16,7 @@ from collective.catalog import datastores, maintenance
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Refused
 from collective.net.methods import Caller
 from collective.transfer.feeds.rollback_recovery import RollbackRecovery
-from collective.transfer.feeds.sync import EntryServer
+from collective.transfer.feeds.sync import EntryServer, Pulled
 from collective.wire import control_pb2, feed_pb2
 
 
@@ -159,3 +160,18 @@ async def test_an_old_copy_without_friends_does_not_go_on_by_itself(tmp_path: Pa
     maintenance.maintain(alice.writer, federation.clock.wall())
     assert not alice.writer.unverified_feeds()
     federation.close()
+
+
+@pytest.mark.parametrize(("confirms", "pulls"), [(True, 2), (False, 3)])
+async def test_members_are_asked_whether_they_follow_new_epochs(
+    federation: TestFederation, confirms: bool, pulls: int
+) -> None:
+    """One that follows a second machine answers with its entries. Homes of the first release never confirm."""
+    (federation.folder("alice") / "heads" / "recovered").touch()
+    alice = federation.restart("alice")
+    taker = SimpleNamespace(pull=AsyncMock(return_value=Pulled(progress=False, complete=True, returned=confirms)))
+    recovery = RollbackRecovery(alice, taker, None)  # type: ignore[arg-type]
+    for seconds in (0.0, 10.0, 20.0, 1000.0):
+        await recovery.tick(seconds)
+        maintenance.maintain(alice.writer, federation.clock.wall())
+    assert taker.pull.await_count == pulls

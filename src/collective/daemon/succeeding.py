@@ -73,7 +73,11 @@ async def succeed(
                 async with open_control(old, need_running=True) as control:
                     await _until_whole(old, control, waiting)
                     invite = await _hand_over(old, control, successor)
-                pending = await _ask(home, old, invite.code, successor, clock)
+                    try:
+                        pending = await _ask(home, old, invite.code, successor, clock)
+                    except NotFound:
+                        await _until_whole(old, control, waiting)  # raises if the others follow another machine
+                        raise
                 pending.endpoints_told, pending.open_ports = endpoints is not None, open_ports
                 pending.endpoints.extend(endpoints or ())
                 keep_request(home, pending)

@@ -197,11 +197,11 @@ class AntiEntropy:
             mine = self.heads.get(feed)
             if self._newer(head, mine):
                 missing_here.append(feed)
-            elif mine is not None and mine.place == head.place and mine.hash != head.hash:
+            elif mine is not None and _contradict(mine, head):
                 if (feed, head.hash) not in self._disputed:
                     self._disputes[peer, feed] = head.hash
-                    missing_here.append(feed)  # two heads for one place: fetched once, as evidence
-            elif mine is not None and mine != head and self.may_follow(peer, feed):
+                    missing_here.append(feed)  # fetched once, as evidence
+            if mine is not None and mine.place > head.place and self.may_follow(peer, feed):
                 missing_there.append((feed, mine))
         if complete:
             for feed in self._shared(peer):
@@ -269,6 +269,13 @@ class AntiEntropy:
     @staticmethod
     def _newer(head: Head, mine: Head | None) -> bool:
         return head.seq > 0 and (mine is None or head.place > mine.place)
+
+
+def _contradict(one: Head, other: Head) -> bool:
+    """Whether two writers made them: two hashes at one place, or two epochs with one number."""
+    if one.place == other.place:
+        return one.hash != other.hash
+    return one.epoch_number == other.epoch_number and one.epoch_id != other.epoch_id
 
 
 def _steps(behind: Place, ahead: Place) -> int:

@@ -7,6 +7,9 @@ In recovery mode nothing can be leased, and which numbers the lost entries gave 
 gap of 2^24 above every number before it (`state.stores.open_numbers`). What is created in recovery mode is numbered
 from the third quarter of that gap, beginning at a random block, so that it meets neither the lost entries' numbers nor
 those of another recovery of the same database. Such a block is leased in the entry that first uses it.
+
+The first lease after a gap begins at an offset that the epoch's random id gives: two machines that recover at the same
+time leave the same gap, and their files can be merged only if their numbers differ.
 """
 
 from __future__ import annotations
@@ -35,6 +38,8 @@ def lease_numbers(writer: FeedWriter, store_id: bytes, domain: str, count: int) 
         _check_use(writer, store.store_number, domain)
         blocks = min(max(-(-count // BLOCK_COUNT), 1), 16)
         first = writer.reader.next_number(store.store_number)
+        if was_lost(writer, store.store_number, first - 1) and (head := writer.reader.head(store_id)).epoch_number > 1:
+            first += int.from_bytes(head.epoch_id) % (NUMBER_GAP // 4)
         if first + blocks * BLOCK_COUNT > MAX_NUMBER:
             raise Full("the DataStore has given out all its inode numbers", "make another DataStore")
         lease = feed_pb2.NumberLease(member_domain=domain, first=first, count=blocks * BLOCK_COUNT)

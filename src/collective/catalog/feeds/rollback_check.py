@@ -51,6 +51,13 @@ class Responses:
         self.lost: set[bytes] = set()  # feeds of which heads are kept and nothing is known anywhere
         self.is_replaced = False  # as `REPLACED` says: no epoch is opened
 
+    @property
+    def rival(self) -> str:
+        """Why changes stay on this machine until a person acts, where others follow another one; else ""."""
+        if self.is_replaced:
+            return REPLACED
+        return f"{FOREIGN}: other homes follow a second copy of it, so changes stay here" if self.stopped else ""
+
     def note_heads(self, domain: str, heads: Iterable[feed_pb2.FeedHead]) -> None:
         """What a member reported of how far it is."""
         for head in heads:

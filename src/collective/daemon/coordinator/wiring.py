@@ -87,10 +87,10 @@ class CoordinatorServices:
         self.commands = ControlService(catalog, folders)
 
     def refusals(self) -> list[str]:
-        """Why nothing that is stored here reaches another home, and never will."""
+        """Why nothing that is stored here reaches another home until a person acts."""
         writer = self.context.catalog.writer
-        if writer.member_responses.is_replaced:
-            return [f"{rollback_check.REPLACED}; {rollback_check.mend(writer)}"]
+        if rival := writer.member_responses.rival:
+            return [f"{rival}; {rollback_check.mend(writer)}"]
         refusing = who_replaced(self.context.own.member_domain, self.gossip.states())
         return [f"{replaced_words(refusing)}; {REPLACED_MEND}"] if refusing else []
 

@@ -25,6 +25,7 @@ MAX_ENTRIES_PER_CALL = 256
 CALL_TIMEOUT_SECONDS = 15.0
 ASK_AGAIN_SECONDS = 3.0  # after a member that could not be asked, or did not send everything
 PAUSE_SECONDS = 5.0  # after a call that failed: the owner is away, or in the middle of waking up
+CONFIRM_SECONDS = 60.0  # members are asked so long whether they follow new epochs: those of 0.1.0 never confirm it
 
 
 @dataclass
@@ -36,12 +37,15 @@ class RollbackRecovery:
     taker: EntryTaker
     coordinators: PeerCalls
     _not_before: dict[str, float] = field(default_factory=dict)  # member -> monotonic seconds
+    _confirm_until: dict[str, float] = field(default_factory=dict)  # the same
 
     async def tick(self, now: float) -> None:
         """Ask the members that have not answered, `now` in monotonic seconds; while the member list is unknown or has
         no others, all known homes."""
         if not self.catalog.writer.unverified_feeds():
-            late = [domain for domain in unanswered(self.catalog.writer) if self._not_before.get(domain, 0.0) <= now]
+            unconfirmed = [domain for domain, until in self._confirm_until.items() if now < until]
+            asked = sorted({*unconfirmed, *unanswered(self.catalog.writer)})
+            late = [domain for domain in asked if self._not_before.get(domain, 0.0) <= now]
             await asyncio.gather(*(self._ask_late(domain, now) for domain in late))
             return
         admitted = self.catalog.writer.own_is_admitted()
@@ -51,11 +55,14 @@ class RollbackRecovery:
         asked = awaited if admitted and awaited else self.coordinators.book.domains()
         due = [domain for domain in asked if self._not_before.get(domain, 0.0) <= now]
         await asyncio.gather(*(self._ask(domain, now) for domain in due))
+        self._confirm_until = dict.fromkeys(feeds.member_responses.answered, now + CONFIRM_SECONDS)
 
     async def _ask_late(self, domain: str, now: float) -> None:
-        """An epoch was opened without it: whether it still keeps what that one left behind."""
+        """Whether it follows the new epochs, and keeps nothing that they left behind. If it follows those of a second
+        machine that recovered at the same time, it sends their entries, and signing stops here."""
         pulled = await self._pull(domain, now + PAUSE_SECONDS)
         if pulled is not None and pulled.returned and pulled.complete:
+            self._confirm_until.pop(domain, None)
             await self.catalog.change(note_late_answer, domain)
             self.catalog.observer.info("waking.answered", member=domain)
 

@@ -317,8 +317,8 @@ class OutboxSender:
 
     def _why_it_waits(self, store: DataStore) -> str:
         if store.owner == self.catalog.own_domain:
-            if self.catalog.writer.member_responses.is_replaced:
-                return "kept here alone: this home was recovered on another machine first"
+            if self.catalog.writer.member_responses.rival:
+                return "kept here alone: the other homes follow another machine"
             remedy = rollback_check.mend(self.catalog.writer)
             return f"this home's database is being recovered: kept here, and signed afterwards ({remedy})"
         return f"{store.owner}, who owns it, has not answered yet: kept here, and sent when it does"
