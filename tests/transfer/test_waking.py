@@ -171,7 +171,7 @@ async def test_members_are_asked_whether_they_follow_new_epochs(
     alice = federation.restart("alice")
     taker = SimpleNamespace(pull=AsyncMock(return_value=Pulled(progress=False, complete=True, returned=confirms)))
     recovery = RollbackRecovery(alice, taker, None)  # type: ignore[arg-type]
-    for seconds in (0.0, 10.0, 20.0, 1000.0):
+    for seconds in (0.0, 100.0, 110.0, 1000.0):
         await recovery.tick(seconds)
         maintenance.maintain(alice.writer, federation.clock.wall())
     assert taker.pull.await_count == pulls

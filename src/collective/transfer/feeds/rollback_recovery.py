@@ -8,6 +8,7 @@ to their writer, again at every epoch that opens later, until its own database n
 from __future__ import annotations
 
 import asyncio
+import math
 from dataclasses import dataclass, field
 
 from collective.catalog import Catalog, SupersededEntries
@@ -37,13 +38,15 @@ class RollbackRecovery:
     taker: EntryTaker
     coordinators: PeerCalls
     _not_before: dict[str, float] = field(default_factory=dict)  # member -> monotonic seconds
-    _confirm_until: dict[str, float] = field(default_factory=dict)  # the same
+    _unconfirmed: set[str] = field(default_factory=set)  # members not known to follow the new epochs
+    _confirm_until: float = 0.0
 
     async def tick(self, now: float) -> None:
         """Ask the members that have not answered, `now` in monotonic seconds; while the member list is unknown or has
         no others, all known homes."""
         if not self.catalog.writer.unverified_feeds():
-            unconfirmed = [domain for domain, until in self._confirm_until.items() if now < until]
+            self._confirm_until = min(self._confirm_until, now + CONFIRM_SECONDS)
+            unconfirmed = self._unconfirmed if now < self._confirm_until else ()
             asked = sorted({*unconfirmed, *unanswered(self.catalog.writer)})
             late = [domain for domain in asked if self._not_before.get(domain, 0.0) <= now]
             await asyncio.gather(*(self._ask_late(domain, now) for domain in late))
@@ -55,14 +58,14 @@ class RollbackRecovery:
         asked = awaited if admitted and awaited else self.coordinators.book.domains()
         due = [domain for domain in asked if self._not_before.get(domain, 0.0) <= now]
         await asyncio.gather(*(self._ask(domain, now) for domain in due))
-        self._confirm_until = dict.fromkeys(feeds.member_responses.answered, now + CONFIRM_SECONDS)
+        self._unconfirmed, self._confirm_until = set(feeds.member_responses.answered), math.inf
 
     async def _ask_late(self, domain: str, now: float) -> None:
         """Whether it follows the new epochs, and keeps nothing that they left behind. If it follows those of a second
         machine that recovered at the same time, it sends their entries, and signing stops here."""
         pulled = await self._pull(domain, now + PAUSE_SECONDS)
         if pulled is not None and pulled.returned and pulled.complete:
-            self._confirm_until.pop(domain, None)
+            self._unconfirmed.discard(domain)
             await self.catalog.change(note_late_answer, domain)
             self.catalog.observer.info("waking.answered", member=domain)
 
