@@ -12,7 +12,7 @@ from collective.catalog.permissions import judge
 from collective.catalog.rights import check_may_share, revoke
 from collective.core.address import FederatedAddress
 from collective.core.errors import Conflict, Refused
-from collective.wire import feed_pb2
+from collective.wire import control_pb2, feed_pb2
 
 
 def database_bytes(federation: TestFederation, name: str) -> bytes:
@@ -230,14 +230,16 @@ def test_each_member_can_have_the_path_that_another_uses(federation: TestFederat
     federation.sync()
     for taken in (b"/media/movies/old", b"/media/movies/old/film"):
         with pytest.raises(Conflict, match="of /media/movies already"):
-            datastores.create_datastore(bob.writer, taken, 0, 0, {}, may_move=True)
+            datastores.configure_datastore(
+                bob.writer, control_pb2.CreateDataStoreRequest(path=taken, may_move_others=True)
+            )
     assert datastores.create_datastore(bob.writer, b"/media/music", 0, 0, {}).path == b"/media/music"
     inside = datastores.create_datastore(bob.writer, b"/media/movies/new", 0, 0, {})
     assert bob.reader.tree.resolve(b"/media/movies/new").store_id == inside.feed_id
     for path in (b"/media/movies", b"/media"):
         with pytest.raises(Conflict, match="/media/movies of alice"):
             datastores.create_datastore(bob.writer, path, 0, 0, {})
-    datastores.create_datastore(bob.writer, b"/media", 0, 0, {}, may_move=True)
+    datastores.configure_datastore(bob.writer, control_pb2.CreateDataStoreRequest(path=b"/media", may_move_others=True))
     federation.sync()
     assert bob.reader.tree.find(b"/media/movies@alice.media.collective/old/film")
     assert alice.reader.tree.find(b"/media/movies/old/film")

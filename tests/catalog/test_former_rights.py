@@ -299,7 +299,9 @@ class Bob:
 
 
 def limited(alice: Catalog, **limits: object) -> None:
-    datastores.create_datastore(alice.writer, b"/media", 0, 0, {}, control_pb2.DataStoreLimits(**limits))  # type: ignore[arg-type]
+    datastores.configure_datastore(
+        alice.writer, control_pb2.CreateDataStoreRequest(path=b"/media", limits=control_pb2.DataStoreLimits(**limits))
+    )  # type: ignore[arg-type]
 
 
 def remove(alice: Catalog, path: bytes) -> None:

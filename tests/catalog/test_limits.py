@@ -20,7 +20,9 @@ def test_what_an_owner_sets_is_known_at_every_home(federation: TestFederation) -
         quota_bytes=1000,
         member_quotas={bob.own_domain: 100},
     )
-    made = datastores.create_datastore(alice.writer, b"/media", 0, 0, {}, wanted)
+    made = datastores.configure_datastore(
+        alice.writer, control_pb2.CreateDataStoreRequest(path=b"/media", limits=wanted)
+    )
     federation.sync()
     known = bob.reader.store(made.feed_id).limits
     assert known == alice.reader.store(made.feed_id).limits
@@ -31,9 +33,11 @@ def test_what_an_owner_sets_is_known_at_every_home(federation: TestFederation) -
 def test_what_is_not_given_stays_and_a_quota_of_none_is_taken_away(federation: TestFederation) -> None:
     alice = federation.catalogs["alice"]
     first = control_pb2.DataStoreLimits(keep_seconds=DAY_SECONDS, quota_bytes=5, member_quotas={"a.b.c": 1, "d.b.c": 2})
-    datastores.create_datastore(alice.writer, b"/media", 0, 0, {}, first)
+    datastores.configure_datastore(alice.writer, control_pb2.CreateDataStoreRequest(path=b"/media", limits=first))
     then = control_pb2.DataStoreLimits(quota_bytes=0, member_quotas={"a.b.c": 0})
-    limits = datastores.create_datastore(alice.writer, b"/media", 0, 0, {}, then).limits
+    limits = datastores.configure_datastore(
+        alice.writer, control_pb2.CreateDataStoreRequest(path=b"/media", limits=then)
+    ).limits
     assert (limits.keep_seconds, limits.quota_bytes, limits.member_quotas) == (DAY_SECONDS, 0, {"d.b.c": 2})
 
 
@@ -48,4 +52,7 @@ def test_backups_are_kept_for_longer_by_default(federation: TestFederation, stra
 def test_a_time_beyond_all_bounds_is_refused(federation: TestFederation) -> None:
     alice: Catalog = federation.catalogs["alice"]
     with pytest.raises(Refused):
-        datastores.create_datastore(alice.writer, b"/some", 0, 0, {}, control_pb2.DataStoreLimits(keep_seconds=1 << 50))
+        datastores.configure_datastore(
+            alice.writer,
+            control_pb2.CreateDataStoreRequest(path=b"/some", limits=control_pb2.DataStoreLimits(keep_seconds=1 << 50)),
+        )

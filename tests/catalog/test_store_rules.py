@@ -72,7 +72,9 @@ class Bob:
 
 
 def limited(catalog: Catalog, **limits: object) -> Catalog:
-    datastores.create_datastore(catalog.writer, b"/safe", 0, 0, {}, control_pb2.DataStoreLimits(**limits))  # type: ignore[arg-type]
+    datastores.configure_datastore(
+        catalog.writer, control_pb2.CreateDataStoreRequest(path=b"/safe", limits=control_pb2.DataStoreLimits(**limits))
+    )  # type: ignore[arg-type]
     return catalog
 
 
@@ -281,7 +283,9 @@ def test_a_quota_that_is_spent_counts_before_one_that_is_only_exceeded(federatio
     that. The remedy can be typed as shown."""
     alice = federation.catalogs["alice"]
     limits = control_pb2.DataStoreLimits(quota_bytes=100, member_quotas={alice.own_domain: 20})
-    store = datastores.create_datastore(alice.writer, b"/old films", 0, 0, {}, limits)
+    store = datastores.configure_datastore(
+        alice.writer, control_pb2.CreateDataStoreRequest(path=b"/old films", limits=limits)
+    )
     left = quota_left(store, {alice.own_domain: 35, "bob": 15}, alice.own_domain, {"bob": 155})
     assert left is not None
     assert left.refuses(0)

@@ -378,7 +378,9 @@ def test_a_change_that_its_entry_would_skip_is_refused(federation: TestFederatio
     alice = federation.catalogs["alice"]
     store = datastores.create_datastore(alice.writer, b"/media", 0, 0, {})
     put(alice, b"/media/films")
-    datastores.create_datastore(alice.writer, b"/media/films", 0, 0, {}, in_place_of=store)
+    datastores.configure_datastore(
+        alice.writer, control_pb2.CreateDataStoreRequest(path=b"/media/films"), in_place_of=store
+    )
     number = inode_numbers.take_number(alice.writer, store.feed_id)
     create = feed_pb2.Create(parent=1, name=b"films", inode=number, mode=0o100644)
     operation = feed_pb2.TreeOperation(id=operation_id(alice.own_domain), create=create)

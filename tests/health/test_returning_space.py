@@ -17,7 +17,9 @@ def test_a_quota_full_of_earlier_versions_is_reported_with_what_helps(tmp_path: 
     federation = TestFederation(tmp_path)
     alice = federation.add("alice")
     limits = control_pb2.DataStoreLimits(quota_bytes=1000)
-    store = datastores.create_datastore(alice.writer, b"/old films", 0, 0, {}, limits).feed_id
+    store = datastores.configure_datastore(
+        alice.writer, control_pb2.CreateDataStoreRequest(path=b"/old films", limits=limits)
+    ).feed_id
     endings = [Ending(store, 500, 60.0)]
     space = ReturningSpace(alice, lambda: Outlook(tuple(endings), 0, 0), federation.clock)
     assert list(space.findings()) == []

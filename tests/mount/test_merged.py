@@ -139,7 +139,9 @@ class Homes:
         self.alice, self.bob, self.carol = (self.catalog(name) for name in ("alice", "bob", "carol"))
         self.federation.sync()
         for catalog in (self.alice, self.bob, self.carol):
-            datastores.create_datastore(catalog.writer, b"/media", 0, 0, {}, may_move=True)
+            datastores.configure_datastore(
+                catalog.writer, control_pb2.CreateDataStoreRequest(path=b"/media", may_move_others=True)
+            )
             datastores.grant(catalog.writer, b"/media", [feed_pb2.READ], "*@media.collective")
             self.federation.sync()
         self.federation.sync()
@@ -233,7 +235,9 @@ def test_a_new_name_shows_and_a_number_from_before_is_found(homes: Homes) -> Non
 def test_datastores_inside_others_and_folders_in_them_are_joined(homes: Homes) -> None:
     """At their owners' own paths; a path in a DataStore, or one member's, can be shown alone."""
     put(homes.alice, b"/media/kids/Up.mkv")
-    datastores.create_datastore(homes.bob.writer, b"/media/kids", 0, 0, {}, may_move=True)
+    datastores.configure_datastore(
+        homes.bob.writer, control_pb2.CreateDataStoreRequest(path=b"/media/kids", may_move_others=True)
+    )
     put(homes.bob, b"/media/kids/Ponyo.mkv")
     homes.federation.sync()
     assert homes.names("kids") == ["Ponyo.mkv", "Up.mkv"]

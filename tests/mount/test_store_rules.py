@@ -25,7 +25,9 @@ async def mount(tmp_path: Path, request: pytest.FixtureRequest) -> AsyncIterator
     """Of a home whose DataStore /media has the limits that the test names."""
     federation = make_home(tmp_path / "home", b"/media")
     federation.clock.advance(time.time() - federation.clock.wall())  # the mount's clock is the real one
-    datastores.create_datastore(federation.catalogs["alice"].writer, b"/media", 0, 0, {}, request.param)
+    datastores.configure_datastore(
+        federation.catalogs["alice"].writer, control_pb2.CreateDataStoreRequest(path=b"/media", limits=request.param)
+    )
     with coordinator_of(federation) as (coordinator, open_reader):
         async with mount_in_memory(coordinator, open_reader(), tmp_path / "journals") as made:
             yield made

@@ -773,7 +773,10 @@ async def test_the_trash_lies_in_a_datastore_that_takes_and_removes_files(home: 
     """File managers make a note in the trash first, and remove it when the file is put back: neither a deleted
     DataStore nor an append-only one does for both."""
     limits = control_pb2.DataStoreLimits(append_only=True)
-    datastores.create_datastore(home.coordinator.catalog.writer, b"/kept", feed_pb2.MEDIA, 1, {}, limits)
+    datastores.configure_datastore(
+        home.coordinator.catalog.writer,
+        control_pb2.CreateDataStoreRequest(path=b"/kept", strategy=feed_pb2.MEDIA, replicas=1, limits=limits),
+    )
     datastores.create_datastore(home.coordinator.catalog.writer, b"/old", feed_pb2.MEDIA, 1, {})
     delete_datastore(home.coordinator.catalog.writer, b"/old")
     mount = await home.mount()

@@ -71,7 +71,9 @@ class StorageStory(Story):
     def _tell(self) -> None:
         limits = control_pb2.DataStoreLimits(keep_seconds=KEEP_DAYS * DAY_SECONDS)
         for home in self.homes[:4]:
-            datastores.create_datastore(home.catalog.writer, self._path(home), 0, 0, {}, limits)
+            datastores.configure_datastore(
+                home.catalog.writer, control_pb2.CreateDataStoreRequest(path=self._path(home), limits=limits)
+            )
             home.end()
         super()._tell()
         self._check_disks()

@@ -262,10 +262,10 @@ async def test_a_folder_stays_while_a_file_in_it_is_being_written(members: World
     folders = FolderToDataStore(alice.catalog, alice.submit.leases, "client@alice.media.collective")
     request = control_pb2.CreateDataStoreRequest(path=b"/media/tv", from_folder=True)
     with pytest.raises(Conflict, match=r"news\.ts is being written"):
-        await folders.make(request, control_pb2.DataStoreLimits(), now)
+        await folders.make(request, now)
     if ends == "closed":
         await write(provisional=False)
-    await folders.make(request, control_pb2.DataStoreLimits(), now if ends == "closed" else now + 3600)
+    await folders.make(request, now if ends == "closed" else now + 3600)
     assert alice.names(b"/media/tv") == [b"empty", b"news.ts"]
 
 
@@ -299,7 +299,7 @@ async def test_what_mounts_hand_in_for_it_comes_along(members: World) -> None:
     folders = FolderToDataStore(alice.catalog, cast(Any, Leases()), "client@alice.media.collective")
     request = control_pb2.CreateDataStoreRequest(path=b"/media/kids", from_folder=True)
     new = alice.catalog.reader.tree.resolve(b"/media/kids").number
-    await folders.make(request, control_pb2.DataStoreLimits(), SYSTEM.wall())
+    await folders.make(request, SYSTEM.wall())
     assert new in asked
     assert len(asked) == len(set(asked)) == 5, "/media, kids and one; then new and two"
     assert alice.catalog.reader.tree.find(b"/media/kids/new/two")

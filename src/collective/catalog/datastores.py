@@ -36,43 +36,48 @@ KEY_BYTES = 32
 DEFAULT_REPLICAS = {feed_pb2.MEDIA: 2, feed_pb2.HYBRID: 2, feed_pb2.BACKUP: 3}
 ID_SALT_BYTES = 32
 FULL_SHARE = 0.95  # of what a member offers: hosts of new copies are looked for elsewhere before nothing fits
-NO_LIMITS = control_pb2.DataStoreLimits()
 HOSTS_AT_LEAST = 2  # with room for copies or not, so that names survive like bytes
 MADE_AT = "made_at"  # in a renamed DataStore's metadata: its first path, at which a configuration may still name it
 
 
 def create_datastore(
-    writer: FeedWriter,
-    path: bytes,
-    strategy: int,
-    replicas: int,
-    metadata: Mapping[str, str],
-    limits: control_pb2.DataStoreLimits = NO_LIMITS,
-    *,
-    may_move: bool = False,
-    in_place_of: DataStore | None = None,
+    writer: FeedWriter, path: bytes, strategy: int, replicas: int, metadata: Mapping[str, str]
 ) -> DataStore:
-    """Make a DataStore at a path, or apply the settings given to one's own that is there.
+    """`configure_datastore` with these settings alone."""
+    settings = control_pb2.CreateDataStoreRequest(
+        path=path, strategy=feed_pb2.Strategy.ValueType(strategy), replicas=replicas, metadata=metadata
+    )
+    return configure_datastore(writer, settings)
 
-    `strategy` and `replicas` 0: the default by the path's name. `may_move`: others' DataStores may give way to it here.
-    `in_place_of`: the own DataStore in which a folder stands there; who follows that one follows this one too.
+
+def configure_datastore(
+    writer: FeedWriter, settings: control_pb2.CreateDataStoreRequest, in_place_of: DataStore | None = None
+) -> DataStore:
+    """Make a DataStore at the path, or apply the settings given to one's own that is there.
+
+    Strategy and replicas of a new one default by the path's name. `in_place_of`: the own DataStore in which a folder
+    stands there; it gives the defaults, and who follows that one follows this one too.
     Raises: Refused, Conflict (the path is taken).
     """
+    path = settings.path
     check_datastore_path(path)
     with writer.database.change():
         for store in writer.reader.own_datastores():
             if store.path == path:
-                return _change_settings(writer, store, strategy, replicas, metadata, limits)
+                definition = definition_of(writer, store.feed_id)
+                _apply_settings(definition, settings)
+                check_definition(definition)
+                if definition != definition_of(writer, store.feed_id):
+                    writer.publish(definition)
+                return writer.reader.store(store.feed_id)
         if in_place_of is None:
-            check_free(writer, path, may_move=may_move)
-        chosen = strategy or (feed_pb2.BACKUP if path.split(b"/")[1].startswith(b"backup") else feed_pb2.MEDIA)
-        definition = feed_pb2.DataStoreDefinition(
-            path=path,
-            strategy=chosen,  # type: ignore[arg-type]  # an int of the enum
-            replicas=replicas or DEFAULT_REPLICAS[chosen],  # type: ignore[index]  # the three strategies
-            metadata={key: value for key, value in metadata.items() if value},
-        )
-        change_limits(definition, limits)
+            check_free(writer, path, may_move=settings.may_move_others)
+            strategy = settings.strategy or (feed_pb2.BACKUP if path.startswith(b"/backup") else feed_pb2.MEDIA)
+            replicas = DEFAULT_REPLICAS.get(strategy, 0)
+        else:
+            strategy, replicas = feed_pb2.Strategy.ValueType(in_place_of.strategy), in_place_of.replicas
+        definition = feed_pb2.DataStoreDefinition(path=path, strategy=strategy, replicas=replicas)
+        _apply_settings(definition, settings)
         return begin_feed(writer, definition, in_place_of.hosts if in_place_of else ())
 
 
@@ -115,7 +120,7 @@ def own_datastore_at(writer: FeedWriter, path: bytes) -> DataStore:
 
 def rename_datastore(writer: FeedWriter, path: bytes, new_path: bytes, *, may_move: bool = False) -> DataStore:
     """Let an own DataStore stand at another path, where the same members have the same rights in it. `may_move` as in
-    `create_datastore`.
+    `check_free`.
 
     Raises: NotFound, Refused, Conflict (the path is taken, or the rights would count in another DataStore below it).
     """
@@ -225,28 +230,14 @@ def definition_of(writer: FeedWriter, store_id: bytes) -> feed_pb2.DataStoreDefi
     return feed_pb2.DataStoreDefinition.FromString(raw)
 
 
-def _change_settings(
-    writer: FeedWriter,
-    store: DataStore,
-    strategy: int,
-    replicas: int,
-    metadata: Mapping[str, str],
-    limits: control_pb2.DataStoreLimits,
-) -> DataStore:
-    definition = definition_of(writer, store.feed_id)
-    before = definition.SerializeToString(deterministic=True)
-    if strategy:
-        definition.strategy = strategy  # type: ignore[assignment]  # an int of the enum
-    if replicas:
-        definition.replicas = replicas
-    definition.metadata.update(metadata)
+def _apply_settings(definition: feed_pb2.DataStoreDefinition, settings: control_pb2.CreateDataStoreRequest) -> None:
+    """Set what is given; the rest stays. An empty value removes a key of the metadata."""
+    definition.strategy = settings.strategy or definition.strategy
+    definition.replicas = settings.replicas or definition.replicas
+    definition.metadata.update(settings.metadata)
     for key in [key for key, value in definition.metadata.items() if not value]:
         del definition.metadata[key]
-    change_limits(definition, limits)
-    check_definition(definition)
-    if definition.SerializeToString(deterministic=True) != before:
-        writer.publish(definition)
-    return writer.reader.store(store.feed_id)
+    change_limits(definition, settings.limits)
 
 
 def grant(

@@ -64,7 +64,7 @@ def create(path: str, owner: str, from_folder: bool, yes: bool, **settings: Any)
     """Create a DataStore at PATH, or change the settings of the one that exists there."""
     home = current_home()
     plain, identity = own_path(home, path, "create it or change its settings"), full_address(home, owner)
-    request = settings_request(home, plain, identity, **settings)
+    request = settings_request(home, plain, identity, settings)
     request.may_move_others, request.from_folder = yes, from_folder
     reply = _call_confirmed(home, request)
     note(*reply.notes)
@@ -154,7 +154,7 @@ def set_(
     plain = own_path(home, path, "change its settings")
     # fails where there is none, which the request below would create
     found = call(home, control_pb2.ShowDataStoreRequest(path=plain), control_pb2.DataStoreReply)
-    request = settings_request(home, plain, found.datastore.owner, **settings)
+    request = settings_request(home, plain, found.datastore.owner, settings)
     request.metadata.update(notes)
     info = call(home, request, control_pb2.DataStoreReply).datastore
     print_result(_as_dict(info), [f"Set {_one_line(info)}", *(f"  {line}" for line in _setting_lines(info))])

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping
 from typing import Any, TypeVar
 
 import click
@@ -14,7 +14,7 @@ from collective.core.address import member_identity
 from collective.core.errors import Misconfigured
 from collective.core.sizes import format_count, format_size, parse_duration, parse_size
 from collective.daemon.home import Home
-from collective.wire import control_pb2, feed_pb2
+from collective.wire import control_pb2
 
 _Command = TypeVar("_Command", bound=Callable[..., Any])
 NO_QUOTA = "none"
@@ -60,31 +60,23 @@ def limit_options(command: _Command) -> _Command:
 
 
 def settings_request(
-    home: Home,
-    path: bytes,
-    owner: str,
-    strategy: str | None,
-    replicas: int | None,
-    overflow: bool | None,
-    keep: str | None,
-    keep_versions: int | None,
-    append_only: bool | None,
-    quota: str | None,
-    quota_for: Sequence[tuple[str, str]],
+    home: Home, path: bytes, owner: str, options: Mapping[str, Any]
 ) -> control_pb2.CreateDataStoreRequest:
-    """What was typed, as it is sent. Raises: Misconfigured, Refused."""
+    """`--strategy`, `--replicas` and the `limit_options` as the message that the catalogue applies. Raises:
+    Misconfigured, Refused."""
+    keep, quota, overflow = options["keep"], options["quota"], options["overflow"]
     limits = control_pb2.DataStoreLimits(
         keep_seconds=int(parse_duration(keep)) if keep is not None else None,
-        keep_versions=keep_versions,
-        append_only=append_only,
+        keep_versions=options["keep_versions"],
+        append_only=options["append_only"],
         quota_bytes=_quota(quota) if quota is not None else None,
-        member_quotas={full_address(home, member): _quota(size) for member, size in quota_for},
+        member_quotas={full_address(home, member): _quota(size) for member, size in options["quota_for"]},
     )
     return control_pb2.CreateDataStoreRequest(
         path=path,
         owner=owner,
-        strategy=feed_pb2.Strategy.Value(strategy.upper()) if strategy else feed_pb2.STRATEGY_UNSPECIFIED,
-        replicas=replicas or 0,
+        strategy=options["strategy"] and options["strategy"].upper(),
+        replicas=options["replicas"],
         metadata={} if overflow is None else {OVERFLOW: "yes" if overflow else ""},
         limits=limits,
     )

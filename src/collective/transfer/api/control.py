@@ -54,28 +54,20 @@ class ControlService:
                 f"run this at {member_identity(owner)}'s home, or leave --owner out",
             )
         notes: list[str] = []
-        limits = self._limits_meant(request.limits)
+        self._resolve_members(request.limits)
         standing = next((one for one in self.catalog.reader.own_datastores() if one.path == request.path), None)
         if standing is not None:
-            _check_may_loosen(caller, standing, limits)
+            _check_may_loosen(caller, standing, request.limits)
             notes.append("it was there already; the settings given were applied")
 
         def create(writer: FeedWriter) -> DataStore:
             if standing is None:
                 notes.extend(self._moved_aside(request.path))
-            return datastores.create_datastore(
-                writer,
-                request.path,
-                request.strategy,
-                request.replicas,
-                dict(request.metadata),
-                limits,
-                may_move=request.may_move_others,
-            )
+            return datastores.configure_datastore(writer, request)
 
         before = self.standing_grants()
         if request.from_folder and standing is None:
-            made = await self.folders.make(request, limits, self.catalog.clock.wall())
+            made = await self.folders.make(request, self.catalog.clock.wall())
         else:
             made = await self.catalog.change(create)
         info = await asyncio.to_thread(self.info, made)
@@ -242,18 +234,16 @@ class ControlService:
             used_by_member=used,
         )
 
-    def _limits_meant(self, typed: control_pb2.DataStoreLimits) -> control_pb2.DataStoreLimits:
-        """With members by their domains. Raises: Refused (a quota for a domain that is no member)."""
-        limits = control_pb2.DataStoreLimits()
-        limits.CopyFrom(typed)
+    def _resolve_members(self, limits: control_pb2.DataStoreLimits) -> None:
+        """Name members by their domains. Raises: Refused (a quota for a domain that is no member)."""
+        typed = dict(limits.member_quotas)
         limits.member_quotas.clear()
         known = {member.domain for member in self.catalog.reader.members()}
-        for member, quota_bytes in typed.member_quotas.items():
+        for member, quota_bytes in typed.items():
             domain = domain_meant(self.catalog.reader, member)
             if domain not in known and quota_bytes:
                 raise Refused(f"{member} is no member", "see them: collective federation members")
             limits.member_quotas[domain] = quota_bytes
-        return limits
 
 
 def _check_may_loosen(caller: Caller, store: DataStore, limits: control_pb2.DataStoreLimits) -> None:

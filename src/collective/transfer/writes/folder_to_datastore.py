@@ -18,7 +18,7 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 
 from collective.catalog import Catalog, DataStore, Node, VersionReference, maintenance
-from collective.catalog.datastores import create_datastore, grant_again
+from collective.catalog.datastores import configure_datastore, grant_again
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import put_pages
 from collective.catalog.permissions import path_covers
@@ -49,9 +49,7 @@ class FolderToDataStore:
     leases: LeaseService
     actor: str
 
-    async def make(
-        self, request: control_pb2.CreateDataStoreRequest, limits: control_pb2.DataStoreLimits, now: float
-    ) -> DataStore:
+    async def make(self, request: control_pb2.CreateDataStoreRequest, now: float) -> DataStore:
         """Raises: NotFound, Refused, Conflict (files are not whole at this home), Unreachable."""
         store, folder = _folder_at(self.catalog.writer, request.path)
         tree = self.catalog.reader.tree
@@ -68,7 +66,7 @@ class FolderToDataStore:
                 quiet |= found  # but for what mounts made there, and have handed in for this
             else:
                 raise Conflict("files are being written in this folder", "try again when that is done")
-            return await self.catalog.change(lambda writer: _Splitting(writer, request, limits, self.actor, now).run())
+            return await self.catalog.change(lambda writer: _Splitting(writer, request, self.actor, now).run())
 
 
 def _folder_at(writer: FeedWriter, path: bytes) -> tuple[DataStore, Node]:
@@ -111,7 +109,6 @@ class _Splitting:
 
     _writer: FeedWriter
     _request: control_pb2.CreateDataStoreRequest
-    _limits: control_pb2.DataStoreLimits
     _actor: str
     _now: float
     _layouts: dict[bytes, feed_pb2.Layout] = field(default_factory=dict)  # by the old version's id
@@ -122,15 +119,7 @@ class _Splitting:
             old, folder = _folder_at(self._writer, self._request.path)
             found = list(_below(self._writer.reader.tree, folder))
             self._check_closed(old, found)
-            new = create_datastore(
-                self._writer,
-                self._request.path,
-                self._request.strategy or old.strategy,
-                self._request.replicas or old.replicas,
-                dict(self._request.metadata),
-                self._limits,
-                in_place_of=old,
-            )
+            new = configure_datastore(self._writer, self._request, in_place_of=old)
             self._fill(new, old, folder, found)
             self._remove(old, folder, found)
             self._move_grants(old, new)
