@@ -121,7 +121,7 @@ def _append(catalog: Catalog, store: bytes, wanted: range, chunk_of: ChunkOf, pr
         layouts.append(layout)
         operations.append(feed_pb2.TreeOperation(id=operation_id(catalog.own_domain), create=create))
     holdings.put_pages(catalog.writer, pages)
-    catalog.writer.append_store(store, layouts=layouts, operations=operations)
+    catalog.writer.append_store(store, feed_pb2.StorePublic(layouts=layouts), operations=operations)
     return len(layouts)
 
 

@@ -49,7 +49,7 @@ def test_an_older_version_that_is_placed_on_a_home_does_not_count_before_it_arri
     old, arrived = put_versions(alice, store_id, 2, [ALICE, BOB])
     federation.sync()
     placed = [feed_pb2.Placement(version_id=version, members=[ALICE, CAROL]) for version in (old, arrived)]
-    alice.writer.append_store(store_id, placements=placed)
+    alice.writer.append_store(store_id, feed_pb2.StorePublic(placements=placed))
     federation.sync()
     assert alice.reader.holders(store_id, old) == carol.reader.holders(store_id, old) == [ALICE]
     assert below_target(alice, store_id) == 2
@@ -141,9 +141,11 @@ def test_lists_and_totals_follow_from_what_was_said_in_any_order(federation: Tes
             case 2 if versions:
                 members = rng.sample([ALICE, BOB, CAROL], rng.randint(1, 3))
                 placement = feed_pb2.Placement(version_id=rng.choice(versions), members=members)
-                alice.writer.append_store(store_id, placements=[placement])
+                alice.writer.append_store(store_id, feed_pb2.StorePublic(placements=[placement]))
             case 3 if versions:
-                alice.writer.append_store(store_id, releases=[feed_pb2.Release(version_id=rng.choice(versions))])
+                alice.writer.append_store(
+                    store_id, feed_pb2.StorePublic(releases=[feed_pb2.Release(version_id=rng.choice(versions))])
+                )
             case 4 if versions:
                 catalog = federation.catalogs[rng.choice(names)]
                 some = rng.sample(versions, min(len(versions), 5))

@@ -41,7 +41,7 @@ def test_after_any_changes_the_counts_are_right(federation: TestFederation, alic
             case 3 if versions:
                 member = chance.choice(["bob", "carol"])
                 placed = [feed_pb2.Placement(version_id=version, members=members) for version in versions[:2]]
-                alice.writer.append_store(store.feed_id, placements=placed)
+                alice.writer.append_store(store.feed_id, feed_pb2.StorePublic(placements=placed))
                 federation.sync()
                 holdings.hold(federation.catalogs[member].writer, store.feed_id, chance.sample(versions, 1))
             case 4 if versions:

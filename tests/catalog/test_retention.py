@@ -191,7 +191,7 @@ def test_what_nothing_ever_named_is_released_after_a_day(federation: TestFederat
     assert released(alice) == {version}  # it was worth keeping, and then was given up
     layout = alice.reader.committed_layout(store, version)
     layout.version_id = os.urandom(16)
-    alice.writer.append_store(store, layouts=[layout])
+    alice.writer.append_store(store, feed_pb2.StorePublic(layouts=[layout]))
     assert look() == 0
     note_running(alice.writer, DAY_SECONDS)
     assert look() == 0

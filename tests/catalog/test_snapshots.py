@@ -36,7 +36,9 @@ def change(catalog: Catalog, rng: random.Random) -> None:
                 commit_path(catalog, operation_id(), control_pb2.RemovePath(path=name), "test")
             case 3:
                 layout = a_layout(version_id=rng.randbytes(16), members=["alice.media.collective"])
-                catalog.writer.append_store(catalog.reader.datastores()[0].feed_id, layouts=[layout])
+                catalog.writer.append_store(
+                    catalog.reader.datastores()[0].feed_id, feed_pb2.StorePublic(layouts=[layout])
+                )
     except (NotFound, Conflict):
         return
 

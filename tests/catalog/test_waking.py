@@ -605,7 +605,9 @@ def test_signing_a_returned_entry_again_takes_no_longer_in_a_large_datastore(thr
 
     small = steps_of_sqlite(b"/media/one")
     alice = three.catalogs["alice"]
-    alice.writer.append_store(alice.reader.datastores()[0].feed_id, layouts=[a_layout() for _ in range(1000)])
+    alice.writer.append_store(
+        alice.reader.datastores()[0].feed_id, feed_pb2.StorePublic(layouts=[a_layout() for _ in range(1000)])
+    )
     assert steps_of_sqlite(b"/media/two") < small + 1000
 
 

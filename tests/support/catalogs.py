@@ -356,7 +356,9 @@ def put_versions(
     holdings.put_pages(catalog.writer, pages)
     for start in range(0, count, 500):
         catalog.writer.append_store(
-            store_id, layouts=layouts[start : start + 500], operations=operations[start : start + 500]
+            store_id,
+            feed_pb2.StorePublic(layouts=layouts[start : start + 500]),
+            operations=operations[start : start + 500],
         )
     return [layout.version_id for layout in layouts]
 

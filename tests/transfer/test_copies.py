@@ -350,7 +350,9 @@ async def test_who_names_what_is_not_his_sends_it_and_then_it_counts(world: Worl
     content = feed_pb2.Content(size_bytes=layout.size_bytes, version_id=bytes(16), key_pages=layout.key_pages)
     create = feed_pb2.Create(parent=1, name=b"film", inode=2, mode=0o100644, content=content)
     alice.writer.append_store(
-        store_id, layouts=[layout], operations=[feed_pb2.TreeOperation(id=operation_id(ALICE), create=create)]
+        store_id,
+        feed_pb2.StorePublic(layouts=[layout]),
+        operations=[feed_pb2.TreeOperation(id=operation_id(ALICE), create=create)],
     )
     world.federation.sync()
     world.nodes[BOB].holds_all = True
@@ -402,7 +404,9 @@ async def test_a_file_that_left_for_an_absent_home_holds_up_no_other_copy(
     (left,) = put_versions(alice, store_id, 1, [ALICE, CAROL])
     world.federation.sync()
     holdings.hold(carol.writer, store_id, [left])
-    alice.writer.append_store(store_id, placements=[feed_pb2.Placement(version_id=left, members=[BOB, CAROL])])
+    alice.writer.append_store(
+        store_id, feed_pb2.StorePublic(placements=[feed_pb2.Placement(version_id=left, members=[BOB, CAROL])])
+    )
     holdings.lose(alice.writer, [(store_id, left)])
     world.nodes[ALICE].broken = {*dict(chunks_of_pages(alice.reader.pages_of(alice.reader.layout(store_id, left))))}
     put_versions(alice, store_id, 1, [ALICE, BOB])

@@ -272,7 +272,9 @@ async def test_nobody_is_asked_for_what_was_released_since_the_questions_were_dr
     await world.asks.rounds(DAY_SECONDS)
     with patch.object(world.asks, "_ask", AsyncMock(return_value=Answer.SILENCE)):
         await world.asks.rounds(1800)
-    world.alice.writer.append_store(world.store, releases=[feed_pb2.Release(version_id=one) for one in versions])
+    world.alice.writer.append_store(
+        world.store, feed_pb2.StorePublic(releases=[feed_pb2.Release(version_id=one) for one in versions])
+    )
     world.asks.there[BOB].clear()
     for _ in range(3):
         await world.asks.rounds(1800)
@@ -298,7 +300,7 @@ async def test_a_version_without_bytes_has_nothing_to_show(world: World) -> None
     """Any member that may write can commit one; the other new copies at its holder are asked for with it."""
     await world.asks.rounds(1)
     empty = feed_pb2.Layout(version_id=bytes(16), chunk_size_bytes=8 << 20, members=[ALICE, BOB])
-    world.alice.writer.append_store(world.store, layouts=[empty])
+    world.alice.writer.append_store(world.store, feed_pb2.StorePublic(layouts=[empty]))
     world.federation.sync()
     holdings.hold(world.bob.writer, world.store, [empty.version_id])
     world.federation.sync()

@@ -69,7 +69,7 @@ class World:
         return layout
 
     def append(self, owner: Catalog, **parts: Any) -> None:
-        owner.writer.append_store(self.store_of(owner), **parts)
+        owner.writer.append_store(self.store_of(owner), feed_pb2.StorePublic(**parts))
         self.federation.sync()
 
     def released(self, owner: Catalog, chunk: bytes | None = None) -> bytes:

@@ -228,8 +228,10 @@ async def test_a_full_disk_takes_no_copy_that_is_still_counted(world: World) -> 
     """An edited file's earlier version was released and lists the same chunks; while carol's home looks, bob leaves."""
     shared = world.layout(world.versions[0])
     shared.version_id = os.urandom(16)
-    world.alice.writer.append_store(world.store, layouts=[shared])
-    world.alice.writer.append_store(world.store, releases=[feed_pb2.Release(version_id=shared.version_id)])
+    world.alice.writer.append_store(world.store, feed_pb2.StorePublic(layouts=[shared]))
+    world.alice.writer.append_store(
+        world.store, feed_pb2.StorePublic(releases=[feed_pb2.Release(version_id=shared.version_id)])
+    )
     world.ask_for(2)
     await world.place()
     seen = iter([EVERYBODY])
@@ -456,7 +458,7 @@ async def test_what_left_goes_to_a_home_with_room_before_it_comes_back(world: Wo
     world.federation.sync()
     for others, expected in (([BOB, CAROL, dave], {BOB, CAROL, dave}), ([BOB, CAROL], {BOB, CAROL, ALICE})):
         world.alice.writer.append_store(
-            world.store, placements=[feed_pb2.Placement(version_id=gone, members=[BOB, CAROL])]
+            world.store, feed_pb2.StorePublic(placements=[feed_pb2.Placement(version_id=gone, members=[BOB, CAROL])])
         )
         again = PlacementRetry(
             world.alice,
@@ -551,7 +553,7 @@ async def test_a_file_that_is_released_on_its_way_out_makes_way_for_another(
     leaving = overflowing(world, lambda *wanted: [ALICE], None, lambda: EVERYBODY)
     await leaving.tick(0.0)
     (first,) = leaving.leaving
-    world.alice.writer.append_store(world.store, releases=[feed_pb2.Release(version_id=first)])
+    world.alice.writer.append_store(world.store, feed_pb2.StorePublic(releases=[feed_pb2.Release(version_id=first)]))
     await leaving.tick(100.0)
     (second,) = leaving.leaving
     assert second != first
@@ -573,12 +575,12 @@ async def test_a_list_of_holes_stays_when_a_new_file_has_it_too(world: World) ->
     alice, holes = world.alice, [ChunkReference(None, 5000)]
     (first,) = put_versions(alice, world.store, 1, [ALICE], chunks=holes)
     (page,) = world.layout(first).pages
-    alice.writer.append_store(world.store, releases=[feed_pb2.Release(version_id=first)])
+    alice.writer.append_store(world.store, feed_pb2.StorePublic(releases=[feed_pb2.Release(version_id=first)]))
     found = Unneeded()
     list(find_unneeded(alice.writer, ChunkIndex(), set(), found, ()))
     (second,) = put_versions(alice, world.store, 1, [ALICE], chunks=holes)
     list(note_done(alice.writer, found, lambda chunk_id: False))
     assert alice.reader.page(page) is not None
-    alice.writer.append_store(world.store, releases=[feed_pb2.Release(version_id=second)])
+    alice.writer.append_store(world.store, feed_pb2.StorePublic(releases=[feed_pb2.Release(version_id=second)]))
     await world.days_pass(alice, 1)
     assert alice.reader.page(page) is None

@@ -60,7 +60,7 @@ async def test_an_fsync_waits_for_a_host_with_room_to_replace_one_that_is_away(t
     service = UploadService(alice, unused, unused, unused, {BOB})
     store_id = datastores.create_datastore(alice.writer, b"/backups", feed_pb2.BACKUP, 2, {}).feed_id
     layout = a_layout(members=[ALICE, BOB])
-    alice.writer.append_store(store_id, layouts=[layout])
+    alice.writer.append_store(store_id, feed_pb2.StorePublic(layouts=[layout]))
     request = control_pb2.AwaitLevelRequest(
         store_id=store_id, version_id=layout.version_id, level="two", timeout_milliseconds=10_000, unless_away=True
     )
@@ -93,7 +93,7 @@ async def test_one_answer_tells_of_all_versions_that_are_safe(tmp_path: Path) ->
     service = UploadService(alice, unused, unused, unused)
     store = datastores.create_datastore(alice.writer, b"/backups", feed_pb2.BACKUP, 2, {})
     layouts = [a_layout(members=[ALICE, BOB]) for _ in range(4)]
-    alice.writer.append_store(store.feed_id, layouts=layouts)
+    alice.writer.append_store(store.feed_id, feed_pb2.StorePublic(layouts=layouts))
     federation.sync()
     ids = [layout.version_id for layout in layouts]
     holdings.hold(bob.writer, store.feed_id, [ids[0], ids[1], ids[3]])

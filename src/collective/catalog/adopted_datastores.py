@@ -272,7 +272,7 @@ class _Copying:
         if not self.operations:
             return
         layouts = list(self.layouts.values())
-        self.writer.append_store(self.new.feed_id, operations=self.operations, layouts=layouts)
+        self.writer.append_store(self.new.feed_id, feed_pb2.StorePublic(layouts=layouts), operations=self.operations)
         if self.nowhere:
             lose(self.writer, [(self.new.feed_id, version) for version in self.nowhere])
         self.operations, self.nowhere, self.size_bytes = [], [], 0

@@ -105,7 +105,7 @@ def begin_feed(
     writer.publish(definition, wrap)
     store_keys.keep_key(writer, feed_id, key)
     block = feed_pb2.NumberLease(member_domain=writer.own_domain, first=first_number, count=BLOCK_COUNT)
-    writer.append_store(feed_id, start=writer.store_start(), leases=[block])
+    writer.append_store(feed_id, feed_pb2.StorePublic(start=writer.store_start()), leases=[block])
     add_numbers(writer, feed_id, range(first_number, first_number + BLOCK_COUNT))
     return writer.reader.store(feed_id)
 

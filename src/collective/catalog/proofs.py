@@ -101,7 +101,7 @@ def place_anew(writer: FeedWriter, store_id: bytes, placements: Sequence[feed_pb
             " AND NOT EXISTS (SELECT 1 FROM placements WHERE feed_id = ?1 AND version_id = ?2 AND domain = ?3)",
             [(store_id, one.version_id, domain) for one in placements for domain in one.members],
         )
-        writer.append_store(store_id, placements=placements)
+        writer.append_store(store_id, feed_pb2.StorePublic(placements=placements))
 
 
 def note_shown(writer: FeedWriter, domain: str, versions: Iterable[Version]) -> None:

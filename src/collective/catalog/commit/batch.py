@@ -417,10 +417,12 @@ class Batch:
             if part.operations:
                 position = self._writer.append_store(
                     self._store.feed_id,
-                    layouts=part.layouts,
+                    feed_pb2.StorePublic(
+                        layouts=part.layouts,
+                        absorbed_operations=[operation_hash(one.id) for one in part.operations] if foreign else (),
+                    ),
                     operations=part.operations,
                     leases=part.leases,
-                    absorbed=[operation_hash(one.id) for one in part.operations] if foreign else (),
                     applied=self._view.tables if len(self._parts) == 1 else None,
                 )
         self._rules.committed()

@@ -7,7 +7,7 @@ the database before it is sent to another home.
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import TypeVar
@@ -285,21 +285,16 @@ class FeedWriter:
     def append_store(
         self,
         store_id: bytes,
+        public: feed_pb2.StorePublic | None = None,
         *,
-        layouts: Iterable[feed_pb2.Layout] = (),
-        placements: Iterable[feed_pb2.Placement] = (),
         operations: Sequence[feed_pb2.TreeOperation] = (),
         leases: Sequence[feed_pb2.NumberLease] = (),
-        absorbed: Iterable[bytes] = (),
-        releases: Iterable[feed_pb2.Release] = (),
-        snapshots: Sequence[feed_pb2.SnapshotPointer] = (),
-        start: feed_pb2.StoreStart | None = None,
         applied: InodeTables | None = None,
     ) -> feed_pb2.Position:
         """Append to an own DataStore's feed, encrypted under its current key. Raises: Refused, Misconfigured in
         recovery mode.
 
-        `absorbed`: hashes of the ids of other members' operations that the entry settles, for those who cannot open it.
+        `public`: the part that hosts read without the key.
         `applied`: the present tree with exactly these operations on top, none of them skipped or absorbed before.
         """
         with self.database.change():
@@ -309,14 +304,7 @@ class FeedWriter:
             key = self.reader.store_key(store.key_name)
             if key is None:
                 raise Misconfigured("the DataStore's key is missing here")
-            public = feed_pb2.StorePublic(
-                layouts=layouts,
-                placements=placements,
-                start=start,
-                absorbed_operations=absorbed,
-                releases=releases,
-                snapshots=snapshots,
-            )
+            public = public or feed_pb2.StorePublic()
             secret = feed_pb2.StoreSealed(operations=operations, leases=leases)
             secret.next_number = max(
                 ROOT_NUMBER + 1,

@@ -89,7 +89,8 @@ def _replay_store(writer: FeedWriter, entry: ParsedEntry, public: feed_pb2.Store
     layouts = {layout.version_id: layout for layout in public.layouts if not known(layout.version_id)}
     placements = [p for p in public.placements if p.version_id in layouts]
     if leases or layouts or placements:
-        writer.append_store(store.feed_id, layouts=layouts.values(), placements=placements, leases=leases)
+        lacking = feed_pb2.StorePublic(layouts=layouts.values(), placements=placements)
+        writer.append_store(store.feed_id, lacking, leases=leases)
     for domain, group in groupby(operations, lambda operation: operation.id.writer):
         staged = [submit_pb2.StagedOperation(operation=operation) for operation in group]
         outcomes, _ = _Again(writer, store, domain, now, False, writer_and_owner).commit(staged)

@@ -81,7 +81,8 @@ def leaving_bytes(writer: FeedWriter, store: DataStore) -> int:
 
 def leave(writer: FeedWriter, version: tuple[bytes, bytes], members: Sequence[str]) -> None:
     """Place a version on these other members alone."""
-    writer.append_store(version[0], placements=[feed_pb2.Placement(version_id=version[1], members=members)])
+    placement = feed_pb2.Placement(version_id=version[1], members=members)
+    writer.append_store(version[0], feed_pb2.StorePublic(placements=[placement]))
 
 
 def elsewhere(writer: FeedWriter) -> dict[bytes, Elsewhere]:

@@ -234,7 +234,7 @@ def _release(
     query = "SELECT size_bytes FROM versions WHERE feed_id = ? AND version_id = ?"
     size_bytes = sum(writer.database.value(query, store.feed_id, version) or 0 for version in versions)
     releases = [feed_pb2.Release(version_id=version) for version in versions]
-    writer.append_store(store.feed_id, releases=releases, operations=operations)
+    writer.append_store(store.feed_id, feed_pb2.StorePublic(releases=releases), operations=operations)
     return size_bytes
 
 

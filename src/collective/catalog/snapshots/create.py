@@ -70,7 +70,9 @@ def point_to(
         ).fetchall()
         writer.append_store(
             store_id,
-            layouts=[public, encrypted],
-            releases=[feed_pb2.Release(version_id=version) for versions in gone for version in versions],
-            snapshots=[pointer],
+            feed_pb2.StorePublic(
+                layouts=[public, encrypted],
+                releases=[feed_pb2.Release(version_id=version) for versions in gone for version in versions],
+                snapshots=[pointer],
+            ),
         )

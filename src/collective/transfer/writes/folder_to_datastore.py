@@ -187,7 +187,9 @@ class _Splitting:
     def _append(self, store: DataStore, staged: list[submit_pb2.StagedOperation]) -> None:
         for piece in pieces(staged):
             layouts = [one.layout for one in piece if one.HasField("layout")]
-            self._writer.append_store(store.feed_id, layouts=layouts, operations=[one.operation for one in piece])
+            self._writer.append_store(
+                store.feed_id, feed_pb2.StorePublic(layouts=layouts), operations=[one.operation for one in piece]
+            )
 
     # ------------------------------------------------------------ contents
 
