@@ -15,7 +15,7 @@ from collective.catalog.retention.popular import popular_files
 from collective.core.errors import Unreachable
 from collective.transfer.replicas.chunk_repair import ChunkRepair
 from collective.transfer.replicas.kept_copies import PAUSE_SECONDS, KeptCopies, PopularCopies
-from collective.wire import feed_pb2
+from collective.wire import feed_pb2, lane_pb2
 
 
 async def test_a_pinned_file_is_fetched_when_a_home_that_has_it_is_back(tmp_path: Path) -> None:
@@ -68,7 +68,7 @@ async def test_a_film_seen_on_two_days_is_fetched_while_a_fifth_is_free(tmp_path
     federation.sync()
     fetched: list[bytes] = []
     wanted, day = [True], [0]
-    status = SimpleNamespace(free_bytes=9999, capacity_bytes=25_000)
+    status = lane_pb2.NodeStatusReply(free_bytes=9999, capacity_bytes=25_000)
 
     class Repair:
         async def make_whole(self, version: tuple[bytes, bytes]) -> None:
