@@ -197,10 +197,9 @@ class AntiEntropy:
             mine = self.heads.get(feed)
             if self._newer(head, mine):
                 missing_here.append(feed)
-            elif mine is not None and _contradict(mine, head):
-                if (feed, head.hash) not in self._disputed:
-                    self._disputes[peer, feed] = head.hash
-                    missing_here.append(feed)  # fetched once, as evidence
+            elif mine is not None and _contradict(mine, head) and (feed, head.hash) not in self._disputed:
+                self._disputes[peer, feed] = head.hash
+                missing_here.append(feed)  # fetched once, as evidence
             if mine is not None and mine.place > head.place and self.may_follow(peer, feed):
                 missing_there.append((feed, mine))
         if complete:
