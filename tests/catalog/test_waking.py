@@ -628,7 +628,7 @@ def test_the_files_of_two_copies_that_recovered_at_once_are_merged(three: TestFe
     for _ in copy.reader.heads():
         three.pull_from("bob", "copy")
     (finding,) = unverified_findings(copy.writer)
-    assert (finding.kind, "second copy" in finding.mend) == ("replaced", True)
+    assert (finding.kind, "second copy" in finding.mend) == ("old-database", True)
     copy = three.restart("copy")
     three.pull_from("carol", "copy")
     three.exchange("copy", "bob")

@@ -31,7 +31,8 @@ def unverified_document(writer: FeedWriter) -> dict[str, Any] | None:
 def unverified_findings(writer: FeedWriter) -> Iterator[Finding]:
     """Feeds that are being recovered, then the lists of chunks that follow them; and forks."""
     if rival := writer.member_responses.rival:
-        yield Finding("error", rival, rollback_check.mend(writer), "replaced")
+        kind = "replaced" if writer.member_responses.is_replaced else "old-database"
+        yield Finding("error", rival, rollback_check.mend(writer), kind)
     elif (recovery := unverified_document(writer)) is not None:
         feeds, reasons = ", ".join(recovery["feeds"]), "; ".join(recovery["reasons"])
         yield Finding(
