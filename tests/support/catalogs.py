@@ -422,25 +422,28 @@ def check_counts(catalog: Catalog, store_id: bytes) -> None:
     earlier -= {
         version for (version,) in rows("SELECT version_id FROM versions WHERE feed_id = ? AND released", store_id)
     }
-    holders = defaultdict[object, set[str]](set)
-    for version, domain, held in rows(
-        "SELECT version_id, domain, held OR released FROM copies WHERE feed_id = ?", store_id
+    holders, lacking, sizes = defaultdict[object, set[str]](set), defaultdict[object, set[str]](set), {}
+    for version, domain, held, size_bytes in rows(
+        "SELECT version_id, domain, held OR released, size_bytes FROM copies WHERE feed_id = ?", store_id
     ):
-        holders[version] |= {str(domain)} if held else set()
+        (holders if held else lacking)[version].add(domain)
+        sizes[version] = size_bytes
     changed_at, until_ns = defaultdict[object, list[object]](list), counted_until_ns(catalog.clock.wall())
     for version, _, changed in files:
         changed_at[version].append(changed if changed < until_ns else 0)
-    expected = defaultdict[frozenset[str], list[int]](lambda: [0, 0, 0])
-    for version, domains in holders.items():
+    expected, removed = defaultdict[object, list[int]](lambda: [0, 0, 0, 0]), set(catalog.reader.removed_members())
+    for version, size_bytes in sizes.items():
         of_version = changed_at[version]
-        group = expected[frozenset(domains)]
-        group[0] += bool(of_version) or version in earlier
+        is_live = bool(of_version) or version in earlier
+        group = expected[frozenset(holders[version] - removed), frozenset(lacking[version] - removed), is_live]
+        group[0] += 1
         group[1] += len(of_version)
         group[2] = max([group[2], *of_version])  # type: ignore[type-var]
+        group[3] += size_bytes if lacking[version] else 0
     found = catalog.file_counts.of(store_id, with_times=True)
     assert (found.files, found.size_bytes) == (len(files), sum(size for _, size, _ in files))  # type: ignore[misc]
-    assert {key: [each.live, each.files, each.newest_ns or 0] for key, each in found.copies.items()} == {
-        key: group for key, group in expected.items() if any(group) or key in found.copies
+    assert expected == {
+        key: [each.versions, each.files, each.newest_ns or 0, each.lacking_bytes] for key, each in found.copies.items()
     }
     small = [changed for version, size, changed in files if version is None and size and changed < until_ns]
     assert found.newest_small_ns == (max(small) if small else None)  # type: ignore[type-var]

@@ -1,4 +1,4 @@
-"""Counts the files of a DataStore, and which members hold how many of them; counts again only what changed.
+"""Counts the files of a DataStore, and which members hold or lack how many of them; recounts only what changed.
 
 Files are counted in parts: versions by the first two bytes of their ids, which are random, inodes by the thousand.
 Triggers of the connection that writes note the parts that a change touches, and only these are counted again. They are
@@ -12,6 +12,9 @@ import threading
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
+from functools import cache
+from itertools import chain
+from typing import NamedTuple
 
 from collective.catalog.database.connection import Database
 from collective.core.clock import Clock
@@ -44,18 +47,22 @@ CREATE TEMP TRIGGER counted_no_history AFTER DELETE ON main.history WHEN OLD.ver
     SELECT count_version(OLD.store, OLD.version_id); END;
 """
 
-# every version of a feed (?1) with the members that hold it, when all of them are wanted …
+# every version of a feed (?1) with the members that hold it, those that lack it, and then its size
+_HELD = (
+    "SELECT p.version_id AS id, group_concat(CASE WHEN m.domain IS NULL THEN p.domain END, ' ') AS holders,"
+    " group_concat(m.domain, ' ') AS lacking, CASE WHEN count(m.domain) THEN (SELECT size_bytes FROM versions"
+    " WHERE feed_id = ?1 AND version_id = p.version_id) END AS size_bytes FROM placements p"
+)
+# when all of them are wanted …
 _ALL_HELD = (
-    "WITH lacking AS MATERIALIZED (SELECT x.version_id, x.domain FROM placed_totals t CROSS JOIN missing_copies x"
+    "WITH m AS MATERIALIZED (SELECT x.version_id, x.domain FROM placed_totals t CROSS JOIN missing_copies x"
     " ON x.domain = t.domain AND x.feed_id = ?1 WHERE t.feed_id = ?1 AND t.missing > 0)"
-    " SELECT p.version_id AS id, group_concat(CASE WHEN l.domain IS NULL THEN p.domain END, ' ') AS holders"
-    " FROM placements p LEFT JOIN lacking l ON l.version_id = p.version_id AND l.domain = p.domain"
+    f" {_HELD} LEFT JOIN m ON m.version_id = p.version_id AND m.domain = p.domain"
     " WHERE p.feed_id = ?1 GROUP BY p.version_id"
 )
 # … and when some are, without reading the list of missing copies
 _SOME_HELD = (
-    "SELECT p.version_id AS id, group_concat(CASE WHEN m.number IS NULL THEN p.domain END, ' ') AS holders"
-    " FROM placements p CROSS JOIN versions v ON v.feed_id = p.feed_id AND v.version_id = p.version_id"
+    f"{_HELD} CROSS JOIN versions v ON v.feed_id = p.feed_id AND v.version_id = p.version_id"
     " LEFT JOIN missing_copies m ON m.domain = p.domain AND m.feed_id = p.feed_id AND m.seq = v.seq"
     " AND m.version_id = p.version_id WHERE p.feed_id = ?1 AND {which} GROUP BY p.version_id"
 )
@@ -64,16 +71,16 @@ _OF_SNAPSHOTS = _SOME_HELD.format(
     which="p.version_id IN (SELECT public_version FROM snapshots s JOIN feeds f ON f.id = s.feed WHERE f.feed_id = ?1"
     " UNION ALL SELECT sealed_version FROM snapshots s JOIN feeds f ON f.id = s.feed WHERE f.feed_id = ?1)"
 )
-# these by part and holders: how many are live in a tree (?2), how many files have them now, when the newest of these
-# was changed (`newest`). A released version can stay in the history for a while. LIMIT keeps SQLite from counting a
-# version's files three times. Without `tree` the files of all trees are counted, by an index alone: five times faster
+# these by part and `Spread` in a tree (?2), with what `Copies` has of them. A released version can stay in the history
+# for a while. LIMIT keeps SQLite from counting a version's files three times. Without `tree` the files of all trees are
+# counted, by an index alone: five times faster
 _VERSIONS = (
-    f"SELECT substr(id, 1, {PART_BYTES}) AS part, coalesce(holders, '') AS holders, sum({{no}}(files > 0 OR"
+    f"SELECT substr(id, 1, {PART_BYTES}), coalesce(holders, ''), coalesce(lacking, ''), files > 0 OR"
     " EXISTS (SELECT 1 FROM history y WHERE y.version_id = id AND y.store = ?2) AND NOT EXISTS"
-    " (SELECT 1 FROM versions r WHERE r.feed_id = ?1 AND r.version_id = id AND r.released))), sum(files),"
-    " {newest}"
-    " FROM (SELECT id, holders, (SELECT count(*) FROM inodes i WHERE i.version_id = id{tree}) AS files"
-    " FROM ({held}) LIMIT -1) GROUP BY part, holders"
+    " (SELECT 1 FROM versions r WHERE r.feed_id = ?1 AND r.version_id = id AND r.released),"
+    " count(*), CAST(total(size_bytes) AS INTEGER), sum(files), {newest}"
+    " FROM (SELECT *, (SELECT count(*) FROM inodes i WHERE i.version_id = id{tree}) AS files"
+    " FROM ({held}) LIMIT -1) GROUP BY 1, 2, 3, 4"
 )
 _WITH_VERSIONS = "SELECT count(version_id) FROM inodes WHERE store = ?1"
 # regular files: how many, their bytes, and when the newest one was changed that lies in the history itself
@@ -88,23 +95,33 @@ _DATED_BETWEEN = "SELECT 1 FROM inodes WHERE store = ? AND ctime_ns >= ? AND cti
 _IN_ROW = " AND number >= ?2 AND number < ?3"
 
 
+class Spread(NamedTuple):
+    """The domains of the members that hold a version, and of those that are to and do not. `is_live`: a file has it, or
+    had it and can have it again, or it is a snapshot."""
+
+    holders: frozenset[str]
+    lacking: frozenset[str]
+    is_live: bool
+
+
 @dataclass(slots=True)
 class Copies:
-    """Versions that the same members hold: `live` ones, which a file has or had and can have again; `files` that have
-    one of them now; when the newest of these was changed (nanoseconds since 1970, None: not asked for, or no file)."""
+    """The versions with one `Spread`, and their plain bytes if a member lacks them; `files` that have one of them now;
+    when the newest of these was changed (nanoseconds since 1970, None: not asked for, or no file)."""
 
-    live: int = 0
+    versions: int = 0
+    lacking_bytes: int = 0
     files: int = 0
     newest_ns: int | None = None
 
 
 @dataclass(frozen=True)
 class StoreCounts:
-    """`copies`: by the domains of the members that hold the versions. Snapshots count as live versions."""
+    """Of one DataStore. Removed members neither hold nor lack anything."""
 
     files: int
     size_bytes: int
-    copies: Mapping[frozenset[str], Copies]
+    copies: Mapping[Spread, Copies]
     newest_small_ns: int | None
 
     def versions_with_fewer(self, copies: int, members: Iterable[str]) -> int:
@@ -112,30 +129,30 @@ class StoreCounts:
         file has it: for a removed file or an earlier version nothing can be done."""
         asked = frozenset(members)
         return sum(
-            group.live if holders else min(group.live, group.files)
-            for holders, group in self.copies.items()
-            if len(holders & asked) < copies
+            group.versions if spread.holders else min(group.versions, group.files)
+            for spread, group in self.copies.items()
+            if spread.is_live and len(spread.holders & asked) < copies
         )
 
     def files_by_copies(self, members: Iterable[str]) -> dict[int, int]:
         """Copies at these members -> how many files have so many."""
         asked = frozenset(members)
         found: defaultdict[int, int] = defaultdict(int)
-        for holders, group in self.copies.items():
+        for spread, group in self.copies.items():
             if group.files:
-                found[len(holders & asked)] += group.files
+                found[len(spread.holders & asked)] += group.files
         return dict(found)
 
     def newest_complete(self, copies: int, members: Iterable[str]) -> float | None:
         """When the newest file was changed that these members hold so often, in seconds since 1970 by its writer's
         clock; None: there is none. Small files lie in the history itself, which every reader has."""
         asked = frozenset(members)
-        complete = [group.newest_ns for holders, group in self.copies.items() if len(holders & asked) >= copies]
+        complete = [group.newest_ns for spread, group in self.copies.items() if len(spread.holders & asked) >= copies]
         newest = _newest([self.newest_small_ns, *complete])
         return newest / 1e9 if newest is not None else None
 
 
-_Group = tuple[frozenset[str], int, int, int | None]  # holders, and what Copies has of them
+_Group = tuple[Spread, int, int, int, int | None]  # and what `Copies` has
 
 
 @dataclass
@@ -148,6 +165,7 @@ class _Known:
     versions: dict[bytes, tuple[_Group, ...]] = field(default_factory=dict)
     inodes: dict[int, tuple[int, int, int | None]] = field(default_factory=dict)
     counts: StoreCounts | None = None
+    removed: frozenset[str] = frozenset()  # members that `counts` leaves out
 
 
 def counted_until_ns(now: float) -> int:
@@ -192,7 +210,9 @@ class FileCounts:
                 self._count_versions(store_id, known, in_store | {part for part in in_tree if isinstance(part, bytes)})
                 self._count_inodes(known, {part for part in in_tree if isinstance(part, int)})
                 known.counts = None
-            if known.counts is None:
+            removed = frozenset(self._database.column("SELECT domain FROM members WHERE removed"))
+            if known.counts is None or known.removed != removed:
+                known.removed = removed
                 known.counts = self._sum(store_id, known)
             self._known[store_id] = known
             return known.counts
@@ -242,22 +262,22 @@ class FileCounts:
         values = (store_id, known.tree)
         when = _NEWEST.format(known.until_ns) if known.with_times else "NULL"
         if parts is None or len(parts) > max(LEAST_ONE_BY_ONE, len(known.versions) // 8):
-            rows = self._database.rows(_VERSIONS.format(held=_ALL_HELD, no="", tree="", newest=when), *values)
+            rows = self._database.rows(_VERSIONS.format(held=_ALL_HELD, tree="", newest=when), *values)
             ((expected,),) = self._database.rows(_WITH_VERSIONS, known.tree)
-            if sum(row[3] for row in rows) != expected:  # another tree of this feed is being built, or removed
-                rows = self._database.rows(_VERSIONS.format(held=_ALL_HELD, no="", tree=_OF_TREE, newest=when), *values)
+            if sum(files for *_, files, _ in rows) != expected:  # another tree of this feed is being built, or removed
+                rows = self._database.rows(_VERSIONS.format(held=_ALL_HELD, tree=_OF_TREE, newest=when), *values)
             known.versions.clear()
         else:
             rows = []
-            query = _VERSIONS.format(held=_IN_PART, no="", tree=_OF_TREE, newest=when)
+            query = _VERSIONS.format(held=_IN_PART, tree=_OF_TREE, newest=when)
             for part in parts:
                 assert isinstance(part, bytes)
                 rows += self._database.rows(query, *values, part, part + LAST_ID)
                 known.versions.pop(part, None)
-        known_holders: dict[str, frozenset[str]] = {}  # one set for all parts that have these holders
-        for part, domains, live, files, newest in rows:
-            holders = known_holders.setdefault(domains, frozenset(domains.split()))
-            known.versions[part] = (*known.versions.get(part, ()), (holders, live, files, newest))
+        shared_spread = cache(_spread)  # one object for all parts that have it
+        for part, holders, lacking, is_live, versions, size_bytes, files, newest in rows:
+            group = shared_spread(holders, lacking, is_live), versions, size_bytes, files, newest
+            known.versions[part] = (*known.versions.get(part, ()), group)
 
     def _count_inodes(self, known: _Known, parts: Collection[bytes | int] | None) -> None:
         if parts is None or len(parts) > max(LEAST_ONE_BY_ONE, len(known.inodes) // 8):
@@ -274,23 +294,34 @@ class FileCounts:
             known.inodes[number] = files, int(size_bytes), newest
 
     def _sum(self, store_id: bytes, known: _Known) -> StoreCounts:
-        copies: defaultdict[frozenset[str], Copies] = defaultdict(Copies)
-        for part in known.versions.values():
-            for holders, live, files, newest in part:
-                group = copies[holders]
-                group.live += live
-                group.files += files
-                if newest is not None and (group.newest_ns is None or newest > group.newest_ns):
-                    group.newest_ns = newest
-        query = _VERSIONS.format(held=_OF_SNAPSHOTS, no="NOT ", tree=_OF_TREE, newest="NULL")
-        for _, domains, versions, *_ in self._database.rows(query, store_id, known.tree):
-            copies[frozenset(domains.split())].live += versions
+        snapshots: list[_Group] = []  # no tree has them: they move to the live versions
+        query = _VERSIONS.format(held=_OF_SNAPSHOTS, tree=_OF_TREE, newest="NULL")
+        for _, holders, lacking, is_live, versions, size_bytes, *_ in self._database.rows(query, store_id, known.tree):
+            snapshots.append((_spread(holders, lacking, is_live), -versions, -size_bytes, 0, None))
+            snapshots.append((_spread(holders, lacking, is_live=True), versions, size_bytes, 0, None))
+        copies: defaultdict[Spread, Copies] = defaultdict(Copies)
+
+        @cache
+        def group_of(spread: Spread) -> Copies:
+            return copies[Spread(spread.holders - known.removed, spread.lacking - known.removed, spread.is_live)]
+
+        for spread, versions, size_bytes, files, newest in chain(snapshots, *known.versions.values()):
+            group = group_of(spread)
+            group.versions += versions
+            group.lacking_bytes += size_bytes
+            group.files += files
+            if newest is not None and (group.newest_ns is None or newest > group.newest_ns):
+                group.newest_ns = newest
         return StoreCounts(
             files=sum(count for count, _, _ in known.inodes.values()),
             size_bytes=sum(size_bytes for _, size_bytes, _ in known.inodes.values()),
-            copies=dict(copies),
+            copies={spread: group for spread, group in copies.items() if group.versions > 0},
             newest_small_ns=_newest(changed for _, _, changed in known.inodes.values()),
         )
+
+
+def _spread(holders: str, lacking: str, is_live: bool) -> Spread:
+    return Spread(frozenset(holders.split()), frozenset(lacking.split()), bool(is_live))
 
 
 def _newest(times: Iterable[int | None]) -> int | None:

@@ -4,20 +4,23 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
 
+from collective.catalog import Catalog
 from collective.catalog.invites import invites_of
-from collective.catalog.queries.copy_totals import CopyTotals, copy_totals
+from collective.catalog.queries.copy_totals import copy_totals
 from collective.catalog.queries.reader import Reader
+from collective.health.store_safety import copies_under_way
 from collective.transfer.replicas.sender import SentBytes
 from collective.wire import feed_pb2
 
 MOST_ROWS = 200  # of each kind: a page for people
 
 
-def access_document(reader: Reader, now: float, sent: Mapping[str, SentBytes]) -> dict[str, object]:
+def access_document(catalog: Catalog, now: float, sent: Mapping[str, SentBytes]) -> dict[str, object]:
     """Plain values; sizes in bytes, times in seconds since 1970, None for no end. `now` likewise.
 
     `sent`: by member, as the `ReplicaSender` counts it.
     """
+    reader = catalog.reader
     return {
         "grants": list(_grants(reader, now))[:MOST_ROWS],
         "invites": [
@@ -35,22 +38,22 @@ def access_document(reader: Reader, now: float, sent: Mapping[str, SentBytes]) -
             }
             for found in reversed(invites_of(reader, reader.own_domain)[-MOST_ROWS:])
         ],
-        "copies": [
-            _copies(domain, copies, reader.own_domain, sent.get(domain, SentBytes()))
-            for domain, copies in copy_totals(reader, "domain").items()
-        ],
+        "copies": list(_copies(catalog, sent)),
     }
 
 
-def _copies(domain: str, copies: CopyTotals, own_domain: str, sent: SentBytes) -> dict[str, object]:
+def _copies(catalog: Catalog, sent: Mapping[str, SentBytes]) -> Iterator[dict[str, object]]:
     """`moved_bytes` grows by what arrives there; only its growth means something."""
-    return {
-        "domain": domain,
-        "size_bytes": copies.size_bytes,
-        "missing": copies.missing,
-        "missing_bytes": max(0, copies.missing_bytes - sent.unfinished),
-        "moved_bytes": copies.held_bytes if domain == own_domain else sent.total,
-    }
+    missing, missing_bytes = copies_under_way(catalog, catalog.reader.datastores())
+    for domain, copies in copy_totals(catalog.reader, "domain").items():
+        arrived = sent.get(domain, SentBytes())
+        yield {
+            "domain": domain,
+            "size_bytes": copies.held_bytes + missing_bytes[domain],
+            "missing": missing[domain],
+            "missing_bytes": max(0, missing_bytes[domain] - arrived.unfinished),
+            "moved_bytes": copies.held_bytes if domain == catalog.own_domain else arrived.total,
+        }
 
 
 def _grants(reader: Reader, now: float) -> Iterator[dict[str, object]]:

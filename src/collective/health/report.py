@@ -11,7 +11,6 @@ from typing import Any
 from collective.catalog import Catalog
 from collective.catalog.key_backups import homes_with_backup
 from collective.catalog.proofs import failed_members
-from collective.catalog.queries.copy_totals import copy_totals
 from collective.catalog.retention.overflow import Elsewhere, elsewhere
 from collective.health.access_counts import AccessCounts
 from collective.health.component_findings import (
@@ -43,6 +42,7 @@ from collective.health.store_safety import (
     StoreSafety,
     assess,
     backup_findings,
+    copies_under_way,
     copy_findings,
     object_store_fails,
     reach_of,
@@ -224,16 +224,10 @@ class StatusService:
 
     def _transfers(self) -> list[dict[str, object]]:
         """The copies of this home's files that other members still have to get."""
-        reader = self.catalog.reader
+        files, left = copies_under_way(self.catalog, self.catalog.reader.own_datastores())
         return [
-            {
-                "member": domain,
-                "files": copies.missing,
-                "left_bytes": copies.missing_bytes,
-                "reason": self.copies.reasons.get(domain, ""),
-            }
-            for domain, copies in copy_totals(reader, "domain", owner=reader.own_domain).items()
-            if copies.missing and domain != reader.own_domain
+            {"member": one, "files": files[one], "left_bytes": left[one], "reason": self.copies.reasons.get(one, "")}
+            for one in sorted(files.keys() - {self.catalog.own_domain})
         ]
 
     def _store(

@@ -4,6 +4,7 @@ a file is, and how old its newest complete backup is."""
 from __future__ import annotations
 
 import shlex
+from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from dataclasses import dataclass
 
@@ -149,6 +150,21 @@ def assess(catalog: Catalog, store: DataStore, reach: Reach | None, history: Hea
         unreadable_at_most=at_most,
         silent_nodes={domain: reach.silent_nodes[domain] for domain in away if reach and domain in reach.silent_nodes},
     )
+
+
+def copies_under_way(catalog: Catalog, stores: Iterable[DataStore]) -> tuple[Counter[str], Counter[str]]:
+    """(versions, plain bytes) that each member lacks and will get. Not for event loops.
+
+    Nobody sends a version that is not live, or has no holder or no owner. Without the key this home cannot tell which
+    are live: it counts what it holds or lacks itself, and the owner withdraws the others (`withdraw_unnamed`).
+    """
+    versions, size_bytes, members = Counter[str](), Counter[str](), catalog.reader.active_members()
+    for store in (one for one in stores if one.owner in members):
+        for (holders, lacking, is_live), group in catalog.file_counts.of(store.feed_id).copies.items():
+            if holders and (is_live if store.readable else catalog.own_domain in holders | lacking):
+                versions.update(dict.fromkeys(lacking, group.versions))
+                size_bytes.update(dict.fromkeys(lacking, group.lacking_bytes))
+    return versions, size_bytes
 
 
 def copy_findings(

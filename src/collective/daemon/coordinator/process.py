@@ -266,7 +266,7 @@ def _sources(parts: CoordinatorServices, server: RpcServer) -> Sources:
 
     async def access() -> Mapping[str, object]:
         sent = parts.storage.copies.sent.copy()
-        document = await asyncio.to_thread(access_document, context.catalog.reader, context.clock.wall(), sent)
+        document = await asyncio.to_thread(access_document, context.catalog, context.clock.wall(), sent)
         return {**document, "mounts": context.home.read_mounts()}
 
     return Sources(
