@@ -7,19 +7,34 @@ import os
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
 from pathlib import Path
+from random import Random
 from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
-from support.catalogs import TestFederation, copies_to_send, operation_id, put_versions, steps
+from support.catalogs import (
+    TestFederation,
+    a_layout,
+    below_target,
+    check_copies,
+    commit_path,
+    copies_to_send,
+    operation_id,
+    put_versions,
+    steps,
+)
 from support.grpc_only import calls_by_grpc
 from support.memory import tmp_path as tmp_path
+from support.reports import status_service
+from support.seeds import seeds
 
 from collective.catalog import Catalog, datastores, holdings
 from collective.catalog.hosted import hosted_here
+from collective.catalog.retention import release
 from collective.core.address import FederatedAddress
 from collective.core.errors import Refused, Unreachable
 from collective.core.layout import ChunkReference, encrypted_size
+from collective.health.access_document import access_document
 from collective.net.paths.table import Paths
 from collective.transfer.content.holder import Holder
 from collective.transfer.content.node_client import NodeClient
@@ -415,3 +430,98 @@ async def test_a_file_that_left_for_an_absent_home_holds_up_no_other_copy(
     monkeypatch.setattr(Holder, "read", AsyncMock(side_effect=Unreachable("it does not answer")))
     await world.rounds(world.maker())
     assert copies_to_send(alice) == [(store_id, left, BOB)]
+
+
+def in_status(catalog: Catalog) -> dict[str, tuple[int, int]]:
+    rows = status_service(catalog).document([], {})["transfers"]
+    return {row["member"]: (row["files"], row["left_bytes"]) for row in rows}
+
+
+def on_dashboard(catalog: Catalog) -> dict[str, tuple[int, int]]:
+    rows: Any = access_document(catalog, 0.0, {})["copies"]
+    return {row["domain"]: (row["missing"], row["missing_bytes"]) for row in rows if row["missing"]}
+
+
+def remove(catalog: Catalog, version: bytes) -> None:
+    commit_path(catalog, operation_id(), control_pb2.RemovePath(path=b"/media/" + version.hex().encode()), "")
+
+
+def unnamed_version(catalog: Catalog, store_id: bytes, members: list[str]) -> bytes:
+    """As an unfinished content is when the next one has replaced it."""
+    layout = a_layout(5000, members=members)
+    catalog.writer.append_store(store_id, layouts=[layout])
+    return layout.version_id
+
+
+async def test_a_version_that_no_file_has_is_not_awaited(world: World) -> None:
+    """bob has no key, and learns it from the owner."""
+    store_id, (alice, bob, _) = store_of(world), world.federation.catalogs.values()
+    unnamed_version(alice, store_id, [ALICE, BOB])
+    (live,) = put_versions(alice, store_id, 1, [ALICE, BOB])
+    world.federation.sync()
+    assert in_status(alice) == on_dashboard(alice) == {BOB: (1, 5000)}
+    assert on_dashboard(bob) == {BOB: (2, 10_000)}
+    release.withdraw_unnamed(alice.writer, store_id, [live], BOB)  # as if it was named since the search
+    await world.rounds(world.maker(), 1)
+    assert in_status(alice) == on_dashboard(alice) == on_dashboard(bob) == {}
+    assert alice.reader.hosted_bytes(BOB) == 5000
+    assert alice.reader.holders(store_id, live) == [ALICE, BOB]
+
+
+async def test_a_version_that_nobody_holds_is_not_on_its_way(world: World) -> None:
+    store_id, (alice, bob, _) = store_of(world), world.federation.catalogs.values()
+    (version,) = put_versions(alice, store_id, 1, [ALICE, BOB])
+    world.nodes[ALICE].holds_all = False
+    maker = world.maker()
+    await world.rounds(maker, 1)
+    assert BOB in maker.reasons
+    holdings.lose(alice.writer, [(store_id, version)])
+    assert on_dashboard(alice) == {}
+    remove(alice, version)
+    await world.rounds(maker, 1)
+    assert in_status(alice) == on_dashboard(alice) == on_dashboard(bob) == {}
+    assert not maker.reasons
+
+
+def test_nothing_is_on_its_way_to_or_from_a_removed_member(world: World) -> None:
+    store_id, (alice, bob, _) = store_of(world, 1), world.federation.catalogs.values()
+    _, at_bob = put_versions(alice, store_id, 2, [ALICE, BOB])
+    world.federation.sync()
+    holdings.hold(bob.writer, store_id, [at_bob])
+    holdings.lose(alice.writer, [(store_id, at_bob)])
+    remove(alice, at_bob)
+    world.federation.sync()
+    assert on_dashboard(alice) == {ALICE: (1, 5000), BOB: (1, 5000)}
+    removal = feed_pb2.RemoveMember(member_domain=BOB)
+    alice.writer.append_root([feed_pb2.RootOperation(id=operation_id(), remove_member=removal)])
+    assert in_status(alice) == on_dashboard(alice) == {}
+    assert below_target(alice, store_id) == 0
+
+
+@pytest.mark.parametrize("seed", seeds(2, 30))
+async def test_what_is_said_to_be_on_its_way_is_what_arrives(world: World, seed: int) -> None:
+    random, store_id, alice = Random(seed), store_of(world), world.federation.catalogs["alice"]
+    files: list[bytes] = []
+    for _ in range(20):
+        members = [ALICE, *random.sample([BOB, CAROL], random.randrange(3))]
+        match random.randrange(8):
+            case 0:
+                unnamed_version(alice, store_id, members)
+            case 1 if files:
+                remove(alice, files.pop(random.randrange(len(files))))
+            case 2 if files:
+                holdings.lose(alice.writer, [(store_id, random.choice(files))])
+            case 3:
+                release.release_ended(alice.writer, store_id, release.Rule(release.ALL_OF_THEM), 0)
+            case 4:
+                store_of(world, random.randint(1, 3))
+                await PlacementRetry(alice, lambda *wanted: [ALICE, BOB, CAROL]).tick(0.0)
+            case _:
+                files += put_versions(alice, store_id, 1, members)
+        check_copies(alice)
+    world.federation.sync()
+    announced = in_status(alice)
+    await world.rounds(world.maker(), 1)
+    arrived = {domain: len(node.chunks) for domain, node in world.nodes.items() if node.chunks}
+    assert announced == {domain: (count, 5000 * count) for domain, count in arrived.items()}
+    assert not any(map(on_dashboard, world.federation.catalogs.values()))

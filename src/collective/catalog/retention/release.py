@@ -272,9 +272,39 @@ def unnamed(writer: FeedWriter, store_id: bytes) -> Iterator[list[bytes]]:
 def release_unnamed(writer: FeedWriter, store_id: bytes, versions: Sequence[bytes]) -> GivenUp:
     """Release those of up to `AT_ONCE` versions that still nothing names."""
     with writer.database.change():
-        if waits_for(writer, store_id):
-            return GivenUp()
-        store = writer.reader.store(store_id)
-        query = f"SELECT 1 FROM versions v WHERE v.feed_id = ?1 AND v.version_id = ?3 AND {_UNNAMED}"
-        going = [version for version in versions if writer.database.has(query, store_id, store.store_number, version)]
-        return GivenUp(size_bytes=_release(writer, store, going)) if going else GivenUp()
+        going = _still_unnamed(writer, store_id, versions)
+        return GivenUp(size_bytes=_release(writer, writer.reader.store(store_id), going)) if going else GivenUp()
+
+
+def unnamed_missing_at(writer: FeedWriter, store: DataStore, member: str) -> list[bytes]:
+    """Versions that nothing names and that never reached a member. Reads all that it lacks: not for event loops."""
+    return writer.database.column(
+        "SELECT version_id FROM missing_copies m CROSS JOIN versions v USING (feed_id, version_id) WHERE m.domain = ?3"
+        f" AND m.feed_id = ?1 AND v.writer <> ?3 AND {_UNNAMED} AND NOT EXISTS (SELECT 1 FROM stated_copies c"
+        " WHERE c.feed_id = ?1 AND c.domain = ?3 AND c.version_id = v.version_id AND c.held)",
+        store.feed_id,
+        store.store_number,
+        member,
+    )
+
+
+def withdraw_unnamed(writer: FeedWriter, store_id: bytes, versions: Sequence[bytes], member: str) -> None:
+    """Take those of up to `AT_ONCE` versions off a member that still nothing names. They are never sent; until their
+    release they would reserve room there, and a host without the key would wait for them."""
+    with writer.database.change():
+        placements = [
+            feed_pb2.Placement(version_id=version, members=others)
+            for version in _still_unnamed(writer, store_id, versions)
+            if (others := [one for one in writer.reader.placed_members(store_id, version) if one != member])
+        ]
+        if placements:
+            writer.append_store(store_id, placements=placements)
+
+
+def _still_unnamed(writer: FeedWriter, store_id: bytes, versions: Sequence[bytes]) -> list[bytes]:
+    """None of them while the DataStore waits for something. Inside a change."""
+    if waits_for(writer, store_id):
+        return []
+    tree = writer.reader.store(store_id).store_number
+    query = f"SELECT 1 FROM versions v WHERE v.feed_id = ?1 AND v.version_id = ?3 AND {_UNNAMED}"
+    return [version for version in versions if writer.database.has(query, store_id, tree, version)]

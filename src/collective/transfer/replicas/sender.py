@@ -18,6 +18,7 @@ from itertools import accumulate, groupby
 
 from collective.catalog import Catalog, MissingCopy, holdings
 from collective.catalog.holdings import missing_copies_numbered
+from collective.catalog.retention import release
 from collective.catalog.retention.surplus_copies import Version
 from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Corrupt, NotFound, Unreachable
@@ -30,7 +31,7 @@ from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
 from collective.transfer.peers.client import PeerCalls
 from collective.transfer.replicas.forwarding import Elsewhere
 from collective.transfer.replicas.receiver import COPIES_PER_CALL
-from collective.transfer.time_slices import by_size
+from collective.transfer.time_slices import by_count, by_size
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 SMALL_BYTES = 16 * MIB  # up to here versions go together …
@@ -44,6 +45,7 @@ FIRST_BYTES = 2 * MIB  # up to which the first call brings more chunks than that
 CALL_TIMEOUT_SECONDS = 15.0
 FIRST_PAUSE_SECONDS = 0.5
 LAST_PAUSE_SECONDS = 60.0
+WITHDRAW_SECONDS = 30.0  # between two entries that take unwanted versions off a member
 LIST_SECONDS = 600.0  # after which a list is begun anew: what was passed over may be readable here by then
 
 
@@ -104,6 +106,7 @@ class ReplicaSender:
     _progress: dict[tuple[str, bool], _Progress] = field(default_factory=dict)  # by member, and whether of small ones
     _busy: dict[tuple[str, bool], asyncio.Task[None]] = field(default_factory=dict)
     _whole: set[tuple[str, bytes]] = field(default_factory=set)  # (member, version) to be offered whole next time
+    _withdraw_at: dict[str, float] = field(default_factory=dict)  # by member, in monotonic seconds
     _pushing: int = 0  # chunks are on their way on so many connections
 
     async def tick(self, now: float) -> None:
@@ -131,12 +134,28 @@ class ReplicaSender:
             rounds = [self._go_on(member, small, progress) for _ in range(ROUNDS_AT_ONCE if small else 1)]
             # one that fails cancels no other: what that has taken from the list is not forgotten
             ends = await asyncio.gather(*rounds, return_exceptions=True)
-            if error := next((end for end in ends if end is not None), None):
-                reason = error.message if isinstance(error, CollectiveError) else f"{type(error).__name__}: {error}"
-                progress.silence.begin(self.catalog.clock.monotonic())
-                self._failed(member, reason)
+            if failure := next((end for end in ends if end is not None), None):
+                raise failure
+            other = member, not small
+            if not (progress.waiting or other in self._busy or self._progress[other].waiting):
+                await self._finish(member)
+        except Exception as error:
+            reason = error.message if isinstance(error, CollectiveError) else f"{type(error).__name__}: {error}"
+            progress.silence.begin(self.catalog.clock.monotonic())
+            self._failed(member, reason)
         finally:
             del self._busy[key]
+
+    async def _finish(self, member: str) -> None:
+        """All that can be sent to a member was sent: nothing fails, and no withdrawal cuts a transfer short."""
+        self.reasons.pop(member, None)
+        now = self.catalog.clock.monotonic()
+        if now >= self._withdraw_at.get(member, now):
+            self._withdraw_at[member] = now + WITHDRAW_SECONDS
+            for store in self.catalog.reader.own_datastores():
+                found = await asyncio.to_thread(release.unnamed_missing_at, self.catalog.writer, store, member)
+                for part in by_count(found, release.AT_ONCE):
+                    await self.catalog.change(release.withdraw_unnamed, store.feed_id, part, member)
 
     async def _go_on(self, member: str, small: bool, progress: _Progress) -> None:
         """One round after the other, until the list is at its end. Raises: Unreachable and others."""
