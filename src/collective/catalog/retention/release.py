@@ -298,7 +298,7 @@ def withdraw_unnamed(writer: FeedWriter, store_id: bytes, versions: Sequence[byt
             if (others := [one for one in writer.reader.placed_members(store_id, version) if one != member])
         ]
         if placements:
-            writer.append_store(store_id, placements=placements)
+            writer.append_store(store_id, feed_pb2.StorePublic(placements=placements))
 
 
 def _still_unnamed(writer: FeedWriter, store_id: bytes, versions: Sequence[bytes]) -> list[bytes]:
