@@ -449,7 +449,7 @@ def remove(catalog: Catalog, version: bytes) -> None:
 def unnamed_version(catalog: Catalog, store_id: bytes, members: list[str]) -> bytes:
     """As an unfinished content is when the next one has replaced it."""
     layout = a_layout(5000, members=members)
-    catalog.writer.append_store(store_id, layouts=[layout])
+    catalog.writer.append_store(store_id, feed_pb2.StorePublic(layouts=[layout]))
     return layout.version_id
 
 
