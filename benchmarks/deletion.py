@@ -19,7 +19,6 @@ import tempfile
 import time
 from collections.abc import Sequence
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import checkout  # noqa: F401  # first: it finds everything below
@@ -28,9 +27,12 @@ from many_files import SIZE_BYTES, copy_of_home, listed_chunks, opened
 from collective.catalog import Catalog
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
 from collective.chunks.index import ChunkIndex
+from collective.core.address import parse_address
 from collective.daemon.runtime import SystemClock, Writer
 from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.nodes.chunk_guard import ChunkGuard
+from collective.transfer.nodes.directory import NodeRecord
+from collective.wire import lane_pb2
 
 LISTED = 8192
 
@@ -40,10 +42,10 @@ class MemoryNode:
 
     def __init__(self) -> None:
         self.index = ChunkIndex()
-        status = SimpleNamespace(free_bytes=1 << 40, capacity_bytes=1 << 41)
-        self._record = SimpleNamespace(address="node-01@alice.media.collective", status=status)
+        status = lane_pb2.NodeStatusReply(free_bytes=1 << 40, capacity_bytes=1 << 41)
+        self._record = NodeRecord(parse_address("node-01@alice.media.collective"), 1 << 41, {}, [], [], status=status)
 
-    def all(self) -> list[Any]:
+    def all(self) -> list[NodeRecord]:
         return [self._record]
 
     async def refresh(self) -> None:

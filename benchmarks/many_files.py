@@ -22,6 +22,7 @@ from support.homes import Federation
 from collective.admission import open_home_keys
 from collective.catalog import Catalog, holdings
 from collective.catalog.commit import inode_numbers
+from collective.catalog.entries.head_files import mark_place
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
 from collective.chunks import compute_layout_hash, page_name
 from collective.core.layout import CHUNK_ID_BYTES, ChunkReference, decode_page, encode_page, encrypted_size
@@ -157,6 +158,7 @@ def copy_of_home(folder: Path, files: int, removed: int, into: Path) -> Path:
         making.rename(kept)
         print(f"{files} files made in {time.monotonic() - began:.0f} s, in {kept}", flush=True)
     subprocess.run(["cp", "-a", "--reflink=auto", kept / "alice", into / "alice"], check=True)
+    mark_place(into / "alice" / "heads")  # else it takes itself for a restored backup, and signs nothing
     return into / "alice"
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 import shutil
 import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -28,3 +29,12 @@ def test_a_benchmark_starts(name: str, tmp_path: Path) -> None:
     )
     assert done.returncode == 0, done.stderr
     assert "usage" in done.stdout
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("name", "more"), [("health", []), ("deletion", ["--removed", "10"])])
+def test_a_benchmark_of_many_files_runs(name: str, more: list[str]) -> None:
+    words = [sys.executable, TOP / "benchmarks" / f"{name}.py", "--files", "100", *more]
+    done = subprocess.run(words, capture_output=True, text=True, timeout=100, check=False)
+    assert done.returncode == 0, done.stderr
+    assert "_cpu_seconds" in done.stdout
