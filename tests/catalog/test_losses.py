@@ -90,7 +90,7 @@ def test_a_lost_copy_is_not_counted_until_it_is_whole(federation: TestFederation
     for catalog in (alice, bob):
         assert catalog.reader.holders(store.feed_id, one) == []
         assert catalog.reader.holders(store.feed_id, two) == [BOB]
-        assert catalog.reader.partial_holders(store.feed_id, one) == [ALICE], "what is left of it can still be read"
+        assert catalog.reader.partial_holders(store.feed_id, one) == [ALICE, BOB], "what is left can still be read"
     assert sorted(holdings.versions_lost(alice.writer)) == sorted([(store.feed_id, one), (store.feed_id, two)])
 
     put_version(alice, b"/media/three", [os.urandom(32)])

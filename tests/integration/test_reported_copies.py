@@ -112,7 +112,7 @@ class Story:
 
     def on_disks(self) -> Iterator[tuple[int, bool, set[str], set[str]]]:
         """Of each version: how many files have it, whether a file had it, the homes that are to hold it, and those with
-        all of its chunks. A surplus copy that was given up only awaits its deletion."""
+        all of its chunks."""
         disks = {f"{home.name}.media.collective": chunk_files(home).keys() for home in self.homes}
         pages: dict[bytes, bytes] = {}
         for home in self.homes:
@@ -121,15 +121,12 @@ class Story:
         with closing(open_for_reading(self.alice.path / "catalog.db")) as database:
             rows = database.execute(
                 "SELECT layout, (SELECT count(*) FROM inodes WHERE version_id = v.version_id),"
-                " version_id IN (SELECT version_id FROM history), group_concat(domain), (SELECT group_concat(domain)"
-                " FROM stated_copies WHERE version_id = v.version_id AND NOT held)"
+                " version_id IN (SELECT version_id FROM history), group_concat(domain)"
                 " FROM versions v JOIN placements USING (feed_id, version_id) WHERE NOT released GROUP BY version_id"
             ).fetchall()
-        for layout, files, is_earlier, members, lost in rows:
+        for layout, files, is_earlier, members in rows:
             chunks = {id_ for name in feed_pb2.Layout.FromString(layout).pages for id_ in ids_in_page(pages[name])}
-            placed = set(members.split(","))
-            given_up = set((lost or "").split(",")) - placed
-            yield files, is_earlier, placed, {home for home, disk in disks.items() if chunks <= disk} - given_up
+            yield files, is_earlier, set(members.split(",")), {home for home, disk in disks.items() if chunks <= disk}
 
     def differences(self) -> Iterator[str]:
         status = self.alice.status()

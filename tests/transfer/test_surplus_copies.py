@@ -356,6 +356,21 @@ async def test_a_copy_that_is_still_there_brings_back_the_last_one(world: World)
     assert Elsewhere(world.alice, nothing, nothing, nothing).holders(version, partial_too=True) == [BOB, CAROL]
 
 
+async def test_a_copy_that_was_given_up_is_asked_for_when_the_last_one_breaks(world: World) -> None:
+    """Its chunks stay for a week. It does not count as held meanwhile."""
+    world.ask_for(1)
+    await world.place()
+    for host in (world.bob, world.carol):
+        await world.days_pass(host, 1)
+    version = world.store, world.versions[0]
+    assert world.alice.reader.partial_holders(*version) == []
+    holdings.lose(world.alice.writer, [version])
+    world.federation.sync()
+    for catalog in (world.alice, world.bob):
+        assert catalog.reader.partial_holders(*version) == [ALICE, BOB, CAROL]
+        assert catalog.reader.holders(*version) == []
+
+
 async def test_a_full_disk_takes_popular_copies_at_once(world: World) -> None:
     """Those read longest ago, until a fifth is free; a copy that is only too many waits its week."""
     world.ask_for(2)

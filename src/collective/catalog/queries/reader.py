@@ -546,12 +546,15 @@ class Reader:
 
     def partial_holders(self, store_id: bytes, version_id: bytes) -> list[str]:
         """Members to ask last: the writer while it lacks a part, who holds what is not placed there any more, and who
-        states a copy of which nothing was shown yet."""
+        states a copy of which nothing was shown yet. Where no copy is whole, also those that lost or gave up theirs:
+        chunks of it may still lie there."""
         return self.database.column(
-            "SELECT m.domain FROM versions v CROSS JOIN members m CROSS JOIN stated_copies s ON s.domain = m.domain"
+            "WITH whole AS (SELECT domain FROM copies c JOIN members USING (domain) WHERE c.feed_id = ?1"
+            " AND version_id = ?2 AND held AND NOT removed)"
+            " SELECT m.domain FROM versions v CROSS JOIN members m CROSS JOIN stated_copies s ON s.domain = m.domain"
             " AND s.feed_id = ?1 AND s.version_id = ?2 WHERE v.feed_id = ?1 AND v.version_id = ?2 AND NOT m.removed"
-            " AND CASE WHEN s.held THEN m.domain NOT IN (SELECT domain FROM copies WHERE feed_id = ?1"
-            " AND version_id = ?2 AND held) ELSE m.domain = v.writer END",
+            " AND CASE WHEN s.held THEN m.domain NOT IN whole"
+            " ELSE m.domain = v.writer OR NOT EXISTS (SELECT 1 FROM whole) END",
             store_id,
             version_id,
         )
