@@ -9,13 +9,15 @@ import stat
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from math import inf
 from pathlib import Path
 from random import Random
+from unittest.mock import AsyncMock
 
 import pytest
 from home_in_memory import ALICE, Coordinator, MemoryCommitter, Mount, coordinator_of, make_home, mount_in_memory
-from memory_library import until
+from memory_library import MemorySource, until
 from replay_world import SETTINGS, submitted
 from support.catalogs import FEDERATION, TestFederation
 from support.memory import tmp_path as tmp_path
@@ -26,9 +28,10 @@ from collective.catalog.commit.inode_numbers import lease_numbers
 from collective.catalog.deleted_datastores import delete_datastore
 from collective.catalog.models import Node
 from collective.catalog.tree.namespace import located
-from collective.core.errors import CollectiveError, Full, NotFound, Refused, Unreachable
+from collective.core.errors import CollectiveError, Corrupt, Full, NotFound, Refused, Unreachable
 from collective.core.observe import SILENT
 from collective.mount.changes.operations import RENAME_NO_REPLACE, AttributeChange, NewInode
+from collective.mount.coordinator_interface import EncryptedContent, PlainContent
 from collective.mount.files.kernel_cache import Stale
 from collective.mount.journal.directory import JournalFolder
 from collective.mount.library_interface import Sources, Space
@@ -1033,3 +1036,66 @@ async def test_fsync_works_on_an_open_file_that_another_mount_removed(home: Home
     await other.settled()
     await one.files.fsync(opened.handle)
     assert await one.files.read(opened.handle, 0, 10) == b"kept"
+
+
+# ------------------------------------------------------------ changes to damaged files
+
+LOG = b"x" * 100_000
+
+
+class WholeChunksCommitter(MemoryCommitter):
+    """Reads the unchanged bytes of a chunk too, as encryption does."""
+
+    async def upload(self, content: PlainContent) -> EncryptedContent:
+        return await super().upload(replace(content, changed=[(0, content.size_bytes)]))
+
+
+async def write_log(mount: Mount, flags: int, offset: int, data: bytes) -> None:
+    opened, _ = await mount.files.create(top(mount), b"log", file(), os.O_WRONLY | flags)
+    await mount.files.write(opened.handle, offset, data)
+    mount.files.flush(opened.handle)
+    mount.files.release(opened.handle)
+    await asyncio.wait_for(mount.settled(), 5)
+
+
+def stored(home: Home, mount: Mount) -> dict[bytes, bytes]:
+    tree = home.names.tree
+    contents = {name: tree.content(node).to_content() for name, node in tree.list(top(mount))}
+    return {name: one.inline or home.coordinator.contents[one.version_id] for name, one in contents.items()}
+
+
+@pytest.fixture
+async def appended(home: Home, monkeypatch: pytest.MonkeyPatch) -> Mount:
+    """A mount that has appended to `log`, of which no holder gives a byte."""
+    mount = await home.mount(WholeChunksCommitter(home.coordinator))
+    await write_log(mount, 0, 0, LOG)
+    monkeypatch.setattr(MemorySource, "fill", AsyncMock(side_effect=Corrupt("no holder gave the bytes")))
+    await write_log(mount, 0, len(LOG), b"more")
+    return mount
+
+
+async def retry(mount: Mount) -> None:
+    await mount.writing.write_back.tick(inf)
+    await mount.settled()
+
+
+async def test_overwriting_a_damaged_file_ends_the_wait_as_pending_says(home: Home, appended: Mount) -> None:
+    (unsent,) = appended.writing.unsent(10)
+    assert unsent.path == "/media/log"
+    assert "damaged" in unsent.reason
+    assert "overwrite" in unsent.hint
+    await write_log(appended, os.O_TRUNC, 0, b"new")
+    assert stored(home, appended) == {b"log": b"new"}
+    assert not appended.writing.trouble
+
+
+async def test_a_change_to_a_damaged_file_holds_up_nothing_and_follows_its_repair(
+    home: Home, appended: Mount, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await appended.files.rename((top(appended), b"log"), (top(appended), b"log.1"), 0)
+    await write_log(await home.mount(), 0, 0, b"new")
+    assert stored(home, appended) == {b"log": b"new", b"log.1": LOG}
+    monkeypatch.undo()
+    await retry(appended)
+    assert stored(home, appended) == {b"log": b"new", b"log.1": LOG + b"more"}
+    assert not appended.writing.trouble

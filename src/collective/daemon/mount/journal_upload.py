@@ -75,7 +75,8 @@ async def _send_all(writer: Writer, committer: CoordinatorClient, observer: Obse
         await writer.drained()
         if left := writer.journal.unsettled_count:  # the next start tries again; until then no mount waits for this one
             observer.warning("heir.left", records=left, reason=writer.trouble)
-            await asyncio.Event().wait()
+        while writer.journal.unsettled_count:  # noqa: ASYNC110 - changes to damaged files are retried meanwhile
+            await asyncio.sleep(TELL_SECONDS)
         connected.cancel()
 
 

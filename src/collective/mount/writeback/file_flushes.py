@@ -6,7 +6,8 @@ One flush of a file is under way at a time; one that is asked for meanwhile wait
 takes the content as it was when it was asked for last. Where its content is not wanted any more, it is cancelled.
 Inline contents go in the create that is still queued where there is one. Small ones are read from the journal in
 batches, so that they reach the node together and share its calls and syncs. What cannot be uploaded stays in the
-journal and is retried until it can.
+journal and is retried until it can. A change to a damaged file may never be uploaded, so it keeps no place in the queue
+between attempts: a rename of the file would wait behind it, and with that the folder's lease.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ from collective.mount.journal.records import FillRecord, FlushRecord
 from collective.mount.library_interface import OpenSource
 from collective.mount.writeback.dirty_files import DirtyFile, DirtyTable, Frozen, base_of, base_size
 from collective.mount.writeback.flush import Flush
-from collective.mount.writeback.flush_reader import FrozenBytes, Pace, Parts, read_journal
+from collective.mount.writeback.flush_reader import DamagedBase, FrozenBytes, Pace, Parts, read_journal
 from collective.mount.writeback.send_queue import Queued, StoreQueue
 from collective.wire import feed_pb2, submit_pb2
 
@@ -86,6 +87,7 @@ class Contents:
         self.waiting: dict[int, CollectiveError] = {}
         """Why contents are not sent, by ino, for as long as that is so."""
         self._left: dict[int, CollectiveError] = {}  # why no home takes a file's content, by ino
+        self._damaged: set[DirtyFile] = set()  # `waiting` for `retry_damaged`, with nothing under way
         self._made_anew: set[int] = set()  # whose last content was not taken, and is uploaded once more
 
     # ------------------------------------------------------------ asking
@@ -97,6 +99,9 @@ class Contents:
             return
         if file.ino in self._left:
             self.problems[file.ino] = self._left[file.ino]
+            return
+        if file in self._damaged:
+            self.problems[file.ino] = self.waiting[file.ino].bare()
             return
         if growing and file.ino in self._under_way:
             return  # one at a time is what the writer can be slowed down to
@@ -117,6 +122,17 @@ class Contents:
         self._asked[file.ino] = flush
         if file.ino not in self._under_way:
             self._begin(file.ino)
+
+    def retry_damaged(self) -> None:
+        """Ask again for the contents whose bases were damaged: they may be repaired, or not needed any more."""
+        while self._damaged:
+            file = self._damaged.pop()
+            self.ask(file, last=not file.writers)
+
+    def _forget_failure(self, file: DirtyFile) -> None:
+        self._damaged.discard(file)
+        self.problems.pop(file.ino, None)
+        self.waiting.pop(file.ino, None)
 
     def _let_pass_if_stuck(self, flush: Flush) -> None:
         if flush.file.ino in self.waiting:
@@ -148,7 +164,7 @@ class Contents:
         asked = self._asked.pop(file.ino, None)
         if asked is not None:
             asked.drop()
-        self.problems.pop(file.ino, None)
+        self._forget_failure(file)
         self._made_anew.discard(file.ino)
         flush = self._under_way.get(file.ino)
         if self._left.pop(file.ino, None) is not None:
@@ -158,7 +174,6 @@ class Contents:
                 flush.task.cancel()
             flush.drop()
             del self._under_way[file.ino]
-            self.waiting.pop(file.ino, None)
             file.thaw()
         elif flush is not None and flush.frozen is not None and flush.is_in_create:
             return [seq for seq in file.records if seq > flush.frozen.upto]
@@ -269,13 +284,27 @@ class Contents:
                 async with next(gate for most_bytes, gate in self._gates.items() if frozen.size_bytes <= most_bytes):
                     self._ready(flush, await self._upload(flush, frozen))
             except CollectiveError as error:
-                if not pause:  # said once, not at every attempt
+                if frozen.ino not in self.waiting:  # said once, not at every attempt
                     self._observer.warning("replay.upload_waits", reason=error.message, size_bytes=frozen.size_bytes)
                 self._cannot_store(flush, error.bare())
+                if isinstance(error, DamagedBase):
+                    self._set_aside(flush)
+                    return
                 pause = min(max(FIRST_PAUSE_SECONDS, pause * 2), LAST_PAUSE_SECONDS)
                 await asyncio.sleep(pause)
-        self.problems.pop(frozen.ino, None)
-        self.waiting.pop(frozen.ino, None)
+        self._forget_failure(flush.file)
+
+    def _set_aside(self, flush: Flush) -> None:
+        """Its base is damaged: the changes stay in the journal, and the next attempt takes the newest content."""
+        file = flush.file
+        flush.drop()
+        del self._under_way[file.ino]
+        file.thaw()
+        if not file.base_limit:  # it was emptied meanwhile
+            self._forget_failure(file)
+        elif file.ino not in self._asked:
+            self._damaged.add(file)
+        self._begin(file.ino)
 
     def _cannot_store(self, flush: Flush, error: CollectiveError) -> None:
         """Not now: others go on past it."""
@@ -396,6 +425,8 @@ class Contents:
 
     def changed(self, file: DirtyFile, seq: int) -> None:
         """A write is journalled as `seq` (0: it is not). Raises: Full, Unreachable (the disk)."""
+        if not file.base_limit and isinstance(self.waiting.get(file.ino), DamagedBase):
+            self._forget_failure(file)  # it was emptied
         if file.unowned:
             if seq and self._dirty.get(file.ino) is not file:  # it was forgotten meanwhile
                 self._journal.settle([seq])

@@ -13,8 +13,8 @@ import time
 from collections.abc import Awaitable, Callable
 
 from collective.catalog import Inline, VersionReference
-from collective.core.errors import NotFound
-from collective.core.layout import runs_of
+from collective.core.errors import Corrupt, NotFound
+from collective.core.layout import Run, runs_of
 from collective.core.sizes import KIB, MIB
 from collective.mount.journal.journal import Journal
 from collective.mount.library_interface import OpenSource, Source
@@ -69,6 +69,10 @@ def read_journal(journal: Journal, file: DirtyFile | Frozen) -> bytes:
     return b"".join(parts)
 
 
+class DamagedBase(Corrupt):
+    """A content needs bytes of the one below it, and every holder has lost them."""
+
+
 class FrozenBytes:
     """The bytes of one frozen content, read at the pace that leaves programs their share. `read` may be called several
     times at once. Close it when done."""
@@ -106,12 +110,20 @@ class FrozenBytes:
         for run in runs_of(source.layout, offset, len(view), SEGMENTS_AT_ONCE):
             start, end = max(run.offset, offset), min(run.offset + run.size_bytes, offset + len(view))
             if start == run.offset and end == run.offset + run.size_bytes:
-                target = view[start - offset : end - offset]
-                await source.fill(run.chunk_index, run.first_segment, run.segment_count, target)
+                await self._fill(source, run, view[start - offset : end - offset])
                 continue
             whole = bytearray(run.size_bytes)  # the segments that only a part is wanted of
-            await source.fill(run.chunk_index, run.first_segment, run.segment_count, memoryview(whole))
+            await self._fill(source, run, memoryview(whole))
             view[start - offset : end - offset] = memoryview(whole)[start - run.offset : end - run.offset]
+
+    async def _fill(self, source: Source, run: Run, into: memoryview) -> None:
+        try:
+            await source.fill(run.chunk_index, run.first_segment, run.segment_count, into)
+        except Corrupt as error:
+            raise DamagedBase(
+                f"the changed file is damaged: {error.message}",
+                "overwrite or remove it in the mount, which discards the change",
+            ) from error
 
     async def _opened(self, base: VersionReference) -> Source:
         async with self._opening:

@@ -390,7 +390,7 @@ class WriteBack:
                 if not self._contents.is_under_way(file.ino):
                     self._contents.ask(file, last=not file.writers)
             if not any(len(queue) for queue in self._queues.values()):
-                return  # what is left is open, and sent as far as it goes
+                return  # what is left is open or damaged, and sent as far as it goes
             for queue in list(self._queues.values()):
                 await queue.finished(queue.all_tickets(), is_patient=True)
 
@@ -415,6 +415,7 @@ class WriteBack:
             queue.pass_contents(HOLD_SECONDS)
         if now >= self._next_sync or self._journal.gains_by_sync:
             self._next_sync = now + SYNC_SECONDS
+            self._contents.retry_damaged()
             try:
                 await self._journal.repair()
                 await self._journal.sync()
