@@ -4,6 +4,7 @@ SQLite alone."""
 from __future__ import annotations
 
 import contextlib
+import faulthandler
 import gc
 import os
 import sys
@@ -45,3 +46,14 @@ def pytest_collection() -> Generator[None, object, object]:
 
 sys.addaudithook(_refuse_open_database)
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(TOP / "src"), os.environ.get("PYTHONPATH")]))
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_timeout_set_timer(settings) -> None:
+    """The timeout's signal does not end a test that waits in uvloop. End its process a minute later: xdist names it."""
+    faulthandler.dump_traceback_later(settings.timeout + 60, exit=True, file=2)
+
+
+@pytest.hookimpl(tryfirst=True)
+def pytest_timeout_cancel_timer() -> None:
+    faulthandler.cancel_dump_traceback_later()

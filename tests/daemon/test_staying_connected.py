@@ -38,12 +38,13 @@ async def test_a_home_is_back_when_its_disk_is(nodes: tuple[str, ...], monkeypat
 
     side = SimpleNamespace(
         fetcher=SimpleNamespace(absences=absences, connections=SimpleNamespace(get=dial)),
-        coordinators=SimpleNamespace(call=ping, located=lambda domain, node: node),
+        provider=SimpleNamespace(ping=ping, is_far=lambda domain: False),
+        coordinators=SimpleNamespace(located=lambda domain, node: node),
         book=SimpleNamespace(domains=lambda: [BOB], endpoints=lambda domain: []),
         credentials=SimpleNamespace(identity=SimpleNamespace(member_domain="alice.media.collective")),
     )
     monkeypatch.setattr("collective.daemon.library_client.asyncio.sleep", sleep)
     staying = asyncio.create_task(stay_connected(side))  # type: ignore[arg-type]
-    await greeted.wait()
+    await asyncio.wait_for(greeted.wait(), 10)
     staying.cancel()
     assert absences.seconds([BOB]) == (0 if nodes == ("node-01@bob.media.collective",) else 200)

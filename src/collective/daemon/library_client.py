@@ -74,8 +74,8 @@ class ReadSide:
         return await self.fetcher.open(reference)
 
     def prefetch(self, references: Sequence[VersionReference]) -> list[VersionReference]:
-        """Programs will probably open these files of one DataStore soon: ask for their tickets and first bytes, many with
-        one question. Returns those that lie where that is not possible, or in the disk cache."""
+        """Programs will probably open these files of one DataStore soon: ask for their tickets and first bytes, many
+        with one question. Returns those that lie where that is not possible, or in the disk cache."""
         store_id = references[0].store_id
         uncached = [reference.version_id for reference in references if not self.fetcher.has_cached(reference)]
         holders = self.reader.first_holders(store_id, uncached)
