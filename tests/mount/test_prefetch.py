@@ -252,6 +252,14 @@ def test_a_library_with_a_folder_for_each_film(names: MemoryNames, opened: Seque
     assert set(tree.fetched) <= set(order)
 
 
+@pytest.mark.parametrize("seed", range(3))
+def test_little_comes_in_vain_from_a_distant_home_for_an_incremental_backup(names: MemoryNames, seed: int) -> None:
+    tree = Tree(names, [f"{number:03}/photo" for number in range(600)], distant=True)
+    changed = sorted(shuffled(600, seed)[:200])
+    tree.misses(changed)
+    assert len(set(tree.fetched) - set(changed)) <= 30
+
+
 def test_two_programs_in_trees_of_their_own(names: MemoryNames) -> None:
     tree = Tree(names, [f"{top}/{number // 2:03}/{number % 2}" for top in "ab" for number in range(300)])
     turns = random.Random(1).sample([iter(range(300)), iter(range(300, 600))] * 300, 600)
@@ -462,6 +470,32 @@ async def test_files_that_nobody_reads_yet_share_a_thin_line(
         assert sum(count for _, _, count in sources.fills) * 64 * KIB == 256 * KIB
         sources.gate.set()
         await until(lambda: sources.filled_bytes == 4 * MIB)
+
+
+async def test_no_file_is_fetched_whole_beside_a_film(
+    names: MemoryNames, sources: MemorySources, observer: Observer, tmp_path: Path
+) -> None:
+    film, photo = (names.content(names.get(names.make_file(b"%d" % size, bytes(size)))) for size in (16 * MIB, MIB))
+    async with ContentReader(Sources(sources.open), MountSettings(tmp_path), observer) as reader:
+        played = reader.open(film)
+        for offset in (0, MIB):
+            await reader.read(played, offset, MIB)
+        reader.read_ahead(photo, MIB)
+        await until(lambda: not reader._tasks)
+        assert sources.opened == 1
+
+
+async def test_many_open_files_do_not_push_out_a_prefetched_one(
+    names: MemoryNames, sources: MemorySources, observer: Observer, tmp_path: Path
+) -> None:
+    following, *others = (names.content(names.get(names.make_file(b"%d" % number, CONTENT))) for number in range(100))
+    async with ContentReader(Sources(sources.open), MountSettings(tmp_path), observer) as reader:
+        for other in others:
+            reader.open(other)
+        reader.fetch_beginning(following)
+        await until(lambda: not reader._tasks)
+        await reader.read(reader.open(following), 0, 1)
+        assert sources.opened == 1
 
 
 async def test_the_next_episode_comes_in_the_last_quarter(

@@ -14,7 +14,8 @@ A home that is near sends the first bytes of many planned files with one answer.
 its own, and time on a thin line, so they wait in the plan until they are likely to be needed.
 
 Read-ahead goes on from file to file: a scan that read some bytes of whole files has as many fetched of the next ones
-with that suffix.
+with that suffix. A scan that skips many files, as an incremental backup does, would wait on a thin line for what it
+does not want: from a distant home it gets only first bytes, and only within one folder.
 """
 
 from __future__ import annotations
@@ -65,6 +66,7 @@ DOUBLED_TO = 24  # files in a plan; beyond, it has as many as it had hits …
 MOST_IN_ORDER = 48  # … up to so many. It grows by a third at a time: 16 files, which one call carries
 DECRYPTED_AT_ONCE = 16  # in one loop the processor's caches stay warm, which saves a seventh of a scan's time
 DISTANT_IN_ORDER, DISTANT_SMALL_BYTES = 8, MIB // 2  # so many files, or more that together are so small
+SKIP_COST, MOST_CREDIT = 3, 8  # a plan keeps its credit while three of four files are opened
 
 MISSES_WITHOUT_ORDER = 4  # in a row; such a plan also grows only with every fourth file …
 LARGEST_STEP = 32  # … by so many
@@ -88,12 +90,15 @@ class _Planned:
 @dataclass(eq=False, slots=True)
 class _Plan:
     """`files` are expected and not opened yet, by inode. `rest` lists the entries behind them, and is None at their
-    end. `overtaken` were fetched, and later files were opened before them."""
+    end. `overtaken` were planned, and later files were opened before them. `credit` rises with hits and falls with
+    files that are skipped."""
 
     order: Order | None
     rest: Entries | None
     hits: int = 0
     opened: int = 0
+    credit: int = 1
+    spans_folders: bool = False
     has_distant: bool = False
     files: dict[int, _Planned] = field(default_factory=dict)
     overtaken: deque[int] = field(default_factory=lambda: deque(maxlen=MOST_SKIPPED))
@@ -102,9 +107,14 @@ class _Plan:
         """A planned file was opened; in an order, those before it were skipped."""
         self.hits += 1
         while self.order is not None and (skipped := next(iter(self.files))) != ino:
-            if self.files.pop(skipped).is_begun:
-                self.overtaken.append(skipped)
+            del self.files[skipped]
+            self.overtaken.append(skipped)
+            self.earn(-SKIP_COST)
+        self.earn(1)
         return self.files.pop(ino)
+
+    def earn(self, credit: int) -> None:
+        self.credit = max(-MOST_CREDIT, min(self.credit + credit, MOST_CREDIT))
 
     def growth(self) -> int:
         """How many files to add now: many at a time, since one call for all takes little more than one for each."""
@@ -118,7 +128,7 @@ class _Plan:
 
     def due(self) -> list[_Planned]:
         """The files of distant homes that are worth their calls now."""
-        if not self.has_distant:
+        if not self.has_distant or (self.spans_folders and self.credit <= 0):
             return []
         if self.order is not None:
             files = list(islice(self.files.values(), DOUBLED_TO))
@@ -245,9 +255,14 @@ class Prefetcher:
         scan.misses += 1
         if plan is not None:
             plan.opened += 1
-            if (ino := entry.node.ino) in plan.files or ino in plan.overtaken:
+            if (ino := entry.node.ino) in plan.overtaken:
                 scan.misses = 0
-                if ino not in plan.files or plan.hit(ino).is_begun or plan.order is not None:
+                plan.overtaken.remove(ino)
+                plan.earn(SKIP_COST + 1)
+                return
+            if ino in plan.files:
+                scan.misses = 0
+                if plan.hit(ino).is_begun or plan.order is not None:
                     return
         if (in_order := self._plan_in_folder(scan, before)) is not None:
             scan.plan, scan.misses = in_order, 0
@@ -265,9 +280,9 @@ class Prefetcher:
             if steps < scan.needed[order]:
                 continue
             rest = in_folder(self._names, order, before.folder, before)
-            if _skipped_until(scan.last, rest, scan) is not None:
+            if (skipped := _skipped_until(scan.last, rest, scan)) is not None:
                 scan.needed[order] = min(scan.needed[order], MISSES_WITHOUT_ORDER)
-                return _Plan(order, rest, hits=steps)
+                return _Plan(order, rest, hits=steps, credit=int(not skipped))
             scan.steps[order], scan.needed[order] = 0, 2 * scan.needed[order] + 1
         return None
 
@@ -288,7 +303,7 @@ class Prefetcher:
         for order in sorted(TREE_ORDERS, key=lambda one: scan.plan is None or one != scan.plan.order):
             rest = in_tree(self._names, order, path[common.index(top) :])
             if 0 not in found and (skipped := _skipped_until(entry, rest, scan)) is not None:
-                found.setdefault(skipped, _Plan(order, rest, hits=1))
+                found.setdefault(skipped, _Plan(order, rest, hits=1, credit=int(not skipped), spans_folders=True))
         if not found:
             return None
         scan.top, self._unexplained = top, 0
@@ -342,7 +357,7 @@ class Prefetcher:
             self._reader.read_ahead(content, scan.whole_bytes.get(suffix(name), 0))
         if scan.plan is not None and scan.plan.order is not None and node.size_bytes < PLAYED_BYTES:
             between_bytes = 0
-            for file in islice(scan.plan.files.values(), DISTANT_IN_ORDER):
+            for file in islice(scan.plan.files.values(), max(0, scan.plan.credit)):
                 ahead_bytes = scan.whole_bytes.get(suffix(file.entry.name), 0)
                 if file.is_distant and 2 * between_bytes < ahead_bytes:
                     self._reader.read_ahead(file.content, ahead_bytes // 2)

@@ -54,11 +54,12 @@ class Content:
 
 
 class ContentTable:
-    """All contents in use, and idle ones beside them up to `settings.idle_contents` in all."""
+    """All contents in use, and up to `settings.idle_contents` others."""
 
     def __init__(self, settings: MountSettings) -> None:
         self._settings = settings
         self._contents: OrderedDict[Hashable, Content] = OrderedDict()  # least recently opened first
+        self._in_use = 0
 
     def __len__(self) -> int:
         return len(self._contents)
@@ -76,13 +77,15 @@ class ContentTable:
             readahead = ReadAhead(reference.size_bytes, maximum_bytes=maximum_bytes)
             content = self._contents[key] = Content(reference, readahead, reference.size_bytes * 3 // 4)
         self._contents.move_to_end(key)
+        self._in_use += not content.users
         content.users += 1
         return content
 
     def release(self, content: Content) -> list[Content]:
         """One user less. Returns the contents that are forgotten now; the caller closes their sources."""
         content.users -= 1
-        too_many = len(self._contents) - self._settings.idle_contents
+        self._in_use -= not content.users
+        too_many = len(self._contents) - self._in_use - self._settings.idle_contents
         if too_many <= 0:
             return []
         forgotten = list(islice((kept for kept in self._contents.values() if kept.idle), too_many))

@@ -27,7 +27,7 @@ from collective.mount.read.contents import Content, ContentTable, content_key
 from collective.mount.read.fetches import Fetches, step_of, unexpected
 from collective.mount.read.read_ahead import RUN_BYTES, Stream
 from collective.mount.read.retry import Patience
-from collective.mount.read.shares import Shares
+from collective.mount.read.shares import ACTIVE_SECONDS, Shares
 from collective.mount.read.short_reads import MOST_SHORT_BYTES, ShortReadCache
 from collective.mount.settings import MountSettings
 
@@ -54,6 +54,7 @@ class ContentReader:
         self._tasks: set[asyncio.Task[None]] = set()
         self._short = ShortReadCache(settings.cache_size_bytes)
         self._beginning_bytes = MOST_SHORT_BYTES  # so much of a file is fetched before it is read
+        self._played_at = float("-inf")  # when a large file was last read in order
         self._opening: dict[Content, asyncio.Future[CollectiveError | None]] = {}
         self._fetches = Fetches(self._cache, settings, observer, self._start)
 
@@ -163,13 +164,16 @@ class ContentReader:
         return content is not None and content.readahead.proven_bytes >= content.size_bytes * 3 // 4
 
     def read_ahead(self, reference: VersionReference, size_bytes: int) -> None:
-        """Fetch so many of the first bytes, since a program will probably read them. May be repeated."""
+        """Fetch so many of the first bytes, since a program will probably read them; not while a film plays, which
+        needs the line more. May be repeated."""
 
         async def fetch(content: Content, source: Source) -> None:
             await self._short.beginning_fetched(content)
             content.readahead.expect(len(self._short.beginning(content)), size_bytes, asyncio.get_running_loop().time())
             self._fetches.fetch_ahead(content)
 
+        if asyncio.get_running_loop().time() - self._played_at < ACTIVE_SECONDS:
+            return
         size_bytes = min(size_bytes, reference.size_bytes)
         if size_bytes > MOST_SHORT_BYTES and not self._fetches.is_shut:
             content = self._contents.find(content_key(reference))
@@ -219,6 +223,8 @@ class ContentReader:
         stream = content.readahead.observe(offset, length, now)
         if stream.window:
             stream.window = min(stream.window, self._shares.window(stream, now))
+            if content.size_bytes >= PLAYED_BYTES:
+                self._played_at = now
         self.statistics.reads += 1
         self.statistics.read_bytes += length
         ready = self._ready(content, offset, offset + length) or self._short.find(content, offset, offset + length)
