@@ -55,7 +55,7 @@ class Folder:
         self.fetched: list[int] = []
         self.calls: list[int] = []
         self.listed: list[int] = []
-        self.time = 0.0
+        self.time, self.is_playing = 0.0, False
         self.sources = self
         self.prefetcher = Prefetcher(cast(Any, self), self.unread, cast(Any, self), lambda: self.time)
 
@@ -258,6 +258,14 @@ def test_little_comes_in_vain_from_a_distant_home_for_an_incremental_backup(name
     changed = sorted(shuffled(600, seed)[:200])
     tree.misses(changed)
     assert len(set(tree.fetched) - set(changed)) <= 30
+
+
+def test_a_film_keeps_its_share_of_the_line(names: MemoryNames) -> None:
+    tree = Tree(names, [f"{number:02}/photo" for number in range(40)], distant=True)
+    tree.is_playing = True
+    assert tree.misses(range(20)) == 20
+    tree.is_playing = False
+    assert tree.misses(range(20, 40)) == 1
 
 
 def test_two_programs_in_trees_of_their_own(names: MemoryNames) -> None:

@@ -15,7 +15,8 @@ its own, and time on a thin line, so they wait in the plan until they are likely
 
 Read-ahead goes on from file to file: a scan that read some bytes of whole files has as many fetched of the next ones
 with that suffix. A scan that skips many files, as an incremental backup does, would wait on a thin line for what it
-does not want: from a distant home it gets only first bytes, and only within one folder.
+does not want: from a distant home it gets only first bytes, and only within one folder. So does any scan while a
+film plays.
 """
 
 from __future__ import annotations
@@ -126,12 +127,12 @@ class _Plan:
         most = min(FIRST_WITHOUT_ORDER + MORE_FOR_A_HIT * self.hits, MOST_WITHOUT_ORDER)
         return max(0, min(most - len(self.files), 2 * (self.opened + MISSES_WITHOUT_ORDER), LARGEST_STEP))
 
-    def due(self) -> list[_Planned]:
+    def due(self, *, beside_film: bool) -> list[_Planned]:
         """The files of distant homes that are worth their calls now."""
-        if not self.has_distant or (self.spans_folders and self.credit <= 0):
+        if not self.has_distant or (self.spans_folders and (beside_film or self.credit <= 0)):
             return []
         if self.order is not None:
-            files = list(islice(self.files.values(), DOUBLED_TO))
+            files = list(islice(self.files.values(), DISTANT_IN_ORDER if beside_film else DOUBLED_TO))
             small = bisect_right([*accumulate(file.content.size_bytes for file in files)], DISTANT_SMALL_BYTES)
             return [file for file in files[: max(DISTANT_IN_ORDER, small)] if not file.is_begun]
         left = len(self.files)
@@ -320,7 +321,7 @@ class Prefetcher:
                 file.is_begun = not file.is_distant
             plan.files |= added
             plan.has_distant |= bool(distant)
-        for file in plan.due():
+        for file in plan.due(beside_film=self._reader.is_playing):
             file.is_begun = True
             with suppress(NotFound):  # it may have been read or removed since it was planned
                 if self._unread(file.entry.node) is not None:

@@ -73,6 +73,11 @@ class ContentReader:
         """Whether bytes are on their way."""
         return self._fetches.count > 0
 
+    @property
+    def is_playing(self) -> bool:
+        """Whether a program reads a large file in order."""
+        return asyncio.get_running_loop().time() - self._played_at < ACTIVE_SECONDS
+
     def allow_waiting(self, requests: int) -> None:
         """The kernel has up to so many requests of its read-ahead under way in the mount: two thirds of them may wait
         for homes that are away, and the others are left for files that can be read."""
@@ -172,7 +177,7 @@ class ContentReader:
             content.readahead.expect(len(self._short.beginning(content)), size_bytes, asyncio.get_running_loop().time())
             self._fetches.fetch_ahead(content)
 
-        if asyncio.get_running_loop().time() - self._played_at < ACTIVE_SECONDS:
+        if self.is_playing:
             return
         size_bytes = min(size_bytes, reference.size_bytes)
         if size_bytes > MOST_SHORT_BYTES and not self._fetches.is_shut:
@@ -223,7 +228,7 @@ class ContentReader:
         stream = content.readahead.observe(offset, length, now)
         if stream.window:
             stream.window = min(stream.window, self._shares.window(stream, now))
-            if content.size_bytes >= PLAYED_BYTES:
+            if content.size_bytes >= PLAYED_BYTES and stream.proven >= MIB:  # scanners read less
                 self._played_at = now
         self.statistics.reads += 1
         self.statistics.read_bytes += length
