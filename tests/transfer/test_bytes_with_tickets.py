@@ -13,11 +13,13 @@ from collective.catalog.permissions import Verdict
 from collective.core.errors import Corrupt
 from collective.core.layout import CHUNK_SIZE_BYTES, SEGMENT_BYTES, ChunkReference, encode_page
 from collective.core.observe import SILENT
+from collective.health.access_counts import AccessCounts
 from collective.identity import ComponentKind
 from collective.net.methods import Caller
 from collective.transfer.api.federation import FederationService
 from collective.transfer.content import ticket_client
 from collective.transfer.content.ticket_client import RpcTicketProvider
+from collective.transfer.content.tickets_ahead import TicketsAhead
 from collective.wire import control_pb2, feed_pb2
 
 ALICE = "alice.media.collective"
@@ -102,6 +104,32 @@ async def test_first_bytes_are_asked_of_homes_that_are_far(monkeypatch: pytest.M
         (False, False),
         (True, False),
     ]
+
+
+@pytest.mark.parametrize("is_mount", [True, False])
+async def test_a_distant_home_counts_no_prefetched_file_as_opened(is_mount: bool) -> None:
+    async def answer(caller: Caller, request: object) -> control_pb2.OpenVersionReply:
+        return control_pb2.OpenVersionReply()
+
+    async def call(domain: str, method: object, request: object, *rest: object) -> object:
+        return await counted["OpenVersion"](Caller(None), request)
+
+    async def report(domain: str, request: object) -> None:
+        await counted["OpenVersions"](Caller(None), request)
+
+    counts = AccessCounts()
+    counted = counts.counted({"OpenVersion": answer, "OpenVersions": answer}, ALICE)
+    connection = SimpleNamespace(round_trip_seconds=1.0, answers=lambda number: True)
+    coordinators = SimpleNamespace(call=call, connections=SimpleNamespace(opened=lambda address: connection))
+    provider = RpcTicketProvider(coordinators, with_beginnings=is_mount)
+    provider.ahead = TicketsAhead(report)
+    assert not provider.prefetch(ALICE, b"s", [b"1", b"2", b"3"])
+    for version in (b"1", b"2", b"3"):
+        await provider.open(ALICE, b"s", version, with_content=True)
+    if is_mount:
+        provider.ahead.note_opened(b"s", b"1")
+    await provider.ahead.close()
+    assert counts.by_member(b"s") == {ALICE: 1 if is_mount else 3}
 
 
 async def test_a_home_with_a_slow_disk_is_not_far(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -225,7 +225,10 @@ class _Auditor:
             if isinstance(error, Refused) or getattr(error, "was_refused", False):
                 loop.call_soon(self._note_refused, who, request.store_id, request.version_id)
             raise
-        loop.call_soon(self.log.note_opened, who, [request.version_id], partial(self.path_of, request.store_id))
+        if request.is_prefetch:
+            loop.call_soon(self._note_prepared, who, request.store_id, 1)
+        else:
+            loop.call_soon(self.log.note_opened, who, [request.version_id], partial(self.path_of, request.store_id))
         return reply
 
     async def open_versions(self, handler: Handler, caller: Caller, request: control_pb2.OpenVersionsRequest) -> Any:
@@ -234,8 +237,11 @@ class _Auditor:
             who, describe = str(caller.identity.address), partial(self.path_of, request.store_id)
             self.log.note_opened(who, request.opened, describe)
             if request.version_ids:
-                self.log.note("files.prepared", by=who, path=describe(b""), files=len(request.version_ids))
+                self._note_prepared(who, request.store_id, len(request.version_ids))
         return reply
+
+    def _note_prepared(self, who: str, store_id: bytes, files: int) -> None:
+        self.log.note("files.prepared", by=who, path=self.path_of(store_id, b""), files=files)
 
     def _note_refused(self, who: str, store_id: bytes, version_id: bytes) -> None:
         if self.log.note_refused(who, store_id, partial(self.path_of, store_id, version_id)):

@@ -26,7 +26,8 @@ class AccessCounts:
         async def count(handler: Handler, caller: Caller, request: Any) -> Any:
             reply = await handler(caller, request)
             member = caller.identity.member_domain if caller.identity is not None else own_domain
-            files = len(request.opened) if isinstance(request, control_pb2.OpenVersionsRequest) else 1
+            is_report = isinstance(request, control_pb2.OpenVersionsRequest)
+            files = len(request.opened) if is_report else int(not request.is_prefetch)
             if files:
                 self.opened[request.store_id, member] += files  # the handler has checked that both are real
             return reply

@@ -271,6 +271,7 @@ class OpenVersionRequest(_message.Message):
     WITH_PAGES_FIELD_NUMBER: _builtins.int
     WITH_CONTENT_FIELD_NUMBER: _builtins.int
     WITH_BEGINNING_FIELD_NUMBER: _builtins.int
+    IS_PREFETCH_FIELD_NUMBER: _builtins.int
     store_id: _builtins.bytes
     version_id: _builtins.bytes
     with_pages: _builtins.bool
@@ -279,6 +280,8 @@ class OpenVersionRequest(_message.Message):
     """a small version's sealed bytes inline; who does not know that leaves them out"""
     with_beginning: _builtins.bool
     """the same of a larger version's first segment"""
+    is_prefetch: _builtins.bool
+    """no program has opened the file yet; OpenVersions reports when one does"""
     def __init__(
         self,
         *,
@@ -287,10 +290,11 @@ class OpenVersionRequest(_message.Message):
         with_pages: _builtins.bool = ...,
         with_content: _builtins.bool = ...,
         with_beginning: _builtins.bool = ...,
+        is_prefetch: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["store_id", b"store_id", "version_id", b"version_id", "with_beginning", b"with_beginning", "with_content", b"with_content", "with_pages", b"with_pages"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_prefetch", b"is_prefetch", "store_id", b"store_id", "version_id", b"version_id", "with_beginning", b"with_beginning", "with_content", b"with_content", "with_pages", b"with_pages"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

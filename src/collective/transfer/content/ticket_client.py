@@ -60,6 +60,7 @@ class RpcTicketProvider:
             with_pages=True,
             with_content=with_content,
             with_beginning=with_content and self._with_beginnings and self.is_far(holder_domain),
+            is_prefetch=self._with_beginnings and self.ahead.is_expected(version_id),  # commands open all that they ask
         )
         began = asyncio.get_running_loop().time()
         reply = await self._coordinators.call(holder_domain, OPEN_VERSION, request, TIMEOUT_SECONDS)
@@ -99,7 +100,10 @@ class RpcTicketProvider:
         """Programs will probably open these: ask for their tickets and first bytes ahead. False: the home is far, where
         many at once would keep other answers waiting, or too old for it."""
         connection = self._connection(holder_domain)
-        if connection is None or not connection.answers(OPEN_VERSIONS.number) or self.is_far(holder_domain):
+        if connection is None or not connection.answers(OPEN_VERSIONS.number):
+            return False
+        if self.is_far(holder_domain):
+            self.ahead.expect(holder_domain, version_ids)
             return False
         self.ahead.fetch(holder_domain, store_id, version_ids)
         return True

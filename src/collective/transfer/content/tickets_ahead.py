@@ -59,11 +59,18 @@ class TicketsAhead:
     def fetch(self, domain: str, store_id: bytes, version_ids: Sequence[bytes]) -> None:
         """Ask this member for tickets of versions in one DataStore, in the background."""
         wanted = [version_id for version_id in dict.fromkeys(version_ids) if not self._has(domain, version_id)]
-        self._unopened.update(dict.fromkeys(wanted, domain))
+        self.expect(domain, wanted)
         for at in range(0, len(wanted), VERSIONS_PER_CALL):
             part = wanted[at : at + VERSIONS_PER_CALL]
             task = self._tasks.start(self._fetch(domain, store_id, part))
             self._coming.update(dict.fromkeys(part, task))
+
+    def expect(self, domain: str, version_ids: Sequence[bytes]) -> None:
+        """This member is asked for these before programs open them."""
+        self._unopened.update(dict.fromkeys(version_ids, domain))
+
+    def is_expected(self, version_id: bytes) -> bool:
+        return version_id in self._unopened
 
     def _has(self, domain: str, version_id: bytes) -> bool:
         kept = self._tickets.get(version_id)
