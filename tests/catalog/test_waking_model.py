@@ -148,12 +148,14 @@ def test_nothing_that_a_second_home_had_is_lost(seed: int, tmp_path: Path) -> No
 
 
 PLANTS = {
-    "nothing handed back is replayed": ("collective.catalog.maintenance.replay", lambda ledger, now: False),
-    "what was un-applied is not handed over": (
-        "collective.catalog.recovery.return_entries.superseded_entries",
-        lambda ledger: [],
-    ),
-    "numbers go on where the older copy left them": ("collective.catalog.state.stores.NUMBER_GAP", 1),
+    "nothing handed back is replayed": {"collective.catalog.maintenance.replay": lambda ledger, now: False},
+    "what was un-applied is not handed over": {
+        "collective.catalog.recovery.return_entries.superseded_entries": lambda ledger: [],
+    },
+    "numbers go on where the older copy left them": {
+        "collective.catalog.state.stores.NUMBER_GAP": 1,
+        "collective.catalog.commit.inode_numbers.EPOCH_OFFSETS": 1,
+    },
 }
 
 
@@ -161,7 +163,8 @@ PLANTS = {
 @pytest.mark.parametrize("plant", PLANTS)
 def test_a_planted_bug_is_found(plant: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The model can fail: with each of these the first seeds show a loss, a double or a difference."""
-    monkeypatch.setattr(*PLANTS[plant])
+    for target, value in PLANTS[plant].items():
+        monkeypatch.setattr(target, value)
     for seed in range(SEEDS):
         try:
             tell_a_story(seed, tmp_path / str(seed))

@@ -280,6 +280,7 @@ def _what_was_taken_back_is_not_handed_over(patch: pytest.MonkeyPatch) -> None:
 
 def _numbers_go_on_from_the_old_copy(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(f"{CATALOG}.state.stores.NUMBER_GAP", 1)
+    patch.setattr(f"{CATALOG}.commit.inode_numbers.EPOCH_OFFSETS", 1)
 
 
 # ---------------------------------------------------------------- queueing
@@ -434,7 +435,7 @@ FOUND_BY: dict[str, int] = {
     "the_dead_are_not_dialled": 0,
     "suspects_are_dead_at_once": 0,
     "who_left_stays_away": 2,
-    "older_statements_win": 5,
+    "older_statements_win": 17,
     "incarnations_are_not_raised": 4,
     "heads_are_believed": 0,
     "everybody_may_follow": 0,

@@ -23,6 +23,7 @@ from collective.core.errors import Full, Refused, Unreachable
 from collective.wire import feed_pb2
 
 BLOCK_COUNT = 65_536
+EPOCH_OFFSETS = NUMBER_GAP // 4  # places after a gap at which an epoch's first lease can begin
 MAX_UNUSED_BLOCKS = 64  # of one member: 4 million numbers with not one file to show for it
 
 
@@ -39,7 +40,7 @@ def lease_numbers(writer: FeedWriter, store_id: bytes, domain: str, count: int) 
         blocks = min(max(-(-count // BLOCK_COUNT), 1), 16)
         first = writer.reader.next_number(store.store_number)
         if was_lost(writer, store.store_number, first - 1) and (head := writer.reader.head(store_id)).epoch_number > 1:
-            first += int.from_bytes(head.epoch_id) % (NUMBER_GAP // 4)
+            first += int.from_bytes(head.epoch_id) % EPOCH_OFFSETS
         if first + blocks * BLOCK_COUNT > MAX_NUMBER:
             raise Full("the DataStore has given out all its inode numbers", "make another DataStore")
         lease = feed_pb2.NumberLease(member_domain=domain, first=first, count=blocks * BLOCK_COUNT)
