@@ -19,6 +19,7 @@ from collective.catalog.rights import revoke
 from collective.catalog.state.stores import note_joined
 from collective.core.errors import NotFound, Refused, Unreachable
 from collective.core.layout import VersionLayout
+from collective.mount.files.traversal import BY_NAME, by_name, in_tree
 from collective.mount.merged.listing import Listed, merge_listings, name_key
 from collective.mount.merged.nearest import NearestVersion
 from collective.mount.merged.tree import MergedPath, MergedTree
@@ -194,6 +195,22 @@ def test_a_home_leaves_and_its_films_keep_path_and_number(homes: Homes) -> None:
     assert homes.names() == ["the wire"]
     assert homes.ino("The Wire/one.mkv") == film
     assert homes.tree.get(film).size_bytes == 4
+
+
+def test_prefetch_enters_a_large_folder_only_once_it_is_prepared(homes: Homes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Comparing its names on the event loop would hold up every reader."""
+    monkeypatch.setattr("collective.mount.merged.tree.LARGE", 3)
+    for path in (b"a", b"few/1", b"many/2", b"many/3", b"many/4", b"z"):
+        put(homes.carol, b"/media/" + path)
+    tree = homes.tree
+
+    def planned() -> list[bytes]:
+        first = next(by_name(tree, tree.root().ino))
+        return [entry.name for entry in in_tree(tree, BY_NAME, [first], tree.lists_quickly) if entry]
+
+    assert planned() == [b"1"]
+    asyncio.run(tree.prepare(homes.ino("many")))
+    assert planned() == [b"1", b"2", b"3", b"4", b"z"]
 
 
 def test_a_key_that_is_on_its_way_never_makes_a_list_shorter(homes: Homes) -> None:

@@ -153,6 +153,8 @@ class Preparation:
     list_names: Callable[[int, bytes, int], Sequence[tuple[bytes, ListedNode]]]
     opened: Callable[[Node], None]
     closed: Callable[[int], None]
+    lists_quickly: Callable[[int], bool]
+    """Whether a folder can be listed without awaiting `folder`."""
 
 
 @dataclass(frozen=True)

@@ -230,7 +230,7 @@ def _shown(
         return bool(side.reader.held_layouts(reference.store_id, [reference.version_id]))
 
     choose = NearestVersion(tree, side.open, lies_here).choose
-    return tree, Preparation(tree.prepare, choose, tree.list_names, tree.opened, tree.closed)
+    return tree, Preparation(tree.prepare, choose, tree.list_names, tree.opened, tree.closed, tree.lists_quickly)
 
 
 def _may_read(side: ReadSide, clock: Clock, reference: VersionReference) -> bool:

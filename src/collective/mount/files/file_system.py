@@ -78,7 +78,8 @@ class FileSystem:
         self._take_back = take_back
         self._preparation = preparation
         self.root_ino = view.root().ino
-        self._prefetcher = Prefetcher(view, files.unread, files.reader, now)
+        lists_quickly = preparation.lists_quickly if preparation is not None else lambda folder: True
+        self._prefetcher = Prefetcher(view, files.unread, files.reader, now, lists_quickly)
         self.again = LookedUpAgain(view, files, self.release)
         self._dropping: set[asyncio.Future[None]] = set()
         files.is_locked, files.on_kept = is_locked, self._renew_later

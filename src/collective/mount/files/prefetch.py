@@ -195,11 +195,13 @@ class Prefetcher:
         unread: Callable[[Node], VersionReference | None],
         reader: ContentReader,
         now: Callable[[], float],
+        lists_quickly: Callable[[int], bool] = lambda folder: True,
     ) -> None:
         self._names = names
         self._unread = unread
         self._reader = reader
         self._now = now
+        self._lists_quickly = lists_quickly
         self._scans = BoundedMap[int, _Scan](FOLDERS)  # by folder
         self._last_folder = 0
         self._unexplained = 0  # changes of folder in a row that no order explains
@@ -302,7 +304,7 @@ class Prefetcher:
         top = scan.top if scan.top in common else common[-1]
         found: dict[int, _Plan] = {}  # by the files skipped
         for order in sorted(TREE_ORDERS, key=lambda one: scan.plan is None or one != scan.plan.order):
-            rest = in_tree(self._names, order, path[common.index(top) :])
+            rest = in_tree(self._names, order, path[common.index(top) :], self._lists_quickly)
             if 0 not in found and (skipped := _skipped_until(entry, rest, scan)) is not None:
                 found.setdefault(skipped, _Plan(order, rest, hits=1, credit=int(not skipped), spans_folders=True))
         if not found:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from itertools import chain, repeat
 from typing import NamedTuple
 
@@ -83,8 +83,9 @@ def path_to(names: Names, entry: Entry) -> list[Entry]:
     return path[::-1]
 
 
-def in_tree(names: Names, order: Order, path: list[Entry]) -> Entries:
-    """What follows the end of a path, in and below the folder where the path begins, except unreadable folders."""
+def in_tree(names: Names, order: Order, path: list[Entry], lists_quickly: Callable[[int], bool]) -> Entries:
+    """What follows the end of a path, in and below the folder where the path begins, except unreadable folders.
+    Ends before a folder that would take long to list."""
     listings = [in_folder(names, order, entry.folder, entry) for entry in path]
     while listings:
         try:
@@ -93,6 +94,8 @@ def in_tree(names: Names, order: Order, path: list[Entry]) -> Entries:
             listings.pop()
             continue
         if entry is not None and entry.node.is_directory:
+            if not lists_quickly(entry.node.ino):
+                return
             listings.append(chain(repeat(None, FOLDER_COST), in_folder(names, order, entry.node.ino)))
         else:
             yield entry

@@ -242,6 +242,14 @@ class MergedTree:
             task.add_done_callback(lambda task: self._preparing.pop(ino, None))
         await asyncio.wait({task})
 
+    def lists_quickly(self, ino: int) -> bool:
+        """Whether a folder is prepared, or too small to need that. Raises: NotFound, Refused."""
+        if ino in self._folders:
+            return True
+        sources = [one for one in self._sources(ino) if one]
+        most = LARGE // max(len(sources), 1)
+        return all(len(self._reader.tree.list(one, limit=most)) < most for one in sources)
+
     async def _prepare(self, ino: int) -> None:
         with suppress(CollectiveError):
             if ino != ROOT_INO and ino not in self._places:
