@@ -125,3 +125,35 @@ def test_a_home_full_of_removed_files_goes_on_after_what_it_says(federation: Fed
     # a `put` that was refused may have sent its first chunk, which goes a day later unless it is put again
     wait_for(lambda: used_bytes(alice) < 9 * MIB, "the space")
     alice.ok("put", film, "/media/next")
+
+
+@pytest.mark.long
+def test_rm_works_in_a_folder_where_a_rename_waits_for_room(federation: Federation, tmp_path: Path) -> None:
+    """The file that the rename replaces stays whole until its successor is stored."""
+    alice = federation.found("alice", storage="40MB")
+    alice.start()
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    source, library, new = tmp_path / "source", tmp_path / "library", os.urandom(15 * MIB)
+    source.write_bytes(b"good")
+    alice.ok("put", source, "/media/film")
+    source.write_bytes(os.urandom(28 * MIB))
+    library.mkdir()
+    alice.ok("mount", library)
+    with (library / "media/.tmp").open("wb") as file:
+        file.write(new)
+        alice.ok("put", source, "/media/large")
+    (library / "media/.tmp").rename(library / "media/film")
+    wait_for(lambda: "storage is full" in alice.run("pending").out, "the upload to fail")
+
+    def stored() -> bytes:
+        (tmp_path / "back").unlink(missing_ok=True)
+        alice.ok("get", "/media/film", tmp_path / "back")
+        return (tmp_path / "back").read_bytes()
+
+    alice.ok("rm", "/media/large")
+    assert stored() == b"good"
+    alice.stop()
+    alice.storage = "200MB"
+    alice.start()
+    wait_for(lambda: stored() != b"good", "the rename")
+    assert stored() == new

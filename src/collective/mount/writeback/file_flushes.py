@@ -19,7 +19,7 @@ from typing import NamedTuple
 
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.batching import Batcher
-from collective.core.errors import CollectiveError, Conflict, Unreachable
+from collective.core.errors import CollectiveError, Conflict, Full, Unreachable
 from collective.core.layout import INLINE_LIMIT_BYTES
 from collective.core.observe import Observer
 from collective.core.sizes import KIB, MIB
@@ -149,6 +149,14 @@ class Contents:
         """The contents of a file that are on their way, in the order of sending: only the first may be uploading, the
         other waits until that was answered."""
         return [flush for flush in (self._under_way.get(ino), self._asked.get(ino)) if flush is not None]
+
+    def check_room(self, queue: StoreQueue, upto: int) -> None:
+        """Raises: Full when all that is queued up to the ticket `upto` waits for contents that found no room."""
+        full = [ino for ino, error in self.waiting.items() if isinstance(error, Full)]
+        flushes = [flush for ino in full for flush in self.flushes_of(ino) if flush.queue is queue]
+        tickets = [item.ticket for flush in flushes for item in (flush.item, *flush.emptied)]
+        if tickets and queue.schedule.only_waits_for(tickets, upto):
+            raise self.waiting[flushes[0].file.ino].bare()
 
     def is_under_way(self, ino: int) -> bool:
         """Whether a content of the file is being sent, or about to be."""

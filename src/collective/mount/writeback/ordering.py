@@ -220,6 +220,15 @@ class Schedule:
         """What is queued that puts or takes names in a directory (its inode number)."""
         return sorted(self._using(~directory))
 
+    def only_waits_for(self, tickets: Iterable[int], upto: int) -> bool:
+        """Whether every unfinished operation up to the ticket `upto` is one of these or depends on one."""
+        blocked = set(tickets)
+        for ticket, entry in self._entries.items():
+            if ticket not in blocked:
+                return ticket > upto
+            blocked.update(entry.followers)
+        return True
+
     def _release(self, ticket: int) -> None:
         entry = self._entries[ticket]
         entry.waits -= 1

@@ -16,12 +16,13 @@ from __future__ import annotations
 import asyncio
 import math
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from types import TracebackType
 
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError
+from collective.core.errors import CollectiveError, Full
 from collective.core.layout import MAX_CHUNK_SIZE_BYTES
 from collective.core.observe import Observer
 from collective.core.sizes import KIB, MIB
@@ -358,9 +359,12 @@ class WriteBack:
 
     async def settle(self, store_id: bytes, inode: int) -> None:
         """Return when nothing queued puts or takes names in a directory, or when a file's content is in the home's
-        database (`inode` is its number); what may go goes at once. A content that cannot be sent now stays."""
+        database (`inode` is its number); what may go goes at once. A content that cannot be sent now stays. So do
+        changes that wait for room at the nodes: whoever recalls the lease may need it to make that room."""
         if (queue := self._queues.get(store_id)) is not None:
-            await queue.finished(queue.schedule.changing_names_in(inode))
+            tickets = queue.schedule.changing_names_in(inode)
+            with suppress(Full):
+                await queue.finished(tickets, partial(self._contents.check_room, queue, max(tickets, default=0)))
         try:
             async with asyncio.timeout(CONTENT_SECONDS):
                 while (file := self._dirty.find(store_id, inode)) is not None and not file.unowned:
