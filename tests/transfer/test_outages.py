@@ -230,3 +230,18 @@ async def test_who_loses_the_right_to_read_does_not_wait_for_homes(world: World)
         await source.fill(0, 0, 1, out)
     await source.close()
     await fetcher.close()
+
+
+async def test_a_damaged_file_waits_shorter_for_a_former_holder_than_for_a_whole_copy(world: World) -> None:
+    alice, bob = await world.node("alice"), await world.node("bob")
+    await world.put(alice, os.urandom(70_001))
+    alice.store.quarantine(alice.store.chunk_after(b"")[0], "a test")
+    await bob.stop()
+    fetcher = world.fetcher()
+    with pytest.raises(Unreachable) as whole:
+        await world.read_all(fetcher)
+    world.partial_holders, world.holders = world.holders, lambda *version: []  # type: ignore[method-assign]
+    with pytest.raises(Unreachable, match=r"damaged \(store it again") as former:
+        await world.read_all(fetcher)
+    assert whole.value.away_seconds < former.value.away_seconds == MountSettings(Path()).away_seconds - 30
+    await fetcher.close()

@@ -411,13 +411,12 @@ class VersionSource:
         waiting = self._holders.all()
         running: dict[asyncio.Task[ArrivedRun], Holder] = {}
         reasons: list[str] = []
-        all_know = bool(waiting)  # that they do not have it, or have it broken
+        lacks: list[bool] = []  # of each that failed: whether it does not have the bytes, or has them broken
 
         def failed(holder: Holder, error: CollectiveError) -> None:
-            nonlocal all_know
             self._fetcher.failed(holder, error.bare())  # else its frames keep the reader's memory
             reasons.append(f"{holder.domain}: {error.message}")
-            all_know = all_know and isinstance(error, Corrupt | NotFound)
+            lacks.append(isinstance(error, Corrupt | NotFound))
             if isinstance(error, Corrupt):
                 self._complaints.make(holder, wanted.chunk_id, wanted.page_index, wanted.page)
 
@@ -452,9 +451,12 @@ class VersionSource:
                 task.cancel()
         self._check_right()
         message = f"no holder gave the bytes: {'; '.join(reasons) or 'no member holds them'}"
-        if all_know:  # no member is away that might have it: there is nothing to wait for
+        if lacks and all(lacks):  # no member is away that might have it: there is nothing to wait for
             raise Corrupt(message)
         away_seconds = self._fetcher.absences.seconds(self._holders.domains()) if reasons else LOST_SECONDS
+        if any(lacks) and not self._fetcher.reader.holders(self._reference.store_id, self._reference.version_id):
+            away_seconds = max(away_seconds, LOST_SECONDS)  # those that are away hardly have it
+            message = f"the file is damaged (store it again, or try when its former holders are back); {message}"
         raise Unreachable(message, away_seconds=away_seconds)
 
     def _may_read(self) -> bool:
