@@ -10,6 +10,7 @@ import errno
 import fcntl
 import os
 import random
+import signal
 import subprocess
 import sys
 import threading
@@ -589,3 +590,31 @@ async def test_readers_of_what_is_away_hold_up_no_other_and_can_be_killed(
         outputs = {(await reader.communicate())[0].decode() for reader in readers} - {""}
         assert outputs, "some waited, and got their films"
         assert outputs <= sums
+
+
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGKILL])
+async def test_a_signal_ends_a_direct_read_of_what_is_away_and_no_other(
+    mounted: Mounted, names: MemoryNames, monkeypatch: pytest.MonkeyPatch, number: int
+) -> None:
+    film = pattern_bytes(1, 12 * MIB)
+    names.make_file(b"film", film)
+    real, asked, away_now = MemorySource.fill, set(), True
+
+    async def fill(source: MemorySource, index: int, first: int, count: int, out: memoryview) -> None:
+        if away_now:
+            asked.add(index)
+            raise Unreachable("the node is starting")
+        await real(source, index, first, count, out)
+
+    monkeypatch.setattr(MemorySource, "fill", fill)
+    async with mounted() as library:
+        dd = "env", "--default-signal", "dd", f"if={library}/film", "iflag=direct", "bs=4K", "count=1"
+        patient = await asyncio.create_subprocess_exec(*dd, stdout=asyncio.subprocess.PIPE)
+        await until(lambda: 0 in asked)
+        ended = await asyncio.create_subprocess_exec(*dd, "skip=3000")
+        await until(lambda: len(asked) > 1)
+        ended.send_signal(number)
+        async with asyncio.timeout(10):
+            assert await ended.wait() == -number
+        away_now = False
+        assert (await patient.communicate())[0] == film[: 4 * KIB]

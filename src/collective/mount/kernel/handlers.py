@@ -30,6 +30,7 @@ from collective.mount.files.file_system import MOST_IN_REPLY, FileSystem
 from collective.mount.files.open_files import OpenedFile
 from collective.mount.kernel.deadlines import Deadlines
 from collective.mount.kernel.direct_io import DirectIo
+from collective.mount.kernel.interrupts import Interrupts
 from collective.mount.kernel.name_alone import NameAlone
 from collective.mount.settings import MountSettings
 
@@ -112,6 +113,7 @@ class Operations(pyfuse3.Operations):
         self.deadlines = Deadlines(settings.deadline_seconds)
         self.read_deadlines = Deadlines(settings.deadline_seconds + settings.away_seconds)
         self.direct_io = DirectIo()
+        self._interrupts = Interrupts()
         self._told: dict[tuple[str, str], float] = {}
         self._files = files
         self._settings = settings
@@ -332,6 +334,8 @@ class Operations(pyfuse3.Operations):
         new = NewInode(stat.S_IFREG | stat.S_IMODE(mode), ctx.uid, ctx.gid)
         direct = os.O_DIRECT if self.direct_io.suits(flags) else 0
         opened, node = await self._files.create(self._ino(parent_inode), name, new, flags | direct)
+        if flags & os.O_DIRECT:
+            self._interrupts.openers[opened.handle] = ctx.pid
         return self._file_info(opened, direct=bool(direct)), self._entry(parent_inode, name, node)
 
     @_in_time
@@ -341,6 +345,8 @@ class Operations(pyfuse3.Operations):
             opened = await self._files.open(inode, flags | direct, by_root=not ctx.uid, thread=ctx.pid)
         except NotFound:  # replaced since its name was looked up: the kernel looks again, once
             raise OSError(errno.ESTALE, "another file has the name") from None
+        if flags & os.O_DIRECT:
+            self._interrupts.openers[opened.handle] = ctx.pid
         return self._file_info(opened, direct=bool(direct))
 
     def _file_info(self, opened: OpenedFile, *, direct: bool) -> pyfuse3.FileInfo:
@@ -350,7 +356,10 @@ class Operations(pyfuse3.Operations):
 
     @_in_time
     async def read(self, fh: int, off: int, size: int) -> bytes:
-        return await self._files.read(fh, off, size)  # type: ignore[return-value]  # any buffer will do
+        read = self._files.read(fh, off, size)
+        if fh in self._interrupts.openers:
+            read = self._interrupts.watch(fh, read)
+        return await read  # type: ignore[return-value]  # any buffer will do
 
     @_in_time
     async def write(self, fh: int, off: int, buf: bytes) -> int:
@@ -378,6 +387,7 @@ class Operations(pyfuse3.Operations):
     @_at_once
     def release(self, fh: int) -> None:
         self.direct_io.handles.discard(fh)
+        self._interrupts.openers.pop(fh, None)
         self._files.release(fh)
 
     def _entry(self, parent: int, name: bytes, node: Node) -> pyfuse3.EntryAttributes:
