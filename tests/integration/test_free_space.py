@@ -7,6 +7,7 @@ import signal
 import sqlite3
 import subprocess
 import sys
+import tempfile
 from pathlib import Path
 
 import pytest
@@ -128,14 +129,16 @@ def test_a_home_full_of_removed_files_goes_on_after_what_it_says(federation: Fed
 
 
 @pytest.mark.long
-def test_rm_works_in_a_folder_where_a_rename_waits_for_room(federation: Federation, tmp_path: Path) -> None:
-    """The file that the rename replaces stays whole until its successor is stored."""
+@pytest.mark.parametrize("replaces", [False, True])
+def test_room_can_be_made_where_a_rename_waits_for_it(federation: Federation, tmp_path: Path, replaces: bool) -> None:
+    """A file that it replaces stays whole so long, and what is stored under its name meanwhile is not lost."""
     alice = federation.found("alice", storage="40MB")
     alice.start()
     alice.ok("datastore", "create", "/media", "--replicas", "1")
     source, library, new = tmp_path / "source", tmp_path / "library", os.urandom(15 * MIB)
-    source.write_bytes(b"good")
-    alice.ok("put", source, "/media/film")
+    if replaces:
+        source.write_bytes(b"good")
+        alice.ok("put", source, "/media/film")
     source.write_bytes(os.urandom(28 * MIB))
     library.mkdir()
     alice.ok("mount", library)
@@ -145,15 +148,22 @@ def test_rm_works_in_a_folder_where_a_rename_waits_for_room(federation: Federati
     (library / "media/.tmp").rename(library / "media/film")
     wait_for(lambda: "storage is full" in alice.run("pending").out, "the upload to fail")
 
-    def stored() -> bytes:
-        (tmp_path / "back").unlink(missing_ok=True)
-        alice.ok("get", "/media/film", tmp_path / "back")
-        return (tmp_path / "back").read_bytes()
+    def stored() -> dict[str, bytes]:
+        with tempfile.TemporaryDirectory(dir=tmp_path) as back:
+            alice.run("get", "/media", back)
+            return {path.name: path.read_bytes() for path in Path(back).rglob("*") if path.is_file()}
 
     alice.ok("rm", "/media/large")
-    assert stored() == b"good"
-    alice.stop()
-    alice.storage = "200MB"
-    alice.start()
-    wait_for(lambda: stored() != b"good", "the rename")
-    assert stored() == new
+    assert stored().get("film") == (b"good" if replaces else None)
+    source.write_bytes(b"later")
+    alice.ok("put", source, "/media/film")
+    alice.ok("trash", "empty", "--yes")
+    wait_for(lambda: new in stored().values(), "the upload")
+    alice.ok("umount", library)
+    files = stored()
+    assert ".tmp" not in files
+    assert sorted(files.values(), key=len) == ([new] if replaces else [b"later", new])
+    if replaces:
+        before = alice.ok("versions", "/media/film", "--json").json["versions"][1]
+        alice.ok("restore", "/media/film", "--version", str(before["version"]), "--as", "/media/replaced")
+        assert stored()["replaced"] == b"later"

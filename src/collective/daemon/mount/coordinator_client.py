@@ -28,8 +28,9 @@ from google.protobuf.message import Message
 from collective.catalog import DataStore
 from collective.core.backoff import Backoff
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Refused, Unreachable
+from collective.core.errors import CollectiveError, Full, Refused, Unreachable
 from collective.core.full_seconds import IDLE_SECONDS, sleep_about, up_to
+from collective.core.layout import MAX_ENCRYPTED_CHUNK_BYTES
 from collective.core.observe import Observer
 from collective.core.sizes import MIB
 from collective.daemon.library_client import ReadSide, dial_own_coordinator
@@ -181,6 +182,10 @@ class CoordinatorClient:
     async def upload(self, content: PlainContent) -> EncryptedContent:
         try:
             return await self._uploader.upload(content)
+        except Full:
+            with suppress(CollectiveError):  # a coordinator that has to refuse a chunk frees space at once
+                await self._begin_upload(content.store_id, content.size_bytes, MAX_ENCRYPTED_CHUNK_BYTES)
+            raise
         except CollectiveError:
             raise
         except Exception as error:
@@ -190,9 +195,11 @@ class CoordinatorClient:
     def _report_unexpected(self, doing: str, error: Exception) -> None:
         self._observer.error("mount.unexpected", doing=doing, kind=type(error).__name__, reason=str(error))
 
-    async def _begin_upload(self, store_id: bytes, size_bytes: int) -> control_pb2.BeginUploadReply:
+    async def _begin_upload(
+        self, store_id: bytes, size_bytes: int, needed_bytes: int = 0
+    ) -> control_pb2.BeginUploadReply:
         # what is in the journal was taken: it goes to the nodes as far as there is room, whatever of it they have
-        request = control_pb2.BeginUploadRequest(store_id=store_id, size_bytes=size_bytes, needed_bytes=0)
+        request = control_pb2.BeginUploadRequest(store_id=store_id, size_bytes=size_bytes, needed_bytes=needed_bytes)
         return await self._ask(BEGIN_UPLOAD, request)
 
     def may_write(self, store: DataStore, path: bytes | None) -> bool:
