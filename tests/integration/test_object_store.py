@@ -39,7 +39,8 @@ def test_a_home_on_an_object_store_that_goes_away_and_comes_back(
     assert "the object store of s3://films/alice" in refused.err
     node = wait_for(lambda: _failing_node(alice), "the status to name the object store")
     assert node["chunks"] == 3
-    assert sum(one["unreadable_at_most"] for one in alice.status()["datastores"]) == 1
+    # that may have been a write which the starting store failed; failed reads show after the node's next check
+    wait_for(lambda: [one["unreadable_at_most"] for one in alice.status()["datastores"]] == [1], "the film to count")
     store.start()
     # SeaweedFS answers 500 until its volumes are registered again
     wait_for(lambda: alice.run("get", "/media/film.mkv", tmp_path / "back.mkv").code == 0, "the film to be read again")
