@@ -6,6 +6,7 @@ import asyncio
 import stat
 import unicodedata
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -209,7 +210,11 @@ def test_prefetch_enters_a_large_folder_only_once_it_is_prepared(homes: Homes, m
         return [entry.name for entry in in_tree(tree, BY_NAME, [first], tree.lists_quickly) if entry]
 
     assert planned() == [b"1"]
-    asyncio.run(tree.prepare(homes.ino("many")))
+    many = homes.ino("many")
+    with monkeypatch.context() as patch:
+        patch.setattr(homes.carol.reader.tree, "list", Mock(side_effect=Refused("its key has not come")))
+        assert not tree.lists_quickly(many)
+    asyncio.run(tree.prepare(many))
     assert planned() == [b"1", b"2", b"3", b"4", b"z"]
 
 

@@ -243,12 +243,15 @@ class MergedTree:
         await asyncio.wait({task})
 
     def lists_quickly(self, ino: int) -> bool:
-        """Whether a folder is prepared, or too small to need that. Raises: NotFound, Refused."""
+        """Whether a folder is prepared, or too small to need that; never raises."""
         if ino in self._folders:
             return True
-        sources = [one for one in self._sources(ino) if one]
-        most = LARGE // max(len(sources), 1)
-        return all(len(self._reader.tree.list(one, limit=most)) < most for one in sources)
+        try:
+            sources = [one for one in self._sources(ino) if one]
+            most = LARGE // max(len(sources), 1)
+            return all(len(self._reader.tree.list(one, limit=most)) < most for one in sources)
+        except CollectiveError:  # it is gone, or its key has not come
+            return False
 
     async def _prepare(self, ino: int) -> None:
         with suppress(CollectiveError):
