@@ -183,7 +183,8 @@ class CoordinatorClient:
         try:
             return await self._uploader.upload(content)
         except Full:
-            with suppress(CollectiveError):  # a coordinator that has to refuse a chunk frees space at once
+            # The coordinator does not see a node's refusal: ask it for one chunk's room, so that it frees space.
+            with suppress(CollectiveError):
                 await self._begin_upload(content.store_id, content.size_bytes, MAX_ENCRYPTED_CHUNK_BYTES)
             raise
         except CollectiveError:

@@ -1,4 +1,4 @@
-"""Ends the waiting O_DIRECT reads of a program that was told to end.
+"""Ends the waiting O_DIRECT reads of a program that received SIGINT, SIGTERM or SIGKILL.
 
 The kernel waits for such reads uninterruptibly and sends no FUSE_INTERRUPT, so pending signals are polled in /proc.
 pyfuse3 does not say who reads: the process that opened the file is watched.

@@ -360,7 +360,7 @@ class WriteBack:
     async def settle(self, store_id: bytes, inode: int) -> None:
         """Return when nothing queued puts or takes names in a directory, or when a file's content is in the home's
         database (`inode` is its number); what may go goes at once. A content that cannot be sent now stays. So do
-        changes that wait for room at the nodes: whoever recalls the lease may need it to make that room."""
+        changes that wait for room at the nodes: a command or another mount may need the lease to free space."""
         if (queue := self._queues.get(store_id)) is not None:
             tickets = queue.schedule.changing_names_in(inode)
             with suppress(Full):

@@ -455,7 +455,7 @@ class VersionSource:
             raise Corrupt(message)
         away_seconds = self._fetcher.absences.seconds(self._holders.domains()) if reasons else LOST_SECONDS
         if any(lacks) and not self._fetcher.reader.holders(self._reference.store_id, self._reference.version_id):
-            away_seconds = max(away_seconds, LOST_SECONDS)  # those that are away hardly have it
+            away_seconds = max(away_seconds, LOST_SECONDS)  # former holders rarely still have it: wait less long
             message = f"the file is damaged (store it again, or try when its former holders are back); {message}"
         raise Unreachable(message, away_seconds=away_seconds)
 
