@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hashlib
 import os
+import subprocess
 import time
 from collections import deque
 from collections.abc import Iterator
@@ -121,6 +122,32 @@ def test_a_film_fills_a_long_line(network: Network, federation: Federation, tmp_
         while fastest() * 8 <= 0.9 * line.mbit * 1e6:
             assert film.read(1 << 20), "the film was read, and the line never full"
             passed.append((time.monotonic(), network.passed_bytes("bob")))
+
+
+def test_copies_yield_to_a_film(network: Network, federation: Federation, tmp_path: Path) -> None:
+    """With equal shares the three copies would get three times as much as the film."""
+    alice, bob = two_homes(network, federation)
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    alice.ok("datastore", "grant", "/media", "read", "bob@media.collective")
+    (tmp_path / "films").mkdir()
+    for name in "abcd":
+        (tmp_path / "films" / name).write_bytes(os.urandom(20 << 20))
+    alice.ok("put", tmp_path / "films", "/media/films")
+    wait_for(lambda: len(bob.run("ls", "/media/films").out.split()) == 4, "bob to see the films")
+    network.line(Line(rtt_ms=30, mbit=20))
+    films = mount(bob, tmp_path / "library") / "media" / "films"
+    with (films / "d").open("rb") as film:
+        film.read(3 << 20)
+        copies = [subprocess.Popen(["cp", films / name, tmp_path]) for name in "abc"]
+        try:
+            played_bytes = len(film.read(12 << 20))
+            copied = [(tmp_path / name).stat().st_size for name in "abc"]
+        finally:
+            for copy in copies:
+                copy.kill()
+                copy.wait()
+    assert all(copied)
+    assert sum(copied) < played_bytes
 
 
 @pytest.mark.timeout(400)

@@ -281,6 +281,7 @@ class Film:
     layout = VersionLayout(5000, 8 << 20)
     at_hand_bytes = 0
     ahead_bytes = 1 << 30
+    distant_home = None
     first_ahead_bytes = 0
     is_idle = True
 

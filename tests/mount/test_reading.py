@@ -306,7 +306,7 @@ async def test_on_a_thin_line_little_is_on_its_way(
     reading = asyncio.create_task(reader.read(content, 20 * MIB, 128 * KIB))
     await until(lambda: sources.fills)
     reader._fetches.fetch_ahead(content)
-    assert 128 * KIB <= content.coming_bytes <= MIB
+    assert 128 * KIB <= content.fetches.size_bytes <= MIB
     assert sources.fills[0] == (2, 4 * MIB // (64 * KIB), 2), "what is waited for comes first"
     sources.gate.set()
     await reading
@@ -323,7 +323,7 @@ async def test_a_large_read_on_a_thin_line_is_fetched_in_turns(
     sources.fills.clear()
     reading = asyncio.create_task(reader.read(content, 20 * MIB, 2 * MIB))
     await until(lambda: sources.fills)
-    assert (len(sources.fills), content.coming_bytes) == (4, 2 * MIB)
+    assert (len(sources.fills), content.fetches.size_bytes) == (4, 2 * MIB)
     elsewhere = asyncio.create_task(reader.read(content, 10 * MIB, 256 * KIB))
     await until(lambda: len(sources.fills) > 4)
     assert [chunk for chunk, _, _ in sources.fills[4:]] == [1, 1], "who jumps does not wait"
@@ -337,7 +337,7 @@ async def test_fetches_wait_their_turn_for_as_long_as_the_line_delivers(
 ) -> None:
     """All of them together take twice as long as a fetch waits behind one that hangs."""
     monkeypatch.setattr(MemorySource, "ahead_bytes", 256 * KIB)
-    monkeypatch.setattr("collective.mount.read.fetches.TURN_SECONDS", 0.4)
+    monkeypatch.setattr("collective.mount.read.queues.TURN_SECONDS", 0.4)
     content = reader.open(film)
     await reader.read(content, 0, 1)
     line, fill, under_way = asyncio.Lock(), MemorySource.fill, [0]
@@ -358,7 +358,7 @@ async def test_a_fetch_that_hangs_holds_up_others_for_a_moment_only(
     reader: ContentReader, film: VersionReference, sources: MemorySources, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(MemorySource, "ahead_bytes", 512 * KIB)
-    monkeypatch.setattr("collective.mount.read.fetches.TURN_SECONDS", 0.01)
+    monkeypatch.setattr("collective.mount.read.queues.TURN_SECONDS", 0.01)
     content = reader.open(film)
     await reader.read(content, 0, 1)
     sources.gate.clear()

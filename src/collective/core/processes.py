@@ -1,6 +1,6 @@
-"""What the kernel says of a process: when it began, and whether it is suspended.
+"""What the kernel says of a process: its name, when it began, and whether it is suspended.
 
-Source: proc(5), /proc/pid/stat, fields 3 and 22.
+Source: proc(5), /proc/pid/stat, fields 3 and 22, and /proc/pid/comm.
 """
 
 from __future__ import annotations
@@ -21,6 +21,14 @@ def is_suspended(pid: int) -> bool:
     """Whether a signal has stopped it. That its whole container is paused does not show here. A tracing stop does not
     count: under strace every system call is one."""
     return _stat_fields(pid)[:1] == ["T"]
+
+
+def program_name(thread: int) -> str:
+    """The first 15 bytes of its name; "" when the thread has ended or is hidden from this process."""
+    try:
+        return Path(f"/proc/{thread}/comm").read_text(errors="replace").removesuffix("\n")
+    except OSError:
+        return ""
 
 
 def continue_line(pid: int) -> str:

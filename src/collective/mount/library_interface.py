@@ -94,6 +94,11 @@ class Source(Protocol):
         ...
 
     @property
+    def distant_home(self) -> str | None:
+        """The member that is asked for the bytes first, unless it is nearby."""
+        ...
+
+    @property
     def ahead_bytes(self) -> int:
         """So much is asked for at one time at most: on a thin line the next reader would wait for all of it."""
         ...

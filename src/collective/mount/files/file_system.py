@@ -416,13 +416,13 @@ class FileSystem:
         found = self.again.opens(thread, ino) if to_read else None
         if found is None:
             found = await self.check_name(ino, to_write=not to_read)
-        return await self._open(ino, flags, found, by_root=by_root)
+        return await self._open(ino, flags, found, by_root=by_root, thread=thread)
 
-    async def _open(self, ino: int, flags: int, found: Node | None, *, by_root: bool) -> OpenedFile:
+    async def _open(self, ino: int, flags: int, found: Node | None, *, by_root: bool, thread: int = 0) -> OpenedFile:
         """As `open`, of an inode that has its name still; `found` if it was looked up for that."""
         if _only_reads(flags):
             node = await self._with_present_size(found or self._view.get(ino))
-            opened = self._files.open(node, flags, kernel_size=self._kernel_cache.size_of(ino))
+            opened = self._files.open(node, flags, kernel_size=self._kernel_cache.size_of(ino), thread=thread)
             entry = self._kernel_cache.name_of(ino)
             if entry is not None and not opened.keep_cache and has_chunks(node):
                 asyncio.get_running_loop().call_later(READS_AFTER_SECONDS, self._prefetcher.opened, *entry, node)

@@ -44,7 +44,8 @@ class OpenInode:
 class FileHandle:
     """One `open` of a file. `maps`: it can be changed in a mapping; `appends`: whatever is written goes behind the end;
     `direct`: past the kernel's pages (O_DIRECT); `flushed`: closed, as far as the kernel sent; `counted`: among those
-    that may write; `by_root`: opened by root, whose writes leave set-user-id and set-group-id bits as they are."""
+    that may write; `by_root`: opened by root, whose writes leave set-user-id and set-group-id bits as they are;
+    `thread` opened it for reading."""
 
     opened: OpenInode
     writes: bool = False
@@ -54,6 +55,7 @@ class FileHandle:
     flushed: bool = False
     counted: bool = False
     by_root: bool = True
+    thread: int = 0
 
 
 @dataclass(slots=True)

@@ -100,14 +100,16 @@ class OpenFiles:
             for node in nodes:
                 self._ends.set_known_size(node.ino, node.size_bytes)
 
-    def open(self, node: Node, flags: int, *, by_root: bool = True, kernel_size: int | None = None) -> OpenedFile:
+    def open(
+        self, node: Node, flags: int, *, by_root: bool = True, kernel_size: int | None = None, thread: int = 0
+    ) -> OpenedFile:
         """One more handle; makes no call. `kernel_size`: the size that the kernel has cached, if that may be stale.
 
         Raises: OSError (EISDIR, EMFILE), CollectiveError.
         """
         number = self.hold(node, flags, by_root=by_root)
         handle = self._handles.get(number)
-        opened = handle.opened
+        opened, handle.thread = handle.opened, thread
         if opened.content is not None and not flags & os.O_TRUNC:  # else it was cut off already, and nobody reads it
             try:
                 self.reader.check_right(opened.content.reference)
@@ -311,6 +313,8 @@ class OpenFiles:
         if opened.seen != counter:
             with suppress(NotFound):  # removed: its content is the one it had
                 self._look(opened, self._view.get(opened.ino), counter)
+        if opened.content is not None:
+            opened.content.thread = handle.thread
         return await self._read_base(opened, offset, length)
 
     async def _read_base(self, opened: OpenInode, offset: int, length: int) -> bytes | memoryview:

@@ -48,7 +48,8 @@ from collective.mount.files.traversal import (
     path_to,
 )
 from collective.mount.library_interface import Names
-from collective.mount.read.reader import PLAYED_BYTES, ContentReader
+from collective.mount.read.contents import PLAYED_BYTES
+from collective.mount.read.reader import ContentReader
 from collective.mount.read.short_reads import MOST_SHORT_BYTES
 
 FOLDERS = 128  # in which files were opened lately, or are planned

@@ -6,19 +6,22 @@ its bytes must outlive that. Idle contents go least recently used first.
 
 from __future__ import annotations
 
-from asyncio import Future
 from collections import OrderedDict
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 from itertools import islice
 
 from collective.catalog.models import VersionReference
-from collective.core.errors import CollectiveError
+from collective.core.processes import program_name
+from collective.core.sizes import MIB
 from collective.mount.library_interface import Source
 from collective.mount.read.blocks import Blocks
+from collective.mount.read.queues import COPY_PROGRAMS, FetchQueue
 from collective.mount.read.read_ahead import ReadAhead
 from collective.mount.read.retry import Outage
 from collective.mount.settings import MountSettings
+
+PLAYED_BYTES = 16 * MIB  # a smaller file is no film
 
 
 def content_key(reference: VersionReference) -> tuple[bytes, bytes]:
@@ -29,21 +32,22 @@ def content_key(reference: VersionReference) -> tuple[bytes, bytes]:
 @dataclass(eq=False, slots=True)
 class Content:
     """`users` are open handles, `busy` counts reads and fetches under way; the first read opens `source`, and finds out
-    its `blocks`. `last_quarter`: where it begins, until a player was there. `coming_bytes` are being fetched,
-    by the fetches in `coming`: the size of each, in the order in which they began."""
+    its `blocks`. `last_quarter`: where it begins, until a player was there. `thread` opened the handle that was read
+    last; 0: unknown."""
 
     reference: VersionReference
     readahead: ReadAhead
     last_quarter: int
     users: int = 0
     busy: int = 0
-    coming_bytes: int = 0
-    coming: dict[Future[CollectiveError | None], int] = field(default_factory=dict)
+    thread: int = 0
+    fetches: FetchQueue = field(default_factory=FetchQueue)
     source: Source | None = None
     blocks: Blocks | None = None
     outage: Outage = field(default_factory=Outage)
     key: Hashable = field(init=False)
     size_bytes: int = field(init=False)
+    _program: tuple[int, str] = (0, "")  # the thread whose name was looked up, and that name
 
     def __post_init__(self) -> None:
         self.key, self.size_bytes = content_key(self.reference), self.reference.size_bytes
@@ -51,6 +55,12 @@ class Content:
     @property
     def idle(self) -> bool:
         return not self.users and not self.busy
+
+    @property
+    def is_copied(self) -> bool:
+        if self._program[0] != self.thread:
+            self._program = self.thread, program_name(self.thread)
+        return self._program[1] in COPY_PROGRAMS
 
 
 class ContentTable:

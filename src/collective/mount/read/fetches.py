@@ -15,7 +15,9 @@ On a thin line a sequential reader's own fetches queue too, since a router drops
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Awaitable, Callable, Coroutine
+from contextlib import suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -25,24 +27,26 @@ from collective.core.observe import Observer
 from collective.mount.library_interface import Source
 from collective.mount.read.blocks import Blocks
 from collective.mount.read.cache import Slot, SlotCache, segment_mask
-from collective.mount.read.contents import Content
+from collective.mount.read.contents import PLAYED_BYTES, Content
+from collective.mount.read.queues import Done, FetchQueue, Line
 from collective.mount.read.read_ahead import RUN_BYTES, Span
+from collective.mount.read.shares import ACTIVE_SECONDS
 from collective.mount.settings import MountSettings
 
 BESIDE_DEMANDED = 2  # fetches ahead of readers that begin while others are waited for
 LEAST_STEP_BYTES = 2 * SEGMENT_BYTES
-TURN_SECONDS = 1.5  # without progress: earlier fetches may hang at a home that is away, and this one be in the cache
 RUNS_UNDER_WAY, STEPS_UNDER_WAY = 4, 8  # so that a thin line is busy, and the first bytes are soon there
 
 
 @dataclass(eq=False, slots=True)
 class _Fetch:
-    """One fill under way; `done` gets None, or the error. It begins when `after` is done."""
+    """One fill under way; `done` gets None, or the error. It counts in `queues`, and begins after `turn`."""
 
     mask: int
     ahead: bool
-    done: asyncio.Future[CollectiveError | None]
-    after: asyncio.Future[CollectiveError | None] | None
+    done: Done
+    queues: list[FetchQueue]
+    turn: Callable[[], Awaitable[None]] | None
 
 
 class Fetches:
@@ -61,7 +65,8 @@ class Fetches:
         self._start = start
         self._room: set[asyncio.Future[None]] = set()
         self._ahead_count = 0
-        self._coming_bytes = 0
+        self._all = FetchQueue()
+        self._lines: defaultdict[str, Line] = defaultdict(Line)
         self.count = 0
         """Under way now."""
         self._hungry: dict[Content, None] = {}
@@ -92,13 +97,14 @@ class Fetches:
             self.forget(content)
             return
         now = asyncio.get_running_loop().time()
-        step, most_bytes = step_of(source), source.ahead_bytes
+        step = step_of(source)
+        queue, most_bytes = self._window(content, source)
         # while a program waits for bytes, the wire and the processors are for those; a thin line has its own limit
         is_waited_for = self.count > self._ahead_count and step == RUN_BYTES
         allowed = BESIDE_DEMANDED if is_waited_for else self._settings.parallel_fetches
         while self._ahead_count < min(allowed, self._settings.parallel_fetches):
             # a file that nobody reads yet gets what all others leave of the line
-            if (content.coming_bytes if content.readahead.proven_bytes else self._coming_bytes) + step > most_bytes:
+            if (queue if content.readahead.proven_bytes else self._all).size_bytes + step > most_bytes:
                 break
             span = content.readahead.take(now, step)
             if span is None:
@@ -127,24 +133,48 @@ class Fetches:
         in_turn: bool = False,
     ) -> None:
         """Start fetches for those segments of `span` in block `index` that are neither there nor on their way.
-        `in_turn`: each waits until the line has room. Others start at once, since the disk cache may have them."""
+        `in_turn`: each waits until the line has room, as those of copies always do beside a film. Others start at once,
+        since the disk cache may have them."""
         self.check_open()
+        queues = self._queues(content, source)
+        queue, most_bytes = self._window(content, source)
+        in_turn |= queue is not content.fetches
         for first, count in stretches(slot.absent(_within(blocks, index, span)), step_of(source) // SEGMENT_BYTES):
-            done: asyncio.Future[CollectiveError | None] = asyncio.get_running_loop().create_future()
-            after = _must_end(content, source, count * SEGMENT_BYTES) if in_turn else None
-            fetch = _Fetch(segment_mask(first, count), ahead, done, after)
+            done: Done = asyncio.get_running_loop().create_future()
+            after = queue.must_end(most_bytes - count * SEGMENT_BYTES) if in_turn else None
+            turn = None if after is None else partial(queue.wait_for, after)
+            fetch = _Fetch(segment_mask(first, count), ahead, done, queues, turn)
             slot.pending |= fetch.mask
             slot.pins += 1
             slot.fetches.append(fetch)
             content.busy += 1
-            content.coming[done] = count * SEGMENT_BYTES
-            content.coming_bytes += count * SEGMENT_BYTES
-            self._coming_bytes += count * SEGMENT_BYTES
+            for counting in queues:
+                counting.add(done, count * SEGMENT_BYTES)
             self._ahead_count += ahead
             self.count += 1
             chunk, segment = blocks.place(index, first)
             out = slot.segments(first, count)
             self._start(self._fill_slot(content, slot, fetch, partial(source.fill, chunk, segment, count, out)))
+
+    def _queues(self, content: Content, source: Source) -> list[FetchQueue]:
+        """The queues in which a fetch counts that begins now."""
+        queues = [self._all, content.fetches]
+        if (home := source.distant_home) is not None:
+            line = self._lines[home]
+            if content.is_copied:
+                queues.append(line.copies)
+            elif content.size_bytes >= PLAYED_BYTES and content.readahead.proven_bytes:
+                queues.append(line.films)
+                line.played_at = asyncio.get_running_loop().time()
+        return queues
+
+    def _window(self, content: Content, source: Source) -> tuple[FetchQueue, int]:
+        """The queue that limits the content's fetches, and how many bytes of it may be in flight."""
+        if (home := source.distant_home) is not None and content.is_copied:
+            line = self._lines[home]
+            if asyncio.get_running_loop().time() - line.played_at < ACTIVE_SECONDS:
+                return line.copies, source.ahead_bytes - line.films.size_bytes
+        return content.fetches, source.ahead_bytes
 
     async def wait_for(self, slot: Slot, needed: int) -> None:
         """Wait for the fetches that bring `needed`. Raises the error of a demanded one."""
@@ -181,8 +211,10 @@ class Fetches:
         error: CollectiveError | None = Unreachable("the mount is being unmounted")
         try:
             async with asyncio.timeout(self._settings.deadline_seconds):
-                if fetch.after is not None:
-                    await _wait_for_turn(content, fetch.after)
+                if fetch.turn is not None:
+                    with suppress(TimeoutError):  # a long queue is no reason to fail
+                        async with asyncio.timeout(self._settings.deadline_seconds / 2):
+                            await fetch.turn()
                 await fill()
             error = None
             slot.valid |= fetch.mask
@@ -199,8 +231,8 @@ class Fetches:
             slot.pending &= ~fetch.mask
             slot.fetches.remove(fetch)
             content.busy -= 1
-            self._coming_bytes -= content.coming[fetch.done]
-            content.coming_bytes -= content.coming.pop(fetch.done)
+            for queue in fetch.queues:
+                queue.remove(fetch.done)
             self._ahead_count -= fetch.ahead
             self.count -= 1
             fetch.done.set_result(error)
@@ -223,24 +255,6 @@ def step_of(source: Source) -> int:
     if source.ahead_bytes >= RUNS_UNDER_WAY * RUN_BYTES:
         return RUN_BYTES
     return max(LEAST_STEP_BYTES, 1 << (source.ahead_bytes // STEPS_UNDER_WAY).bit_length() - 1)
-
-
-def _must_end(content: Content, source: Source, size_bytes: int) -> asyncio.Future[CollectiveError | None] | None:
-    """The fetch that has to end before the line has room for so many bytes more; None: it has room now."""
-    room_bytes = source.ahead_bytes - size_bytes
-    if content.coming_bytes > room_bytes:
-        for done, coming_bytes in reversed(content.coming.items()):
-            if (room_bytes := room_bytes - coming_bytes) < 0:
-                return done
-    return None
-
-
-async def _wait_for_turn(content: Content, after: asyncio.Future[CollectiveError | None]) -> None:
-    while not after.done():
-        oldest = next(iter(content.coming))
-        ended, _ = await asyncio.wait({oldest, after}, timeout=TURN_SECONDS, return_when=asyncio.FIRST_COMPLETED)
-        if not ended:
-            return
 
 
 def unexpected(observer: Observer, doing: str, failure: Exception) -> CollectiveError:

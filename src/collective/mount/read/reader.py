@@ -23,7 +23,7 @@ from collective.core.sizes import MIB
 from collective.mount.library_interface import ReadStatistics, Source, Sources
 from collective.mount.read.blocks import Blocks
 from collective.mount.read.cache import Slot, SlotCache, segment_mask
-from collective.mount.read.contents import Content, ContentTable, content_key
+from collective.mount.read.contents import PLAYED_BYTES, Content, ContentTable, content_key
 from collective.mount.read.fetches import Fetches, step_of, unexpected
 from collective.mount.read.read_ahead import RUN_BYTES, Stream
 from collective.mount.read.retry import Patience
@@ -34,7 +34,6 @@ from collective.mount.settings import MountSettings
 RIGHT_SECONDS = 1.0  # many files are opened in that time
 RIGHT_OF_OPEN_SECONDS = 60.0
 EDGE_BYTES = 4 * MIB  # no chunk but the last is shorter
-PLAYED_BYTES = 16 * MIB  # who read so much in order plays the file
 
 
 class ContentReader:

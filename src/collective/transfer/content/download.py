@@ -285,11 +285,16 @@ class VersionSource:
         return 0 if self._beginning is None or page is None else self._beginning.plain_bytes(page.chunks[0])
 
     @property
+    def distant_home(self) -> str | None:
+        """See `mount.library_interface.Source`."""
+        holder = self._holders.best(self._fetcher.clock.monotonic()) if self._fetcher.rates else None
+        return holder.domain if holder is not None and holder.domain in self._fetcher.rates else None
+
+    @property
     def ahead_bytes(self) -> int:
         """See `mount.library_interface.Source`."""
-        holder = self._holders.best(self._fetcher.clock.monotonic())
-        rate = None if holder is None else self._fetcher.rates.get(holder.domain)
-        return NEAR_BYTES if rate is None else rate.ahead_bytes
+        home = self.distant_home
+        return NEAR_BYTES if home is None else self._fetcher.rates[home].ahead_bytes
 
     @property
     def first_ahead_bytes(self) -> int:
