@@ -112,6 +112,7 @@ def test_not_host_port(text):
         "direct:[::]",
         "lan:host:8001,0",
         "lan:host:8001,x y",
+        pytest.param("lan:host:8001," + "1" * 5000, id="5000 digits"),
         "direct:http://host:8001/",
     ],
 )

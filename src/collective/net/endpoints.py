@@ -103,7 +103,7 @@ def parse_endpoint(text: str) -> NetworkEndpoint:
         host, port = parse_host_port(rest, DEFAULT_PORT)
         same_port = join_host_port(host, port)
         data_host, data_port = parse_host_port(
-            join_host_port(host, int(lane)) if lane.isdecimal() else lane or same_port
+            join_host_port(host, int(lane)) if lane.isdecimal() and len(lane) < 10 else lane or same_port
         )
     except Misconfigured as error:
         raise Misconfigured(f"{text!r} is not an endpoint: {error.message}", _ENDPOINT_HINT) from error

@@ -47,7 +47,7 @@ class WanService:
         status, answer = _request("POST", self.url, body, headers)
         found = {_name(element): (element.text or "").strip() for element in _parse(answer).iter()}
         if status != http.client.OK:
-            code = found.get("errorCode", "")
+            code = found.get("errorCode", "")[:9]  # int() refuses thousands of digits
             raise IgdError(
                 int(code) if code.isdecimal() else MALFORMED, found.get("errorDescription") or f"it answers {status}"
             )
