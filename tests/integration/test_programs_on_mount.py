@@ -181,8 +181,6 @@ def test_restic(folder: Path, tmp_path: Path) -> None:
 @pytest.mark.long
 def test_backups_that_cannot_be_deleted(alice: Home, tmp_path: Path) -> None:
     """restic and borg make one after the other, with their locks and indexes; nothing else can be removed as one."""
-    if shutil.which("borg") is None:
-        pytest.skip("borg is not installed")
     alice.ok("datastore", "create", "/safe", "--replicas", "1")
     safe, source = alice.path.parent / "mnt" / "safe", tmp_path / "photos"
     wait_for(safe.exists, "the mount to show it")
