@@ -134,7 +134,7 @@ async def _fetch_into(
             os.ftruncate(descriptor, start)
             os.lseek(descriptor, start, os.SEEK_SET)
             await write_version(source, descriptor, start, advance, sparse=True)
-            os.ftruncate(descriptor, node.size_bytes)
+            os.ftruncate(descriptor, source.layout.size_bytes)  # `node` may be that of an earlier version
             try:
                 await finish(asyncio.get_running_loop().run_in_executor(None, _complete, descriptor, node, xattrs))
             except OSError:

@@ -190,6 +190,8 @@ class _Copy:
     async def _fetch(self, node: Node, target: Path, progress: Progress) -> None:
         async with self._gate:
             try:
+                if not isinstance(self._tree, PastTree):
+                    node = self._tree.get(node.ino)  # it may have been listed hours ago
                 xattrs = self._attributes(node, target)
                 resumed = await fetch_file(self._side, self._tree, node, target, xattrs, progress.of_file())
             except CollectiveError as error:
