@@ -119,6 +119,17 @@ def test_a_folder_comes_back_as_it_was(library: Library, source: Path, tmp_path:
         assert shape(Path(back, "copy")) == shape(source)
 
 
+def test_extended_attributes_of_folders_go_along(library: Library, tmp_path: Path) -> None:
+    (tmp_path / "music" / "album").mkdir(parents=True)
+    try:
+        os.setxattr(tmp_path / "music" / "album", "user.mood", b"fine")
+    except OSError:
+        pytest.skip("this file system keeps no attributes")
+    library.run("put", tmp_path / "music", "/media/music")
+    library.run("get", "/media/music", tmp_path / "back")
+    assert os.getxattr(tmp_path / "back" / "album", "user.mood") == b"fine"
+
+
 def test_extended_attributes_go_along(library: Library, tmp_path: Path) -> None:
     (tmp_path / "song").write_text("la")
     try:

@@ -191,12 +191,17 @@ def _lock(descriptor: int, target: Path) -> None:
 
 def _complete(descriptor: int, node: Node, xattrs: Mapping[bytes, bytes]) -> None:
     """Give a whole file its attributes, and make both durable. Raises: OSError."""
-    for name, value in xattrs.items():
-        with contextlib.suppress(OSError):  # a file system without them, such as a USB stick's
-            os.setxattr(descriptor, name, value)
+    set_xattrs(descriptor, xattrs)
     mode = stat.S_IMODE(node.mode) & ~SET_ID_BITS
     os.utime(descriptor, ns=(node.mtime_ns, node.mtime_ns))
     if mode & OWN_BITS != OWN_BITS:
         os.fsync(descriptor)  # the long wait comes first: a read-only partial file could not be continued
     os.fchmod(descriptor, mode)
     os.fsync(descriptor)
+
+
+def set_xattrs(target: int | Path, xattrs: Mapping[bytes, bytes]) -> None:
+    """Give an open file, or a folder, extended attributes. It must still be writable."""
+    for name, value in xattrs.items():
+        with contextlib.suppress(OSError):  # a file system without them, such as a USB stick's
+            os.setxattr(target, name, value)

@@ -18,7 +18,7 @@ from pathlib import Path
 from collective.catalog import Inline, Node, VersionReference, is_returning
 from collective.catalog.queries.past_tree import PastTree
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Full, Misconfigured, Refused
+from collective.core.errors import CollectiveError, Full, Misconfigured, NotFound, Refused
 from collective.core.layout import SEGMENT_BYTES
 from collective.core.whole_files import sync_folder
 from collective.daemon.commands.fetch_file import (
@@ -30,6 +30,7 @@ from collective.daemon.commands.fetch_file import (
     children,
     fetch_file,
     replacing,
+    set_xattrs,
     stream_file,
 )
 from collective.daemon.commands.many_files import Advance, Failures, LeftOut, Progress, portions
@@ -238,6 +239,8 @@ class _Copy:
                 or set(os.listdir(bytes(target))) - {name for name, _ in children(self._tree, folder)}
             ):
                 return  # it is more than the copy, as /tmp is even while empty, or a user's own folder
+            with suppress(NotFound, Refused):  # removed, or not readable any more, since it was listed
+                set_xattrs(target, self._attributes(folder, target))
             target.chmod(stat.S_IMODE(folder.mode))
             os.utime(target, ns=(folder.mtime_ns, folder.mtime_ns))
         except OSError as error:
