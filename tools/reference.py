@@ -47,9 +47,10 @@ CONFIGURATION_INTRODUCTION = """# Configuration
 A home works without any editing: `federation init` and `join` write its `config.json`. An option of the command line
 overrides an environment variable, which overrides the file. `--config FILE` names another file.
 
-The files are JSON. Unknown keys are refused with the line they stand in; a key with `null` counts as not set. A size is
-a number of bytes or a text such as `"20TB"`, a duration a number of seconds or a text such as `"30s"`. `[]` after a key
-stands for each item of a list. The coordinator and the node read their file when they start.
+The files are JSON. Unknown keys are refused with the line they stand in; a key with `null` counts as not set, unless
+its description gives `null` a meaning. A size is a number of bytes or a text such as `"20TB"`, a duration a number of
+seconds or a text such as `"30s"`. `[]` after a key stands for each item of a list. The coordinator and the node
+read their file when they start.
 """
 
 OTHER_VARIABLES = (

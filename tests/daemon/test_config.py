@@ -303,3 +303,10 @@ def test_a_place_without_a_port_gets_the_usual_one(tmp_path: Path) -> None:
         assert (config.coordinator.listen, config.coordinator.lane) == ("[::]:8001", "0.0.0.0:8002")
     file.write_text('{"node": {"lane": "0.0.0.0"}}')
     assert load_node_config(file, {}).node.lane == "0.0.0.0:8003"
+
+
+def test_copies_of_a_silent_home_can_be_left_where_they_are(file: Path) -> None:
+    """null means never for `rereplicate_after`, whose default is a day."""
+    assert load_coordinator_config(file, {}).coordinator.rereplicate_after == 86_400
+    file.write_text('{"coordinator": {"rereplicate_after": null}}')
+    assert load_coordinator_config(file, {}).coordinator.rereplicate_after is None

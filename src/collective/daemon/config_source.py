@@ -17,6 +17,7 @@ from collective.core.json_text import JsonPath, JsonText, parse_json_text
 _Model = TypeVar("_Model", bound=BaseModel)
 
 MAX_FILE_BYTES = 4 << 20  # a whole film given by mistake is not read to its end
+NULL_MEANS_NEVER = frozenset({"rereplicate_after"})  # keys that take null and have another default
 
 # What pydantic found -> (what is wrong, what to do); `{input}` and the error's own values are filled in.
 _WORDS: Mapping[str, tuple[str, str]] = {
@@ -103,9 +104,11 @@ def _read(path: Path) -> JsonText:
 
 
 def _without_null(value: Any) -> Any:
-    """A key with null is one that is not set."""
+    """A key with null is one that is not set, except those of `NULL_MEANS_NEVER`."""
     if isinstance(value, dict):
-        return {key: _without_null(inner) for key, inner in value.items() if inner is not None}
+        return {
+            key: _without_null(inner) for key, inner in value.items() if inner is not None or key in NULL_MEANS_NEVER
+        }
     return [_without_null(inner) for inner in value] if isinstance(value, list) else value
 
 
