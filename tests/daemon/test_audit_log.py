@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import resource
 from pathlib import Path
 
 import pytest
@@ -162,3 +163,18 @@ def test_emptying_the_trash_is_noted_with_its_outcome(tmp_path: Path, waits_for:
     asyncio.run(handlers["EmptyTrash"](Caller(None), control_pb2.EmptyTrashRequest(path=b"/media", with_versions=True)))
     noted = [(one["event"], one["path"], one["with_versions"], one["outcome"]) for one in entries(tmp_path)]
     assert noted == [("EmptyTrash", "/media", True, outcome)]
+
+
+def test_a_disk_that_was_full_leaves_the_chain_whole(tmp_path: Path) -> None:
+    """Half a line would swallow the next one, and pass for tampering for as long as the file is kept."""
+    log = AuditLog(tmp_path, ManualClock())
+    log.note("before")
+    limits = resource.getrlimit(resource.RLIMIT_FSIZE)
+    resource.setrlimit(resource.RLIMIT_FSIZE, ((tmp_path / "audit.jsonl").stat().st_size + 20, limits[1]))
+    try:
+        with pytest.raises(OSError, match="too large"):
+            log.note("does not fit")
+    finally:
+        resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    log.note("after")
+    assert verify_audit(read_audit(tmp_path)) == (2, "")

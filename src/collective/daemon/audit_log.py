@@ -126,8 +126,14 @@ class AuditLog:
             document = {"time": moment, "event": event, **fields, "previous": previous}
             lines.append(json.dumps(document, ensure_ascii=False).encode(errors="replace") + b"\n")
             previous = sha256(lines[-1]).hexdigest()
-        with self._path.open("ab") as file:
-            file.write(b"".join(lines))
+        with self._path.open("ab", buffering=0) as file:
+            size_bytes, rest = file.tell(), b"".join(lines)
+            try:
+                while rest:
+                    rest = rest[file.write(rest) :]
+            except OSError:
+                file.truncate(size_bytes)  # what a full disk took of them would break the chain
+                raise
             full = file.tell() >= FILE_BYTES
         self._previous = previous
         if full:
