@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from collective.catalog.models import StoreLimits
 from collective.core.address import member_identity
 from collective.core.errors import Refused
 from collective.wire import control_pb2, feed_pb2
@@ -15,15 +14,20 @@ MAX_KEEP_VERSIONS = 1_000_000
 MAX_QUOTA_BYTES = (1 << 63) - 1  # what a column holds
 
 
-def limits_of(definition: feed_pb2.DataStoreDefinition) -> StoreLimits:
-    """What counts for a DataStore: what its owner set, else the defaults."""
+def limits_of(definition: feed_pb2.DataStoreDefinition) -> control_pb2.DataStoreLimits:
+    """What counts for a DataStore: what its owner set, else the defaults. A quota of 0: none.
+
+    A content that was replaced or removed is kept for `keep_seconds`. Of a file that is still there the newest
+    `keep_versions` old contents stay beyond that. `append_only`: no file is changed or removed before `keep_seconds`
+    have passed since it was written. `member_quotas` by member domain.
+    """
     default = BACKUP_KEEP_SECONDS if definition.strategy == feed_pb2.BACKUP else DEFAULT_KEEP_SECONDS
-    return StoreLimits(
+    return control_pb2.DataStoreLimits(
         keep_seconds=definition.keep_seconds if definition.HasField("keep_seconds") else default,
         keep_versions=definition.keep_versions,
         append_only=definition.append_only,
         quota_bytes=definition.quota_bytes,
-        member_quotas=dict(definition.member_quotas),
+        member_quotas=definition.member_quotas,
     )
 
 
@@ -51,14 +55,3 @@ def check_limits(definition: feed_pb2.DataStoreDefinition) -> None:
             raise Refused("a quota beyond all bounds")
     if definition.quota_bytes > MAX_QUOTA_BYTES:
         raise Refused("a quota beyond all bounds")
-
-
-def limits_message(limits: StoreLimits) -> control_pb2.DataStoreLimits:
-    """As commands read them."""
-    return control_pb2.DataStoreLimits(
-        keep_seconds=limits.keep_seconds,
-        keep_versions=limits.keep_versions,
-        append_only=limits.append_only,
-        quota_bytes=limits.quota_bytes,
-        member_quotas=limits.member_quotas,
-    )

@@ -10,7 +10,7 @@ from typing import NamedTuple
 from cryptography import x509
 
 from collective.core.layout import AES_GCM, CHUNK_SIZE_BACKUP_BYTES, CHUNK_SIZE_BYTES
-from collective.wire import feed_pb2
+from collective.wire import control_pb2, feed_pb2
 
 DELETED = b"/.deleted"  # above the paths of deleted DataStores; who does not know that shows them there, empty
 
@@ -34,22 +34,6 @@ class Member:
 
 
 @dataclass(frozen=True)
-class StoreLimits:
-    """What an owner set for a DataStore. A quota of 0: none; `member_quotas` by member domain.
-
-    A content that was replaced or removed is kept for `keep_seconds`. Of a file that is still there the newest
-    `keep_versions` old contents stay beyond that. `append_only`: no file is changed or removed before `keep_seconds`
-    have passed since it was written.
-    """
-
-    keep_seconds: int
-    keep_versions: int
-    append_only: bool
-    quota_bytes: int
-    member_quotas: Mapping[str, int]
-
-
-@dataclass(frozen=True)
 class DataStore:
     """One DataStore. `owner` is the member domain; `readable` whether this home holds its current key."""
 
@@ -64,7 +48,7 @@ class DataStore:
     metadata: Mapping[str, str]
     readable: bool
     store_number: int  # of its tree here; 0 until that is there
-    limits: StoreLimits
+    limits: control_pb2.DataStoreLimits  # as `limits_of` gives them; shared, and not to be changed
     adopts: bytes = b""  # the id of a removed member's DataStore whose files are in this one …
     adopted_whole: bool = False  # … all of them
     is_hidden: bool = False  # its files are read in one that adopted them; or another member still brings them

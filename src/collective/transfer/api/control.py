@@ -18,7 +18,6 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.grant_paths import live_datastores
 from collective.catalog.invites import is_promised
 from collective.catalog.key_backups import predecessors
-from collective.catalog.limits import limits_message
 from collective.catalog.permissions import has_expired, rights_text
 from collective.catalog.queries.reader import Reader
 from collective.catalog.queries.space_used import earlier_bytes
@@ -228,7 +227,7 @@ class ControlService:
             feed_id=store.feed_id,
             readable=store.readable,
             metadata=dict(store.metadata),
-            limits=limits_message(store.limits),
+            limits=store.limits,
             stored_bytes=counts.size_bytes
             + earlier_bytes(self.catalog.reader, store, self.catalog.writer.earlier_by_member),
             used_by_member=used,
