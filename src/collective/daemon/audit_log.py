@@ -27,41 +27,16 @@ from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Refused
 from collective.core.observe import Field, Observer, Severity
-from collective.net.methods import Caller, Handler
+from collective.net.methods import RPC, Caller, Handler
 from collective.wire import control_pb2, feed_pb2
 
 FILE_BYTES = 8 << 20
 FILES_KEPT = 16
 REPEATED_SECONDS = 900.0  # a player that goes on reading asks for a new ticket now and then
 REMEMBERED = 4096
-ADMINISTRATIVE = frozenset(
-    {
-        "CreateDataStore",
-        "RenameDataStore",
-        "DeleteDataStore",
-        "AdoptDataStore",
-        "EmptyTrash",
-        "DiscardPending",
-        "GrantRights",
-        "RevokeRights",
-        "Bundle",
-        "ConfirmMember",
-        "CreateInvite",
-        "CreateToken",
-        "RevokeInvite",
-        "RemoveMember",
-        "RevokeMachine",
-        "DrainNode",
-        "Leave",
-        "AddDeputy",
-        "TakeOver",
-        "SetRecoveryKey",
-        "AllowRecovery",
-        "HandOver",
-        "ShareRights",
-        "UnshareRights",
-    }
-)
+_CHANGING = {name.removeprefix("Control/") for name, one in RPC.items() if name.startswith("Control/") and one.changes}
+# The feeds name who wrote files, and pins lose nothing.
+ADMINISTRATIVE = (_CHANGING - {"Commit", "Pin"}) | {"AllowRecovery", "ShareRights", "UnshareRights"}
 SHOWN_FIELDS = (
     "path",
     "new_path",
