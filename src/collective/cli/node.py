@@ -24,7 +24,7 @@ from collective.cli.lazy import LazyGroup
 from collective.cli.printing import note
 from collective.core.errors import Misconfigured
 from collective.core.sizes import parse_size
-from collective.daemon.home_folder import HomeFolder, storage_place
+from collective.daemon.home_folder import CARRIED_NODE, HomeFolder, storage_place
 from collective.daemon.node import NodeSettings, run_node
 from collective.daemon.runtime import (
     LogObserver,
@@ -38,7 +38,6 @@ from collective.daemon.runtime import (
 from collective.net.listeners import ports_named_by
 from collective.transfer.nodes.limits import NodeLimits
 
-NODE_NAME = "node-01"
 NODE_DATA_ADDRESS = "127.0.0.1:8003"
 
 
@@ -123,7 +122,9 @@ def node(
     if embedded:
         # a coordinator of an earlier release that is still running does not pass them
         figures = json.loads(limits) if limits else current_home(config_file).config().performance.limits
-        settings = replace(given, name=name or NODE_NAME, lane=lane or NODE_DATA_ADDRESS, limits=NodeLimits(*figures))
+        settings = replace(
+            given, name=name or CARRIED_NODE, lane=lane or NODE_DATA_ADDRESS, limits=NodeLimits(*figures)
+        )
     else:
         settings = _with_configuration(given, home, config_file, has_path=bool(storage_path))
     if not settings.storage_bytes:
@@ -179,7 +180,7 @@ def _with_configuration(
 def _carried_name(home: HomeFolder) -> str:
     """The name of the certificate and key that were copied here, if there is just one pair; else the default name."""
     names = {path.stem for path in home.identity.glob("*.key") if path.with_suffix(".crt").exists()}
-    return names.pop() if len(names) == 1 else NODE_NAME
+    return names.pop() if len(names) == 1 else CARRIED_NODE
 
 
 def _check_enrolled(home: HomeFolder, name: str, enrolled_as: str) -> None:
@@ -193,8 +194,8 @@ def _check_enrolled(home: HomeFolder, name: str, enrolled_as: str) -> None:
         )
     raise Misconfigured(
         f"{home.path} is not enrolled as a storage node yet",
-        f"at the coordinator: collective enroll token --as {name if name != NODE_NAME else 'node-02'}; it prints what"
-        " to type here",
+        f"at the coordinator: collective enroll token --as {name if name != CARRIED_NODE else 'node-02'};"
+        " it prints what to type here",
     )
 
 

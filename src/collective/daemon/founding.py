@@ -38,7 +38,7 @@ def found_home(
             member_domain,
             endpoints or [],
             clock.wall(),
-            made_home.catalog_opener(clock, federation_domain=federation_domain),
+            made_home.catalog_opener(clock),
             root_directory,
             tuple(datastores),
         )

@@ -144,11 +144,7 @@ class Home(HomeFolder):
             return {member.domain for member in reader.members()}
 
     def catalog_opener(
-        self,
-        clock: Clock,
-        observer: Observer = SILENT,
-        federation_domain: str = "",
-        heads: FolderHeadKeeper | None = None,
+        self, clock: Clock, observer: Observer = SILENT, heads: FolderHeadKeeper | None = None
     ) -> Callable[[HomeKeys, x509.Certificate], Catalog]:
         """How this home's catalogue is opened for writing; the lock must be held."""
         from collective.transfer.replicas.placement import choose_hosts  # not needed by commands that only read
@@ -162,7 +158,7 @@ class Home(HomeFolder):
             upgrade_database(self.database, observer)
             return Catalog(
                 self.database,
-                federation_domain=federation_domain or home_keys.coordinator.identity.federation_domain,
+                federation_domain=home_keys.coordinator.identity.federation_domain,
                 root_certificate=root,
                 own=home_keys.keys,
                 heads=heads or FolderHeadKeeper(*self.head_folders()),
