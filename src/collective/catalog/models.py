@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import stat
-from collections.abc import Mapping
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -196,3 +196,13 @@ class MissingCopy:
     number: int
     store_id: bytes
     version_id: bytes
+
+
+def folder_entries(
+    page_of: Callable[[int, bytes], Sequence[tuple[bytes, Node]]], ino: int
+) -> Iterator[tuple[bytes, Node]]:
+    """All names in a folder, in order, read page by page. `page_of`: a tree's `list`."""
+    after = b""
+    while page := page_of(ino, after):
+        yield from page
+        after = page[-1][0]

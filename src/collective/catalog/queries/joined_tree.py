@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING
 
-from collective.catalog.models import DataStore, Inline, Node, VersionReference, leading_folder
+from collective.catalog.models import DataStore, Inline, Node, VersionReference, folder_entries, leading_folder
 from collective.catalog.queries.committed_tree import CommittedTree, check_readable
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, ROOT_INO, conflict_name, located
 from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER
@@ -115,12 +115,9 @@ class JoinedTree:
         committed = self._look()
         if ino >> NUMBER_BITS not in self._queued_prefixes:
             return committed.names(ino)
-        found: builtins.list[tuple[bytes, Node]] = []
-        while page := self.list(ino, found[-1][0] if found else b""):
-            found += page
         return [
             (name, node.ino, node.mode, node.size_bytes)
-            for name, node in found
+            for name, node in folder_entries(self.list, ino)
             if node.ino >> NUMBER_BITS == ino >> NUMBER_BITS
         ]
 

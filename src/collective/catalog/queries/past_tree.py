@@ -14,7 +14,7 @@ import stat
 from bisect import bisect_right
 from collections.abc import Iterable
 
-from collective.catalog.models import DataStore, Inline, Node, VersionReference, content_in
+from collective.catalog.models import DataStore, Inline, Node, VersionReference, content_in, folder_entries
 from collective.catalog.queries.committed_tree import CHILDREN
 from collective.catalog.queries.reader import Reader
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
@@ -114,26 +114,23 @@ class PastTree:
         found: dict[bytes, Node] = {}
         query = f"SELECT i.number, i.content_change {CHILDREN}"
         made = dict(self._reader.database.rows(query, store.store_number, folder))
-        after = b""
-        while page := self._reader.tree.list(located(store, folder), after):
-            after = page[-1][0]
-            for name, node in page:
-                change = made.get(node.number)
-                if node.store_id != store.feed_id:  # another DataStore that stands inside, or a folder leading to one
-                    if not self._is_one_store:
-                        found[name] = node
-                elif change is None:
-                    continue  # only queued here
-                elif change <= last:
+        for name, node in folder_entries(self._reader.tree.list, located(store, folder)):
+            change = made.get(node.number)
+            if node.store_id != store.feed_id:  # another DataStore that stands inside, or a folder leading to one
+                if not self._is_one_store:
                     found[name] = node
-                elif stat.S_ISREG(node.mode) and (then := self._row_then(store, node.number, last)) is not None:
-                    content, size, mtime_ns = then
-                    found[name] = node._replace(
-                        size_bytes=size,
-                        mtime_ns=mtime_ns,
-                        version_id=content.version_id or None,
-                        hole_bytes=content.hole_bytes,
-                    )
+            elif change is None:
+                continue  # only queued here
+            elif change <= last:
+                found[name] = node
+            elif stat.S_ISREG(node.mode) and (then := self._row_then(store, node.number, last)) is not None:
+                content, size, mtime_ns = then
+                found[name] = node._replace(
+                    size_bytes=size,
+                    mtime_ns=mtime_ns,
+                    version_id=content.version_id or None,
+                    hole_bytes=content.hole_bytes,
+                )
         return found
 
     def _removed_since(self, store: DataStore, number: int, last: int) -> Node | None:

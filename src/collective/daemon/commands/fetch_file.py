@@ -26,19 +26,10 @@ NAME_BYTES = 255  # the longest name on Linux's file systems
 SET_ID_BITS = stat.S_ISUID | stat.S_ISGID
 OWN_BITS = stat.S_IRUSR | stat.S_IWUSR
 STDOUT = 1
-PAGE_NAMES = 1000
 PARTIAL = ".part-collective"  # other programs make .NAME.part
 
 FileTree = JoinedTree | PastTree
 """Where names and contents come from: the library as it is, or as it was."""
-
-
-def children(tree: FileTree, folder: Node) -> Iterator[tuple[bytes, Node]]:
-    """All names in a folder, in order, read page by page."""
-    after = b""
-    while page := tree.list(folder.ino, after, PAGE_NAMES):
-        yield from page
-        after = page[-1][0]
 
 
 async def fetch_file(

@@ -16,6 +16,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from collective.catalog import Inline, Node, VersionReference, is_returning
+from collective.catalog.models import folder_entries
 from collective.catalog.queries.past_tree import PastTree
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Full, Misconfigured, NotFound, Refused
@@ -27,7 +28,6 @@ from collective.daemon.commands.fetch_file import (
     FileTree,
     cannot_write,
     check_apart,
-    children,
     fetch_file,
     replacing,
     set_xattrs,
@@ -143,7 +143,7 @@ class _Copy:
             folder, target = waiting.pop()
             self._folders.append((folder, target))
             folded: dict[str, Path] = {}
-            for name, child in children(self._tree, folder):
+            for name, child in folder_entries(self._tree.list, folder.ino):
                 inside = target / os.fsdecode(name)
                 try:
                     check_apart(folded.setdefault(inside.name.casefold(), inside), inside)
@@ -236,7 +236,7 @@ class _Copy:
         try:
             if is_top and (
                 target.stat().st_mode & stat.S_ISVTX
-                or set(os.listdir(bytes(target))) - {name for name, _ in children(self._tree, folder)}
+                or set(os.listdir(bytes(target))) - {name for name, _ in folder_entries(self._tree.list, folder.ino)}
             ):
                 return  # it is more than the copy, as /tmp is even while empty, or a user's own folder
             with suppress(NotFound, Refused):  # removed, or not readable any more, since it was listed

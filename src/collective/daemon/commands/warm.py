@@ -11,11 +11,12 @@ from pathlib import Path
 from typing import Any
 
 from collective.catalog import Inline, Node, VersionReference
+from collective.catalog.models import folder_entries
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Full, Misconfigured
 from collective.core.observe import SILENT
 from collective.core.sizes import format_size
-from collective.daemon.commands.fetch_file import children, stream_file
+from collective.daemon.commands.fetch_file import stream_file
 from collective.daemon.commands.many_files import Advance, Failures, LeftOut, Progress
 from collective.daemon.disk_cache import open_disk_cache
 from collective.daemon.home import Home
@@ -107,5 +108,5 @@ def _contents(side: ReadSide, path: bytes, owner: str, result: WarmResult) -> It
             result.left_out.add("left out, because this home may not read it", os.fsdecode(name))
         elif node.is_directory:
             top = name.rstrip(b"/") + b"/"
-            below = [(top + child_name, child) for child_name, child in children(side.reader.tree, node)]
+            below = [(top + child_name, child) for child_name, child in folder_entries(side.reader.tree.list, node.ino)]
             waiting += reversed(below)
