@@ -326,3 +326,14 @@ def test_a_refused_change_counts_for_no_quota(federation: TestFederation) -> Non
     malformed = feed_pb2.Content(size_bytes=0, inline=b"more than it says")
     assert bob.hand_in(set_content=feed_pb2.SetContent(inode=bob.number(b"/safe/one"), content=malformed))
     assert bob.make(b"two", 600) == errno.EDQUOT
+
+
+@pytest.mark.parametrize("mode", [0o100644, 0o40755], ids=["file", "folder"])
+def test_extended_attributes_free_their_quota_with_their_inode(federation: TestFederation, mode: int) -> None:
+    alice = federation.catalogs["alice"]
+    limits = control_pb2.DataStoreLimits(quota_bytes=1000)
+    datastores.configure_datastore(alice.writer, control_pb2.CreateDataStoreRequest(path=b"/safe", limits=limits))
+    bob = Bob(federation, alice)
+    assert [bob.make(b"labelled", mode=mode), bob.label(b"/safe/labelled", bytes(600))] == [0, 0]
+    assert bob.unlink(b"labelled") == 0
+    assert [bob.make(b"too large", 1001), bob.make(b"fits", 1000)] == [errno.EDQUOT, 0]

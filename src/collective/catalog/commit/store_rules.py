@@ -99,9 +99,11 @@ class StoreRules:
         return self._domain, 0
 
     def _without(self, node: InodeRow | None) -> tuple[str, int]:
-        """A name less."""
-        last = node is not None and stat.S_ISREG(node.mode) and node.link_count <= 1
-        return _creator(node), -node.size_bytes if node is not None and last else 0
+        """A name less; content and extended attributes go with the last one."""
+        if node is None or (node.link_count > 1 and not node.is_directory):
+            return _creator(node), 0
+        content_bytes = node.size_bytes if stat.S_ISREG(node.mode) else 0
+        return node.creator, -content_bytes - self._view.tables.xattr_bytes(node.number)
 
 
 def _creator(node: InodeRow | None) -> str:

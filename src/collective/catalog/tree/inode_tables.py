@@ -179,6 +179,14 @@ class InodeTables:
         query = "SELECT value FROM xattrs WHERE store = ? AND inode = ? AND name = ?"
         return self._database.value(query, self._store, number, name)
 
+    def xattr_bytes(self, number: int) -> int:
+        """The names and values of all extended attributes of an inode that is there."""
+        stored = self._database.rows(
+            "SELECT name, value FROM xattrs WHERE store = ? AND inode = ?", self._store, number
+        )
+        present = ({} if number in self._gone else dict(stored)) | self._xattrs[number]
+        return sum(len(name) + len(value) for name, value in present.items() if value is not None)
+
     # ------------------------------------------------------------ what the rules change
 
     def insert(self, number: int, attributes: Attributes) -> None:
