@@ -17,6 +17,8 @@ from support.memory import tmp_path as tmp_path
 
 from collective.catalog import datastores, holdings
 from collective.catalog.proofs import failed_members, unproven_members
+from collective.chunks import encrypt_chunk, page_name
+from collective.core.layout import ChunkReference, encode_page
 from collective.transfer.replicas import examiner
 from collective.transfer.replicas.examiner import Examiner
 from collective.transfer.replicas.placement import PlacementRetry
@@ -331,3 +333,33 @@ async def test_silence_adds_up_over_days_with_a_home_that_is_off_at_night(
             if off == ALICE:
                 world.asks = replace(world.asks, _silences={}, _examinations={}, _pauses={})
     assert failed_members(world.alice.writer) == (set() if answers_once else {BOB})
+
+
+@pytest.mark.parametrize("is_its_list", [True, False])
+async def test_a_list_of_chunks_that_the_owner_lacks_is_fetched_from_the_holder(
+    world: World, is_its_list: bool
+) -> None:
+    """After the loss of its database a home gets back only the lists of what it holds itself."""
+    await world.asks.rounds(1)
+    chunk = encrypt_chunk(bytes(32), bytes(5000))
+    page = encode_page([ChunkReference(chunk.id, 5000)])
+    name = page_name(page if is_its_list else b"another")
+    layout = feed_pb2.Layout(
+        version_id=bytes(16), size_bytes=5000, chunk_size_bytes=8 << 20, pages=[name], members=[ALICE, BOB]
+    )
+    world.alice.writer.append_store(world.store, feed_pb2.StorePublic(layouts=[layout]))
+    world.federation.sync()
+    holdings.hold(world.bob.writer, world.store, [layout.version_id])
+    world.federation.sync()
+
+    async def read(*asked: Any, hashes: bool) -> tuple[int, int]:
+        answer = chunk.hashes + chunk.encrypted
+        asked[-1][: len(answer)] = answer
+        return len(chunk.hashes), len(answer)
+
+    world.asks.provider.fetch_pages = AsyncMock(return_value=[page])
+    with patch.object(AliceAsks, "_ask", Examiner._ask), patch.object(examiner.Holder, "read", read):
+        for _ in range(3):
+            await world.asks.rounds(DAY_SECONDS)
+            assert not failed_members(world.alice.writer)
+    assert world.holders(layout.version_id) == ([ALICE, BOB] if is_its_list else [ALICE])

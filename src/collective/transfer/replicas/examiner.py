@@ -22,7 +22,7 @@ from collective.catalog import Catalog, proofs
 from collective.catalog.holdings import is_wanted_at
 from collective.catalog.queries.copy_totals import totals_at
 from collective.catalog.retention.surplus_copies import Version
-from collective.chunks import chunk_id, hash_segments
+from collective.chunks import HASH_BYTES, chunk_id, hash_segments, page_name
 from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, NotFound
 from collective.core.layout import (
@@ -55,7 +55,6 @@ WATCHED = 16  # first copies of a DataStore that a member shows while others are
 FIRST_PAUSE_SECONDS = 1.0
 LAST_PAUSE_SECONDS = 600.0
 REST_SECONDS = 1.0  # between daily questions: they disturb nobody
-HASH_BYTES = 32
 HASHES_BYTES = MAX_ENCRYPTED_CHUNK_BYTES // ENCRYPTED_SEGMENT_BYTES * HASH_BYTES
 
 
@@ -343,7 +342,7 @@ class Examiner:
     async def _read(self, holder: Holder, question: Question) -> Answer:
         """Read one segment with its chunk's hashes, and compare them with the chunk's id."""
         try:
-            found = self._segment_at(question)
+            found = await self._segment_at(holder.domain, question)
             if found is None:
                 return Answer.SHOWN  # there is nothing to show: a hole
             page_index, page, id_, segment = found
@@ -358,17 +357,19 @@ class Examiner:
             return Answer.SILENCE
         return Answer.SHOWN if is_it else Answer.MISSING
 
-    def _segment_at(self, question: Question) -> tuple[int, bytes, bytes, int] | None:
-        """(page's index, page, chunk id, segment); None where no chunk of that page has bytes. Raises: CollectiveError
-        when the list is not here."""
+    async def _segment_at(self, domain: str, question: Question) -> tuple[int, bytes, bytes, int] | None:
+        """(page's index, page, chunk id, segment); None where no chunk of that page has bytes. A page that is not here
+        is part of the question to the member. Raises: NotFound, Corrupt, Unreachable."""
         layout = self.catalog.reader.layout(*question.version)
         if not layout.pages:
             return None
         at = question.place * VersionLayout(layout.size_bytes, layout.chunk_size_bytes).chunk_count
         page_index, in_page = divmod(int(at), CHUNKS_PER_PAGE)
-        page = self.catalog.reader.page(layout.pages[page_index])
-        if page is None:
-            raise CollectiveError("a list of chunks is not here yet")
+        name = layout.pages[page_index]
+        if (page := self.catalog.reader.page(name)) is None:
+            (page,) = await self.provider.fetch_pages(domain, *question.version, [name])
+            if page_name(page) != name:
+                raise Corrupt("a page is not the one the layout names")
         chunks = decode_page(page)
         for chunk in (*chunks[in_page:], *chunks[:in_page]):
             if chunk.id is not None:
