@@ -19,7 +19,7 @@ from collective.daemon.audit_log import AuditLog, audited
 from collective.health.access_counts import AccessCounts
 from collective.identity import ComponentKind
 from collective.net.methods import Caller
-from collective.transfer.api.federation import AHEAD_BYTES, FederationService
+from collective.transfer.api.federation import AHEAD_BYTES, VERSIONS_REPORTED, FederationService
 from collective.transfer.content import tickets_ahead
 from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.content.tickets_ahead import ManyOpened, TicketsAhead
@@ -209,3 +209,18 @@ async def test_the_owner_sees_who_opened_what(tmp_path: Path) -> None:
     lines = (tmp_path / "audit.jsonl").read_text().splitlines()
     assert ["files.prepared" in lines[0], "file.opened" in lines[1], len(lines)] == [True, True, 2]
     assert '"path": "/media/2"' in lines[1]
+
+
+async def test_a_report_after_a_long_outage_is_no_longer_than_coordinators_accept() -> None:
+    """One that is refused is kept, and would be refused again with each file that is opened."""
+    coordinator = Coordinator()
+    ahead, versions = TicketsAhead(coordinator.ask), [b"%d" % number for number in range(VERSIONS_REPORTED + 1)]
+    ahead.expect(ALICE, versions)
+    opens(ahead, *versions[:-1])
+    coordinator.error = Unreachable("it is away")
+    ahead.fetch(ALICE, STORE, [b"next"])
+    await settled(ahead)
+    coordinator.error = None
+    opens(ahead, versions[-1])
+    await ahead.close()
+    assert coordinator.asked[-1].opened == versions[1:]

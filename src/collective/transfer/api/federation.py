@@ -22,6 +22,7 @@ from collective.core.layout import PAGE_OF_ONE_BYTES, SEGMENT_BYTES, ChunkRefere
 from collective.core.sizes import KIB, MIB
 from collective.identity import ComponentKind, Credentials, PeerIdentity, fingerprint
 from collective.net.methods import Caller, Handler
+from collective.transfer.content.tickets_ahead import VERSIONS_REPORTED
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.peers.directory import ordered
@@ -32,7 +33,6 @@ INLINE_PAGES = 8
 PAGES_PER_CALL = 32
 VERSIONS_PER_CALL = 32
 VERSIONS_AT_ONCE = 8  # with one ticket; then other calls get their turn
-VERSIONS_REPORTED = 1024
 AHEAD_BYTES = 256 * KIB  # the lists of chunks of some ten films, or all of many small files
 INLINE_CONTENT_BYTES = 128 * KIB  # two segments: 20 ms at 50 Mbit/s, where a data connection costs four round trips
 INLINE_SECONDS = 0.5  # for the own node; the caller can ask it itself

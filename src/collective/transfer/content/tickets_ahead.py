@@ -25,6 +25,7 @@ KEPT_SECONDS = 240.0  # they are valid for longer, and a program that looks thro
 VERSIONS_PER_CALL = 16
 AWAITED_SECONDS = 0.5  # who opens a file waits so long for its ticket that is on its way, then asks anew
 REPORT_SECONDS = 1.0
+VERSIONS_REPORTED = 1024  # in one call; coordinators refuse more
 
 ManyOpened = tuple[control_pb2.OpenVersionsReply, Sequence[bytes]]
 """An answer, and the first encrypted segments of each version in it, empty where there are none."""
@@ -137,7 +138,7 @@ class TicketsAhead:
             self._tasks.start(self._fetch(domain, store_id, ()))
 
     async def _fetch(self, domain: str, store_id: bytes, version_ids: Sequence[bytes]) -> None:
-        used = self._used.pop((domain, store_id), [])
+        used = self._used.pop((domain, store_id), [])[-VERSIONS_REPORTED:]
         request = control_pb2.OpenVersionsRequest(
             store_id=store_id, version_ids=version_ids, opened=used, with_beginnings=True
         )
@@ -150,7 +151,7 @@ class TicketsAhead:
                 del self._coming[version_id]
         if answer is None:
             if used:  # reported with the next question
-                self._used[domain, store_id] = [*used, *self._used.get((domain, store_id), ())][-MOST_KEPT:]
+                self._used[domain, store_id] = [*used, *self._used.get((domain, store_id), ())]
             return
         loop = asyncio.get_running_loop()
         reply, attached = answer
