@@ -139,9 +139,9 @@ class Deletion:
             await self._note_long_uploads()
 
     async def _note_long_uploads(self) -> None:
-        ends, self.long_uploads[:] = self.long_uploads[:], []
-        if ends:
+        if ends := self.long_uploads[:]:
             await self.catalog.change(unneeded.note_long_uploads, ends, self.catalog.clock.wall())
+            del self.long_uploads[: len(ends)]  # more may have begun meanwhile
 
     def _note_releases(self, now: float) -> None:
         """Others release too what lies here: fewer versions are placed on this home then."""
