@@ -12,6 +12,12 @@ from collective.chunks.heads import FeedHeads
 from collective.core.errors import CollectiveError, Misconfigured
 
 GONE = "it is gone"  # why a chunk is set aside of which nothing is left
+NOT_WRITTEN, NOT_DELETED = "cannot be written to", "does not delete"  # said of an object store, before the cause
+
+
+def refuses_only_changes(message: str) -> bool:
+    """Whether an object store's error leaves its chunks readable. A node's status has only the message."""
+    return any(f" {what}: " in message for what in (NOT_WRITTEN, NOT_DELETED))
 
 
 class NewChunk(NamedTuple):

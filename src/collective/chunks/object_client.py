@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 
 from obstore.exceptions import BaseError, GenericError
 
+from collective.chunks.backend import NOT_DELETED, NOT_WRITTEN
 from collective.core.errors import Unreachable
 
 if TYPE_CHECKING:
@@ -53,10 +54,10 @@ class ObjectClient:
 
     def put(self, path: str, content: bytes) -> None:
         """In one request, so that a repeated one writes the same object. Returns when the store shows the object."""
-        with self._asking("cannot be written to"):
+        with self._asking(NOT_WRITTEN):
             self.objects.put(path, content, use_multipart=False)
         if self.size_of(path) != len(content):
-            raise self.failure("cannot be written to", "it confirms an object that it does not have")
+            raise self.failure(NOT_WRITTEN, "it confirms an object that it does not have")
 
     def size_of(self, path: str) -> int | None:
         """None after a 404."""
@@ -85,7 +86,7 @@ class ObjectClient:
 
     def delete(self, path: str) -> None:
         """May be repeated."""
-        with contextlib.suppress(NoObject), self._asking("does not delete"):
+        with contextlib.suppress(NoObject), self._asking(NOT_DELETED):
             self.objects.delete(path)
 
     def sizes(self, folder: str) -> dict[str, int]:

@@ -12,6 +12,7 @@ from collective.catalog import Catalog, DataStore, Reader
 from collective.catalog.key_backups import key_backup
 from collective.catalog.proofs import failed_members
 from collective.catalog.queries.copy_totals import copy_totals
+from collective.chunks.backend import refuses_only_changes
 from collective.core.errors import CollectiveError
 from collective.core.sizes import format_count, format_span, parse_duration
 from collective.health.finding import Finding
@@ -21,7 +22,6 @@ from collective.transfer.nodes.directory import NodeRecord
 from collective.wire import feed_pb2
 
 BACKUP_WITHIN = "backup_within"  # in a DataStore's metadata: how old its newest whole backup may be
-REFUSES_CHANGES = (" cannot be written to: ", " does not delete: ")  # as chunks/object_client words these errors
 
 
 @dataclass(frozen=True)
@@ -44,7 +44,7 @@ def _may_fail_reads(node: NodeRecord) -> bool:
     """An object store that only refuses changes, such as a full one, can still be read."""
     if node.status is None or node.is_empty or not object_store_fails(node):
         return False
-    return not any(words in node.status.last_disk_error for words in REFUSES_CHANGES)
+    return not refuses_only_changes(node.status.last_disk_error)
 
 
 def reach_of(reader: Reader, nodes: Sequence[NodeRecord], peers: Mapping[str, PeerState]) -> Reach | None:
