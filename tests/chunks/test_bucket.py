@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from obstore.exceptions import GenericError
@@ -409,4 +410,22 @@ async def test_a_chunk_that_is_offered_again_replaces_its_object_at_once(
     store.set_aside_broken([chunk.id])
     assert await store.put(chunk.id, chunk.encrypted) is False
     store.check(chunk.id)
+    await store.close()
+
+
+async def test_failing_writes_do_not_hide_that_reads_fail_too(world: World, make_chunk: MakeChunk) -> None:
+    """A store that lost its data servers still lists its objects."""
+    store = world.open()
+    chunk, other = make_chunk(1, 1000), make_chunk(2, 1000)
+    await store.put(chunk.id, chunk.encrypted)
+    with patch.object(Objects, "put", side_effect=GenericError(DOWN)):
+        with patch.object(Objects, "get_ranges", side_effect=GenericError(DOWN)):
+            with pytest.raises(Unreachable):
+                await store.put(other.id, other.encrypted)
+            with pytest.raises(Unreachable):
+                store.read_hashes(chunk.id)
+            store.look()
+            assert "cannot be read" in store.status().last_disk_error
+        store.look()
+        assert "cannot be written to" in store.status().last_disk_error
     await store.close()

@@ -18,7 +18,7 @@ from pathlib import Path
 
 from typing_extensions import Buffer
 
-from collective.chunks.backend import Backend, Changes, NewChunk, ReadOnlyDisk, StoredChunk
+from collective.chunks.backend import Backend, Changes, NewChunk, ReadOnlyDisk, StoredChunk, refuses_only_changes
 from collective.chunks.chunk_file import BrokenFileError
 from collective.chunks.disk import FOLDERS, Disk
 from collective.chunks.encryption import HASH_BYTES, chunk_id, hash_segments, range_of
@@ -329,8 +329,8 @@ class ChunkStore:
         except Unreachable as error:  # what is here may be readable all the same
             changes = Changes([], [], [error])
         with self._lock:
-            if changes.errors:
-                self._note(changes.errors[0])
+            if changes.errors:  # that chunks cannot be read matters most
+                self._note(min(changes.errors, key=lambda error: refuses_only_changes(error.message)))
             elif isinstance(self._last_disk_error, Unreachable):  # until now
                 self._disk_errors, self._last_disk_error = 0, None
             for id_, size_bytes in changes.found:
