@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import sqlite3
+from typing import Any
 
 import pytest
 from support.writing import FOLDER, SYSTEM, World, WritingMember
@@ -402,3 +403,22 @@ async def test_numbers_that_there_are_not_are_not_taken(
     assert inode_numbers.stock_count(bob.catalog.writer, media.feed_id) == 0
     assert bob.events.named("numbers.not_leased")
     assert inode_numbers.stock_count(bob.catalog.writer, music.feed_id) >= 4096
+
+
+async def test_a_change_that_is_submitted_again_while_its_answer_arrives_is_applied(
+    members: World, media: DataStore, bob: WritingMember, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A mount repeats what it sent before its connection broke. Answer and entry overtake the repetition."""
+    members.away.add("alice")
+    operations = [await bob.make(media.feed_id, b"twice", b"x")]
+    assert words(await bob.submit.submit(media.feed_id, operations, compare_and_set=False)) == ["STAGED"]
+    change = bob.catalog.change
+
+    async def overtaken(function: Any, *arguments: Any, **options: Any) -> Any:
+        if function is outbox.enqueue:
+            members.away.discard("alice")
+            await settled(members, bob)
+        return await change(function, *arguments, **options)
+
+    monkeypatch.setattr(bob.catalog, "change", overtaken)
+    assert words(await bob.submit.submit(media.feed_id, operations, compare_and_set=False)) == ["APPLIED"]

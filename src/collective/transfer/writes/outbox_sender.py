@@ -146,7 +146,7 @@ class OutboxSender:
             queued.numbers.extend(await self.catalog.change(outbox.enqueue, store.feed_id, operations, now=now))
             self._wake(store.feed_id)
             for id_, number in zip(ids, queued.numbers, strict=True):
-                if not number:  # its entry is here already
+                if not number and not futures[id_].done():  # its entry is here already; so may its answer be
                     futures[id_].set_result((Outcome(outcome=submit_pb2.APPLIED), None))
         except BaseException:
             queued.forget()
