@@ -7,17 +7,18 @@ import json
 import re
 from collections import defaultdict
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 
 import click
 import pytest
-from support.catalogs import TestFederation, put_versions
+from support.catalogs import TestFederation, operation_id, put_versions
 from support.memory import tmp_path as tmp_path
 from support.reports import status_service
 
-from collective.catalog import Catalog, datastores, holdings
+from collective.catalog import Catalog, datastores, holdings, proofs
 from collective.catalog.commit import outbox
 from collective.cli.main import collective
 from collective.cli.printing import say
@@ -312,3 +313,18 @@ def test_a_total_for_others_that_is_not_the_sum_of_the_members_is_explained(give
     lines = pledge_lines({"given_bytes": given_bytes, "pledged_bytes": 0, "members": members})
     assert len(lines) == 3 + bool(said)
     assert said in lines[-1]
+
+
+def test_warnings_about_a_member_end_with_its_removal(federation: TestFederation) -> None:
+    """It is never asked again, so nothing else would end them."""
+    alice = federation.catalogs["alice"]
+    proofs.note_examined(alice.writer, BOB, proofs.Examined(0.0, failed=True))
+    service = replace(status_service(alice), outdated=lambda: {BOB: alice.clock.wall()})
+
+    def about_bob() -> set[str]:
+        return {one["kind"] for one in service.document([], {})["findings"] if one["subject"] == BOB}
+
+    assert about_bob() == {"member-lacks-copies", "member-outdated"}
+    removal = feed_pb2.RemoveMember(member_domain=BOB)
+    alice.writer.append_root([feed_pb2.RootOperation(id=operation_id(), remove_member=removal)])
+    assert not about_bob()

@@ -291,12 +291,14 @@ class StatusService:
     def _member_findings(self, peers: Mapping[str, PeerState], invited: Set[str]) -> Iterable[Finding]:
         """About other members, and who admits them."""
         reader, writer, now = self.catalog.reader, self.catalog.writer, self.catalog.clock.wall()
+        removed = reader.removed_members()
+        outdated = {domain: ends for domain, ends in dict(self.outdated()).items() if domain not in removed}
         yield from access_findings(writer)
         yield from peer_findings(reader, peers, invited)
         yield from slow_findings(self.answer_times(), peers)
-        yield from failed_findings(failed_members(writer))
+        yield from failed_findings(failed_members(writer).difference(removed))
         yield from stolen_homes(writer)
-        yield from authority_findings(reader, self.history.missed_seconds, self.outdated(), now)
+        yield from authority_findings(reader, self.history.missed_seconds, outdated, now)
         yield from invited_notes(writer, invited)
         yield from full_member_notes(reader)
         yield from other_homes_notes(reader, now)
