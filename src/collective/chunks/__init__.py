@@ -34,7 +34,6 @@ from collective.chunks.placement import (
 )
 from collective.chunks.scrub import Finding, Scrubber
 from collective.chunks.store import ChunkStore
-from collective.chunks.store_status import StoreStatus
 from collective.core.layout import Run, runs_of
 
 __all__ = [
@@ -50,7 +49,6 @@ __all__ = [
     "Run",
     "Scrubber",
     "SegmentCipher",
-    "StoreStatus",
     "chunk_id",
     "cipher_of",
     "compute_layout_hash",

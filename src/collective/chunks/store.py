@@ -23,12 +23,12 @@ from collective.chunks.chunk_file import BrokenFileError
 from collective.chunks.disk import FOLDERS, Disk
 from collective.chunks.encryption import HASH_BYTES, chunk_id, hash_segments, range_of
 from collective.chunks.index import ChunkIndex
-from collective.chunks.store_status import StoreStatus
 from collective.core.disk_errors import disk_error, lacks_inodes
 from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, NotFound, Unreachable
 from collective.core.layout import CHUNK_ID_BYTES, ENCRYPTED_SEGMENT_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
 from collective.core.sizes import format_shortfall
 from collective.core.tasks import finish
+from collective.wire import lane_pb2
 
 WRITERS = 4  # threads that hash and write; more than the cores only wait
 
@@ -133,11 +133,10 @@ class ChunkStore:
                 return None, False
             if (arriving := self._arriving.get(id_)) is not None:
                 return arriving, False
-            status = self._status(free_on_disk)
-            if self._arriving_bytes + size_bytes > status.free_bytes:
-                shortfall = format_shortfall(size_bytes, status.free_bytes - self._arriving_bytes)
+            free_bytes = self._free_bytes(free_on_disk) - self._arriving_bytes
+            if size_bytes > free_bytes:
                 raise Full(
-                    f"the storage is full: {shortfall}",
+                    f"the storage is full: {format_shortfall(size_bytes, free_bytes)}",
                     "make room on its disk, raise --storage, or add a node",
                 )
             ours: Future[None] = Future()
@@ -383,8 +382,8 @@ class ChunkStore:
         with self._lock:
             return sorted(id_ for id_ in self._missing if id_ > after)[:limit]
 
-    def status(self) -> StoreStatus:
-        """Figures now. Raises: Misconfigured (the disk does not answer)."""
+    def status(self) -> lane_pb2.NodeStatusReply:
+        """The store's part of its node's status. Raises: Misconfigured (the disk does not answer)."""
         try:
             free_on_disk, refusal = self._backend.free_bytes(), None
         except (Unreachable, ReadOnlyDisk) as error:  # not full: that would have the home delete to make room
@@ -392,26 +391,26 @@ class ChunkStore:
         with self._lock:
             with contextlib.suppress(OSError):  # the disk's owner may have emptied it
                 self._quarantined_count = self._backend.set_aside_count()
-            return self._status(free_on_disk, refusal)
+            trouble = self._last_disk_error or refusal
+            used, disk_room = self._index.total_bytes, max(0, free_on_disk - self._reserve_bytes)
+            return lane_pb2.NodeStatusReply(
+                capacity_bytes=min(self._capacity_bytes, used + disk_room),
+                used_bytes=used,
+                free_bytes=self._free_bytes(free_on_disk),
+                chunk_count=len(self._index),
+                quarantined_count=self._quarantined_count,
+                reserve_bytes=self._reserve_bytes,
+                disk_room_bytes=disk_room,
+                disk_errors=self._disk_errors,
+                last_disk_error=trouble.message if trouble else "",
+                last_disk_hint=trouble.hint if trouble else "",
+                lacks_inodes=not free_on_disk and lacks_inodes(self.directory),
+                is_read_only=refusal is not None,
+            )
 
-    def _status(self, free_on_disk: int, refusal: CollectiveError | None = None) -> StoreStatus:
-        error = self._last_disk_error or refusal
-        used, disk_room = self._index.total_bytes, max(0, free_on_disk - self._reserve_bytes)
-        capacity = min(self._capacity_bytes, used + disk_room)
-        return StoreStatus(
-            capacity_bytes=capacity,
-            used_bytes=used,
-            free_bytes=max(0, capacity - used),
-            chunk_count=len(self._index),
-            quarantined_count=self._quarantined_count,
-            reserve_bytes=self._reserve_bytes,
-            disk_room_bytes=disk_room,
-            disk_errors=self._disk_errors,
-            last_disk_error=error.message if error else "",
-            last_disk_hint=error.hint if error else "",
-            lacks_inodes=not free_on_disk and lacks_inodes(self.directory),
-            is_read_only=refusal is not None,
-        )
+    def _free_bytes(self, free_on_disk: int) -> int:
+        """What may still be written here, by pledge and reserve. The lock is held."""
+        return max(0, min(self._capacity_bytes - self._index.total_bytes, free_on_disk - self._reserve_bytes))
 
     def _note(self, error: CollectiveError | None) -> None:
         """Count what only the disk's owner can mend. The lock is held."""

@@ -10,7 +10,7 @@ import asyncio
 import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 
 from google.protobuf.message import DecodeError, Message
 from typing_extensions import Buffer
@@ -356,15 +356,12 @@ class NodeService:
         self.policy.policy_epoch = max(self.policy.policy_epoch, request.policy_epoch)
         if request.HasField("untrusted"):
             self.shut_out(request.untrusted)
-        return lane_pb2.NodeStatusReply(
-            **asdict(self.store.status()),
-            served_bytes=self.served_bytes,
-            received_bytes=self.received_bytes,
-            storage_path=self.storage_path,
-            missing_chunks=self.store.missing(request.missing_after, MISSING_TOLD),
-            loop=self.loop(),
-            file_system=self.store.file_system,
-        )
+        status = self.store.status()
+        status.served_bytes, status.received_bytes = self.served_bytes, self.received_bytes
+        status.storage_path, status.file_system = self.storage_path, self.store.file_system
+        status.missing_chunks.extend(self.store.missing(request.missing_after, MISSING_TOLD))
+        status.loop.CopyFrom(self.loop())
+        return status
 
     async def chunks(self, caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
         request = lane_pb2.ChunksRequest.FromString(head)
