@@ -25,7 +25,6 @@ from typing import TYPE_CHECKING
 
 from collective.chunks.backend import GONE, Changes, NewChunk
 from collective.chunks.chunk_file import BrokenFileError, check_segments, trailer_bytes, trailer_of, verified_hashes
-from collective.chunks.encryption import range_of
 from collective.chunks.heads import FeedHeads
 from collective.chunks.object_client import NoObject, ObjectClient
 from collective.chunks.object_index import SUFFIX_BYTES, ObjectIndex, ObjectName
@@ -79,13 +78,8 @@ class StoredObject:
     def read_cached(self, memory: memoryview, offset: int, size_bytes: int) -> memoryview | None:
         return None
 
-    def read_short(self, id_: bytes, first: int, count: int, memory: memoryview, *, hashes: bool) -> tuple[int, int]:
-        list_bytes = trailer_bytes(self._size_bytes) - 1 if hashes else 0
-        start, wanted = range_of(self._size_bytes, first, count, memory[list_bytes:])
-        end = list_bytes + wanted
-        memory[list_bytes:end] = self._read(start, start + wanted)
-        memory[:list_bytes] = self.hashes if hashes else b""
-        return list_bytes, end
+    def prefetch_hash_list(self) -> None:
+        pass
 
     def check(self, id_: bytes) -> None:
         try:

@@ -22,7 +22,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Iterator
 
 from collective.chunks.cached_open import open_cached
-from collective.chunks.encryption import HASH_BYTES, hash_segments, range_of, verify_hashes
+from collective.chunks.encryption import HASH_BYTES, hash_segments, verify_hashes
 from collective.core.errors import Corrupt
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 from collective.core.sizes import KIB, MIB
@@ -163,18 +163,10 @@ class OpenFile:
                 self.hashes = verified_hashes(trailer, id_, self.size_bytes)
         return self.hashes
 
-    def read_short(self, id_: bytes, first: int, count: int, memory: memoryview, *, hashes: bool) -> tuple[int, int]:
-        """Read a few encrypted segments into `memory`, behind the hash list if asked for: how many bytes the list has,
-        and all. Raises: NotFound (no such segment), BrokenFileError, OSError, ValueError (too little memory)."""
-        if hashes and not self.hashes:  # the disk reads both at the same time
-            start, length = first * ENCRYPTED_SEGMENT_BYTES, count * ENCRYPTED_SEGMENT_BYTES
-            os.posix_fadvise(self.descriptor, start, length, os.POSIX_FADV_WILLNEED)
-        listed = self.hash_list(id_) if hashes else b""
-        memory[: len(listed)] = listed
-        start, wanted = range_of(self.size_bytes, first, count, memory[len(listed) :])
-        end = len(listed) + wanted
-        read_exactly(self.descriptor, memory[len(listed) : end], start)
-        return len(listed), end
+    def prefetch_hash_list(self) -> None:
+        """Have the disk read the list at the same time as the segments that are read next."""
+        if not self.hashes:
+            os.posix_fadvise(self.descriptor, self.size_bytes, 0, os.POSIX_FADV_WILLNEED)
 
     def read_cached(self, memory: memoryview, offset: int, size_bytes: int) -> memoryview | None:
         """The bytes in `memory`, if all of them lie in the page cache; never waits for the disk."""

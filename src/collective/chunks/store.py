@@ -19,9 +19,9 @@ from pathlib import Path
 from typing_extensions import Buffer
 
 from collective.chunks.backend import Backend, Changes, NewChunk, ReadOnlyDisk, StoredChunk, refuses_only_changes
-from collective.chunks.chunk_file import BrokenFileError
+from collective.chunks.chunk_file import BrokenFileError, trailer_bytes
 from collective.chunks.disk import FOLDERS, Disk
-from collective.chunks.encryption import HASH_BYTES, chunk_id, hash_segments, range_of
+from collective.chunks.encryption import chunk_id, hash_segments, range_of
 from collective.chunks.index import ChunkIndex
 from collective.core.disk_errors import disk_error, lacks_inodes
 from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, NotFound, Unreachable
@@ -189,10 +189,11 @@ class ChunkStore:
 
     # ------------------------------------------------------------ reading
 
-    def has(self, id_: bytes) -> bool:
-        """Whether the chunk is here, durable."""
+    def has(self, id_: bytes, size_bytes: int | None = None) -> bool:
+        """Whether the chunk is here, durable, and of this encrypted size if one is given."""
         with self._lock:
-            return self._index.size_of(id_) is not None
+            size = self._index.size_of(id_)
+        return size is not None and size_bytes in (None, size)
 
     def size_of(self, id_: bytes) -> int:
         """Its encrypted size. Raises: NotFound."""
@@ -221,9 +222,8 @@ class ChunkStore:
         many bytes the list has, and all. None where that takes more than a moment, or fails."""
         start = first * ENCRYPTED_SEGMENT_BYTES
         end = min(start + count * ENCRYPTED_SEGMENT_BYTES, size_bytes)
-        with self._lock:
-            is_here = start < end and self._index.size_of(id_) == size_bytes
-        list_bytes = HASH_BYTES * -(-size_bytes // ENCRYPTED_SEGMENT_BYTES) if hashes else 0
+        is_here = start < end and self.has(id_, size_bytes)
+        list_bytes = trailer_bytes(size_bytes) - 1 if hashes else 0
         out = memory[list_bytes : list_bytes + end - start]
         file = None
         with contextlib.suppress(BrokenFileError):
@@ -238,10 +238,16 @@ class ChunkStore:
         self, id_: bytes, size_bytes: int, first: int, count: int, memory: memoryview, *, hashes: bool
     ) -> tuple[int, int]:
         """As `read_short`, whatever has to be waited for. Raises: NotFound, Corrupt (the chunk is set aside)."""
-        if self.size_of(id_) != size_bytes:
+        if not self.has(id_, size_bytes):
             raise NotFound("no such chunk here")
+        list_bytes = trailer_bytes(size_bytes) - 1 if hashes else 0
+        start, wanted = range_of(size_bytes, first, count, memory[list_bytes:])
         with self._reading(id_, size_bytes) as file:
-            return file.read_short(id_, first, count, memory, hashes=hashes)
+            if hashes:
+                file.prefetch_hash_list()
+            file.read(memory[list_bytes : list_bytes + wanted], start, wanted)
+            memory[:list_bytes] = file.hash_list(id_) if hashes else b""
+        return list_bytes, list_bytes + wanted
 
     def read_cached(self, id_: bytes, first: int, count: int, memory: memoryview) -> memoryview | None:
         """As `read_segments`, if all of it lies in the page cache; None, with nothing promised of `memory`, if not.

@@ -174,7 +174,7 @@ class NodeService:
         """The encrypted size of a chunk that is here and that the caller may read. Raises: NotFound, Refused."""
         if request.handle:
             size = self.shown.chunk_size(caller, request.handle, request.chunk_id)
-            if not self.store.has(request.chunk_id) or self.store.size_of(request.chunk_id) != size:
+            if not self.store.has(request.chunk_id, size):
                 raise no_such_chunk()
             return size
         self._own_coordinator(caller)
@@ -267,10 +267,7 @@ class NodeService:
             raise Refused("there are not as many sizes as chunks")
         if request.check:
             await self._check(caller, request.chunk_ids)
-        present = []
-        sizes: list[int | None] = list(request.sealed_sizes) or [None] * len(request.chunk_ids)
-        for id_, size in zip(request.chunk_ids, sizes, strict=True):
-            present.append(len(id_) == 32 and self.store.has(id_) and size in (None, self.store.size_of(id_)))
+        present = [self.store.has(*chunk) for chunk in itertools.zip_longest(request.chunk_ids, request.sealed_sizes)]
         senders = [self._senders.get(id_, ()) for id_ in request.chunk_ids]
         if only_sent:
             present = [there and member in sent for there, sent in zip(present, senders, strict=True)]
