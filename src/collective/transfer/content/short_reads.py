@@ -52,28 +52,18 @@ class KnownChunk:
     """For the disk cache: takes the first segment, the hash list and encrypted bytes."""
 
 
+@dataclass(eq=False, slots=True)
 class _Read:
-    """One short read under way."""
+    """One short read under way. `shows`: ticket and page go with it."""
 
-    __slots__ = ("began", "call", "chunk", "done", "first", "out", "reads", "shows")
-
-    def __init__(
-        self,
-        reads: ShortReads,
-        chunk: KnownChunk,
-        first: int,
-        out: memoryview,
-        done: asyncio.Future[bool],
-        began: float,
-    ) -> None:
-        self.reads = reads
-        self.chunk = chunk
-        self.first = first
-        self.out = out
-        self.done = done
-        self.began = began
-        self.shows = not chunk.shown.handle
-        self.call: ShortCall | None = None
+    reads: ShortReads
+    chunk: KnownChunk
+    first: int
+    out: memoryview
+    done: asyncio.Future[bool]
+    began: float
+    shows: bool
+    call: ShortCall | None = None
 
     def arrived(self, head: bytes, body: memoryview) -> None:
         self.reads.ended(self)
@@ -144,7 +134,7 @@ class ShortReads:
         """Read whole segments from `first` on into `out`, which is not touched once the future is done, or cancelled.
         None: the connection takes no more now, or the ticket that it was to be shown has ended."""
         loop = asyncio.get_running_loop()
-        read = _Read(self, chunk, first, out, loop.create_future(), self._now())
+        read = _Read(self, chunk, first, out, loop.create_future(), self._now(), shows=not chunk.shown.handle)
         request = lane_pb2.ReadRequest(
             handle=chunk.shown.handle,
             chunk_id=chunk.id,
