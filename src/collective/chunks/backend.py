@@ -11,6 +11,7 @@ from typing import NamedTuple, Protocol
 from collective.chunks.heads import FeedHeads
 from collective.core.errors import CollectiveError, Misconfigured
 
+FOLDERS = 256  # by the first byte of a chunk's id
 GONE = "it is gone"  # why a chunk is set aside of which nothing is left
 NOT_WRITTEN, NOT_DELETED = "cannot be written to", "does not delete"  # said of an object store, before the cause
 

@@ -23,7 +23,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from collective.chunks.backend import GONE, Changes, NewChunk
+from collective.chunks.backend import FOLDERS, GONE, Changes, NewChunk
 from collective.chunks.chunk_file import BrokenFileError, check_segments, trailer_bytes, trailer_of, verified_hashes
 from collective.chunks.heads import FeedHeads
 from collective.chunks.object_client import NoObject, ObjectClient
@@ -38,7 +38,6 @@ from collective.core.sizes import KIB
 if TYPE_CHECKING:
     from collective.chunks.object_client import Objects
 
-FOLDERS = 256
 LISTINGS_AT_ONCE = 8  # of a new index
 ABSENT_SECONDS = 600.0  # between the two times that an object is missing or broken
 ROUND_SECONDS = 86_400.0  # between two comparisons of the index with the bucket
@@ -154,8 +153,7 @@ class Bucket:
         self._node = node
         markers = self._markers()
         if not self._index.is_new:
-            owner = self._index.owner()  # in indexes of earlier releases without its number
-            self.marker = next((name for name in markers if name.endswith(owner)), owner if "-" in owner else "")
+            self.marker = self._index.owner()
             self._check(markers, Misconfigured)
             return
         if markers:
@@ -193,7 +191,7 @@ class Bucket:
 
     def _find_marker(self, kind: type[Misconfigured | Unreachable]) -> None:
         """Ask for this node's marker by name. Raises: `kind` without it, Unreachable."""
-        size_bytes = self._client.size_of(f"owner/{self.marker}") if self.marker else None
+        size_bytes = self._client.size_of(f"owner/{self.marker}")
         if size_bytes is None:
             self._breaker.refusal = kind(
                 f"{self._url} is not the bucket that was here before: it lacks this node's marker",

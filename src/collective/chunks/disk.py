@@ -21,7 +21,7 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 
-from collective.chunks.backend import Changes, NewChunk, ReadOnlyDisk
+from collective.chunks.backend import FOLDERS, Changes, NewChunk, ReadOnlyDisk
 from collective.chunks.chunk_file import Descriptors, OpenFile, write_chunk
 from collective.chunks.file_sync import sync_everything, syncs_as_one
 from collective.chunks.group_commit import GroupCommitter, WrittenFile
@@ -34,7 +34,6 @@ from collective.core.whole_files import text_or_empty
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 MARKER = "collective-disk"
 REASONS = "reasons.jsonl"
-FOLDERS = 256
 OPEN_FILES = 128  # descriptors kept open for reading; a film being played needs one or two
 
 

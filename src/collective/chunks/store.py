@@ -18,9 +18,17 @@ from pathlib import Path
 
 from typing_extensions import Buffer
 
-from collective.chunks.backend import Backend, Changes, NewChunk, ReadOnlyDisk, StoredChunk, refuses_only_changes
+from collective.chunks.backend import (
+    FOLDERS,
+    Backend,
+    Changes,
+    NewChunk,
+    ReadOnlyDisk,
+    StoredChunk,
+    refuses_only_changes,
+)
 from collective.chunks.chunk_file import BrokenFileError, trailer_bytes
-from collective.chunks.disk import FOLDERS, Disk
+from collective.chunks.disk import Disk
 from collective.chunks.encryption import chunk_id, hash_segments, range_of
 from collective.chunks.index import ChunkIndex
 from collective.core.disk_errors import disk_error, lacks_inodes
