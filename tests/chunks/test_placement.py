@@ -128,12 +128,11 @@ def test_hybrid_takes_the_less_loaded_before_the_loaded() -> None:
         assert place_members(question) == ("alice", "idle", "half", "full")
 
 
-def test_members_without_room_pledge_or_life_are_left_out() -> None:
+def test_members_without_room_or_pledge_are_left_out() -> None:
     needed = 10**9
     members = [
         member("tight", free=needed - 1),
         replace(member("stingy"), pledge_bytes=needed - 1),
-        replace(member("dead"), alive=False),
         member("exact", free=needed),
     ]
     for strategy in STRATEGIES:
@@ -147,7 +146,7 @@ def test_a_writer_without_room_is_chosen_all_the_same() -> None:
 @pytest.mark.parametrize("speed", ["10gbps", "10 Gbit/s", "10Gb/s", "10 GBits/s", "10GbE", "10G", "10000 Mbit/s"])
 def test_speeds_are_understood_as_people_write_them(speed: str) -> None:
     """What is no speed is named: it would be ignored in silence."""
-    nodes = [CandidateNode("a", 2 * TB, 2 * TB), CandidateNode("b", TB, 1 * TB, {"bandwidth": speed})]
+    nodes = [CandidateNode("a", 2 * TB), CandidateNode("b", 1 * TB, {"bandwidth": speed})]
     assert {rank_nodes(bytes([number]), 1, feed_pb2.MEDIA, nodes)[0] for number in range(30)} == {"b"}
     assert label_warnings({"bandwidth": speed}) == []
     assert "10Gbit/s" in label_warnings({"bandwidth": f"{speed} or so"})[0]
@@ -155,12 +154,12 @@ def test_speeds_are_understood_as_people_write_them(speed: str) -> None:
 
 def test_nodes_with_room_are_ranked_fast_ones_first_for_media() -> None:
     nodes = [
-        CandidateNode("disk-1", 20 * TB, 15 * TB, {"type": "spinning_disk", "bandwidth": "1gbps"}),
-        CandidateNode("ssd-1", 2 * TB, 1 * TB, {"type": "ssd"}),
-        CandidateNode("net-1", 2 * TB, 1 * TB, {"bandwidth": "10gbps"}),
-        CandidateNode("slow-net", 2 * TB, 1 * TB, {"bandwidth": "2500mbps"}),
-        CandidateNode("full", 2 * TB, 10),
-        CandidateNode("dead", 2 * TB, 2 * TB, alive=False),
+        CandidateNode("disk-1", 15 * TB, {"type": "spinning_disk", "bandwidth": "1gbps"}),
+        CandidateNode("ssd-1", 1 * TB, {"type": "ssd"}),
+        CandidateNode("net-1", 1 * TB, {"bandwidth": "10gbps"}),
+        CandidateNode("slow-net", 1 * TB, {"bandwidth": "2500mbps"}),
+        CandidateNode("full", 10),
+        CandidateNode("dead", 2 * TB, alive=False),
     ]
     for number in range(30):
         key = number.to_bytes(16, "big")
@@ -173,7 +172,7 @@ def test_nodes_with_room_are_ranked_fast_ones_first_for_media() -> None:
 
 def test_new_files_follow_the_free_space_of_nodes() -> None:
     """Within a tenth; and a node that is taken away moves only what it would have had."""
-    nodes = [CandidateNode(f"node-0{number}", 20 * TB, free * TB) for number, free in enumerate((20, 12, 8, 5, 5), 1)]
+    nodes = [CandidateNode(f"node-0{number}", free * TB) for number, free in enumerate((20, 12, 8, 5, 5), 1)]
     keys = [number.to_bytes(16, "big") for number in range(20_000)]
     chosen = {key: rank_nodes(key, 10**9, feed_pb2.MEDIA, nodes)[0] for key in keys}
     shares = Counter(chosen.values())

@@ -98,7 +98,7 @@ def test_new_files_follow_the_free_space(files: int, within: float) -> None:
         version = random.randbytes(16)
         (owner,) = random.choices(range(len(HOMES)), [sum(sizes) for sizes in NODES.values()])
         for domain in choosers[owner](stores[owner], version, size_bytes, DOMAINS[owner]):
-            nodes = [CandidateNode(str(node), 0, free[domain, node]) for node in range(3)]
+            nodes = [CandidateNode(str(node), free[domain, node]) for node in range(3)]
             free[domain, int(rank_nodes(version, size_bytes, feed_pb2.MEDIA, nodes)[0])] -= size_bytes
             ledger.stored[domain] += size_bytes
             ledger.hosted[domain] += size_bytes * (domain != DOMAINS[owner])

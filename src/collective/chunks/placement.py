@@ -38,7 +38,6 @@ class CandidateMember:
     free_bytes: int
     pledge_bytes: int
     labels: Mapping[str, str] = field(default_factory=dict)
-    alive: bool = True
     often_away: bool = False
 
 
@@ -47,7 +46,6 @@ class CandidateNode:
     """A node of our own member; sizes in bytes."""
 
     name: str
-    capacity_bytes: int
     free_bytes: int
     labels: Mapping[str, str] = field(default_factory=dict)
     alive: bool = True
@@ -83,9 +81,7 @@ def place_members(wanted: PlacementInput) -> tuple[str, ...]:
     others = [
         member
         for member in wanted.members
-        if member.domain != wanted.writer
-        and member.alive
-        and min(member.pledge_bytes, member.free_bytes) >= wanted.needed_bytes
+        if member.domain != wanted.writer and min(member.pledge_bytes, member.free_bytes) >= wanted.needed_bytes
     ]
     ranked = sorted(others, key=lambda member: _member_order(wanted, member))
     if wanted.strategy != feed_pb2.MEDIA:

@@ -246,7 +246,6 @@ class NodeDirectory:
         candidates = [
             CandidateNode(
                 name=name,
-                capacity_bytes=node.capacity_bytes,
                 free_bytes=node.status.free_bytes if node.status else 0,
                 labels=node.labels,
                 alive=node.room is not None,
