@@ -290,8 +290,8 @@ class Holder:
         self.there = there
         self.sent: list[bytes] = []
 
-    async def present(self, ids: Sequence[bytes], encrypted_sizes: Sequence[int]) -> Sequence[bool]:
-        return [id_ in self.there for id_ in ids]
+    async def present(self, chunks: Sequence[tuple[bytes, int]]) -> set[bytes]:
+        return {id_ for id_, _ in chunks if id_ in self.there}
 
     async def send(self, id_: bytes, encrypted: memoryview) -> bool:
         self.sent.append(id_)
@@ -303,7 +303,7 @@ class Holder:
     async def call(self, method: int, head: bytes, body: object = b"", **options: object) -> Any:
         if method == lane_pb2.LANE_HAS:
             asked = lane_pb2.HasRequest.FromString(head)
-            present = await self.present(asked.chunk_ids, asked.sealed_sizes)
+            present = [id_ in self.there for id_ in asked.chunk_ids]
             return SimpleNamespace(head=lane_pb2.HasReply(present=present).SerializeToString(), body=b"")
         self.sent.append(lane_pb2.WriteRequest.FromString(head).chunk_id)
         return SimpleNamespace(head=b"", body=b"")

@@ -24,8 +24,8 @@ class MemoryNodeClient:
         self.chunks: dict[bytes, bytes] = {}
         self.sent: list[bytes] = []
 
-    async def present(self, ids: Sequence[bytes], encrypted_sizes: Sequence[int]) -> list[bool]:
-        return [id_ in self.chunks for id_ in ids]
+    async def present(self, chunks: Sequence[tuple[bytes, int]]) -> set[bytes]:
+        return {id_ for id_, _ in chunks if id_ in self.chunks}
 
     async def send(self, id_: bytes, encrypted: memoryview) -> bool:
         if id_ in self.chunks:

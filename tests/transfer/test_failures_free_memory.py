@@ -87,8 +87,8 @@ async def test_uploads_that_fail(monkeypatch: pytest.MonkeyPatch) -> None:
             into[:3] = b"abc"
 
     class FullNode:
-        async def present(self, ids: Sequence[bytes], encrypted_sizes: Sequence[int]) -> list[bool]:
-            return [False] * len(ids)
+        async def present(self, chunks: Sequence[tuple[bytes, int]]) -> set[bytes]:
+            return set()
 
         async def send(self, id_: bytes, encrypted: memoryview) -> bool:
             raise Full("the storage is full")

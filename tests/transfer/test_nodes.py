@@ -244,7 +244,7 @@ async def test_a_chunk_goes_to_the_first_node_with_room(two_nodes: dict[str, Mem
     assert await client.send(b"a", memoryview(bytes(70)))
     assert await client.send(b"b", memoryview(bytes(50)))
     assert (list(first.chunks), list(second.chunks)) == ([b"a"], [b"b"])
-    assert await client.present([b"a", b"x", b"b"], [70, 1, 50]) == [True, False, True]
+    assert await client.present([(b"a", 70), (b"x", 1), (b"b", 50)]) == {b"a", b"b"}
     assert not await client.send(b"b", memoryview(bytes(50)))
     with pytest.raises(Full):
         await client.send(b"c", memoryview(bytes(50)))

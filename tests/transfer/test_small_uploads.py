@@ -37,7 +37,7 @@ async def test_fifty_chunks_take_a_few_calls(world, monkeypatch):
     async with aclosing(client):
         assert all(await asyncio.gather(*map(client.send, chunks, chunks.values())))
         assert 0 < len(methods) <= 5
-        assert all(await client.present(list(chunks), [encrypted_size(SIZE)] * 50, check=True))
+        assert await client.present([(id_, encrypted_size(SIZE)) for id_ in chunks], check=True) == set(chunks)
 
 
 async def test_a_refused_chunk_fails_only_its_own_upload(world):
@@ -46,4 +46,6 @@ async def test_a_refused_chunk_fails_only_its_own_upload(world):
     async with aclosing(client):
         results = await asyncio.gather(*map(client.send, chunks, chunks.values()), return_exceptions=True)
         assert [type(result) for result in results] == [bool, Corrupt, bool]
-        assert await client.present(list(chunks), [encrypted_size(SIZE)] * 3, check=True) == [True, False, True]
+        assert await client.present([(id_, encrypted_size(SIZE)) for id_ in chunks], check=True) == set(
+            list(chunks)[::2]
+        )

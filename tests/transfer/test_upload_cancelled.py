@@ -28,8 +28,8 @@ class FullNode:
     def __init__(self) -> None:
         self.stopping, self.may_stop, self.calls = asyncio.Event(), asyncio.Event(), 0
 
-    async def present(self, ids: Sequence[bytes], encrypted_sizes: Sequence[int]) -> list[bool]:
-        return [False] * len(ids)
+    async def present(self, chunks: Sequence[tuple[bytes, int]]) -> set[bytes]:
+        return set()
 
     async def send(self, id_: bytes, encrypted: memoryview) -> bool:
         self.calls += 1

@@ -21,7 +21,7 @@ from collective.core.tasks import end_all
 from collective.net.calls import PRESENT
 from collective.net.data.connection import DataConnection
 from collective.transfer.content.shared_memory import SharedSender
-from collective.transfer.content.small_chunks import SMALL_BYTES, Chunk, ask_present, bundles, write_bundle
+from collective.transfer.content.small_chunks import SMALL_BYTES, Chunk, ask_present, bundles, sizes_of, write_bundle
 from collective.transfer.peers.dialing import Dial, dial_first
 from collective.transfer.time_slices import by_count
 from collective.wire import control_pb2, lane_pb2
@@ -69,24 +69,18 @@ class NodeClient:
         self._nodes = [_Node(node, plan.signed_ticket, dial, SharedSender(works=is_own)) for node in plan.nodes]
         self._small = Batcher[tuple[bytes, memoryview], set[bytes]](lambda chunks: self.send_many(dict(chunks)))
 
-    async def present(self, ids: Sequence[bytes], encrypted_sizes: Sequence[int], *, check: bool = False) -> list[bool]:
+    async def present(self, chunks: Sequence[Chunk], *, check: bool = False) -> set[bytes]:
         """Which chunks are there; with `check` the nodes check them first. What only a silent node has counts as
         missing, unless all are silent. Raises: Unreachable and others."""
-        found = [False] * len(ids)
+        found: set[bytes] = set()
         failure: CollectiveError | None = None
-        answered = not ids
+        answered = not chunks
         for node in self._nodes:
-            missing = [index for index, there in enumerate(found) if not there]
             try:
-                there = await node.present(
-                    [ids[index] for index in missing], [encrypted_sizes[index] for index in missing], check=check
-                )
+                found |= await node.present([chunk for chunk in chunks if chunk[0] not in found], check=check)
+                answered = True
             except Unreachable as error:
                 failure = failure or error.bare()
-                continue
-            answered = True
-            for index, present in zip(missing, there, strict=True):
-                found[index] = present
         if not answered:
             raise failure or _no_node()
         return found
@@ -101,10 +95,8 @@ class NodeClient:
     async def send_many(self, chunks: Mapping[bytes, memoryview]) -> set[bytes]:
         """As `send`, for encrypted bytes by id; the ids of what was sent."""
         # checked, since these may be the last good bytes: the file that they are from is often removed next
-        there = await self.present(list(chunks), [len(encrypted) for encrypted in chunks.values()], check=True)
-        missing = [
-            (id_, len(encrypted)) for (id_, encrypted), known in zip(chunks.items(), there, strict=True) if not known
-        ]
+        there = await self.present(sizes_of(chunks), check=True)
+        missing = [chunk for chunk in sizes_of(chunks) if chunk[0] not in there]
         gate = asyncio.Semaphore(WRITES_AT_ONCE)
 
         async def write(part: Sequence[Chunk]) -> set[bytes]:
@@ -131,8 +123,7 @@ class NodeClient:
                 is_full = isinstance(error, Full)
             if is_full and len(left) > 1:
                 with contextlib.suppress(Unreachable):
-                    there = await node.present(list(left), [len(encrypted) for encrypted in left.values()])
-                    kept = {id_ for id_, known in zip(left, there, strict=True) if known}
+                    kept = await node.present(sizes_of(left))
                     left, sent = {id_: left[id_] for id_ in left if id_ not in kept}, sent | kept
         raise reasons.pop()  # a variable that refers to it would keep this frame, and so the chunks
 
@@ -159,11 +150,11 @@ class _Node:
         self._gate = asyncio.Lock()
         self._silent_until = 0.0
 
-    async def present(self, ids: Sequence[bytes], encrypted_sizes: Sequence[int], *, check: bool = False) -> list[bool]:
+    async def present(self, chunks: Sequence[Chunk], *, check: bool = False) -> set[bytes]:
         """As `ask_present`."""
-        found: list[bool] = []
-        for part in by_count(list(zip(ids, encrypted_sizes, strict=True)), IDS_PER_QUESTION):
-            found += await self._call(
+        found: set[bytes] = set()
+        for part in by_count(chunks, IDS_PER_QUESTION):
+            found |= await self._call(
                 partial(ask_present, chunks=part, timeout_seconds=WRITE_TIMEOUT_SECONDS, check=check)
             )
         return found

@@ -20,6 +20,11 @@ Chunk = tuple[bytes, int]
 """(id, encrypted size)."""
 
 
+def sizes_of(encrypted: Mapping[bytes, memoryview]) -> list[Chunk]:
+    """Of encrypted bytes by id."""
+    return [(id_, len(view)) for id_, view in encrypted.items()]
+
+
 def bundles(chunks: Iterable[Chunk], takes_many: bool = True) -> Iterator[list[Chunk]]:
     """The chunks, in lists that `write_chunks` can send: small ones together, unless the node there takes only one."""
     together: list[Chunk] = []
@@ -39,26 +44,26 @@ def bundles(chunks: Iterable[Chunk], takes_many: bool = True) -> Iterator[list[C
 
 async def ask_present(
     connection: DataConnection, handle: int, chunks: Sequence[Chunk], timeout_seconds: float, *, check: bool = False
-) -> list[bool]:
+) -> set[bytes]:
     """Which of the chunks the node has; with `check` it checks them first. Raises: Corrupt, Unreachable and others."""
     request = lane_pb2.HasRequest(
         handle=handle, chunk_ids=[id_ for id_, _ in chunks], sealed_sizes=[size for _, size in chunks], check=check
     )
-    return _one_each((await HAS.ask(connection, request, timeout_seconds)).present, chunks)
+    return _ids_where((await HAS.ask(connection, request, timeout_seconds)).present, chunks)
 
 
 async def write_chunks(
     connection: DataConnection, handle: int, chunks: Sequence[Chunk], encrypted: Buffer, timeout_seconds: float
-) -> list[bool]:
+) -> set[bytes]:
     """Send one of those lists, its bytes one after the other; which chunks were there. Returns when all are durable.
     Raises: Full, Corrupt, Unreachable and others."""
     if len(chunks) == 1:
         write = lane_pb2.WriteRequest(handle=handle, chunk_id=chunks[0][0])
-        return [(await WRITE.ask(connection, write, timeout_seconds, encrypted)).already_there]
+        return _ids_where([(await WRITE.ask(connection, write, timeout_seconds, encrypted)).already_there], chunks)
     many = lane_pb2.WriteManyRequest(
         handle=handle, chunk_ids=[id_ for id_, _ in chunks], sealed_sizes=[size for _, size in chunks]
     )
-    return _one_each((await WRITE_MANY.ask(connection, many, timeout_seconds, encrypted)).already_there, chunks)
+    return _ids_where((await WRITE_MANY.ask(connection, many, timeout_seconds, encrypted)).already_there, chunks)
 
 
 async def write_bundle(
@@ -67,19 +72,13 @@ async def write_bundle(
     """Send the chunks of one list, by id; which were there. To nodes of earlier releases they go one after the other.
     Returns and raises as `write_chunks`."""
     there: set[bytes] = set()
-    sizes = [(id_, len(view)) for id_, view in encrypted.items()]
-    for chunks in bundles(sizes, connection.answers(WRITE_MANY.number)):
-        body = _joined([encrypted[id_] for id_, _ in chunks])
-        known = await write_chunks(connection, handle, chunks, body, timeout_seconds)
-        there.update(id_ for (id_, _), was_there in zip(chunks, known, strict=True) if was_there)
+    for chunks in bundles(sizes_of(encrypted), connection.answers(WRITE_MANY.number)):
+        body = encrypted[chunks[0][0]] if len(chunks) == 1 else b"".join(encrypted[id_] for id_, _ in chunks)
+        there |= await write_chunks(connection, handle, chunks, body, timeout_seconds)
     return there
 
 
-def _one_each(answers: Sequence[bool], chunks: Sequence[Chunk]) -> list[bool]:
+def _ids_where(answers: Sequence[bool], chunks: Sequence[Chunk]) -> set[bytes]:
     if len(answers) != len(chunks):
         raise Corrupt(f"a node answers for {len(answers)} chunks of {len(chunks)}")
-    return list(answers)
-
-
-def _joined(parts: Sequence[memoryview]) -> Buffer:
-    return parts[0] if len(parts) == 1 else b"".join(parts)
+    return {id_ for (id_, _), answer in zip(chunks, answers, strict=True) if answer}

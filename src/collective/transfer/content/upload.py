@@ -33,7 +33,7 @@ from collective.core.layout import (
 )
 from collective.core.tasks import end_all
 from collective.transfer.content.node_client import NodeClient, UploadPlan
-from collective.transfer.content.small_chunks import SMALL_BYTES
+from collective.transfer.content.small_chunks import SMALL_BYTES, Chunk
 from collective.transfer.peers.dialing import Dial
 from collective.wire import feed_pb2
 
@@ -58,7 +58,7 @@ class PlainBytes(Protocol):
 class ChunkSink(Protocol):
     """Where encrypted chunks go; `NodeClient` is one."""
 
-    async def present(self, ids: Sequence[bytes], encrypted_sizes: Sequence[int]) -> Sequence[bool]:
+    async def present(self, chunks: Sequence[Chunk]) -> set[bytes]:
         """Which of them are there, whole."""
         ...
 
@@ -118,7 +118,7 @@ class _Counted:
         self.missing: dict[bytes, int] = {}  # encrypted bytes by chunk id
 
     async def send(self, id_: bytes, encrypted: memoryview) -> bool:
-        there = all(await self.present([id_], [len(encrypted)]))
+        there = id_ in await self.present([(id_, len(encrypted))])
         if not there:
             self.missing[id_] = len(encrypted)
         return not there
@@ -266,11 +266,9 @@ class _Upload:
 
     async def _want_missing(self) -> None:
         """What is taken over and not at the node must be read after all; its key stays."""
-        taken = [(index, chunk) for index, chunk in enumerate(self._chunks) if chunk is not None and chunk.id]
-        there = await self._client.present(
-            [chunk.id or b"" for _, chunk in taken], [encrypted_size(chunk.size_bytes) for _, chunk in taken]
-        )
-        self.waiting.extend(index for (index, _), present in zip(taken, there, strict=True) if not present)
+        taken = {at: (one.id, encrypted_size(one.size_bytes)) for at, one in enumerate(self._chunks) if one and one.id}
+        there = await self._client.present(list(taken.values()))
+        self.waiting.extend(index for index, (id_, _) in taken.items() if id_ not in there)
 
     async def run(self) -> None:
         """Read, encrypt and send what waits. Raises: the first failure."""

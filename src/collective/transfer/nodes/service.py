@@ -313,7 +313,7 @@ class NodeService:
     ) -> lane_pb2.PushReply:
         sized = [(id_, self.store.size_of(id_)) for id_ in chunk_ids]
         present = await ask_present(connection, handle, sized, 30)
-        missing = [chunk for chunk, there in zip(sized, present, strict=True) if not there]
+        missing = [chunk for chunk in sized if chunk[0] not in present]
         large, small = asyncio.Semaphore(at_once), asyncio.Semaphore(SMALL_PUSHES_AT_ONCE)
 
         async def send(chunks: Sequence[tuple[bytes, int]]) -> int:

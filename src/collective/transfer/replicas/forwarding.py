@@ -104,8 +104,8 @@ class Elsewhere:
 
         client = NodeClient(UploadPlan(version[0], b"", b"", 0, offer.signed_ticket, [offer.node]), dial, is_own=False)
         try:
-            there = await client.present([id_ for id_, _ in chunks], [size for _, size in chunks])
-            missing = [chunk for chunk, is_there in zip(chunks, there, strict=True) if not is_there]
+            there = await client.present(chunks)
+            missing = [chunk for chunk in chunks if chunk[0] not in there]
             try:
                 async for size_bytes in self.bring(version, pages, missing, client.send):
                     yield size_bytes
