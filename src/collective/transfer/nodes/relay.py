@@ -103,10 +103,7 @@ class RelayService:
         async with self._gates[member]:
             found: list[tuple[bytes, bytes] | None] = [None] * len(wanted)
             if self.disks is not None:
-                asked = [
-                    (chunk.id or b"", size := encrypted_size(chunk.size_bytes), segment_run(size, 0, count)[0])
-                    for chunk, count in wanted
-                ]
+                asked = [(chunk.id or b"", encrypted_size(chunk.size_bytes), count) for chunk, count in wanted]
                 found = await asyncio.to_thread(self.disks.read_beginnings, asked)
             others = [one for one, at_hand in zip(wanted, found, strict=True) if at_hand is None]
             asked_for = iter(await asyncio.gather(*(self._beginning_from_nodes(*one) for one in others)))
@@ -114,11 +111,9 @@ class RelayService:
 
     async def _beginning_from_nodes(self, chunk: ChunkReference, segments: int) -> tuple[bytes, bytes]:
         assert chunk.id is not None
-        size = encrypted_size(chunk.size_bytes)
-        count, _ = segment_run(size, 0, segments)
-        request = lane_pb2.ReadRequest(chunk_id=chunk.id, segment_count=count, with_hashes=True)
+        request = lane_pb2.ReadRequest(chunk_id=chunk.id, segment_count=segments, with_hashes=True)
         try:
-            return await self._copy_from_nodes(request, size)
+            return await self._copy_from_nodes(request, encrypted_size(chunk.size_bytes))
         except CollectiveError:
             return b"", b""
 
@@ -134,27 +129,22 @@ class RelayService:
     ) -> tuple[lane_pb2.ReadReply, memoryview]:
         """Ask own nodes in turn until one has it; the reply, and its body in the buffer. Raises: NotFound (none has),
         Unreachable (one does not answer)."""
-        asked = lane_pb2.ReadRequest()
-        asked.CopyFrom(request)
-        asked.handle = 0
+        request.handle = 0  # nodes answer their own coordinator without a ticket
         reasons: list[CollectiveError] = [no_such_chunk()]
         for node in self.nodes.all():
             self._turn += 1
             try:
                 connection = await self.connections.get(node.location(), self._turn)
-                reply = await connection.call(
-                    READ.number, asked.SerializeToString(), into=buffer, timeout_seconds=NODE_TIMEOUT_SECONDS
-                )
+                answer, got = await READ.ask_into(connection, request, NODE_TIMEOUT_SECONDS, buffer)
             except NotFound:
                 continue
             except (Unreachable, Corrupt) as error:  # another node may have it, and whole
                 reasons = [error.bare()]
                 continue
-            answer = lane_pb2.ReadReply.FromString(reply.head)
-            if answer.sealed_size_bytes != size or len(reply.body) - answer.hash_bytes != length:
+            if answer.sealed_size_bytes != size or got - answer.hash_bytes != length:
                 continue  # another chunk under the same id cannot be; a node that says so has none for us
             self.relayed_bytes += length
-            return answer, reply.body
+            return answer, buffer[:got]
         if isinstance(reasons[0], NotFound) and self.awaits_node():
             raise Unreachable("a storage node of this home has not started yet")
         raise reasons.pop()  # a variable that refers to it would keep this frame, and so the buffer
