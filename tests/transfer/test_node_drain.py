@@ -302,7 +302,7 @@ async def test_bytes_that_are_sent_unasked_replace_a_broken_chunk(home: Home) ->
     encrypted = memoryview(path.read_bytes())[: home.first.store.size_of(id_)]
     path.write_bytes(bytes(path.stat().st_size))
     signed, _ = home.first.office.upload(OWN, b"", len(encrypted))
-    await home.nodes.store_chunk(home.nodes.all()[0], signed, id_, encrypted, 10)
+    await home.nodes.store_chunk(home.nodes.all()[0], signed, id_, encrypted)
     home.first.store.check(id_)
 
 

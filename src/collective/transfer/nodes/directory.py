@@ -36,7 +36,7 @@ HAS_PER_CALL = 512
 PUSH_TIMEOUT_SECONDS = 900.0  # up to 512 chunks of 8 MiB over a thin line
 CHUNKS_PER_CALL = 8192
 CHUNK_ROW = struct.Struct(">32sI")
-DISK_TIMEOUT_SECONDS = 120.0  # a slow disk takes a while to read or delete many large files
+DISK_TIMEOUT_SECONDS = 120.0  # a slow disk takes a while to read, write or delete many large files
 STATUS_SECONDS = 1.0  # what a node said of its free space is good for so long
 
 
@@ -409,16 +409,14 @@ class NodeDirectory:
         request = lane_pb2.DeleteRequest(chunk_ids=chunk_ids)
         return (await self.call(node, DELETE, request, DISK_TIMEOUT_SECONDS)).freed_bytes
 
-    async def store_chunk(
-        self, node: NodeRecord, signed_ticket: bytes, chunk_id: bytes, encrypted: memoryview, timeout_seconds: float
-    ) -> None:
+    async def store_chunk(self, node: NodeRecord, signed_ticket: bytes, chunk_id: bytes, encrypted: memoryview) -> None:
         """Put an encrypted chunk on a node; it is durable there when this returns. Raises: Corrupt (not the id's),
         Full."""
         async with self._connected(node) as connection:
             ticket = lane_pb2.PresentRequest(signed_ticket=signed_ticket)
             shown = await PRESENT.ask(connection, ticket, CALL_TIMEOUT_SECONDS)
             request = lane_pb2.WriteRequest(handle=shown.handle, chunk_id=chunk_id)
-            await WRITE.ask(connection, request, timeout_seconds, encrypted)
+            await WRITE.ask(connection, request, DISK_TIMEOUT_SECONDS, encrypted)
             node.is_empty = False
 
     async def call(

@@ -17,6 +17,7 @@ import contextlib
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
+from functools import partial
 
 from collective.catalog import Catalog, holdings
 from collective.catalog.queries.copy_totals import copy_totals
@@ -29,11 +30,10 @@ from collective.core.errors import CollectiveError, Corrupt, Refused
 from collective.transfer.nodes.absent_nodes import absent_nodes
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages, known_chunks, list_chunks
-from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
+from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.replicas.forwarding import Elsewhere
 
-WRITE_TIMEOUT_SECONDS = 120.0
 COMPARED_AT_ONCE = 256
 COMPARE_SECONDS = 86_400.0
 TOGETHER_SECONDS = 2.0  # the files fetched within it share a journal entry
@@ -215,7 +215,7 @@ class ChunkRepair:
 
     async def _lacking(self, version: Version) -> list[tuple[bytes, int]]:
         """(id, encrypted size) of the version's chunks that none of our nodes has."""
-        chunks = chunks_of_pages(self._pages(self.catalog.reader.layout(*version).pages))
+        chunks = chunks_of_pages(self._pages(version))
         there = await self.nodes.holding(version[0], chunks)
         return [chunk for chunk in chunks if chunk[0] not in there]
 
@@ -228,12 +228,15 @@ class ChunkRepair:
 
     async def _fetch(self, version: Version, needing: contextlib.AsyncExitStack) -> None:
         """The chunks of a version that own nodes lack; none of it is deleted here while `needing` is open."""
-        wanted = chunks_of_pages(self._pages(self.catalog.reader.layout(*version).pages))
-        await needing.enter_async_context(self.guard.needing(id_ for id_, _ in wanted))
-        lacking = await self._lacking(version)
-        if lacking:
-            node = await self.nodes.for_writing(version[1], sum(size for _, size in lacking))
-            await self._pull(version, lacking, node)
+        pages = self._pages(version)
+        await needing.enter_async_context(self.guard.needing(id_ for id_, _ in chunks_of_pages(pages)))
+        if lacking := await self._lacking(version):
+            size_bytes = sum(size for _, size in lacking)
+            node = await self.nodes.for_writing(version[1], size_bytes)
+            signed, _ = self.tickets.upload(self.catalog.own_domain, version[0], size_bytes)
+            store = partial(self.nodes.store_chunk, node, signed)
+            async for _ in self.elsewhere.bring(version, pages, lacking, store):
+                pass
         self.catalog.observer.info("refetch.whole", version=version[1].hex(), chunks=len(lacking))
 
     async def _state_whole(self, versions: Iterable[Version]) -> None:
@@ -243,19 +246,8 @@ class ChunkRepair:
         for store_id, version_ids in by_store.items():
             await self.catalog.change(holdings.hold, store_id, version_ids)
 
-    async def _pull(self, version: Version, lacking: list[tuple[bytes, int]], node: NodeRecord) -> None:
-        """Bring chunks from other holders to a node. Raises: Unreachable with each holder's reason."""
-        pages = self._pages(self.catalog.reader.layout(*version).pages)
-        signed, _ = self.tickets.upload(self.catalog.own_domain, version[0], sum(size for _, size in lacking))
-
-        async def store(id_: bytes, encrypted: memoryview) -> None:
-            await self.nodes.store_chunk(node, signed, id_, encrypted, WRITE_TIMEOUT_SECONDS)
-
-        async for _ in self.elsewhere.bring(version, pages, lacking, store):
-            pass
-
-    def _pages(self, names: Iterable[bytes]) -> list[bytes]:
-        pages = [self.catalog.reader.page(name) for name in names]
+    def _pages(self, version: Version) -> list[bytes]:
+        pages = [self.catalog.reader.page(name) for name in self.catalog.reader.layout(*version).pages]
         if None in pages:
             raise Corrupt("a page of a version held here is missing from the database")
         return [page for page in pages if page is not None]
