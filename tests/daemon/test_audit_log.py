@@ -165,16 +165,20 @@ def test_emptying_the_trash_is_noted_with_its_outcome(tmp_path: Path, waits_for:
     assert noted == [("EmptyTrash", "/media", True, outcome)]
 
 
-def test_a_disk_that_was_full_leaves_the_chain_whole(tmp_path: Path) -> None:
+def test_a_disk_that_was_full_leaves_the_chain_whole(tmp_path: Path, monkeypatch) -> None:
     """Half a line would swallow the next one, and pass for tampering for as long as the file is kept."""
     log = AuditLog(tmp_path, ManualClock())
     log.note("before")
+    monkeypatch.setattr("collective.daemon.audit_log.UNWRITTEN_BYTES", 200)
     limits = resource.getrlimit(resource.RLIMIT_FSIZE)
     resource.setrlimit(resource.RLIMIT_FSIZE, ((tmp_path / "audit.jsonl").stat().st_size + 20, limits[1]))
     try:
-        with pytest.raises(OSError, match="too large"):
-            log.note("does not fit")
+        for number in range(5):
+            log.note(f"full {number}")
     finally:
         resource.setrlimit(resource.RLIMIT_FSIZE, limits)
+    log.close()
     log.note("after")
-    assert verify_audit(read_audit(tmp_path)) == (2, "")
+    assert verify_audit(read_audit(tmp_path)) == (5, "")
+    assert [one["event"] for one in entries(tmp_path)] == ["before", "full 0", "full 1", "audit.dropped", "after"]
+    assert entries(tmp_path)[3]["lines"] == 3

@@ -13,7 +13,7 @@ import json
 import math
 import os
 import time
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
@@ -26,7 +26,7 @@ from google.protobuf.message import Message
 from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Refused
-from collective.core.observe import Field, Observer, Severity
+from collective.core.observe import SILENT, Field, Observer, Severity
 from collective.net.methods import RPC, Caller, Handler
 from collective.wire import control_pb2, feed_pb2
 
@@ -34,6 +34,7 @@ FILE_BYTES = 8 << 20
 FILES_KEPT = 16
 REPEATED_SECONDS = 900.0  # a player that goes on reading asks for a new ticket now and then
 REMEMBERED = 4096
+UNWRITTEN_BYTES = 1 << 20  # some 4,000 lines
 _CHANGING = {name.removeprefix("Control/") for name, one in RPC.items() if name.startswith("Control/") and one.changes}
 # The feeds name who wrote files, and pins lose nothing.
 ADMINISTRATIVE = (_CHANGING - {"Commit", "Pin"}) | {"AllowRecovery", "ShareRights", "UnshareRights"}
@@ -61,11 +62,17 @@ NOTED_EVENTS = frozenset({"member.admitted", "machine.enrolled", "certificate.re
 
 @dataclass
 class AuditLog:
-    """Appends to `audit.jsonl` in a folder; full files are set aside, the oldest go."""
+    """Appends to `audit.jsonl` in a folder; full files are set aside, the oldest go.
+
+    A full disk fails no call: lines wait in memory for the next write, and beyond a limit they are counted.
+    """
 
     folder: Path
     clock: Clock
+    observer: Observer = SILENT
     _previous: str = ""
+    _unwritten: bytes = b""
+    _dropped: int = 0
     _opened: dict[tuple[str, bytes], float] = field(default_factory=lambda: BoundedMap(REMEMBERED))
     _refused: dict[tuple[str, bytes], tuple[float, int]] = field(
         default_factory=dict
@@ -94,24 +101,48 @@ class AuditLog:
         with suppress(OSError), self._path.open("ab") as file:
             os.fsync(file.fileno())
 
-    def _append(self, events: Iterable[tuple[str, Mapping[str, object]]]) -> None:
+    def close(self) -> None:
+        """Write what was only counted or buffered so far."""
+        self.sum_up(math.inf)
+        if self._unwritten:
+            self._append([])
+
+    def _append(self, events: Sequence[tuple[str, Mapping[str, object]]]) -> None:
         moment = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(self.clock.wall()))
-        previous, lines = self._previous, []
-        for event, fields in events:
+        previous, lines = self._previous, [self._unwritten]
+        gap = [("audit.dropped", {"lines": self._dropped})] if self._dropped else []
+        for event, fields in (*gap, *events):
             document = {"time": moment, "event": event, **fields, "previous": previous}
             lines.append(json.dumps(document, ensure_ascii=False).encode(errors="replace") + b"\n")
             previous = sha256(lines[-1]).hexdigest()
+        try:
+            size_bytes = self._write(b"".join(lines))
+        except OSError as error:
+            if not self._unwritten:
+                self.observer.error("audit.not_written", reason=str(error))
+            if len(self._unwritten) < UNWRITTEN_BYTES:
+                self._previous, self._unwritten = previous, b"".join(lines)
+            else:
+                self._dropped += len(events)
+            return
+        self._previous, self._unwritten, self._dropped = previous, b"", 0
+        if size_bytes >= FILE_BYTES:
+            self._rotate()
+
+    def _write(self, lines: bytes) -> int:
+        """Append all of them or none, since half a line would break the chain; the file's size. Raises: OSError."""
         with self._path.open("ab", buffering=0) as file:
-            size_bytes, rest = file.tell(), b"".join(lines)
+            size_bytes = file.tell()
             try:
-                while rest:
-                    rest = rest[file.write(rest) :]
+                while lines:
+                    lines = lines[file.write(lines) :]
             except OSError:
-                file.truncate(size_bytes)  # what a full disk took of them would break the chain
+                file.truncate(size_bytes)
                 raise
-            full = file.tell() >= FILE_BYTES
-        self._previous = previous
-        if full:
+            return file.tell()
+
+    def _rotate(self) -> None:
+        with suppress(OSError):  # the next line tries again
             self.sync()  # no later one reaches this file
             self._path.rename(self.folder / f"audit-{int(self.clock.wall() * 1000)}.jsonl")
             for old in _old_files(self.folder)[:-FILES_KEPT]:

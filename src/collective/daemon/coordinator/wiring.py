@@ -65,7 +65,7 @@ class CoordinatorServices:
         catalog, coordinators = context.catalog, context.coordinators
         clock, observer = context.clock, context.observer
         self.watch = LoopWatch(clock, observer)
-        self.audit = AuditLog(context.home.path, clock)
+        self.audit = AuditLog(context.home.path, clock, context.observer)
         self.http = HttpService(observer)
         alerts = context.config.alerts
         self.alerts = AlertService(
@@ -189,6 +189,7 @@ class CoordinatorServices:
         """Stop sending, commit what was accepted, close everything."""
         await self.writing.close()
         await self.storage.chunk_repair.close()
+        self.audit.close()
         await self.context.close()
 
     def _federation(self) -> FederationService:
