@@ -8,12 +8,17 @@ import subprocess
 from collections.abc import Iterator
 from contextlib import closing
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 from support.homes import Federation, Home, free_ports, wait_for
 
 from collective.catalog import Reader
+from collective.daemon.coordinator_search import CoordinatorSearch, open_remote_control
 from collective.daemon.home import Home as HomeFiles
+from collective.daemon.runtime import SystemClock
+from collective.net.dns import ServiceRecords
+from collective.wire import control_pb2, feed_pb2
 
 pytestmark = pytest.mark.timeout(300)
 
@@ -133,6 +138,19 @@ def test_clients_on_other_machines(alice: Home, tmp_path: Path) -> None:
     confused = Home(tmp_path / "three", "three").run("federation", "join", "--invite", line, "--member", "bob")
     assert confused.code == 1
     assert "collective enroll --token" in confused.err
+
+
+async def test_a_client_searches_for_a_coordinator_that_moved(alice: Home, tmp_path: Path, monkeypatch) -> None:
+    laptop = HomeFiles(enrolled(alice, tmp_path, "laptop").path)
+    ((domain, endpoints),) = laptop.saved_peers().items()
+    announced = AsyncMock(return_value=[endpoint.grpc for endpoint in endpoints])
+    monkeypatch.setattr(CoordinatorSearch, "_announced", announced)
+    monkeypatch.setattr(ServiceRecords, "places", AsyncMock(return_value=[]))
+    for searches in (0, 1):
+        async with open_remote_control(laptop, "laptop", SystemClock()) as calls:
+            assert (await calls.call(control_pb2.StatusRequest(), control_pb2.StatusReply)).nodes
+        assert announced.call_count == searches
+        laptop.save_peers({domain: [feed_pb2.Endpoint(grpc=f"127.0.0.1:{free_ports(1)[0]}")]})
 
 
 @pytest.mark.long

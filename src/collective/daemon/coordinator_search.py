@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import contextlib
 import json
+import socket
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 from cryptography.hazmat.primitives.hashes import SHA256
 
@@ -18,9 +21,12 @@ from collective.daemon.runtime import output_of
 from collective.identity import Credentials, TrustStore, load_certificate
 from collective.identity.keys import FIRST_ROOT
 from collective.net.dns import ServiceRecords
+from collective.net.endpoints import parse_host_port
+from collective.net.racing import first_to_succeed, open_socket
 
 SEARCH_SECONDS = 15.0  # for a process that loads what speaks mDNS
 GREETING_SECONDS = 10.0
+PROBE_SECONDS = 2.0
 
 
 @dataclass
@@ -32,11 +38,25 @@ class CoordinatorSearch:
     _tries: int = field(default=0)
 
     async def places(self) -> Sequence[str]:
-        """HOST:PORT of gRPC ports: those it published last; when they do not answer, also what the network knows."""
+        """HOST:PORT of gRPC ports: those it published last; at every tenth try, also what the network knows."""
         last_places = [endpoint.grpc for endpoint in Home(self.home.path).saved_peers().get(self.domain, [])]
         self._tries += 1
         if last_places and self._tries % 10 != 0:
             return last_places
+        return await self._search(last_places)
+
+    async def places_for_one_try(self) -> Sequence[str]:
+        """As `places`, for a command: it searches at once when no known address accepts a connection."""
+        places = await self.places()
+        probes = [partial(open_socket, *parse_host_port(place)) for place in places]
+        if probes:
+            with contextlib.suppress(OSError):  # also the timeout
+                async with asyncio.timeout(PROBE_SECONDS):
+                    (await first_to_succeed(probes, socket.socket.close)).close()
+                return places
+        return await self._search(places)
+
+    async def _search(self, last_places: Sequence[str]) -> Sequence[str]:
         found = [*last_places, *await self._announced(), *await ServiceRecords().places(self.domain)]
         return list(dict.fromkeys(found))
 
@@ -65,7 +85,7 @@ async def open_remote_control(home: HomeFolder, name: str, clock: Clock) -> Asyn
     domain = credentials.identity.member_domain
     trust = TrustStore(credentials.root, domain)
     trust.add_member(credentials.member_ca)
-    places = await CoordinatorSearch(home, domain).places()
+    places = await CoordinatorSearch(home, domain).places_for_one_try()
     await renew_if_ended(credentials, home.identity, places, clock)
     trust.set_root(credentials.root)
     async with over_network(credentials, trust, places, GREETING_SECONDS) as calls:
