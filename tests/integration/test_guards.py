@@ -13,6 +13,8 @@ from support.homes import Federation, Home, wait_for
 
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError
+from collective.daemon.home import Home as HomeFiles
+from collective.daemon.library_client import open_read_side
 from collective.daemon.runtime import SystemClock
 from collective.identity import Credentials, TrustStore
 from collective.net.data.connection import DataConnection
@@ -91,6 +93,22 @@ def test_a_revoked_machine_is_cut_in_the_middle(federation: Federation, tmp_path
         for part in ("coord", "node-01"):
             with pytest.raises(CollectiveError, match="revoked"):
                 runner.run(connect(laptop, "laptop", alice, part))
+
+
+async def test_mounts_and_commands_do_not_trust_a_revoked_node(federation: Federation, tmp_path: Path) -> None:
+    alice = federation.found("alice")
+    alice.start()
+    line = alice.ok("enroll", "token", "--as", "node-02", "--json").json["enroll"]
+    Home(tmp_path / "stolen", "stolen").ok("enroll", "--token", line.split()[-1])
+    stolen, clock = Credentials.load(tmp_path / "stolen" / "identity", "node-02").certificate, SystemClock()
+    async with open_read_side(HomeFiles(alice.path), clock) as side:
+        side.trust.verify(stolen, now=clock.wall())
+        before = side.reader.counters().joined
+        alice.ok("enroll", "revoke", "node-02")
+        assert side.reader.counters().joined != before, "upon this a mount refreshes its trust"
+        side.refresh_trust()
+        with pytest.raises(CollectiveError, match="revoked"):
+            side.trust.verify(stolen, now=clock.wall())
 
 
 def is_whole(home: Home) -> bool:

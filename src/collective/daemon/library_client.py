@@ -56,10 +56,11 @@ class ReadSide:
     dial: Dialer
 
     def refresh_trust(self) -> None:
-        """Take over who is a member now."""
+        """Update the trust store to the present members and revoked machines."""
         self.trust.set_member_list(
             (member.domain, member.ca_certificate, member.removed) for member in self.reader.members()
         )
+        self.trust.set_revoked_keys(self.reader.revoked_keys())
 
     def data_paths(self) -> dict[str, str]:
         """By member that bytes come from: the kind of path in use, and where it leads."""

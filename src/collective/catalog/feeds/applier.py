@@ -133,7 +133,7 @@ class EntryApplier:
             reason = applying.APPLIED_BEFORE
             if applying.absorb(connection, operation.id, number, header.seq):
                 reason = attempt(connection, partial(self._apply_operation, connection, operation, header, owner))
-                if operation.WhichOneof("change") == "datastore":
+                if operation.WhichOneof("change") in ("datastore", "revocation"):  # mounts reload their trust too
                     applying.note_joined(connection)
             if reason:
                 applying.record_refusal(connection, number, header.seq, index, reason)
