@@ -126,7 +126,7 @@ class Leases:
 
     async def give_up(self, store_id: bytes, inode: int) -> None:
         """Recalled: stop using the lease now; return when the coordinator has everything that was changed under it,
-        except what waits for room at the nodes. May be repeated."""
+        except what waits for a stalled upload. May be repeated."""
         key = store_id, inode
         self._held.pop(key, None)
         if key in self._asking:

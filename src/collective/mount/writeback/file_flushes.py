@@ -150,13 +150,18 @@ class Contents:
         other waits until that was answered."""
         return [flush for flush in (self._under_way.get(ino), self._asked.get(ino)) if flush is not None]
 
-    def check_room(self, queue: StoreQueue, upto: int) -> None:
-        """Raises: Full when all that is queued up to the ticket `upto` waits for contents that found no room."""
-        full = [ino for ino, error in self.waiting.items() if isinstance(error, Full)]
-        flushes = [flush for ino in full for flush in self.flushes_of(ino) if flush.queue is queue]
-        tickets = [item.ticket for flush in flushes for item in (flush.item, *flush.emptied)]
-        if tickets and queue.schedule.only_waits_for(tickets, upto):
-            raise self.waiting[flushes[0].file.ino].bare()
+    def is_stalled(self, queue: StoreQueue, upto: int, *, is_late: bool) -> bool:
+        """Whether all that is queued up to the ticket `upto` waits for uploads that found no room, or that are late.
+        `is_late`: those under way up to there are, from now on."""
+        tickets: list[int] = []
+        for ino, flush in self._under_way.items():
+            if flush.queue is not queue or not flush.is_awaited:
+                continue
+            places = [item.ticket for one in self.flushes_of(ino) for item in (one.item, *one.emptied)]
+            flush.is_late = flush.is_late or (is_late and min(places) <= upto)
+            if flush.is_late or isinstance(self.waiting.get(ino), Full):
+                tickets += places
+        return bool(tickets) and queue.schedule.only_waits_for(tickets, upto)
 
     def is_under_way(self, ino: int) -> bool:
         """Whether a content of the file is being sent, or about to be."""

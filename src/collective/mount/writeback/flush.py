@@ -35,6 +35,7 @@ class Flush:
     seqs: list[int] = field(default_factory=list)
     task: asyncio.Task[None] | None = None
     dropped: bool = False
+    is_late: bool = False  # a recall has waited for its upload in vain: the next ones do not
     replaced_by: Flush | None = None
     emptied: list[Queued] = field(default_factory=list)  # the places that are kept until this one can go
 

@@ -22,7 +22,7 @@ from types import TracebackType
 
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Full
+from collective.core.errors import CollectiveError
 from collective.core.layout import MAX_CHUNK_SIZE_BYTES
 from collective.core.observe import Observer
 from collective.core.sizes import KIB, MIB
@@ -45,6 +45,9 @@ TICK_SECONDS = 1.0
 CONTENT_SECONDS = 10.0
 """How long a program that wants to change a file at another mount waits for what this one wrote to it; shorter than a
 holder may take to answer a recall (transfer/writes/lease_service)."""
+UPLOAD_SECONDS = 5.0
+"""How long a recall waits for the upload that a change of names depends on, and up to 2 s more until it checks: a node
+restarts within that, and a command waits 10 s for the recall."""
 BUSY_SECONDS = 0.001  # between two looks whether a write that was under way is sent too
 GATHERED_BYTES = 64 * MIB  # of one file, before what is complete of it is sent; a share of a large file's size …
 GATHERED_MOST_BYTES = 512 * MIB  # … since each time the list of all its chunks is sent, but never more than this
@@ -360,11 +363,10 @@ class WriteBack:
     async def settle(self, store_id: bytes, inode: int) -> None:
         """Return when nothing queued puts or takes names in a directory, or when a file's content is in the home's
         database (`inode` is its number); what may go goes at once. A content that cannot be sent now stays. So do
-        changes that wait for room at the nodes: a command or another mount may need the lease to free space."""
+        changes that wait for an upload: after UPLOAD_SECONDS, or at once where it found no room, since a command or
+        another mount may need the lease to free space."""
         if (queue := self._queues.get(store_id)) is not None:
-            tickets = queue.schedule.changing_names_in(inode)
-            with suppress(Full):
-                await queue.finished(tickets, partial(self._contents.check_room, queue, max(tickets, default=0)))
+            await self._settle_names(queue, inode)
         try:
             async with asyncio.timeout(CONTENT_SECONDS):
                 while (file := self._dirty.find(store_id, inode)) is not None and not file.unowned:
@@ -379,6 +381,18 @@ class WriteBack:
                     await asyncio.sleep(BUSY_SECONDS)
         except (CollectiveError, TimeoutError) as error:
             self._observer.warning("replay.content_not_given_up", reason=str(error))
+
+    async def _settle_names(self, queue: StoreQueue, directory: int) -> None:
+        tickets = queue.schedule.changing_names_in(directory)
+        now = asyncio.get_running_loop().time
+        deadline = now() + UPLOAD_SECONDS
+
+        def check() -> None:
+            if self._contents.is_stalled(queue, max(tickets), is_late=now() >= deadline):
+                raise TimeoutError
+
+        with suppress(TimeoutError):
+            await queue.finished(tickets, check)
 
     def to_claim(self) -> Iterator[tuple[bytes, int]]:
         """(store id, inode number) of each directory in which something queued puts or takes names, and of each file

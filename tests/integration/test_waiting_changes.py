@@ -1,0 +1,52 @@
+"""Changes of a mount that cannot be uploaded: they hold up no others, overwrite nothing, and can be ended."""
+
+from __future__ import annotations
+
+import os
+import signal
+from pathlib import Path
+
+import pytest
+from support.homes import Federation, Home, wait_for
+
+from collective.core.sizes import MIB
+
+pytestmark = pytest.mark.long
+
+
+@pytest.fixture
+def alice(federation: Federation) -> Home:
+    home = federation.found("alice", storage="40MB")
+    home.start()
+    home.ok("datastore", "create", "/media", "--replicas", "1")
+    return home
+
+
+def mounted(home: Home, tmp_path: Path) -> Path:
+    (tmp_path / "library").mkdir(exist_ok=True)
+    home.ok("mount", tmp_path / "library")
+    return tmp_path / "library/media"
+
+
+def put(home: Home, name: str, content: bytes) -> None:
+    source = home.path.with_name("source")
+    source.write_bytes(content)
+    home.ok("put", source, f"/media/{name}")
+
+
+def names(home: Home) -> list[str]:
+    return home.ok("ls", "/media").out.splitlines()
+
+
+def test_rm_works_in_a_folder_where_a_rename_waits_for_a_silent_node(alice: Home, tmp_path: Path) -> None:
+    put(alice, "other", b"other")
+    media, node = mounted(alice, tmp_path), alice.node_pid()
+    os.kill(node, signal.SIGSTOP)
+    try:
+        (media / "tmp").write_bytes(os.urandom(MIB))
+        (media / "tmp").rename(media / "film")
+        alice.ok("rm", "/media/other")
+        assert names(alice) == ["tmp"]
+    finally:
+        os.kill(node, signal.SIGCONT)
+    wait_for(lambda: names(alice) == ["film"], "the rename")
