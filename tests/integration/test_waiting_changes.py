@@ -50,3 +50,29 @@ def test_rm_works_in_a_folder_where_a_rename_waits_for_a_silent_node(alice: Home
     finally:
         os.kill(node, signal.SIGCONT)
     wait_for(lambda: names(alice) == ["film"], "the rename")
+
+
+@pytest.fixture
+def full(alice: Home, tmp_path: Path) -> Path:
+    """A folder of a mount, in which a rename over `film` waits for the room that `large` takes."""
+    put(alice, "film", b"old")
+    media = mounted(alice, tmp_path)
+    with (media / "tmp").open("wb") as file:
+        file.write(os.urandom(15 * MIB))
+        put(alice, "large", os.urandom(28 * MIB))
+    (media / "tmp").rename(media / "film")
+    wait_for(lambda: "storage is full" in alice.run("pending").out, "the upload to fail")
+    return media
+
+
+def test_a_waiting_rename_does_not_replace_what_was_put_meanwhile(alice: Home, full: Path, tmp_path: Path) -> None:
+    """Also when another process sends it from the journal."""
+    put(alice, "film", b"put meanwhile")
+    alice.run("umount", full.parent)
+    alice.stop()
+    alice.storage = "200MB"
+    alice.start()
+    wait_for(lambda: "tmp" not in names(alice), "the rename")
+    film, conflict = sorted(mounted(alice, tmp_path).glob("film*"))
+    assert film.read_bytes() == b"put meanwhile"
+    assert conflict.stat().st_size == 15 * MIB

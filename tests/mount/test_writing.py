@@ -326,6 +326,18 @@ async def test_a_file_changed_at_two_mounts_in_turns_is_one_file(home: Home, see
     assert names_in(mounts[0], top(mounts[0])) == [b"file"], "nothing was kept beside"
 
 
+async def test_a_rename_over_what_another_mount_wrote_before_is_no_conflict(home: Home) -> None:
+    one, other = await home.mount(), await home.mount()
+    await create(one, top(one), b"film", b"old")
+    opened, _ = await other.files.create(top(other), b"film", file(), os.O_WRONLY)
+    await other.files.write(opened.handle, 0, b"unsent")
+    await create(one, top(one), b"tmp", LOG)
+    await one.files.rename((top(one), b"tmp"), (top(one), b"film"), 0)
+    await other.settled()
+    await one.settled()
+    assert stored(home, one) == {b"film": LOG}
+
+
 async def test_an_open_file_is_read_as_it_is_now(home: Home) -> None:
     one, two = await home.mount(), await home.mount()
     log = await create(one, top(one), b"log", b"a" * 5000)

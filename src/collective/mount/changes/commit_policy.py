@@ -144,7 +144,7 @@ class Commits:
             raise
 
     async def refresh(self, store: DataStore, directory: DirectoryKey) -> None:
-        """The database shows what this home's other mounts changed in a directory, as far as they can be asked."""
+        """The database shows what this home's other mounts changed in a directory or file, if they can be asked."""
         if store.owner == self._own_domain and self._leases.are_to_be_had:
             with suppress(Unreachable):
                 await self._leases.acquire((directory,))

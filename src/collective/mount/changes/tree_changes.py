@@ -225,9 +225,12 @@ class TreeChanges:
                 self._wall_ns(),
             )
             if standing is not None and not flags & RENAME_EXCHANGE:
-                self._expect_seen(store, standing, operation)
+                is_late = self._view.needs_upload(node) and self._leases.holds([(store.feed_id, standing.number)])
+                self._expect_seen(store, standing, operation, may_be_late=is_late)
             return operation, _is_of_directory(node, standing, flags)
 
+        if not flags:
+            await self._lease_replaced(store, old, new)
         done = await self._commits.commit(store, leased, plan, exclusive=flags == RENAME_NO_REPLACE)
         if done is None or flags & RENAME_EXCHANGE:
             return None
@@ -330,9 +333,22 @@ class TreeChanges:
         if node.link_count == 1 and not stat.S_ISDIR(node.mode):
             self._files.lost_last_name(node.ino)
 
-    def _expect_seen(self, store: DataStore, lost: Node, operation: feed_pb2.TreeOperation) -> None:
-        """Another member may hear of a removal long after it, and have changed the file: then it stays."""
-        if store.owner != self._maker.writer and (content := self._view.content_lost_with(lost)) is not None:
+    async def _lease_replaced(self, store: DataStore, old: tuple[int, bytes], new: tuple[int, bytes]) -> None:
+        """A rename that waits for an upload expects the content that it replaces. The lease on that content brings in
+        what other mounts wrote before the rename, which is no conflict."""
+        moved = self._standing(*old)
+        if moved is not None and self._view.needs_upload(moved):
+            standing = self._standing(*new)
+            if standing is not None and stat.S_ISREG(standing.mode):
+                await self._commits.refresh(store, (store.feed_id, standing.number))
+
+    def _expect_seen(
+        self, store: DataStore, lost: Node, operation: feed_pb2.TreeOperation, *, may_be_late: bool = False
+    ) -> None:
+        """A file that is changed before its removal is committed stays. That can happen in another member's DataStore,
+        and to an operation that `may_be_late`: sent after its leases were given up."""
+        may_be_late = may_be_late or store.owner != self._maker.writer
+        if may_be_late and (content := self._view.content_lost_with(lost)) is not None:
             expect_content(operation, lost.number, content)
 
     def _with_replaced(self, keys: Sequence[DirectoryKey], parent_ino: int, name: bytes) -> Sequence[DirectoryKey]:

@@ -23,6 +23,7 @@ from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, ROOT_INO
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.catalog.tree.overlay import Overlay
 from collective.core.errors import NotFound, Refused
+from collective.core.layout import INLINE_LIMIT_BYTES
 from collective.mount.changes.leases import DirectoryKey, Leases
 from collective.mount.changes.operations import AttributeChange
 from collective.mount.changes.trash import Trash, is_trash
@@ -282,6 +283,10 @@ class TreeView:
             ino, name = place
             names.append(name)
         return b"/".join(reversed(names))
+
+    def needs_upload(self, node: Node) -> bool:
+        """Whether a file has changes that a node must store before the library can show them."""
+        return node.size_bytes > INLINE_LIMIT_BYTES and self._dirty.get(node.ino) is not None
 
     def content_lost_with(self, node: Node) -> feed_pb2.Content | None:
         """What goes with the name of a file that has no other; None also while the library does not have it."""
