@@ -76,3 +76,9 @@ def test_a_waiting_rename_does_not_replace_what_was_put_meanwhile(alice: Home, f
     film, conflict = sorted(mounted(alice, tmp_path).glob("film*"))
     assert film.read_bytes() == b"put meanwhile"
     assert conflict.stat().st_size == 15 * MIB
+
+
+def test_a_removal_passes_the_folders_times_that_wait_for_a_rename(alice: Home, full: Path) -> None:
+    os.utime(full, (1, 1))
+    (full / "large").unlink()
+    wait_for(lambda: "large" not in names(alice), "the removal")

@@ -89,6 +89,21 @@ def rename(inode: int, old: tuple[int, bytes], new: tuple[int, bytes], replaced:
     )
 
 
+def test_a_folders_times_follow_earlier_names_and_hold_up_no_later_ones() -> None:
+    schedule = Schedule()
+    times = feed_pb2.TreeOperation(set_attributes=feed_pb2.SetAttributes(inode=1, mtime_nanoseconds=1))
+    one = schedule.add(keys_of(create(1, b"one", 10), of_directory=False), ready=False)
+    first = schedule.add(keys_of(times, of_directory=True))
+    two = schedule.add(keys_of(create(1, b"two", 11), of_directory=False), ready=False)
+    second = schedule.add(keys_of(times, of_directory=True))
+    later = schedule.add(keys_of(create(1, b"later", 12), of_directory=False))
+    assert schedule.take(9) == [later]
+    schedule.make_ready(one)
+    assert schedule.take(9) == [one, first]
+    schedule.make_ready(two)
+    assert schedule.take(9) == [two, second]
+
+
 def test_a_rename_waits_for_the_content_and_nothing_else_does() -> None:
     """write tmp, rename over: the name never leads to the empty file, and the neighbours are not held up."""
     schedule = Schedule()

@@ -9,8 +9,11 @@ may travel together.
     key                what uses it
     inode number       what changes this inode or its names; alone
     (parent, name)     what puts, takes or replaces this name; alone
-    ~inode number      the directory as holder of names: made, removed, given times alone; shared by changes of names
+    ~inode number      the directory as holder of names: made, removed alone; shared by changes of names and attributes
     ALL_DIRECTORIES    moves of directories: alone, so that none ends up below itself
+
+Setting a directory's times follows the earlier changes of its names, which would overwrite them. Later ones do not wait
+for it: behind a rename that waits for room, no removal could make that room.
 """
 
 from __future__ import annotations
@@ -20,6 +23,7 @@ import math
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import takewhile
 from typing import NamedTuple
 
 from collective.catalog.tree.operations import ROOT_NUMBER
@@ -30,10 +34,11 @@ ALL_DIRECTORIES = 0  # no inode has this number
 
 
 class Keys(NamedTuple):
-    """What an operation needs for itself, and what it shares."""
+    """What an operation needs for itself, and what it shares. It `follows` the earlier users of a shared key."""
 
     alone: tuple[Key, ...]
     shared: tuple[Key, ...] = ()
+    follows: bool = False
 
 
 def keys_of(operation: feed_pb2.TreeOperation, *, of_directory: bool) -> Keys:
@@ -55,8 +60,8 @@ def keys_of(operation: feed_pb2.TreeOperation, *, of_directory: bool) -> Keys:
             return _keys_of_rename(operation.rename, of_directory)
         case "set_attributes":
             number = operation.set_attributes.inode
-            # a directory's times are what was set only if no name came or went later than it did here
-            return Keys((number, ~number)) if of_directory else Keys((number,))
+            sets_time = operation.set_attributes.HasField("mtime_nanoseconds")
+            return Keys((number,), (~number,), follows=sets_time) if of_directory else Keys((number,))
         case "set_xattr":
             return Keys((operation.set_xattr.inode,))
         case "set_content":
@@ -101,6 +106,7 @@ class Schedule:
         self._entries: dict[int, _Entry] = {}  # added and not finished
         self._alone: dict[Key, int] = {}  # who used a key alone last …
         self._sharing: dict[Key, dict[int, None]] = {}  # … and who shared it since
+        self._following: dict[Key, int] = {}  # the last of those that follows the others
         self._takeable: list[int] = []  # a heap
         self._holding: OrderedDict[int, None] = OrderedDict()  # not ready, and nothing passes them
         self._held_from = math.inf
@@ -136,6 +142,9 @@ class Schedule:
                 before.add(other)
             if (sharing := self._sharing.get(key)) is None:
                 sharing = self._sharing[key] = {}
+            if keys.follows:
+                before.update(self._sharing_since(key, self._following.get(key, 0)))
+                self._following[key] = ticket
             sharing[ticket] = None
         for other in before:
             found = self._entries.get(other)
@@ -150,6 +159,9 @@ class Schedule:
         if not entry.waits:
             self._offer(ticket)
         return ticket
+
+    def _sharing_since(self, key: Key, first: int) -> Iterator[int]:
+        return takewhile(lambda ticket: ticket >= first, reversed(self._sharing[key]))
 
     def make_ready(self, ticket: int, other: int = 0) -> None:
         """An operation added as not ready may be taken now, or as soon as nothing holds the `other`; once."""
@@ -191,6 +203,8 @@ class Schedule:
                 if self._alone.get(key) == ticket:
                     del self._alone[key]
             for key in keys.shared:
+                if self._following.get(key) == ticket:
+                    del self._following[key]
                 if (sharing := self._sharing.get(key)) is not None:
                     sharing.pop(ticket, None)
                     if not sharing:
@@ -202,8 +216,7 @@ class Schedule:
         for key in keys.alone:
             found.update(self._using(key))
         for key in keys.shared:
-            if (other := self._alone.get(key)) is not None:
-                found.add(other)
+            found.update(last[key] for last in (self._alone, self._following) if key in last)
         return sorted(found)
 
     def _using(self, key: Key) -> Iterator[int]:
