@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import fcntl
 import os
 from dataclasses import replace
 from pathlib import Path
@@ -69,3 +70,12 @@ async def test_a_killed_mount_may_have_left_more_than_it_said(tmp_path: Path) ->
     assert (told.directory, told.mounted, told.changes) == ("/mnt/library", False, 0)
     assert told.reason == "the mount ended before they were sent"
     await journal.close()
+
+
+def test_a_request_to_discard_ends_with_its_command(tmp_path: Path) -> None:
+    record, request = UnsentRecord(tmp_path, "/mnt/library"), tmp_path / "discard-7"
+    record.note(1, 5, [replace(FILM, number=7)], 0)
+    with request.open("w") as file:
+        fcntl.flock(file, fcntl.LOCK_EX)
+        assert record.discard_requests() == {7: request}
+    assert not record.discard_requests()

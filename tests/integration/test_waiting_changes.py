@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import os
+import re
 import signal
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
-from support.homes import Federation, Home, wait_for
+from support.homes import Federation, Home, flip_a_byte, wait_for
 
 from collective.core.sizes import MIB
 
@@ -82,3 +84,50 @@ def test_a_removal_passes_the_folders_times_that_wait_for_a_rename(alice: Home, 
     os.utime(full, (1, 1))
     (full / "large").unlink()
     wait_for(lambda: "large" not in names(alice), "the removal")
+
+
+@pytest.fixture
+def damaged(alice: Home, tmp_path: Path) -> Path:
+    """A file in a mount that was appended to after its only chunk broke."""
+    put(alice, "log", os.urandom(MIB))
+    broken = flip_a_byte(alice)
+    wait_for(lambda: not broken.exists(), "the broken chunk to be set aside")
+    log = mounted(alice, tmp_path) / "log"
+    with suppress(OSError), log.open("ab") as file:
+        file.write(b"more")
+    wait_for(lambda: "damaged" in alice.ok("pending").out, "the upload to fail")
+    return log
+
+
+def number_in_status(home: Home) -> str:
+    found = wait_for(lambda: re.search(r"pending\s+--discard\s+(\d+)", home.run("status").out), "the remedy")
+    return str(found[1])
+
+
+def test_a_damaged_file_that_was_put_anew_is_read_and_its_change_discarded(alice: Home, damaged: Path) -> None:
+    put(alice, "log", b"good")
+    wait_for(lambda: damaged.stat().st_size == 4, "the new file")
+    assert damaged.read_bytes() == b"good"
+    number = number_in_status(alice)
+    assert "/media/log" in alice.ok("pending", "--discard", number, "--dry-run").out
+    assert alice.ok("pending", "--discard", "--all", "--json").json["discarded"] == 0
+    assert [row["number"] for row in alice.ok("pending", "--json").json["pending"]] == [int(number)]
+    assert alice.ok("pending", "--discard", number, "--json").json["discarded"] == 1
+    assert not alice.ok("pending", "--json").json["pending"]
+    assert alice.run("pending", "--discard", number).code
+    with damaged.open("ab") as file:
+        file.write(b" again")
+    assert damaged.read_bytes() == b"good again"
+
+
+def test_a_change_to_a_damaged_file_that_was_removed_is_discarded_without_its_mount(
+    alice: Home, damaged: Path, tmp_path: Path
+) -> None:
+    alice.ok("rm", "/media/log")
+    alice.run("umount", tmp_path / "library")
+    number = number_in_status(alice)
+    wait_for(lambda: "/media/log" in alice.ok("pending").out, "its last path")
+    alice.ok("pending", "--discard", number)
+    wait_for(lambda: not list(alice.path.glob("mounts/*/*.segment")), "the journal to be empty")
+    assert not alice.ok("pending", "--json").json["pending"]
+    assert names(alice) == []

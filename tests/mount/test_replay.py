@@ -516,7 +516,7 @@ async def test_what_is_not_in_the_library_is_told_with_its_path(world: World) ->
         await mount.write(number, 0, b"content")
         places = {world.ino(folder): (world.ino(ROOT), b"folder"), world.ino(number): (world.ino(folder), b"new")}
         await until(lambda: mount.replay.trouble)
-        told = describe(mount.replay.unsent(), world.catalog.reader.store, places.get)
+        told = describe(mount.replay.unsent(), world.catalog.reader, world.catalog.reader.store, places.get, {})
         assert [(one.change, one.path, one.size_bytes) for one in told] == [
             ("write", "/media/folder/new", 7),
             ("create", "/media/folder", 0),

@@ -1091,11 +1091,11 @@ async def retry(mount: Mount) -> None:
     await mount.settled()
 
 
-async def test_overwriting_a_damaged_file_ends_the_wait_as_pending_says(home: Home, appended: Mount) -> None:
+async def test_overwriting_a_damaged_file_ends_the_wait(home: Home, appended: Mount) -> None:
     (unsent,) = appended.writing.unsent(10)
     assert unsent.path == "/media/log"
     assert "damaged" in unsent.reason
-    assert "overwrite" in unsent.hint
+    assert f"--discard {unsent.number}" in unsent.hint
     await write_log(appended, os.O_TRUNC, 0, b"new")
     assert stored(home, appended) == {b"log": b"new"}
     assert not appended.writing.trouble
@@ -1111,3 +1111,46 @@ async def test_a_change_to_a_damaged_file_holds_up_nothing_and_follows_its_repai
     await retry(appended)
     assert stored(home, appended) == {b"log": b"new", b"log.1": LOG + b"more"}
     assert not appended.writing.trouble
+
+
+async def test_a_change_to_a_damaged_file_is_not_discarded_under_its_writer(home: Home, appended: Mount) -> None:
+    (unsent,) = appended.writing.unsent(10)
+    opened, node = await appended.files.create(top(appended), b"log", file(), os.O_WRONLY)
+    assert not appended.writing.stuck.discard(unsent.number)
+    appended.files.release(opened.handle)
+    assert appended.writing.stuck.discard(unsent.number)
+    assert not appended.writing.journal.unsettled_count
+    assert not (await appended.files.open(node.ino, os.O_RDONLY)).keep_cache
+    assert stored(home, appended) == {b"log": LOG}
+
+
+async def test_a_change_to_a_damaged_file_that_was_replaced_is_hidden_and_kept(
+    home: Home, appended: Mount, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await write_log(await home.mount(), os.O_TRUNC, 0, b"new")
+    appended.writing.refresh()
+    opened, _ = await appended.files.create(top(appended), b"log", file(), os.O_RDWR)
+    assert await appended.files.read(opened.handle, 0, 10) == b"new"
+    with pytest.raises(Corrupt, match="pending"):
+        await appended.files.write(opened.handle, 3, b"er")
+    appended.files.release(opened.handle)
+    monkeypatch.undo()
+    await retry(appended)
+    await write_log(appended, 0, 3, b"er")
+    assert sorted(stored(home, appended).values()) == [b"newer", LOG + b"more"]
+
+
+async def test_a_change_to_a_version_that_no_home_gives_can_be_discarded_once_the_file_is_removed(
+    home: Home, appended: Mount, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(MemorySource, "fill", AsyncMock(side_effect=Unreachable("no copy")))
+    await appended.writing.write_back.tick(inf)
+    await until(lambda: appended.writing.trouble == "no copy")
+    assert not appended.writing.stuck.numbers()
+    other = await home.mount()
+    await other.files.unlink(top(other), b"log")
+    await other.settled()
+    (unsent,) = appended.writing.unsent(10)
+    assert unsent.path == "/media/log"
+    assert appended.writing.stuck.discard(unsent.number)
+    assert not appended.writing.journal.unsettled_count

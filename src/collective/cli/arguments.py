@@ -78,7 +78,8 @@ def unsent_lines(journal: UnsentJournal) -> Iterator[str]:
     """What the journal of a mount holds that the library does not show, why, and what mends that."""
     for one in journal.listed:
         size = f"  {format_size(one.size_bytes)}" if one.size_bytes else ""
-        yield f"  unsent  {one.change:<8} {shown_name(one.path.encode())}@{one.owner}{size}  {one.reason}".rstrip()
+        path = f"{shown_name(one.path.encode())}@{one.owner}"
+        yield f"{one.number or ''}  unsent  {one.change:<8} {path}{size}  {one.reason}".rstrip()
     more = journal.changes - len(journal.listed)
     if more > 0 or not journal.changes:
         yield f"  unsent  {format_count(more, 'more change') if more > 0 else 'changes that are not counted yet'}"

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from dataclasses import replace
 from shlex import quote
 
 import click
@@ -14,7 +15,7 @@ from collective.cli.times import shown_moment
 from collective.core.errors import NotFound, Unreachable
 from collective.core.sizes import format_count, format_size
 from collective.daemon.home_folder import HomeFolder
-from collective.daemon.unsent_changes import UnsentJournal, read_unsent
+from collective.daemon.unsent_changes import UnsentJournal, discard_unsent, discardable, read_unsent
 from collective.mount.writeback.described import Described
 from collective.wire import control_pb2
 
@@ -93,7 +94,7 @@ def restore(address: str, seq: int, destination: str) -> None:
     is_flag=False,
     flag_value="",
     metavar="N…",
-    help="Forget the refused changes with these numbers, or with --all every one.",
+    help="Forget the refused or unsent changes with these numbers, or with --all every refused one.",
 )
 @click.option("--all", "every", is_flag=True, help="With --discard: all refused changes.")
 @click.argument("more", nargs=-1, metavar="")
@@ -126,8 +127,8 @@ def pending(discarded: tuple[str, ...], every: bool, more: tuple[str, ...], dry_
     if discarded:
         numbers = numbers or _refused(changes)
         changes = [change for change in changes if change.number in numbers and change.state == "refused"]
-        _check_discarded(len(changes), numbers, "would be")
-        journals = []
+        journals = [_only(journal, numbers) for journal in journals if discardable(journal).intersection(numbers)]
+        _check_discarded(len(changes) + sum(journal.changes for journal in journals), numbers, "would be")
     if wants_json():
         unsent = [row for journal in journals for row in _unsent_dicts(journal)]
         print_json({"pending": [*(_change_dict(change) for change in changes), *unsent]})
@@ -156,9 +157,17 @@ def _pending_changes(home: HomeFolder) -> list[control_pb2.PendingChange]:
 
 
 def _discard(home: HomeFolder, numbers: list[int]) -> int:
-    """Forget refused changes; how many there were."""
-    request = control_pb2.DiscardPendingRequest(numbers=numbers)
-    return call(home, request, control_pb2.DiscardPendingReply).discarded
+    """Forget refused changes, and unsent ones of mounts; how many there were."""
+    count = discard_unsent(home.mounts, numbers)
+    if count < len(set(numbers)):
+        request = control_pb2.DiscardPendingRequest(numbers=numbers)
+        count += call(home, request, control_pb2.DiscardPendingReply).discarded
+    return count
+
+
+def _only(journal: UnsentJournal, numbers: Sequence[int]) -> UnsentJournal:
+    listed = [one for one in journal.listed if one.number and one.number in numbers]
+    return replace(journal, listed=listed, changes=len(listed))
 
 
 def _refused(changes: Sequence[control_pb2.PendingChange]) -> list[int]:
@@ -175,11 +184,11 @@ def _numbers(typed: Sequence[str]) -> list[int]:
 
 
 def _check_discarded(count: int, numbers: Sequence[int], verb: str) -> None:
-    """Raises: NotFound when some of the numbers are of no refused change."""
+    """Raises: NotFound when some of the numbers are of no change that can be discarded."""
     if count < len(set(numbers)):
         raise NotFound(
             f"{count} of {len(set(numbers))} {verb} discarded",
-            "only refused changes can be; what still waits is sent when its owner is back",
+            "only refused changes can be, and unsent ones with a number; the others are sent as soon as possible",
         )
 
 
@@ -200,10 +209,10 @@ def _change_dict(change: control_pb2.PendingChange) -> dict[str, object]:
 
 
 def _unsent_dicts(journal: UnsentJournal) -> list[dict[str, object]]:
-    """As `_change_dict`, without a number: they cannot be discarded."""
+    """As `_change_dict`; number 0 cannot be discarded."""
     return [
         {
-            "number": 0,
+            "number": one.number,
             **fields_of(one, "owner", "path", "change"),
             "state": "unsent",
             "reason": one.reason or journal.reason,

@@ -2,17 +2,23 @@
 
 The process that has a journal (a mount, or the recovery process of one that ended) keeps a file beside its segments,
 `unsent.json`. When no process has it any more, its segments say that something is left, and the file says what.
+
+A command asks that process to discard a change by locking the file `discard-NUMBER` in the same folder. The request
+ends with the command, so none can hit a later change.
 """
 
 from __future__ import annotations
 
+import fcntl
 import json
 import os
+import time
 from collections.abc import Sequence
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
 
+from collective.core.errors import Unreachable
 from collective.core.processes import process_start
 from collective.core.whole_files import replace_file
 from collective.mount.journal.directory import journal_path, newest_record, unfinished_journals
@@ -20,6 +26,8 @@ from collective.mount.writeback.described import Described
 
 FILE = "unsent.json"
 LISTED_CHANGES = 100  # of one journal; the others are counted
+DISCARD_SECONDS = 10.0  # a journal's process looks once a second, and may just be starting
+POLL_SECONDS = 0.1
 
 
 @dataclass(frozen=True)
@@ -69,13 +77,21 @@ class UnsentRecord:
         since = (self._recorded.since_milliseconds or now_milliseconds) if counted.reason else 0
         self._recorded = replace(counted, since_milliseconds=since)
 
+    def discard_requests(self) -> dict[int, Path]:
+        """Those that commands are making, by the change's number. Removing one says that the change is discarded."""
+        requests = {number: _request(self._path.parent, number) for number in discardable(self._recorded)}
+        return {number: request for number, request in requests.items() if _is_locked(request)}
+
     def write(self) -> None:
         """A disk that does not take it leaves what was written before. While nothing changes, nothing is written."""
         with suppress(OSError):
             if self._recorded == self._written and not _is_older(self._path.parent):
                 return
             document = vars(self._recorded) | {"pid": os.getpid(), "started": process_start(os.getpid())}
-            document["listed"] = [vars(one) for one in self._recorded.listed]
+            document["listed"] = [  # older programs do not read a file that has a number
+                {key: value for key, value in vars(one).items() if value or key != "number"}
+                for one in self._recorded.listed
+            ]
             replace_file(self._path, json.dumps(document).encode() + b"\n", synced=False)
             self._written = self._recorded
 
@@ -96,6 +112,46 @@ def read_unsent(mounts: Path) -> list[UnsentJournal]:
 def count_unsent(mounts: Path) -> int:
     """How many changes they hold; one of a journal whose mount could not count them."""
     return sum(journal.changes or 1 for journal in read_unsent(mounts))
+
+
+def discardable(journal: UnsentJournal) -> set[int]:
+    """The numbers of its changes that may be discarded."""
+    return {one.number for one in journal.listed if one.number}
+
+
+def discard_unsent(mounts: Path, numbers: Sequence[int]) -> int:
+    """Have the journals' processes discard these changes; how many there were. Raises: Unreachable."""
+    requests = {
+        _request(path.parent, number): number
+        for path in mounts.glob(f"*/{FILE}")
+        for number in discardable(_read(path) or UnsentJournal()).intersection(numbers)
+    }
+    deadline = time.monotonic() + DISCARD_SECONDS
+    with ExitStack() as stack:
+        for request in sorted(requests):
+            fcntl.flock(stack.enter_context(request.open("w")), fcntl.LOCK_EX)
+            stack.callback(request.unlink, missing_ok=True)
+        while left := [number for request, number in requests.items() if request.exists()]:
+            if time.monotonic() >= deadline:
+                raise Unreachable(
+                    f"change {left[0]} was not discarded",
+                    "close the programs that write to the file; if its mount has ended, start the coordinator",
+                )
+            time.sleep(POLL_SECONDS)
+    return len(set(requests.values()))
+
+
+def _request(journal: Path, number: int) -> Path:
+    return journal / f"discard-{number}"
+
+
+def _is_locked(request: Path) -> bool:
+    try:
+        with request.open() as file:
+            fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    except OSError as error:
+        return isinstance(error, BlockingIOError)
+    return False
 
 
 def _is_older(journal: Path) -> bool:

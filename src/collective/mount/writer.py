@@ -18,6 +18,7 @@ from itertools import islice
 from types import TracebackType
 
 from collective.catalog import Reader
+from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.catalog.tree.overlay import Overlay
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, NotFound
@@ -34,6 +35,7 @@ from collective.mount.coordinator_interface import Author, Committer
 from collective.mount.files.file_contents import FileContents
 from collective.mount.files.name_changes import NameChanges
 from collective.mount.files.open_files import OpenFiles
+from collective.mount.files.stuck_changes import StuckChanges
 from collective.mount.journal.journal import Journal
 from collective.mount.library_interface import Space
 from collective.mount.read.reader import ContentReader
@@ -63,6 +65,7 @@ class Writer:
         clock: Clock,
         observer: Observer,
     ) -> None:
+        self._library = library
         self._committer = committer
         self.journal = journal
         self._clock = clock
@@ -84,6 +87,7 @@ class Writer:
         )
         self.write_back.journal_of = self._contents.journal_of
         self.files = OpenFiles(self.view, reader, self._contents, self._wall_ns)
+        self.stuck = StuckChanges(self.view, self._dirty, self.write_back, self.files, observer)
         self._names = NameChanges(
             self.view, self._overlay, content_leases, self.files, journal, self.write_back, observer
         )
@@ -137,7 +141,9 @@ class Writer:
 
     def unsent(self, limit: int) -> list[Described]:
         """The first changes that the library does not have yet."""
-        return describe(islice(self.write_back.unsent(), limit), self.view.store, self._overlay.place_of)
+        numbers = {(file.store_id, file.ino & NUMBER_MASK): number for file, number in self.stuck.numbers().items()}
+        first = islice(self.write_back.unsent(), limit)
+        return describe(first, self._library, self.view.store, self._overlay.place_of, numbers)
 
     async def drained(self) -> None:
         """Send everything, open files as they are; returns when the coordinator has it."""
@@ -154,6 +160,7 @@ class Writer:
         """Call it after the database changed."""
         self._committed.refresh()
         self.view.refresh()
+        self.stuck.hide_superseded()
         self._contents.look_at_reserved()
 
     def _settled(self, seqs: Sequence[int]) -> None:

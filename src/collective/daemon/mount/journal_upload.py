@@ -82,7 +82,8 @@ async def _send_all(writer: Writer, committer: CoordinatorClient, observer: Obse
 
 @contextlib.asynccontextmanager
 async def _recording_unsent(record: UnsentRecord, writer: Writer, clock: Clock) -> AsyncIterator[None]:
-    """Keep known what waits in a journal, and at the end, when it is closed, what is left."""
+    """Keep known what waits in a journal, and at the end, when it is closed, what is left. Discard what the user
+    asks for."""
     journal = writer.journal
 
     def note() -> None:
@@ -93,8 +94,13 @@ async def _recording_unsent(record: UnsentRecord, writer: Writer, clock: Clock) 
     async def repeat() -> None:
         while True:
             await journal.pauses.next(TELL_SECONDS, idle=not journal.unsettled_count)
+            writer.stuck.hide_superseded()
+            done = [request for number, request in record.discard_requests().items() if writer.stuck.discard(number)]
             note()
             record.write()
+            for request in done:
+                with contextlib.suppress(OSError):
+                    request.unlink()
 
     telling = asyncio.create_task(repeat())
     try:

@@ -7,7 +7,7 @@ from dataclasses import dataclass
 
 @dataclass(frozen=True)
 class Described:
-    """One change as people read it."""
+    """One change as people read it. `number`: for `pending --discard`; 0 when it cannot be discarded."""
 
     change: str
     path: str
@@ -15,3 +15,4 @@ class Described:
     size_bytes: int
     reason: str
     hint: str
+    number: int = 0

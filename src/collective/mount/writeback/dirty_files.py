@@ -20,6 +20,7 @@ from typing import NamedTuple
 from collective.catalog import Inline, VersionReference
 from collective.catalog.models import content_in
 from collective.catalog.tree.namespace import NUMBER_MASK
+from collective.core.errors import Corrupt
 from collective.core.layout import MAX_CHUNK_SIZE_BYTES
 from collective.mount.journal.records import BaseRecord, TruncateRecord, WriteRecord
 from collective.mount.writeback.extents import ZEROS, Extents, Piece, merge_ranges
@@ -431,7 +432,8 @@ class DirtyTable:
         self.need = need
         self._files: OrderedDict[int, DirtyFile] = OrderedDict()
         self._by_number: dict[tuple[bytes, int], DirtyFile] = {}
-        self.get: Callable[[int], DirtyFile | None] = self._files.get
+        self._shown: dict[int, DirtyFile] = {}
+        self.get: Callable[[int], DirtyFile | None] = self._shown.get
         """By ino. None: the catalogue has the file's present state."""
 
     def __len__(self) -> int:
@@ -441,7 +443,7 @@ class DirtyTable:
         return iter(list(self._files.values()))
 
     def find(self, store_id: bytes, number: int) -> DirtyFile | None:
-        """As `get`, by the number within the DataStore."""
+        """By the number within the DataStore; hidden ones too."""
         return self._by_number.get((store_id, number))
 
     def base_versions(self) -> set[bytes]:
@@ -451,18 +453,25 @@ class DirtyTable:
         return {base.version_id for base in bases if isinstance(base, VersionReference)}
 
     def begin(self, ino: int, store_id: bytes, base: Base, mtime_ns: int) -> DirtyFile:
-        """The changed file of this ino; created when there is none."""
+        """The changed file of this ino; created when there is none. Raises: Corrupt when it is hidden."""
         file = self._files.get(ino)
         if file is None:
             size_bytes = base_size(base)
             file = DirtyFile(ino, store_id, base, size_bytes, mtime_ns, size_bytes)
             self.add(file)
+        elif ino not in self._shown:
+            raise Corrupt("a change to an earlier, damaged version of the file is pending", "see `collective pending`")
         return file
 
     def add(self, file: DirtyFile) -> None:
-        self._files[file.ino] = file
+        self._files[file.ino] = self._shown[file.ino] = file
         self._by_number[file.store_id, file.ino & NUMBER_MASK] = file
         file.chunks.count_in(self.need, file.ino)
+
+    def hide(self, file: DirtyFile) -> None:
+        """Programs get the library's content, while the changes wait to be sent. They cannot change it meanwhile: a
+        journal has one base for each file."""
+        self._shown.pop(file.ino, None)
 
     def touch(self, file: DirtyFile, now: float) -> None:
         """The file was changed just now."""
@@ -474,5 +483,6 @@ class DirtyTable:
         """Forget a file; nothing happens when another one of that number is here."""
         if self._files.get(file.ino) is file:
             del self._files[file.ino]
+            self.hide(file)
             del self._by_number[file.store_id, file.ino & NUMBER_MASK]
             file.chunks.count_in(None)

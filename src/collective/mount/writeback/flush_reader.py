@@ -122,7 +122,7 @@ class FrozenBytes:
         except Corrupt as error:
             raise DamagedBase(
                 f"the changed file is damaged: {error.message}",
-                "overwrite or remove it in the mount, which discards the change",
+                "the change waits for a repair",
             ) from error
 
     async def _opened(self, base: VersionReference) -> Source:

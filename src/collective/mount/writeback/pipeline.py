@@ -319,9 +319,18 @@ class WriteBack:
         """The file is gone, and no program has it open: what is not sent is dropped."""
         self._writers.pop(ino, None)
         if (file := self._dirty.get(ino)) is not None:
-            file.unowned = True
-            self._dirty.drop(file)
-            self._settled([*self._contents.drop(file), *self._contents.take_overdue(ino)])
+            self.discard(file)
+
+    def discard(self, file: DirtyFile) -> None:
+        """Drop the file's unsent content."""
+        file.unowned = True
+        self._dirty.drop(file)
+        self._settled([*self._contents.drop(file), *self._contents.take_overdue(file.ino)])
+
+    def failing(self) -> list[tuple[DirtyFile, CollectiveError]]:
+        """The files whose last upload failed, and why."""
+        waiting = self._contents.waiting
+        return [(file, waiting[file.ino]) for file in self._dirty if file.ino in waiting] if waiting else []
 
     def problem(self, ino: int) -> CollectiveError | None:
         """Why the file's content was not sent last (Full, Refused, …), returned once. It is sent again all the same."""

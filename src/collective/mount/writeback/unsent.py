@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
-from collective.catalog import DataStore, located
+from collective.catalog import DataStore, Reader, located
 from collective.catalog.commit.outbox import change_word, changed_path
+from collective.catalog.commit.preconditions import View
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.errors import CollectiveError, NotFound
@@ -32,9 +33,15 @@ PlaceOf = Callable[[int], tuple[int, bytes] | None]
 """The (directory, name) of an ino, as the mount shows it."""
 
 
-def describe(unsent: Iterable[Unsent], store_of: Callable[[bytes], DataStore], place_of: PlaceOf) -> list[Described]:
-    """In the same order."""
-    paths = _Paths(place_of)
+def describe(
+    unsent: Iterable[Unsent],
+    library: Reader,
+    store_of: Callable[[bytes], DataStore],
+    place_of: PlaceOf,
+    numbers: Mapping[tuple[bytes, int], int],
+) -> list[Described]:
+    """In the same order. `numbers`: of the contents that may be discarded, by (store id, inode number)."""
+    paths = _Paths(library, place_of)
     listed = []
     for one in unsent:
         change = "write" if one.operation is None else change_word(one.operation)
@@ -44,12 +51,16 @@ def describe(unsent: Iterable[Unsent], store_of: Callable[[bytes], DataStore], p
             owner = store.owner
             path = changed_path(paths, store, one.operation) if one.operation else paths.path_of(store, one.number)
         reason, hint = (one.failure.message, one.failure.hint) if one.failure is not None else ("", "")
-        listed.append(Described(change, path.decode(errors="backslashreplace"), owner, one.size_bytes, reason, hint))
+        if number := numbers.get((one.store_id, one.number), 0):
+            hint = f"{hint or 'the change is retried'}; to give it up: collective pending --discard {number}"
+        shown = path.decode(errors="backslashreplace")
+        listed.append(Described(change, shown, owner, one.size_bytes, reason, hint, number))
     return listed
 
 
 class _Paths:
-    def __init__(self, place_of: PlaceOf) -> None:
+    def __init__(self, library: Reader, place_of: PlaceOf) -> None:
+        self._library = library
         self._place_of = place_of
         self._known: dict[int, bytes] = {}  # most changes are in few folders
 
@@ -64,7 +75,7 @@ class _Paths:
         while ino & NUMBER_MASK != ROOT_NUMBER and len(names) < MAX_DEPTH:
             place = self._place_of(ino)
             if place is None:
-                names.append(b"...")
+                names.append(View(self._library, store).path(ino & NUMBER_MASK) or b"...")  # where it was removed
                 break
             ino, name = place
             names.append(name)
