@@ -18,7 +18,7 @@ pytestmark = pytest.mark.long
 
 @pytest.fixture
 def alice(federation: Federation) -> Home:
-    home = federation.found("alice", storage="40MB")
+    home = federation.found("alice", storage="200MB")
     home.start()
     home.ok("datastore", "create", "/media", "--replicas", "1")
     return home
@@ -58,11 +58,14 @@ def test_rm_works_in_a_folder_where_a_rename_waits_for_a_silent_node(alice: Home
 def full(alice: Home, tmp_path: Path) -> Path:
     """A folder of a mount, in which a rename over `film` waits for the room that `large` takes."""
     put(alice, "film", b"old")
+    put(alice, "large", os.urandom(28 * MIB))
     media = mounted(alice, tmp_path)
-    with (media / "tmp").open("wb") as file:
-        file.write(os.urandom(15 * MIB))
-        put(alice, "large", os.urandom(28 * MIB))
+    os.kill(alice.node_pid(), signal.SIGSTOP)
+    (media / "tmp").write_bytes(os.urandom(15 * MIB))
     (media / "tmp").rename(media / "film")
+    alice.kill()
+    alice.storage = "40MB"
+    alice.start()
     wait_for(lambda: "storage is full" in alice.run("pending").out, "the upload to fail")
     return media
 
@@ -127,7 +130,7 @@ def test_a_change_to_a_damaged_file_that_was_removed_is_discarded_without_its_mo
     alice.run("umount", tmp_path / "library")
     number = number_in_status(alice)
     wait_for(lambda: "/media/log" in alice.ok("pending").out, "its last path")
-    alice.ok("pending", "--discard", number)
+    wait_for(lambda: not alice.run("pending", "--discard", number).code, "the recovery process to discard it")
     wait_for(lambda: not list(alice.path.glob("mounts/*/*.segment")), "the journal to be empty")
     assert not alice.ok("pending", "--json").json["pending"]
     assert names(alice) == []
