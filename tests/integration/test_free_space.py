@@ -162,8 +162,5 @@ def test_room_can_be_made_where_a_rename_waits_for_it(federation: Federation, tm
     alice.ok("umount", library)
     files = stored()
     assert ".tmp" not in files
-    assert sorted(files.values(), key=len) == ([new] if replaces else [b"later", new])
-    if replaces:
-        before = alice.ok("versions", "/media/film", "--json").json["versions"][1]
-        alice.ok("restore", "/media/film", "--version", str(before["version"]), "--as", "/media/replaced")
-        assert stored()["replaced"] == b"later"
+    assert files.pop("film") == b"later"
+    assert list(files.values()) == [new]
