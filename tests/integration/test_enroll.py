@@ -148,7 +148,7 @@ async def test_a_client_searches_for_a_coordinator_that_moved(alice: Home, tmp_p
     monkeypatch.setattr(ServiceRecords, "places", AsyncMock(return_value=[]))
     for searches in (0, 1):
         async with open_remote_control(laptop, "laptop", SystemClock()) as calls:
-            assert (await calls.call(control_pb2.StatusRequest(), control_pb2.StatusReply)).nodes
+            assert "node-01" in (await calls.call(control_pb2.StatusRequest(), control_pb2.StatusReply)).json
         assert announced.call_count == searches
         laptop.save_peers({domain: [feed_pb2.Endpoint(grpc=f"127.0.0.1:{free_ports(1)[0]}")]})
 

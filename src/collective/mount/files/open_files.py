@@ -217,7 +217,7 @@ class OpenFiles:
         if self._written is not None:
             self._written.lost_last_name(ino, is_open=self.is_open(ino))
 
-    def doubt_pages(self, ino: int) -> None:
+    def invalidate_pages(self, ino: int) -> None:
         """What was written here is not shown any more: the kernel drops its pages when the file is opened next."""
         self._last_opened.replaced(ino)
 

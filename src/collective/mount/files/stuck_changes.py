@@ -53,7 +53,7 @@ class StuckChanges:
             may_hide = isinstance(failure, DamagedBase) and not file.writers and self._dirty.get(file.ino) is file
             if may_hide and self._is_superseded(file):
                 self._dirty.hide(file)
-                self._files.doubt_pages(file.ino)
+                self._files.invalidate_pages(file.ino)
 
     def discard(self, number: int) -> bool:
         """Drop a change from the journal; whether that was done."""
@@ -61,7 +61,7 @@ class StuckChanges:
             if its_number == number and not file.writers:
                 self._observer.warning("mount.change_discarded", number=number, size_bytes=file.extents.size_bytes)
                 self._write_back.discard(file)
-                self._files.doubt_pages(file.ino)
+                self._files.invalidate_pages(file.ino)
                 return True
         return False
 
