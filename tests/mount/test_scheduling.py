@@ -89,7 +89,7 @@ def rename(inode: int, old: tuple[int, bytes], new: tuple[int, bytes], replaced:
     )
 
 
-def test_a_folders_times_follow_earlier_names_and_hold_up_no_later_ones() -> None:
+def test_a_folders_times_follow_earlier_names_and_only_removals_overtake_them() -> None:
     schedule = Schedule()
     times = feed_pb2.TreeOperation(set_attributes=feed_pb2.SetAttributes(inode=1, mtime_nanoseconds=1))
     one = schedule.add(keys_of(create(1, b"one", 10), of_directory=False), ready=False)
@@ -97,11 +97,13 @@ def test_a_folders_times_follow_earlier_names_and_hold_up_no_later_ones() -> Non
     two = schedule.add(keys_of(create(1, b"two", 11), of_directory=False), ready=False)
     second = schedule.add(keys_of(times, of_directory=True))
     later = schedule.add(keys_of(create(1, b"later", 12), of_directory=False))
-    assert schedule.take(9) == [later]
+    unlink = feed_pb2.TreeOperation(unlink=feed_pb2.Unlink(parent=1, name=b"old", inode=9))
+    removal = schedule.add(keys_of(unlink, of_directory=False))
+    assert schedule.take(9) == [removal]
     schedule.make_ready(one)
     assert schedule.take(9) == [one, first]
     schedule.make_ready(two)
-    assert schedule.take(9) == [two, second]
+    assert schedule.take(9) == [two, second, later]
 
 
 def test_a_rename_waits_for_the_content_and_nothing_else_does() -> None:

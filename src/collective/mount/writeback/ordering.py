@@ -12,8 +12,8 @@ may travel together.
     ~inode number      the directory as holder of names: made, removed alone; shared by changes of names and attributes
     ALL_DIRECTORIES    moves of directories: alone, so that none ends up below itself
 
-Setting a directory's times follows the earlier changes of its names, which would overwrite them. Later ones do not wait
-for it: behind a rename that waits for room, no removal could make that room.
+Setting a directory's times follows the earlier changes of its names, which would overwrite them. Of the later ones only
+removals overtake it: behind a rename that waits for space, they could not free that space.
 """
 
 from __future__ import annotations
@@ -34,11 +34,13 @@ ALL_DIRECTORIES = 0  # no inode has this number
 
 
 class Keys(NamedTuple):
-    """What an operation needs for itself, and what it shares. It `follows` the earlier users of a shared key."""
+    """What an operation needs for itself, and what it shares. It `follows` the earlier users of a shared key, and
+    later users wait for it unless one `overtakes`."""
 
     alone: tuple[Key, ...]
     shared: tuple[Key, ...] = ()
     follows: bool = False
+    overtakes: bool = False
 
 
 def keys_of(operation: feed_pb2.TreeOperation, *, of_directory: bool) -> Keys:
@@ -55,7 +57,7 @@ def keys_of(operation: feed_pb2.TreeOperation, *, of_directory: bool) -> Keys:
         case "unlink":
             unlink = operation.unlink
             alone = (unlink.inode, (unlink.parent, unlink.name))
-            return Keys((*alone, ~unlink.inode) if of_directory else alone, (~unlink.parent,))
+            return Keys((*alone, ~unlink.inode) if of_directory else alone, (~unlink.parent,), overtakes=True)
         case "rename":
             return _keys_of_rename(operation.rename, of_directory)
         case "set_attributes":
@@ -142,6 +144,8 @@ class Schedule:
                 before.add(other)
             if (sharing := self._sharing.get(key)) is None:
                 sharing = self._sharing[key] = {}
+            if key in self._following and not keys.overtakes:
+                before.add(self._following[key])
             if keys.follows:
                 before.update(self._sharing_since(key, self._following.get(key, 0)))
                 self._following[key] = ticket
