@@ -29,18 +29,23 @@ from collective.catalog.deleted_datastores import bring_datastore_back, delete_d
 from collective.catalog.invites import invites_of
 from collective.core.errors import CollectiveError, Conflict, Misconfigured, NotFound, Refused, Unreachable
 from collective.core.observe import SILENT
+from collective.daemon.founding import admitted_home
+from collective.daemon.home import Home
 from collective.identity import (
     ComponentKind,
+    Credentials,
     MemberAuthority,
     RootAuthority,
     generate_leaf_key,
+    load_certificate,
     save_certificate,
     save_private_key,
 )
 from collective.identity.invite_code import InviteKeys, invite_keys, parse_invite_code
+from collective.identity.keys import CURRENT_ROOT, FIRST_ROOT
 from collective.net.data.guests import LENGTH, MAX_CONNECTIONS, GuestService
 from collective.net.methods import Caller
-from collective.wire import admission_pb2, feed_pb2
+from collective.wire import admission_pb2, control_pb2, feed_pb2
 
 ALICE = f"alice.{FEDERATION}"
 DAY = 86_400.0
@@ -420,3 +425,19 @@ async def test_what_cannot_be_promised(world: World) -> None:
     ):
         with pytest.raises(CollectiveError):
             await world.invite(**settings)
+
+
+@pytest.mark.parametrize("years", [3, 6])
+async def test_a_home_joins_after_the_root_was_renewed(world: World, years: int) -> None:
+    """The root feed is named by the first root certificate, also when that has expired."""
+    clock, first = world.federation.clock, world.federation.authority
+    clock.advance(years * 365 * DAY)
+    renewed = first.renewed(clock.wall()).certificate
+    save_certificate(world.folder / "alice" / CURRENT_ROOT, renewed)
+    world.alice.writer.publish_root(feed_pb2.SuccessorRoot(certificate=renewed.public_bytes(Encoding.DER)))
+    reply = await world.service().admission.bundle(Caller(None), control_pb2.BundleRequest(member="bob"))
+    bob = Home(world.folder / "bob")
+    admitted_home(bob, clock, reply.bundle, [])
+    assert load_certificate(bob.identity / FIRST_ROOT) == first.certificate
+    assert Credentials.load(bob.identity, "coord").root == renewed
+    assert Credentials.load(bob.identity, "coord").count(clock.wall())

@@ -38,6 +38,7 @@ from collective.identity import (
     load_trust_anchor,
 )
 from collective.identity.certificates import OID_FEDERATION_DOMAIN, read_text_extension
+from collective.identity.renewal import take_authorities
 from collective.net.methods import Caller
 from collective.wire import admission_pb2, control_pb2, feed_pb2
 
@@ -144,7 +145,7 @@ class OfflineJoinService:
             format=FORMAT,
             federation_domain=self.home.federation_domain,
             member_domain=domain,
-            root_certificate=self._root().certificate.public_bytes(Encoding.DER),
+            root_certificate=self.home.root.public_bytes(Encoding.DER),
             member_ca_certificate=ca.public_bytes(Encoding.DER),
             root_entries=self.catalog.writer.entries_after(
                 root_feed, 0, max_bytes=ROOT_FEED_BYTES, max_entries=1 << 20
@@ -171,16 +172,15 @@ class OfflineJoinService:
                     return member.ca_certificate
                 redemptions = judge()
                 check_member_domain(domain, self.home.federation_domain, members)
-                ca = self._root().sign_member(domain, csr, self.catalog.clock.wall())
+                ca = RootAuthority.load(self.home.identity_directory).sign_member(
+                    domain, csr, self.catalog.clock.wall()
+                )
                 self.catalog.writer.publish_root(*redemptions, admit(domain, ca))
                 return ca
 
         admitted = await self.catalog.write(admit_or_find)
         self.home.after_change()
         return admitted
-
-    def _root(self) -> RootAuthority:
-        return RootAuthority.load(self.home.identity_directory)
 
 
 def join_with_bundle(
@@ -211,6 +211,7 @@ def join_with_bundle(
             catalog.receiver.receive(entry)
         if bundle.member_domain not in catalog.reader.active_members():
             raise Corrupt("the bundle's root feed does not admit the member it is for")
+        take_authorities(directory, catalog.reader.root_state().certificate, b"")
         begin_member_feed(catalog, endpoints)
     return bundle
 
