@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import time
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import cast
+from unittest.mock import Mock
 
 import pytest
 from cryptography import x509
@@ -27,7 +29,8 @@ from collective.admission.join_by_code import Offer, judge_offer, question_about
 from collective.catalog import datastores, maintenance
 from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
 from collective.catalog.invites import invites_of
-from collective.core.errors import CollectiveError, Conflict, Misconfigured, NotFound, Refused, Unreachable
+from collective.core.disk_errors import disk_error
+from collective.core.errors import CollectiveError, Conflict, Full, Misconfigured, NotFound, Refused, Unreachable
 from collective.core.observe import SILENT
 from collective.daemon.founding import admitted_home
 from collective.daemon.home import Home
@@ -441,3 +444,12 @@ async def test_a_home_joins_after_the_root_was_renewed(world: World, years: int)
     assert load_certificate(bob.identity / FIRST_ROOT) == first.certificate
     assert Credentials.load(bob.identity, "coord").root == renewed
     assert Credentials.load(bob.identity, "coord").count(clock.wall())
+
+
+async def test_a_guest_is_not_told_the_paths_of_a_full_disk(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    keys = await world.invite()
+    full = disk_error(OSError(errno.ENOSPC, ""), "cannot write /home/alice/catalog.db")
+    monkeypatch.setattr(world.alice.database, "change", Mock(side_effect=full))
+    with pytest.raises(Full, match="the other home has no room left") as told:
+        await world.join(keys, "bob")
+    assert "/home/alice" not in str(told.value)

@@ -23,7 +23,7 @@ from collective.admission.recovery import RecoveryService
 from collective.catalog import Catalog
 from collective.catalog.invites import Invitation, check_usable, find_invites, note_arrival
 from collective.core.address import member_identity, validate_domain
-from collective.core.errors import CollectiveError, NotFound, Refused, Unreachable
+from collective.core.errors import CollectiveError, NotFound, Refused, Unreachable, kind_name
 from collective.identity.invite_code import check_join_signature
 from collective.net.methods import Caller, for_guests
 from collective.wire import admission_pb2, feed_pb2
@@ -60,9 +60,8 @@ class InviteService:
             await answer(question, reply)
         except CollectiveError as error:
             self.home.observer.warning("guest.not_admitted", reason=error.message)
-            reply.error.CopyFrom(
-                admission_pb2.GuestError(kind=type(error).__name__, message=error.message, hint=error.hint)
-            )
+            told = error.for_others()
+            reply.error.CopyFrom(admission_pb2.GuestError(kind=kind_name(told), message=told.message, hint=told.hint))
         except DecodeError:
             reply.error.CopyFrom(admission_pb2.GuestError(kind="Corrupt", message="the question cannot be read"))
         return reply.SerializeToString()
