@@ -24,7 +24,9 @@ from collective.admission import (
     InviteService,
     OfflineJoinService,
     RecoveryService,
+    SuccessionService,
 )
+from collective.admission.invite_commands import MAX_GRANTS
 from collective.admission.join_by_code import Offer, judge_offer, question_about, read_reply, request_to_join
 from collective.catalog import datastores, maintenance
 from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
@@ -453,3 +455,20 @@ async def test_a_guest_is_not_told_the_paths_of_a_full_disk(world: World, monkey
     with pytest.raises(Full, match="the other home has no room left") as told:
         await world.join(keys, "bob")
     assert "/home/alice" not in str(told.value)
+
+
+async def test_a_stolen_home_hands_over_more_datastores_than_an_invite_may_name(world: World) -> None:
+    """Its owner cannot grant the others later."""
+    bob = world.federation.add("bob")
+    paths = [b"/store-%d" % number for number in range(MAX_GRANTS + 1)]
+    for path in paths:
+        datastores.create_datastore(bob.writer, path, 0, 0, {})
+    with pytest.raises(Refused, match="DataStores at most"):
+        await world.invite("bob", grants=[admission_pb2.InviteGrant(path=path) for path in paths])
+    request = admission_pb2.HandOverRequest(successor="bob-2")
+    reply = await SuccessionService(world.inviter("bob")).hand_over(Caller(None), request)
+    world.federation.sync()
+    await world.join(invite_keys(parse_invite_code(reply.code)), "bob-2")
+    world.federation.sync()
+    maintenance.maintain(bob.writer, world.federation.clock.wall())
+    assert {grant.path for grant in bob.reader.grants_of(bob.own_domain)} == set(paths)

@@ -35,6 +35,12 @@ class InviteCommands:
         self, caller: Caller, request: admission_pb2.CreateInviteRequest
     ) -> admission_pb2.CreateInviteReply:
         """A code that admits one home, or a few. It is shown once and kept nowhere."""
+        if len(request.grants) > MAX_GRANTS:
+            raise Refused(f"an invite names {MAX_GRANTS} DataStores at most", "grant the others later")
+        return await self.issue(request)
+
+    async def issue(self, request: admission_pb2.CreateInviteRequest) -> admission_pb2.CreateInviteReply:
+        """As `create`, with as many grants as fit into the terms."""
         terms = self._terms(request)
         code, invite = new_invite(terms)
         await self.home.publish(self.catalog, invite)
@@ -83,8 +89,6 @@ class InviteCommands:
             raise Refused("an invite is valid for 30 days at most", "make another one when it is needed")
         if uses > MAX_USES:
             raise Refused(f"an invite admits {MAX_USES} homes at most", "make several")
-        if len(request.grants) > MAX_GRANTS:
-            raise Refused(f"an invite names {MAX_GRANTS} DataStores at most", "grant the others later")
         for_domain = self._free_domain(request.for_domain) if request.for_domain else ""
         if request.confirm and not request.grants:
             raise Refused("there are no rights to confirm later", "name them: --datastores /media:read")

@@ -43,7 +43,7 @@ class SuccessionService:
         asked = admission_pb2.CreateInviteRequest(
             for_domain=request.successor, lifetime_seconds=INVITE_SECONDS, grants=grants
         )
-        invite = await self.invites.create(caller, asked)
+        invite = await self.invites.issue(asked)
         notice = feed_pb2.RecoveryNotice(
             member_domain=own,
             wall_milliseconds=int(catalog.clock.wall() * 1000),
