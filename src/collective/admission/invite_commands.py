@@ -139,8 +139,8 @@ class InviteCommands:
         coordinator = parse_address(f"coord@{guest}")
         for store in self.catalog.reader.datastores():
             for grant in self.catalog.reader.grants(store.feed_id):
-                is_valid = not has_expired(grant, self.catalog.clock.wall())
-                if is_valid and "*" in grant.subject and parse_pattern(grant.subject).matches(coordinator):
+                is_meant = parse_pattern(grant.subject).includes(coordinator, self.home.federation_domain)
+                if is_meant and "*" in grant.subject and not has_expired(grant, self.catalog.clock.wall()):
                     rights = rights_text(grant)
                     where = grant.path.decode(errors="replace")
                     yield f"{member_identity(store.owner)} gives {grant.subject} {rights} in {where}: the newcomer too"

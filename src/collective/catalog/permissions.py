@@ -75,8 +75,7 @@ def judge(
                 continue
             where += b"/" + folder
         try:
-            pattern = parse_pattern(grant.subject)
-            matches = pattern.matches(subject) or str(pattern) == f"*@{federation_domain}"
+            matches = parse_pattern(grant.subject).includes(subject, federation_domain)
         except Refused:
             continue  # a pattern of a later version gives nothing
         if not matches:

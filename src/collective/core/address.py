@@ -249,6 +249,10 @@ class Pattern:
         name, _, rest = subject.domain.partition(".")
         return "." in rest and self._matches_pair(name, rest)
 
+    def includes(self, subject: FederatedAddress, federation_domain: str) -> bool:
+        """As `matches`; `*@` and the federation's domain means every member, also one with a domain of its own."""
+        return self.matches(subject) or str(self) == f"*@{federation_domain}"
+
     def _matches_pair(self, local_part: str, domain: str) -> bool:
         if self.local_part not in ("*", local_part):
             return False

@@ -148,7 +148,8 @@ class GrantService:
                 return False
             if "*" in given.subject:
                 return other.subject == given.subject
-            return parse_pattern(other.subject).matches(parse_address(given.subject))
+            federation_domain = self.catalog.reader.federation_domain()
+            return parse_pattern(other.subject).includes(parse_address(given.subject), federation_domain)
 
         covered = [store for store in self.catalog.reader.own_datastores() if path_covers(given.path, store.path)]
         return all(any(map(includes, self.catalog.reader.grants(store.feed_id))) for store in covered)
