@@ -19,6 +19,7 @@ from support.memory import tmp_path as tmp_path
 
 from collective.admission import (
     AdmittingHome,
+    DeputyService,
     EnrolmentService,
     InviteCommands,
     InviteService,
@@ -31,6 +32,7 @@ from collective.admission.join_by_code import Offer, judge_offer, question_about
 from collective.catalog import datastores, maintenance
 from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
 from collective.catalog.invites import invites_of
+from collective.catalog.recovery.root_signing import deputy_for, root_key_of, take_over
 from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Conflict, Full, Misconfigured, NotFound, Refused, Unreachable
 from collective.core.observe import SILENT
@@ -478,3 +480,24 @@ async def test_an_invite_names_what_every_member_may_do_also_for_a_domain_of_its
     datastores.grant(world.alice.writer, b"/media", [feed_pb2.READ], f"*@{FEDERATION}")
     reply = await world.inviter().create(Caller(None), admission_pb2.CreateInviteRequest(for_domain="bob.example.org"))
     assert reply.notes == [f"alice@{FEDERATION} gives *@{FEDERATION} read in /media: the newcomer too"]
+
+
+async def test_a_deputy_does_not_take_over_from_another_that_answers(world: World) -> None:
+    """carol learns that bob has taken over only when she fetches the root feed."""
+    bob, carol = world.federation.add("bob"), world.federation.add("carol")
+    world.alice.writer.publish_root(*(deputy_for(world.alice.writer, one.own_domain) for one in (bob, carol)))
+    world.federation.sync()
+    take_over(bob.writer, root_key_of(bob.writer))
+
+    async def answers(domain: str) -> bool:
+        return domain != ALICE
+
+    async def collect() -> list[str]:
+        world.federation.exchange("bob", "carol")
+        return [ALICE]
+
+    service = DeputyService(
+        carol, world.home("carol"), world.service("carol").admission, answers, collect, lambda: None
+    )
+    with pytest.raises(Refused, match=f"bob@{FEDERATION}'s home answers"):
+        await service.take_over(Caller(None), control_pb2.TakeOverRequest())

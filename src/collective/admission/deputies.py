@@ -43,16 +43,16 @@ class DeputyService:
     async def take_over(self, caller: Caller, request: control_pb2.TakeOverRequest) -> control_pb2.TakeOverReply:
         """Admit and remove members at this home from now on. Raises: Refused while the home that does it answers, or
         when this one is no deputy."""
-        before = self.catalog.reader.root_state().signer
         if self.admission.holds_root():
             raise Refused("this home admits members already")
         key = root_key_of(self.catalog.writer)
+        silent = await self.collect()  # first: another deputy may have taken over
+        before = self.catalog.reader.root_state().signer
         if await self.answers(before):
             raise Refused(
                 f"{member_identity(before)}'s home answers, and admits members",
                 "take over only when it is gone for good; when it is to leave: collective federation leave, there",
             )
-        silent = [domain for domain in await self.collect() if domain != before]
 
         def sign() -> None:
             save_private_key(self.home.identity_directory / "root-ca.key", key)  # before anyone may rely on it
@@ -62,4 +62,4 @@ class DeputyService:
         await self.catalog.write(sign)
         self.home.after_change()
         self.home.observer.info("root.taken_over", before=before)
-        return control_pb2.TakeOverReply(before=before, not_asked=silent)
+        return control_pb2.TakeOverReply(before=before, not_asked=[domain for domain in silent if domain != before])
