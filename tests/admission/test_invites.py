@@ -4,9 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import threading
 import time
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import cast
 from unittest.mock import Mock
@@ -25,6 +26,7 @@ from collective.admission import (
     InviteService,
     OfflineJoinService,
     RecoveryService,
+    RemovalService,
     SuccessionService,
 )
 from collective.admission.invite_commands import MAX_GRANTS
@@ -501,3 +503,25 @@ async def test_a_deputy_does_not_take_over_from_another_that_answers(world: Worl
     )
     with pytest.raises(Refused, match=f"bob@{FEDERATION}'s home answers"):
         await service.take_over(Caller(None), control_pb2.TakeOverRequest())
+
+
+async def test_an_interrupted_removal_reaches_the_trust_store(world: World) -> None:
+    """The writer thread goes on when the command ends, and a repetition is refused."""
+    world.federation.add("bob")
+    begun, interrupted, trusted = threading.Event(), threading.Event(), []
+
+    def slowly(change: Callable[[], None]) -> None:
+        begun.set()
+        interrupted.wait()
+        change()
+
+    world.alice.write = lambda change: asyncio.to_thread(slowly, change)
+    home = replace(world.home("alice"), after_change=lambda: trusted.append(world.members()))
+    removal = RemovalService(world.alice, home, world.service().admission, Mock())
+    request = control_pb2.RemoveMemberRequest(member="bob", really=True)
+    command = asyncio.create_task(removal.remove_member(Caller(None), request))
+    await asyncio.to_thread(begun.wait, 20)
+    command.cancel()
+    interrupted.set()
+    await asyncio.wait([command])
+    assert trusted == [{"alice"}]

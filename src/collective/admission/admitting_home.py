@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from pathlib import Path
+from typing import TypeVar
 
 from cryptography import x509
 from google.protobuf.message import Message
@@ -12,8 +14,11 @@ from google.protobuf.message import Message
 from collective.catalog import Catalog
 from collective.core.address import named_member
 from collective.core.observe import Observer
+from collective.core.tasks import finish
 from collective.identity import root_hash
 from collective.wire import admission_pb2, feed_pb2
+
+Result = TypeVar("Result")
 
 
 @dataclass(frozen=True)
@@ -33,10 +38,16 @@ class AdmittingHome:
         """The domain of a member that a user named by its name, domain or identity. Raises: Refused."""
         return named_member(member, self.federation_domain)
 
+    async def change(self, catalog: Catalog, change: Callable[[], Result]) -> Result:
+        """Make a change on the writer thread, and put it in force, also when the command is interrupted meanwhile."""
+        try:
+            return await finish(asyncio.ensure_future(catalog.write(change)))
+        finally:
+            self.after_change()
+
     async def publish(self, catalog: Catalog, change: Message) -> None:
         """Append a change to this home's member feed. Raises: Misconfigured in recovery mode."""
-        await catalog.write(lambda: catalog.writer.publish(change))
-        self.after_change()
+        await self.change(catalog, lambda: catalog.writer.publish(change))
 
     def new_terms(self, catalog: Catalog, lifetime_seconds: int, max_uses: int = 1) -> admission_pb2.InviteTerms:
         """The terms that every code of this home has; the caller adds what the code is for."""

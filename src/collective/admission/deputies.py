@@ -36,7 +36,6 @@ class DeputyService:
             raise Refused("this home has the root key itself", "name another member")
         if domain not in self.catalog.reader.root_state().deputies:
             await self.catalog.change(lambda writer: writer.publish_root(deputy_for(writer, domain)))
-            self.home.after_change()
             self.home.observer.info("deputy.added", member=domain)
         return control_pb2.AddDeputyReply(member=domain)
 
@@ -59,7 +58,6 @@ class DeputyService:
             take_over(self.catalog.writer, key)
             self.renew()
 
-        await self.catalog.write(sign)
-        self.home.after_change()
+        await self.home.change(self.catalog, sign)
         self.home.observer.info("root.taken_over", before=before)
         return control_pb2.TakeOverReply(before=before, not_asked=[domain for domain in silent if domain != before])

@@ -63,7 +63,6 @@ class InviteCommands:
         """Give a new member the access that its invite names and that waits for this home's yes."""
         domain = self.home.domain_of(request.member_domain)
         written = await self.catalog.change(confirm_member, domain)
-        self.home.after_change()
         return admission_pb2.ConfirmMemberReply(
             grants=[admission_pb2.InviteGrant(path=grant.path, rights=grant.rights) for grant in written]
         )
@@ -77,7 +76,6 @@ class InviteCommands:
         if len(matching) > 1:
             raise Refused("the ids of several invites begin like this", "type more of the id")
         await self.catalog.change(withdraw, matching[0] if matching else request.id)
-        self.home.after_change()
         return admission_pb2.RevokeInviteReply()
 
     def _terms(self, request: admission_pb2.CreateInviteRequest) -> admission_pb2.InviteTerms:

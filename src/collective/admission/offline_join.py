@@ -178,9 +178,7 @@ class OfflineJoinService:
                 self.catalog.writer.publish_root(*redemptions, admit(domain, ca))
                 return ca
 
-        admitted = await self.catalog.write(admit_or_find)
-        self.home.after_change()
-        return admitted
+        return await self.home.change(self.catalog, admit_or_find)
 
 
 def join_with_bundle(

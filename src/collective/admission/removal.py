@@ -53,8 +53,7 @@ class RemovalService:
         means = await asyncio.to_thread(lambda: list(self._means(domain)))
         reply = control_pb2.RemoveMemberReply(member=domain, means=means)
         if request.really:
-            await self.catalog.write(lambda: self._append(domain))
-            self.home.after_change()
+            await self.home.change(self.catalog, lambda: self._append(domain))
             self.home.observer.info("member.removed", member=domain)
             reply.removed = True
         return reply
@@ -82,8 +81,7 @@ class RemovalService:
             raise _no_machine(request.name, machines)
         if request.dry_run:
             return await self.nodes.consequences(address) if is_node else control_pb2.RevokeMachineReply()
-        await self.catalog.write(lambda: self._revoke(request, voided, address))
-        self.home.after_change()
+        await self.home.change(self.catalog, lambda: self._revoke(request, voided, address))
         self.home.observer.info("machine.revoked", machine=request.name)
         if is_node:
             await self.nodes.withdraw(address)
