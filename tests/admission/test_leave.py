@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
 
@@ -67,3 +68,17 @@ async def test_what_mounts_are_sending_arrives_first(tmp_path: Path, left: int) 
     reply = await leaving.leave(Caller(None), control_pb2.LeaveRequest(really=True))
     said = "in no other home, until you come back: 3 changes made in this home's mounts"
     assert (said in reply.means) == bool(left)
+
+
+async def test_a_home_stops_when_the_command_is_interrupted_while_members_are_told(tmp_path: Path) -> None:
+    """Its gossip has ended for good by then."""
+    log: list[str] = []
+
+    async def say_goodbye() -> Goodbye:
+        command.cancel()
+        return await asyncio.Future()
+
+    request = control_pb2.LeaveRequest(really=True)
+    command = asyncio.create_task(service(tmp_path, log, say_goodbye).leave(Caller(None), request))
+    await asyncio.wait([command])
+    assert log == ["noted", "stopped"]

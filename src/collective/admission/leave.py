@@ -54,6 +54,9 @@ class LeaveService:
             except CollectiveError:
                 self.take_back()
                 raise
+            except asyncio.CancelledError:  # the command was interrupted, and gossip has ended for good
+                self.stop()
+                raise
             reply.left = True
             reply.told.extend(notified)
             reply.not_told.extend(not_reached)
