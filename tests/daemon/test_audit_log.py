@@ -182,3 +182,17 @@ def test_a_disk_that_was_full_leaves_the_chain_whole(tmp_path: Path, monkeypatch
     assert verify_audit(read_audit(tmp_path)) == (5, "")
     assert [one["event"] for one in entries(tmp_path)] == ["before", "full 0", "full 1", "audit.dropped", "after"]
     assert entries(tmp_path)[3]["lines"] == 3
+
+
+async def test_an_interrupted_command_has_a_line(tmp_path: Path) -> None:
+    """Its change may have been made."""
+
+    async def answer(caller: Caller, request: Message) -> Message:
+        command.cancel()
+        return await asyncio.Future()
+
+    handlers = audited({"RemoveMember": answer}, AuditLog(tmp_path, ManualClock()), "alice", lambda *_: "")
+    request = control_pb2.RemoveMemberRequest(member="bob", really=True)
+    command = asyncio.create_task(handlers["RemoveMember"](Caller(None), request))
+    await asyncio.wait([command])
+    assert [(one["member"], one["outcome"]) for one in entries(tmp_path)] == [("bob", "interrupted, perhaps done")]

@@ -222,6 +222,9 @@ class _Auditor:
         except CollectiveError as error:
             self.log.note(name, by=by, **about, outcome=f"refused: {error.message}")
             raise
+        except asyncio.CancelledError:
+            self.log.note(name, by=by, **about, outcome="interrupted, perhaps done")
+            raise
         self.log.note(name, by=by, **about, outcome=_outcome(request, reply))
         await asyncio.to_thread(self.log.sync)
         return reply
