@@ -137,3 +137,10 @@ async def test_the_name_of_a_machine_that_was_certified_by_hand_is_free_after_it
     revocation = feed_pb2.Revocation(public_key_hash=certified_key_hash(certificate))
     service.catalog.writer.append_member([feed_pb2.MemberOperation(id=operation_id(), revocation=revocation)])
     assert await code_for(service, "node-04")
+
+
+@pytest.mark.parametrize("name", ["member-ca", "root-ca", "root-ca-current"])
+async def test_a_machine_cannot_have_the_name_of_an_authority(service: EnrolmentService, name: str) -> None:
+    """Its certificate would overwrite the authority's file."""
+    with pytest.raises(Conflict):
+        await code_for(service, name)

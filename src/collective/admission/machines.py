@@ -15,7 +15,7 @@ from collective.identity.renewal import AUTHORITIES
 from collective.identity.trust import certified_key_hash, key_hash
 from collective.wire import feed_pb2
 
-OWN_NAMES = frozenset({"signing", "card", *(name for name, _, _ in COMPONENTS)})  # of the coordinator's key files
+OWN_NAMES = frozenset({*AUTHORITIES, "card", *(name for name, _, _ in COMPONENTS)})  # of the coordinator's key files
 
 
 def machine_keys(reader: Reader, identity_directory: Path) -> list[feed_pb2.MachineKey]:
@@ -31,7 +31,7 @@ def machine_keys(reader: Reader, identity_directory: Path) -> list[feed_pb2.Mach
 def certified_by_hand(identity_directory: Path, own_domain: str) -> Iterator[tuple[str, bytes]]:
     """Name and key hash of each machine whose certificate lies in the identity folder, revoked or not."""
     for path in identity_directory.glob("*.crt"):
-        if path.stem in OWN_NAMES or path.stem in AUTHORITIES:
+        if path.stem in OWN_NAMES:
             continue
         with suppress(CollectiveError):  # not a machine's certificate
             certificate = load_certificate(path)

@@ -35,9 +35,10 @@ from collective.identity.keys import (
     save_private_key,
     write_public,
 )
+from collective.identity.renewal import AUTHORITIES
 
 COORDINATOR_NAME = "coord"
-RESERVED_NAMES = ("card", "signing")  # and all that end in -ca: other files of an identity folder
+RESERVED_NAMES = ("card", *AUTHORITIES)  # and all that end in -ca: other files of an identity folder
 CSR_LIMIT_BYTES = 64 * 1024
 KEEP_HINT = "without its key a CA cannot sign again; move it away first, or choose another folder with --out"
 RENEW_HINT = "--renew gives the key that is there a new certificate; for another component choose another --name"
