@@ -12,7 +12,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives.serialization import Encoding
 from support.seeds import seeds
 
-from collective.core.errors import Refused
+from collective.core.errors import CollectiveError, Refused
 from collective.identity import (
     ComponentKind,
     Credentials,
@@ -171,3 +171,15 @@ def test_only_what_the_root_signed_for_the_same_key_is_taken(home: Path, federat
     ca = later.sign_again(federation.members["alice"].certificate, federation.now)
     assert take_authorities(home, der(later.certificate), der(ca)) == ["root-ca", "member-ca"]
     assert take_authorities(home, der(federation.root.certificate), der(federation.members["alice"].certificate)) == []
+
+
+@pytest.mark.parametrize("is_broken", [False, True], ids=["another member's", "broken"])
+def test_a_certificate_that_cannot_be_renewed_holds_up_no_other(home: Path, federation: Any, is_broken: bool) -> None:
+    """`federation ca sign-member` leaves such a one beside the root's key."""
+    Credentials.load(make_home(home.parent / "bob", federation, "bob"), "coord").save(home, "bob-cert")
+    if is_broken:
+        (home / "bob-cert.crt").write_bytes(b"")
+    now = federation.now + 61 * DAY
+    with pytest.raises(CollectiveError, match="bob"):
+        renew_all(home, now)
+    assert not is_due(load_certificate(home / "coord.crt"), now)

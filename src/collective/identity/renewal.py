@@ -13,7 +13,7 @@ from cryptography.hazmat.primitives.asymmetric.ec import ECDSA, EllipticCurvePri
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from cryptography.hazmat.primitives.hashes import SHA256
 
-from collective.core.errors import Refused
+from collective.core.errors import CollectiveError, Refused
 from collective.identity.authority import DAY_SECONDS, LEAF_SECONDS, MemberAuthority, RootAuthority
 from collective.identity.certificates import read_identity
 from collective.identity.keys import (
@@ -81,15 +81,20 @@ def renew_ended(directory: Path, certificate_der: bytes, signature: bytes, now: 
 
 
 def renew_all(directory: Path, now: float) -> list[str]:
-    """Renew every component's certificate in an identity folder that is due; their names. Raises: as above."""
-    renewed = []
+    """Renew every component's certificate in an identity folder that is due; their names. Raises: as above, when
+    all others are renewed."""
+    renewed, errors = [], []
     for path in sorted(directory.glob("*.crt")) if can_renew(directory) else ():
         if path.stem in AUTHORITIES or not path.with_suffix(".key").exists():
             continue
-        certificate = next_certificate(directory, load_certificate(path), now)
-        if certificate is not None:
-            save_certificate(path, certificate)
-            renewed.append(path.stem)
+        try:
+            if (certificate := next_certificate(directory, load_certificate(path), now)) is not None:
+                save_certificate(path, certificate)
+                renewed.append(path.stem)
+        except CollectiveError as error:
+            errors.append(error)
+    if errors:
+        raise errors[0]
     return renewed
 
 
