@@ -17,6 +17,7 @@ from collective.core.errors import CollectiveError, Refused
 from collective.gossip import LAN, Deliver, Engine, Head, Persist, Self, Send
 from collective.gossip.announcements import STAMP_BLOCK
 from collective.gossip.messages import (
+    MAX_ENDPOINTS,
     MAX_REPEATED,
     MAX_STATEMENT_BYTES,
     WINDOW,
@@ -334,3 +335,13 @@ def test_the_bytes_are_these() -> None:
     assert opened.message == full
     state = gossip_pb2.GossipState(format=1, incarnation=3, lamport=4137)
     assert state.SerializeToString().hex() == told["state"]
+
+
+def test_a_member_with_many_endpoints_makes_statements_that_others_accept() -> None:
+    endpoints = [feed_pb2.Endpoint(type="lan", grpc=f"192.0.2.{number}:8001") for number in range(MAX_ENDPOINTS + 1)]
+    alice = an_engine()
+    alice.start(b"", [BOB], {}, 0.0)
+    alice.describe(endpoints, [], 0.0)
+    made = alice.statements.get(ALICE)
+    assert made is not None
+    assert verify_statement(made.raw, stand_in_verify).message.endpoints == endpoints[:MAX_ENDPOINTS]

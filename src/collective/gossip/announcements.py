@@ -18,6 +18,7 @@ from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Corrupt, Misconfigured
 from collective.gossip.messages import (
     MAX_DATASTORES,
+    MAX_ENDPOINTS,
     MAX_STATEMENT_BYTES,
     VERSIONS,
     Sign,
@@ -111,7 +112,7 @@ class Statements:
         self.incarnation = incarnation
         message = self.fill(GossipMessage(type=kind))
         if kind != LEAVE:
-            message.endpoints.extend(self.own.endpoints)
+            message.endpoints.extend(self.own.endpoints[:MAX_ENDPOINTS])
             message.datastores.extend(_fitting(self.own.datastores))
         if kind == JOIN:
             message.certificates.extend(self.own.certificates)
