@@ -39,6 +39,6 @@ def continue_line(pid: int) -> str:
 def _stat_fields(pid: int) -> list[str]:
     """From the third on, which follows its name; none when there is no such process."""
     try:
-        return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()
+        return Path(f"/proc/{pid}/stat").read_text(errors="replace").rpartition(")")[2].split()
     except (FileNotFoundError, ProcessLookupError):
         return []
