@@ -219,3 +219,10 @@ def test_words() -> None:
     assert len(plain("x" * 5000)) < 170
     assert span(5400) == "2\u00a0hours"
     assert span(80) == "80\u00a0seconds"
+
+
+def test_only_a_grant_to_every_member_is_shown_as_one() -> None:
+    subjects = ["*@media.collective", "*@bob.media.collective", "*@*.example.org"]
+    grants = [{"path": "/media", "subject": subject, "rights": ["read"], "until": None} for subject in subjects]
+    view = make_view(report(), access(grants=grants), {}, NOW)
+    assert [row.name for row in view.grants] == ["every member", *subjects[1:]]

@@ -119,7 +119,7 @@ def make_view(report: Report, access: Mapping[str, Any], speeds: Mapping[str, fl
         disks=tuple(_disk(row, expected, full) for row in report["nodes"]),
         mounts=tuple(_mount(row) for row in access["mounts"]),
         invites=tuple(_invite(row, now) for row in access["invites"]),
-        grants=tuple(_grant(row, now) for row in access["grants"]),
+        grants=tuple(_grant(row, report["federation"], now) for row in access["grants"]),
     )
 
 
@@ -316,7 +316,7 @@ def _invite(row: Mapping[str, Any], now: float) -> Row:
     return Row(name, "good", f"open for {span(row['expires'] - now)}", count(left, "home"), tuple(facts))
 
 
-def _grant(row: Mapping[str, Any], now: float) -> Row:
-    subject = "every member" if row["subject"].startswith("*@") else plain(row["subject"])
+def _grant(row: Mapping[str, Any], federation_domain: str, now: float) -> Row:
+    subject = "every member" if row["subject"] == f"*@{federation_domain}" else plain(row["subject"])
     until = f"for {span(row['until'] - now)}" if row["until"] else ""
     return Row(subject, "quiet", until, facts=(f"{', '.join(row['rights'])} in {plain(row['path'])}",))
