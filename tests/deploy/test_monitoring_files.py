@@ -92,3 +92,9 @@ def test_promtool_takes_rules_configuration_and_metrics(tmp_path: Path, hide_wit
     ):
         done = subprocess.run([PROMTOOL, *arguments], cwd=tmp_path, input=text, capture_output=True, check=False)
         assert done.returncode == 0, f"{arguments}: {done.stdout.decode()}{done.stderr.decode()}"
+
+
+def test_a_mount_point_that_is_not_utf8_does_not_fail_the_scrape() -> None:
+    findings = [{"kind": "mount-ended", "subject": "/mnt/f\udcfcr", "severity": "error"}]
+    scrape = _Scrape(families({**REPORT, "findings": findings}, {}, [], {}), b"")
+    assert b'subject="/mnt/f' in generate_latest(scrape)

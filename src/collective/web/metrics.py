@@ -95,7 +95,7 @@ def _fill(family: _Family, rows: Rows) -> _Family:
     """One value for each set of labels: two of the same would make Prometheus refuse the whole answer."""
     for labels, value in {tuple(labels): value for labels, value in rows}.items():
         if isinstance(value, int | float):  # None: not known now
-            family.add_metric(labels, float(value))
+            family.add_metric([label.encode(errors="backslashreplace").decode() for label in labels], float(value))
     return family
 
 
