@@ -188,3 +188,13 @@ async def test_a_local_proxy_outlives_a_failed_accept(monkeypatch: pytest.Monkey
         assert await reader.read() == b"", "accepted, and cut off since no opener was added"
     writer.close()
     await connector.close()
+
+
+def test_failures_are_forgotten_when_one_connection_has_carried_for_an_hour() -> None:
+    """A line that is cut each night rests as briefly after a week as on the first day."""
+    choice = PathChoice(Random(1))
+    choice.order(ALL, 0.0)
+    for morning, night in pairwise(range(0, 8 * 86_400, 86_400)):
+        choice.answered(LAN.place, morning + 60)
+        lose(choice, LAN, night)
+        assert choice.view(night)[0].rests_seconds < 17

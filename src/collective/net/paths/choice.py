@@ -120,8 +120,6 @@ class PathChoice:
             known = record.latency_seconds
             record.latency_seconds = latency_seconds if known is None else known + SMOOTHING * (latency_seconds - known)
         if self._used == place:
-            if now - self._since > FORGIVEN_SECONDS:
-                record.failures = 0
             return
         if used is not None and (used.kind in ADDRESS_KINDS or record.failures or path.rank >= used.rank):
             return
@@ -131,7 +129,7 @@ class PathChoice:
     def failed(self, place: str, now: float) -> None:
         """The path broke, or gave no answer. Several reports at one time count as one failure."""
         if place == self._used:
-            self._used = ""
+            self._end_use(now)
         record = self._record(place)
         record.answers, record.faltered_at, record.works = 0, -math.inf, False
         if record.rests_until > now:
@@ -206,7 +204,13 @@ class PathChoice:
             self._used = ""
         return list(self._paths)
 
+    def _end_use(self, now: float) -> None:
+        if self._used and now - self._since > FORGIVEN_SECONDS:
+            self._record(self._used).failures = 0
+        self._used = ""
+
     def _use(self, place: str, now: float) -> None:
+        self._end_use(now)
         self._used, self._since = place, now
         self._record(place).answers = 0
         for path in self._paths:  # one that merely lost the race to answer has its turn later
