@@ -198,3 +198,9 @@ def test_failures_are_forgotten_when_one_connection_has_carried_for_an_hour() ->
         choice.answered(LAN.place, morning + 60)
         lose(choice, LAN, night)
         assert choice.view(night)[0].rests_seconds < 17
+
+
+def test_without_fallback_no_other_kind_replaces_one_that_is_out_of_use() -> None:
+    """`test network` shows what a broken line would do."""
+    paths = Paths(ManualClock(), rules=PathRules(fallback=False), blocked=lambda domain: {"lan"})
+    assert paths.to(BOB).order([LAN.place, DIRECT.place]) == []

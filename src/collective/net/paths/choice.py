@@ -11,7 +11,7 @@ third home. A path that rests is still dialled, after the others.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 from dataclasses import dataclass
 from random import Random
 
@@ -99,9 +99,10 @@ class PathChoice:
         """The kind of a known path, else ""."""
         return self._kinds.get(place, "")
 
-    def order(self, paths: Iterable[Path], now: float) -> list[Path]:
-        """The paths to dial, the best first: that in use, others that are not known to fail, those that rest."""
-        ranked = self._take(paths)
+    def order(self, paths: Iterable[Path], now: float, blocked: Container[str] = ()) -> list[Path]:
+        """The paths to dial, the best first: that in use, others that are not known to fail, those that rest.
+        None is of a `blocked` kind."""
+        ranked = self._take(paths, blocked)
         if self._is_away():
             return ranked
         return sorted(ranked, key=lambda path: (path.place != self._used, self._rests(path, now)))
@@ -187,7 +188,7 @@ class PathChoice:
             views.append(PathView(path, in_use, record.latency_seconds, record.failures, rests, record.works))
         return views
 
-    def _take(self, paths: Iterable[Path]) -> list[Path]:
+    def _take(self, paths: Iterable[Path], blocked: Container[str]) -> list[Path]:
         by_place: dict[str, Path] = {}
         for path in paths:
             by_place.setdefault(path.place, path)
@@ -196,7 +197,7 @@ class PathChoice:
         )
         if not self._rules.fallback:
             sorted_paths = [path for path in sorted_paths if path.kind == sorted_paths[0].kind]
-        self._paths = tuple(sorted_paths[:MAX_PATHS])
+        self._paths = tuple(path for path in sorted_paths if path.kind not in blocked)[:MAX_PATHS]
         if len(self._kinds) > 2 * MAX_PATHS:
             self._kinds.clear()
         self._kinds |= {path.place: path.kind for path in self._paths}

@@ -117,9 +117,8 @@ class Ways:
         for place in places:
             host = host_of(place)
             kind, preference = known.get(host) or (indirect_kind(place) or kind_of_address(host), 0)
-            if kind not in blocked:
-                paths.append(Path(kind, place, preference))
-        return [path.place for path in self._choice.order(paths, self._now())]
+            paths.append(Path(kind, place, preference))
+        return [path.place for path in self._choice.order(paths, self._now(), blocked)]
 
     def answered(self, place: str, latency_seconds: float | None = None) -> None:
         """The component answered at this place, with its certificate."""
