@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import http.server
+import json
 import socket
 import struct
 import threading
@@ -396,3 +397,21 @@ async def test_a_router_that_was_off_is_asked_again_soon(monkeypatch: pytest.Mon
         await ports.run()
     assert pauses[:9] == [15, 30, 60, 120, 240, 480, 960, 1800, 1800]
     assert pauses[9:16] == [120, 15, 30, 60, 120, 120, 120]
+
+
+async def test_a_port_opened_for_good_is_used_again_after_the_router_was_silent(
+    upnp_router: UpnpRouter, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Else each silence would leave one open that nothing closes."""
+
+    async def run_here(module: str, words: list[str], request: bytes, seconds: float) -> bytes:
+        return json.dumps(await asyncio.to_thread(upnp.reply, json.loads(request))).encode()
+
+    monkeypatch.setattr(router_ports, "open_port", AsyncMock(side_effect=Unreachable("no PCP")))
+    upnp_router.refuses |= {"lease": 725, 8001: 718}
+    here = Gateway("127.0.0.1", "127.0.0.1")
+    ports = router_ports.RouterPorts(NONCE, SILENT, lambda: None, Home(tmp_path), [8001, 8002], lambda: [here])
+    for program in (run_here, AsyncMock(side_effect=TimeoutError), run_here):
+        monkeypatch.setattr(router_ports, "output_of", program)
+        await ports._renew()
+    assert len(upnp_router.opened) == 2

@@ -145,7 +145,8 @@ class RouterPorts:
 
     async def _ask(self, gateway: Gateway, lifetime_seconds: int) -> list[OpenedPort]:
         """Open all ports, or withdraw them with a lifetime of 0. Raises: Unreachable, Refused, Corrupt."""
-        before = {port.internal_port: port.external_port for port in self._opened.get(gateway, ())}
+        current = {port.internal_port: port.external_port for port in self._opened.get(gateway, ())}
+        before = self._lasting.get(gateway, {}) | current
         wanted = {port: before.get(port, port) for port in self.ports}
         if gateway not in self._by_upnp:
             try:
