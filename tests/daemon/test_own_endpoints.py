@@ -2,8 +2,15 @@
 
 from __future__ import annotations
 
+from unittest.mock import Mock
+
+from support.clocks import ManualClock
+
 from collective.core.observe import SILENT
+from collective.daemon.coordinator.inbound_paths import InboundPaths
 from collective.daemon.coordinator.own_endpoints import AddressWatch
+from collective.net.port_mapping.gateways import Gateway
+from collective.net.port_mapping.packets import OpenedPort
 from collective.wire.feed_pb2 import Endpoint
 
 
@@ -21,3 +28,24 @@ def test_a_new_address_is_told_and_what_the_router_opened_stays() -> None:
     found = [new]
     watch.tick()
     assert (told, rung) == ([new, opened], [1])
+
+
+def with_open_ports(connected: dict[str, str]) -> InboundPaths:
+    """Of a home whose router does not know the public address."""
+    context = Mock(endpoints=[], clock=ManualClock(), observer=SILENT)
+    context.home_keys.chunk_secret, context.config.network.forward_rate = bytes(32), 0
+    inbound = InboundPaths(context, lambda: connected)
+    inbound.router._opened[Gateway("192.0.2.1", "192.0.2.2")] = [OpenedPort(one, one, "", 900) for one in (8001, 8002)]
+    return inbound
+
+
+def test_members_that_are_gone_do_not_outvote_a_new_public_address() -> None:
+    connected = dict.fromkeys(("bob", "carol", "dave"), "")
+    inbound = with_open_ports(connected)
+    for member in connected:
+        inbound.reached_at(member, "203.0.113.7:8001")
+    inbound.reached_at("bob", "203.0.113.8:8001")
+    assert [end.grpc for end in inbound.context.endpoints] == ["203.0.113.7:8001"]
+    del connected["carol"], connected["dave"]
+    inbound.reached_at("bob", "203.0.113.8:8001")
+    assert [end.grpc for end in inbound.context.endpoints] == ["203.0.113.8:8001"]

@@ -51,6 +51,7 @@ class RouterPorts:
     notes: Home
     ports: Sequence[int] = ()
     gateways: Callable[[], Sequence[Gateway]] = default_gateways
+    connected: Callable[[], Iterable[str]] = tuple
     problem: str = "it was not asked yet"  # why no other home receives a port of it, "" when they are
     _opened: dict[Gateway, list[OpenedPort]] = field(default_factory=dict)
     _by_upnp: set[Gateway] = field(default_factory=set)
@@ -80,11 +81,14 @@ class RouterPorts:
         return found
 
     def seen_at(self, member: str, address: str) -> None:
-        """Another member says at which address it sees this home."""
-        if is_public(address) and self._seen.get(member) != address:
-            self._seen[member] = address
+        """Another member says at which address it sees this home. Members that are not `connected` lose their vote:
+        they may never report the next address."""
+        if not is_public(address):
+            return
+        if self._seen.get(member) != address:
             self._soon.set()  # a new address often comes with a router that forgot its ports
-            self._look()
+        self._seen = {one: self._seen[one] for one in self.connected() if one in self._seen} | {member: address}
+        self._look()
 
     async def run(self) -> None:
         """Keep them open until cancelled; without any, close what an earlier run left open, and return."""

@@ -43,7 +43,7 @@ class InboundPaths:
         nonce = hashlib.blake2b(
             key=self.context.home_keys.chunk_secret[:64], digest_size=NONCE_BYTES, person=b"router ports"
         ).digest()
-        self.router = RouterPorts(nonce, self.context.observer, self._publish, self.context.home)
+        self.router = RouterPorts(nonce, self.context.observer, self._publish, self.context.home, connected=self.places)
         pace = Pace(self.context.config.network.forward_rate, self.context.clock)
         self.waiting = ReverseServer(self.arrivals, pace, self.context.observer)
 
