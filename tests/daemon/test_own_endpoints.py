@@ -49,3 +49,16 @@ def test_members_that_are_gone_do_not_outvote_a_new_public_address() -> None:
     del connected["carol"], connected["dave"]
     inbound.reached_at("bob", "203.0.113.8:8001")
     assert [end.grpc for end in inbound.context.endpoints] == ["203.0.113.8:8001"]
+
+
+def test_the_routers_endpoint_changes_after_the_machine_had_the_same_for_a_while() -> None:
+    """As a machine without an IPv4 address has its IPv6 address, for which the router opens its firewall."""
+    inbound, found = with_open_ports({}), []
+    published = inbound.context.endpoints
+    watch = AddressWatch(lambda: found, published, lambda: None, SILENT)
+    inbound.reached_at("bob", "203.0.113.7:8001")
+    for endpoint in (published[0], Endpoint(type="lan", grpc="192.168.1.10:8001")):
+        found[:] = [endpoint]
+        watch.tick()
+    inbound.reached_at("bob", "203.0.113.8:8001")
+    assert [end.grpc for end in published] == ["192.168.1.10:8001", "203.0.113.8:8001"]

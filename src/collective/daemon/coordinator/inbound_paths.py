@@ -91,8 +91,7 @@ class InboundPaths:
 
     def _publish(self) -> None:
         published = self.context.endpoints  # one list, shared with all services that send it to others
-        for endpoint in self._added:
-            published.remove(endpoint)
+        published[:] = [endpoint for endpoint in published if endpoint not in self._added]
         self._added = [endpoint for endpoint in self.router.endpoints() if endpoint not in published]
         published.extend(self._added)
         self.context.catalog.notifier.notify()
