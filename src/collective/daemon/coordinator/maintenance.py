@@ -124,7 +124,7 @@ class Maintenance:
         if opened:
             self._catalog.notifier.notify()
         if await self._placement.tick(self._now()) or changed:
-            self._catalog.notifier.notify()
+            self._context.after_change()  # superseded removals and revocations are signed again here
 
     def _check_replaced(self) -> None:
         """Keep this home in recovery mode when `recover` was typed on another machine too, which ran first. Call it on
@@ -211,6 +211,7 @@ class Maintenance:
             return
         if changes := await asyncio.to_thread(lambda: list(_key_changes(self._catalog.reader, home))):
             await self._catalog.write(lambda: self._catalog.writer.publish(*changes))
+            self._context.after_change()
         home.forget_lost_machine()
         self._identity_stamp = stamp
 

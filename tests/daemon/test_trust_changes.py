@@ -1,0 +1,44 @@
+"""What a coordinator does with revoked machines and removed members."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator
+from pathlib import Path
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+from support.clocks import ManualClock
+from support.memory import tmp_path as tmp_path
+
+from collective.core.errors import Refused
+from collective.core.observe import SILENT
+from collective.daemon.coordinator.context import open_context
+from collective.daemon.coordinator.maintenance import Maintenance
+from collective.daemon.coordinator.wiring import CoordinatorServices
+from collective.daemon.founding import found_home
+from collective.daemon.home import Home
+from collective.identity import ComponentKind, generate_leaf_key
+from collective.identity.renewal import member_authority
+from collective.identity.trust import certified_key_hash
+
+
+@pytest.fixture
+async def parts(tmp_path: Path) -> AsyncIterator[CoordinatorServices]:
+    """Of a home that does not listen."""
+    home, clock = Home(tmp_path / "alice"), ManualClock()
+    found_home(home, clock, "media.collective", "alice.media.collective", [], ())
+    with home.locked():
+        made = CoordinatorServices(open_context(home, clock, SILENT))
+        yield made
+        await made.close()
+
+
+async def test_a_recovered_home_refuses_the_lost_machine_at_once(parts: CoordinatorServices) -> None:
+    """Not only when the next entry of another member arrives."""
+    context, now = parts.context, parts.context.clock.wall()
+    authority = member_authority(context.home.identity)
+    lost = authority.issue(ComponentKind.CLIENT, "client", generate_leaf_key().public_key(), now)
+    context.home.note_lost_machine([certified_key_hash(lost)])
+    await Maintenance(context, Mock(), AsyncMock())._update_keys()
+    with pytest.raises(Refused, match="revoked"):
+        context.trust.verify(lost, now=now)
