@@ -10,10 +10,12 @@ import pytest
 from support.clocks import ManualClock
 from support.memory import tmp_path as tmp_path
 
+from collective.core.address import FederatedAddress
 from collective.core.errors import Refused
 from collective.core.observe import SILENT
 from collective.daemon.coordinator.context import open_context
 from collective.daemon.coordinator.maintenance import Maintenance
+from collective.daemon.coordinator.process import _sources
 from collective.daemon.coordinator.wiring import CoordinatorServices
 from collective.daemon.founding import found_home
 from collective.daemon.home import Home
@@ -42,3 +44,11 @@ async def test_a_recovered_home_refuses_the_lost_machine_at_once(parts: Coordina
     await Maintenance(context, Mock(), AsyncMock())._update_keys()
     with pytest.raises(Refused, match="revoked"):
         context.trust.verify(lost, now=now)
+
+
+async def test_the_paths_to_a_removed_member_leave_the_metrics(parts: CoordinatorServices) -> None:
+    bob, sources = "bob.media.collective", _sources(parts, Mock())
+    parts.context.paths.to(FederatedAddress("coord", bob)).order(["192.0.2.1:8001"])
+    assert [member for member, _ in sources.paths()] == [bob]
+    parts.context.trust.remove_member(bob)
+    assert not sources.paths()

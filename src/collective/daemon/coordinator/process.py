@@ -277,7 +277,11 @@ def _sources(parts: CoordinatorServices, server: RpcServer) -> Sources:
         access=SharedReport(access, context.clock),
         now=context.clock.wall,
         answer_times=parts.gossip.answer_times.copy,
-        paths=lambda: [row for row in context.paths.to_members() if row[0] != context.own.member_domain],
+        paths=lambda: [
+            row
+            for row in context.paths.to_members()
+            if row[0] != context.own.member_domain and context.trust.is_trusted(row[0])
+        ],
         calls=lambda: dict(server.answered),
     )
 
