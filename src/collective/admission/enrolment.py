@@ -27,6 +27,20 @@ LIFETIME_SECONDS = 3600
 KINDS = (ComponentKind.NODE, ComponentKind.CLIENT)
 
 
+async def redeem_code(
+    catalog: Catalog, found: Invitation, join: admission_pb2.SignedJoin, arrived: float
+) -> EllipticCurvePublicKey:
+    """Use up a code for one machine, and return that machine's key. May be repeated. Raises: Refused, Corrupt."""
+    check_join_signature(found.invite.public_key, join.request, join.signature)
+    csr = read_csr(parse_form(admission_pb2.JoinRequest(), join.request, "request"))
+    key = csr.public_key()
+    if not csr.is_signature_valid or not isinstance(key, EllipticCurvePublicKey):
+        raise Refused("the certificate request is not one of a machine's")
+    raw_key = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    await catalog.change(use_enrolment, found.invite.id, raw_key, arrived)
+    return key
+
+
 @dataclass(frozen=True)
 class EnrolmentService:
     """Certifies the nodes and clients of this home."""
@@ -64,13 +78,7 @@ class EnrolmentService:
 
     async def enrol(self, found: Invitation, join: admission_pb2.SignedJoin, arrived: float) -> admission_pb2.Enrolment:
         """The certificate of a machine that has the code. Raises: Refused, Corrupt."""
-        check_join_signature(found.invite.public_key, join.request, join.signature)
-        csr = read_csr(parse_form(admission_pb2.JoinRequest(), join.request, "request"))
-        key = csr.public_key()
-        if not csr.is_signature_valid or not isinstance(key, EllipticCurvePublicKey):
-            raise Refused("the certificate request is not one of a machine's")
-        raw_key = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
-        await self.catalog.change(use_enrolment, found.invite.id, raw_key, arrived)
+        key = await redeem_code(self.catalog, found, join, arrived)
         authority, component = self._authority(), found.terms.component
         leaf = authority.issue(
             ComponentKind(component.kind),

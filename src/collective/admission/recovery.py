@@ -11,22 +11,20 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
 
-from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from cryptography.hazmat.primitives.serialization import Encoding
 
 from collective.admission.admitting_home import AdmittingHome
+from collective.admission.enrolment import LIFETIME_SECONDS, redeem_code
 from collective.admission.key_backup import backed_up_keys, make_backup
-from collective.admission.offline_join import parse_form, read_csr
 from collective.catalog import Catalog, Member
-from collective.catalog.enrolments import add_enrolment, use_enrolment
+from collective.catalog.enrolments import add_enrolment
 from collective.catalog.invites import Invitation
 from collective.catalog.key_backups import key_backup
 from collective.core.address import member_identity
 from collective.core.errors import Conflict, NotFound, Refused
-from collective.identity.invite_code import check_join_signature, new_invite
+from collective.identity.invite_code import new_invite
 from collective.net.methods import Caller
 from collective.wire import admission_pb2, feed_pb2
-
-LIFETIME_SECONDS = 3600  # of a code, as of one for a further machine
 
 
 @dataclass(frozen=True)
@@ -77,14 +75,11 @@ class RecoveryService:
         self, found: Invitation, join: admission_pb2.SignedJoin, arrived: float
     ) -> admission_pb2.Recovery:
         """The key backup, for the machine that has the code. `arrived` in milliseconds. Raises: Refused."""
-        check_join_signature(found.invite.public_key, join.request, join.signature)
-        key = read_csr(parse_form(admission_pb2.JoinRequest(), join.request, "request")).public_key()
-        raw_key = key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+        await redeem_code(self.catalog, found, join, arrived)
         member = self._member(found.terms.recovery.member_domain)
         backup = key_backup(self.catalog.reader, member.domain)
         if backup is None or backup.words_key != found.terms.recovery.words_key:
             raise Refused("the recovery words were replaced since this code was made", "ask for a new code")
-        await self.catalog.change(use_enrolment, found.invite.id, raw_key, arrived)
         self.home.observer.info("recovery.handed_out", member=member.domain)
         return admission_pb2.Recovery(
             encrypted=backup.encrypted,
