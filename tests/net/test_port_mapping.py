@@ -330,8 +330,15 @@ def test_a_port_of_another_machine_stays_with_it(upnp_router: UpnpRouter) -> Non
     assert "606" in ask_upnp(external=9001)["error"]
 
 
+@pytest.fixture
+def silent_port() -> Iterator[int]:
+    with socket.socket(type=socket.SOCK_DGRAM) as silent:
+        silent.bind(("127.0.0.1", 0))
+        yield silent.getsockname()[1]
+
+
 async def test_what_an_earlier_run_opened_for_good_is_closed(
-    upnp_router: UpnpRouter, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+    upnp_router: UpnpRouter, silent_port: int, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """Also when the owner no longer wants open ports; of a router elsewhere the note stays."""
 
@@ -341,7 +348,7 @@ async def test_what_an_earlier_run_opened_for_good_is_closed(
         return [OpenedPort(*opened[:2], answer["address"], opened[2]) for opened in answer["opened"]]
 
     monkeypatch.setattr(router_ports, "_ask_by_upnp", ask_here)
-    monkeypatch.setattr(ask, "SERVER_PORT", 9)  # nobody answers to PCP
+    monkeypatch.setattr(ask, "SERVER_PORT", silent_port)
     monkeypatch.setattr(ask, "WAITS_SECONDS", (0.01,))
     here, elsewhere = Gateway("127.0.0.1", "127.0.0.1"), Gateway("192.0.2.1", "192.0.2.2")
     home = Home(tmp_path)

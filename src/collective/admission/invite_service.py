@@ -60,8 +60,10 @@ class InviteService:
             await answer(question, reply)
         except CollectiveError as error:
             self.home.observer.warning("guest.not_admitted", reason=error.message)
-            told = error.for_others()
-            reply.error.CopyFrom(admission_pb2.GuestError(kind=kind_name(told), message=told.message, hint=told.hint))
+            shown = error.for_others()
+            reply.error.CopyFrom(
+                admission_pb2.GuestError(kind=kind_name(shown), message=shown.message, hint=shown.hint)
+            )
         except DecodeError:
             reply.error.CopyFrom(admission_pb2.GuestError(kind="Corrupt", message="the question cannot be read"))
         return reply.SerializeToString()
