@@ -310,6 +310,13 @@ def test_a_router_that_knows_no_end_opens_a_port_for_good(upnp_router: UpnpRoute
     assert upnp_router.opened == {}
 
 
+def test_no_port_stays_open_for_good_when_the_next_is_refused(upnp_router: UpnpRouter) -> None:
+    upnp_router.refuses |= {"lease": 725, 8002: 606}
+    request = {"gateway": "127.0.0.1", "own": "127.0.0.1", "lifetime_seconds": 900}
+    assert "606" in upnp.reply(request | {"ports": [[8001, 8001], [8002, 8002]]})["error"]
+    assert upnp_router.opened == {}
+
+
 @pytest.mark.parametrize("code", [718, 729])
 def test_a_port_that_the_router_needs_is_left_to_it(upnp_router: UpnpRouter, code: int) -> None:
     """Another one is opened."""

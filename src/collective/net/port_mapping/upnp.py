@@ -17,6 +17,7 @@ import resource
 import socket
 import sys
 import time
+from contextlib import ExitStack
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -89,7 +90,7 @@ def reply(request: dict[str, Any]) -> dict[str, Any]:
                 if _leads_to(service, external) == (own, internal):
                     service.call("DeletePortMapping", **_port(external))
             return {"opened": []}
-        opened = [[inner, *_open(service, own, inner, outer, lifetime)] for inner, outer in request["ports"]]
+        opened = _open_all(service, own, request["ports"], lifetime)
     except IgdError as error:
         return {"error": f"the router refuses to open a port: {error}"}
     except OSError as error:
@@ -99,6 +100,19 @@ def reply(request: dict[str, Any]) -> dict[str, Any]:
     except (IgdError, OSError):
         address = ""
     return {"opened": opened, "address": address}
+
+
+def _open_all(service: WanService, own: str, ports: list[list[int]], lifetime: int) -> list[list[int]]:
+    """When one fails, those that were opened for good are closed again: the caller would never learn of them."""
+    opened = []
+    with ExitStack() as undo:
+        for internal, wanted in ports:
+            external, granted = _open(service, own, internal, wanted, lifetime)
+            opened.append([internal, external, granted])
+            if not granted:
+                undo.callback(service.call, "DeletePortMapping", **_port(external))
+        undo.pop_all()
+    return opened
 
 
 def _open(service: WanService, own: str, internal: int, external: int, lifetime: int) -> tuple[int, int]:
