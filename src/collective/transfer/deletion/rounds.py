@@ -256,7 +256,8 @@ class Deletion:
         self.stopped_by = ""
         left = await asyncio.to_thread(unneeded.leaving, self.catalog.writer)
         if left.size_bytes:
-            self._next_at = self.catalog.clock.monotonic() + max(left.running_seconds, LEAST_SECONDS)
+            due_at = self.catalog.clock.monotonic() + max(left.running_seconds, LEAST_SECONDS)
+            self._next_at = min(self._next_at, due_at)  # `soon` may have been called meanwhile
         if freed:
             await self.nodes.refresh()
             self.catalog.observer.info("deletion.freed", size_bytes=freed, left_bytes=left.size_bytes)

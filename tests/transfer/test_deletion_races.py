@@ -1,0 +1,47 @@
+"""What happens elsewhere, or fails, while contents are released and chunks deleted."""
+
+from __future__ import annotations
+
+from typing import Any
+from unittest.mock import AsyncMock
+
+import pytest
+from simulation.disks import Disk
+from support.catalogs import put_versions
+from support.writing import World, WritingMember
+
+from collective.catalog import datastores
+from collective.transfer.deletion.rounds import Deletion
+from collective.transfer.nodes.chunk_lists import known_chunks
+from collective.wire import feed_pb2
+
+
+class Owner:
+    """A home with /media, and one file of it on its disk."""
+
+    def __init__(self, member: WritingMember) -> None:
+        self.member, self.catalog = member, member.catalog
+        self.store = datastores.create_datastore(self.catalog.writer, b"/media", 0, 1, {}).feed_id
+        (self.version,) = put_versions(self.catalog, self.store, 1, [member.domain])
+        self.disk: Any = Disk()
+        self.disk.chunks.update(known_chunks(self.catalog.reader, (self.store, self.version)))
+        self.deletion = Deletion(self.catalog, self.disk, member.submit.guard, frozenset, rest_seconds=0.0)
+
+    def release(self) -> None:
+        public = feed_pb2.StorePublic(releases=[feed_pb2.Release(version_id=self.version)])
+        self.catalog.writer.append_store(self.store, public)
+
+
+@pytest.fixture
+def owner(members: World) -> Owner:
+    return Owner(members.members["alice"])
+
+
+async def test_a_round_that_is_asked_for_during_another_follows_at_once(owner: Owner) -> None:
+    """Also when the first leaves a chunk that has a week to wait."""
+    owner.disk.chunks[bytes(32)] = 5000
+    owner.disk.refresh = AsyncMock(side_effect=owner.deletion.need_room)
+    await owner.deletion.sweep()
+    owner.release()
+    await owner.deletion.tick(owner.catalog.clock.monotonic())
+    assert list(owner.disk.chunks) == [bytes(32)]
