@@ -11,6 +11,7 @@ from support.catalogs import put_versions
 from support.writing import World, WritingMember
 
 from collective.catalog import datastores
+from collective.core.errors import Conflict, Unreachable
 from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.nodes.chunk_lists import known_chunks
 from collective.wire import feed_pb2
@@ -45,3 +46,23 @@ async def test_a_round_that_is_asked_for_during_another_follows_at_once(owner: O
     owner.release()
     await owner.deletion.tick(owner.catalog.clock.monotonic())
     assert list(owner.disk.chunks) == [bytes(32)]
+
+
+async def test_no_file_is_committed_with_a_chunk_whose_deletion_broke_off(owner: Owner) -> None:
+    """The upload found the chunk there. The node deletes it, and goes away before it answers."""
+    reader = owner.catalog.reader
+    staged = await owner.member.make(owner.store, b"again")
+    layout = staged.layout
+    layout.CopyFrom(reader.layout(owner.store, owner.version))
+    layout.version_id = b"v" * 16
+    staged.pages.extend(reader.pages(layout.pages).values())
+    staged.key_pages.extend(reader.pages(layout.key_pages).values())
+    content = feed_pb2.Content(size_bytes=5000, version_id=layout.version_id, key_pages=layout.key_pages)
+    staged.operation.create.content.CopyFrom(content)
+    owner.release()
+    owner.deletion.need_room()
+    owner.disk.delete_chunks = owner.member.submit.present = AsyncMock(side_effect=Unreachable("the node is away"))
+    with pytest.raises(Unreachable):
+        await owner.deletion.sweep()
+    with pytest.raises(Conflict, match="not on this home's nodes"):
+        await owner.member.submit.submit(owner.store, [staged], compare_and_set=True)

@@ -91,7 +91,8 @@ def leaving(writer: FeedWriter) -> Leaving:
 
 
 def note_deleted(writer: FeedWriter, chunk_ids: Iterable[bytes], needed: Iterable[bytes]) -> None:
-    """Chunks that are on no node any more, and others that something began to need."""
+    """Chunks that are about to be deleted, and others that something began to need. One that the next search still
+    finds begins its wait anew."""
     now = running_seconds(writer)
     with writer.database.change() as connection:
         connection.executemany(

@@ -278,9 +278,10 @@ class Deletion:
                 if epochs := chains(self.catalog.writer) ^ chains_before:
                     owners = ", ".join(sorted({owner or "the federation" for owner, *_ in epochs}))
                     raise Conflict(f"a history of {owners} began or was set back meanwhile", "it is looked at again")
+                # first: while a node is away, a commit learns from this record alone that its chunks are gone
+                await self.catalog.change(unneeded.note_deleted, going, set(ids) - set(going))
                 for node in self.nodes.all():
                     freed += await self.nodes.delete_chunks(node, going)
-                await self.catalog.change(unneeded.note_deleted, going, set(ids) - set(going))
             await asyncio.sleep(self.rest_seconds)
 
     def is_full(self) -> bool:
