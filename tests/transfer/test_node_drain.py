@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
@@ -365,3 +366,21 @@ async def test_free_space_counts_a_shared_disk_once_and_no_drained_node(
     assert await free_bytes() == {1 << 30}
     await home.second.server.stop()
     assert await free_bytes() == {0}
+
+
+async def test_a_chunk_whose_deletion_outlasts_the_call_does_not_count(
+    home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """A disk or bucket stalls, and the coordinator stops waiting. No commit or move may rely on the chunk."""
+    (id_,) = await fill(home.first, 1)
+    chunk, node = (id_, home.first.store.size_of(id_)), home.nodes.all()[0]
+    stalled, goes_on = threading.Event(), threading.Event()
+    monkeypatch.setattr(Disk, "ensure_ours", lambda disk: stalled.set() or goes_on.wait(10))
+    deleting = asyncio.create_task(home.nodes.delete_chunks(node, [id_]))
+    await asyncio.to_thread(stalled.wait, 10)
+    deleting.cancel()
+    await home.nodes.close()
+    try:
+        assert not await home.nodes.present_on(node, b"", [chunk])
+    finally:
+        goes_on.set()

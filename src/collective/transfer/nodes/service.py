@@ -86,6 +86,7 @@ class NodeService:
 
     def __post_init__(self) -> None:
         self._heads_gate = asyncio.Lock()
+        self._deleting: list[set[bytes]] = []  # the chunks of each deletion under way
         self._shared = SharedReceiver()
         self.shown = TicketSessions(self.policy, self.clock)
 
@@ -268,6 +269,8 @@ class NodeService:
         if request.check:
             await self._check(caller, request.chunk_ids)
         present = [self.store.has(*chunk) for chunk in itertools.zip_longest(request.chunk_ids, request.sealed_sizes)]
+        for going in self._deleting:  # its caller may have stopped waiting, or was restarted
+            present = [there and id_ not in going for there, id_ in zip(present, request.chunk_ids, strict=True)]
         senders = [self._senders.get(id_, ()) for id_ in request.chunk_ids]
         if only_sent:
             present = [there and member in sent for there, sent in zip(present, senders, strict=True)]
@@ -367,7 +370,11 @@ class NodeService:
         return lane_pb2.ChunksReply().SerializeToString(), (found,)
 
     async def delete(self, caller: DataCaller, request: lane_pb2.DeleteRequest) -> lane_pb2.DeleteReply:
-        freed = await asyncio.to_thread(self.store.delete, request.chunk_ids)
+        self._deleting.append(going := set(request.chunk_ids))
+        try:
+            freed = await finish(asyncio.get_running_loop().run_in_executor(None, self.store.delete, request.chunk_ids))
+        finally:
+            self._deleting.remove(going)
         self.observer.info("chunks.deleted", chunks=len(request.chunk_ids), freed_bytes=freed)
         return lane_pb2.DeleteReply(freed_bytes=freed)
 
