@@ -7,14 +7,17 @@ from unittest.mock import AsyncMock
 
 import pytest
 from simulation.disks import Disk
-from support.catalogs import put_versions
+from support.catalogs import put, put_versions
 from support.writing import World, WritingMember
 
 from collective.catalog import datastores
+from collective.catalog.requests.versions import list_versions
+from collective.catalog.retention import release
+from collective.catalog.retention.running_time import DAY_SECONDS, note_running
 from collective.core.errors import Conflict, Unreachable
 from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.nodes.chunk_lists import known_chunks
-from collective.wire import feed_pb2
+from collective.wire import control_pb2, feed_pb2
 
 
 class Owner:
@@ -66,3 +69,22 @@ async def test_no_file_is_committed_with_a_chunk_whose_deletion_broke_off(owner:
         await owner.deletion.sweep()
     with pytest.raises(Conflict, match="not on this home's nodes"):
         await owner.member.submit.submit(owner.store, [staged], compare_and_set=True)
+
+
+async def test_a_longer_retention_holds_for_a_release_under_way(owner: Owner, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The user notices that `--keep` is too short when the first portion has gone."""
+    writer, give_up = owner.catalog.writer, release.give_up
+    for number in range(4):
+        put(owner.catalog, b"/media/plan", b"%d" % number)
+    for days in (1, 31):
+        note_running(writer, days * DAY_SECONDS)
+
+    def keep_longer(*arguments: Any) -> release.GivenUp:
+        limits = control_pb2.DataStoreLimits(keep_seconds=365 * DAY_SECONDS)
+        datastores.configure_datastore(writer, control_pb2.CreateDataStoreRequest(path=b"/media", limits=limits))
+        return give_up(*arguments)
+
+    monkeypatch.setattr(release, "AT_ONCE", 1)
+    monkeypatch.setattr(release, "give_up", keep_longer)
+    await owner.deletion.release_ended()
+    assert len(list_versions(writer, b"/media/plan")) == 3

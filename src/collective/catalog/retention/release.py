@@ -150,16 +150,17 @@ def would_end(writer: FeedWriter, store: DataStore, inodes: Sequence[int] | None
 
 
 def release_ended(
-    writer: FeedWriter, store_id: bytes, rule: Rule, after: int, *, removed_only: bool = False
+    writer: FeedWriter, store_id: bytes, rule: Rule | None, after: int, *, removed_only: bool = False
 ) -> GivenUp:
     """Give up a portion of what ended past the change `after`; nothing when the DataStore waits for something.
 
-    `looked_up_to` 0: that was the last.
+    `rule` None: the DataStore's own, as it is now. `looked_up_to` 0: that was the last.
     """
     with writer.database.change():
         store = writer.reader.store(store_id)
         if waits_for(writer, store_id):
             return GivenUp()
+        rule = rule or Rule(store.limits.keep_seconds, store.limits.keep_versions)
         found = ended(writer, store, rule, after, removed_only=removed_only)
         going = [
             (inode, change)

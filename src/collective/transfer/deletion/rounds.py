@@ -178,16 +178,15 @@ class Deletion:
         total = GivenUp()
         for store in self.catalog.reader.own_datastores():
             if store.readable:
-                rule = Rule(store.limits.keep_seconds, store.limits.keep_versions)
-                total += await self.release_portions(store.feed_id, rule)
+                total += await self.release_portions(store.feed_id, None)
                 total += await self._release_unnamed(store.feed_id)
         if total.contents or total.size_bytes:
             self.catalog.observer.info("deletion.released", contents=total.contents, size_bytes=total.size_bytes)
             self.soon()
         return total
 
-    async def release_portions(self, store_id: bytes, rule: Rule, *, removed_only: bool = False) -> GivenUp:
-        """Give up what ended by a rule in an own DataStore, one change of the catalogue after the other."""
+    async def release_portions(self, store_id: bytes, rule: Rule | None, *, removed_only: bool = False) -> GivenUp:
+        """Give up what ended in an own DataStore by a rule (None: its own), one transaction after the other."""
         total, after = GivenUp(), 0
         while True:
             given_up = await self.catalog.change(
