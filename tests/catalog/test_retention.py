@@ -258,3 +258,26 @@ def test_versions_that_changes_name_are_found_without_a_look_at_all_others(
         return steps(alice, lambda: list(find_unneeded(alice.writer, ChunkIndex(), bases, Unneeded(), ())))
 
     assert search(named) < 2 * search(set())
+
+
+@pytest.mark.parametrize("by_path", [False, True])
+def test_emptying_the_trash_keeps_versions_that_were_replaced_by_a_rename(
+    federation: TestFederation, store: bytes, by_path: bool
+) -> None:
+    """Editors and rsync save so. The trash does not list these versions."""
+    alice = federation.catalogs["alice"]
+    put(alice, b"/media/plan", b"one")
+    inodes = [alice.reader.tree.resolve(b"/media/plan").number] if by_path else None
+    put(alice, b"/media/plan.new", b"two")
+    commit_path(alice, operation_id(), control_pb2.MovePath(source=b"/media/plan.new", destination=b"/media/plan"), "")
+
+    def empty() -> tuple[int, int]:
+        announced = release.would_end(alice.writer, alice.reader.store(store), inodes, removed_only=True).contents
+        if inodes:
+            return announced, release.release_inodes(alice.writer, store, inodes, removed_only=True).contents
+        return announced, give_up(alice, store, Rule(release.ALL_OF_THEM), removed_only=True).contents
+
+    assert list_removed(alice.writer, b"/media", "") == []
+    assert empty() == (0, 0)
+    remove(alice, b"/media/plan")
+    assert empty() == ((1, 1) if by_path else (2, 2))

@@ -28,6 +28,15 @@ ALL_OF_THEM = -1  # instead of an age: whatever ended, up to now
 
 Ended = tuple[int, int]  # (inode, the last change by which contents of it ended that go)
 
+# Whether a row h of `history` is in the trash. A file whose name another file has now is an earlier version of that.
+_IN_TRASH = (
+    "NOT EXISTS (SELECT 1 FROM inodes i WHERE i.store = h.store AND i.number = h.inode)"
+    " AND NOT EXISTS (SELECT 1 FROM gone g CROSS JOIN links l USING (store, parent, name) CROSS JOIN inodes n"
+    " ON n.store = l.store AND n.number = l.inode WHERE g.store = h.store AND g.inode = h.inode"
+    " AND (n.mode & 61440) = 32768 AND NOT EXISTS (SELECT 1 FROM gone c WHERE c.store = g.store"
+    " AND c.parent = g.inode))"
+)
+
 
 @dataclass(frozen=True)
 class Rule:
@@ -79,9 +88,8 @@ def ended(writer: FeedWriter, store: DataStore, rule: Rule, after: int, *, remov
     else:
         last = seq_of_age(writer.reader, store.feed_id, rule.keep_seconds)
     return writer.database.rows(
-        "SELECT inode, replaced_change FROM history WHERE store = ?1 AND replaced_change > ?2 AND replaced_change < ?3"
-        " AND (NOT ?4 OR NOT EXISTS (SELECT 1 FROM inodes i WHERE i.store = ?1 AND i.number = history.inode))"
-        " ORDER BY replaced_change LIMIT ?5",
+        "SELECT inode, replaced_change FROM history h WHERE store = ?1 AND replaced_change > ?2"
+        f" AND replaced_change < ?3 AND (NOT ?4 OR {_IN_TRASH}) ORDER BY replaced_change LIMIT ?5",
         store.store_number,
         after,
         (last + 1) * CHANGES_PER_SEQ,
@@ -138,7 +146,7 @@ def would_end(writer: FeedWriter, store: DataStore, inodes: Sequence[int] | None
         " AND NOT EXISTS (SELECT 1 FROM history o WHERE o.version_id = h.version_id AND o.store = ?1"
         " AND (o.replaced_change, o.inode) > (h.replaced_change, h.inode)) THEN h.size_bytes END)"
         " FROM history h WHERE h.store = ?1 AND (?2 IS NULL OR h.inode IN (SELECT value FROM json_each(?2)))"
-        " AND (NOT ?3 OR NOT EXISTS (SELECT 1 FROM inodes i WHERE i.store = ?1 AND i.number = h.inode)) GROUP BY 1",
+        f" AND (NOT ?3 OR {_IN_TRASH}) GROUP BY 1",
         store.store_number,
         json.dumps(inodes) if inodes is not None else None,
         removed_only,
@@ -178,10 +186,9 @@ def release_inodes(writer: FeedWriter, store_id: bytes, inodes: Sequence[int], *
         if waits_for(writer, store_id):
             return GivenUp()
         rows = writer.database.rows(
-            "SELECT inode, max(replaced_change) FROM history WHERE store = ?1"
+            "SELECT inode, max(replaced_change) FROM history h WHERE store = ?1"
             " AND inode IN (SELECT value FROM json_each(?2))"
-            " AND (NOT ?3 OR NOT EXISTS (SELECT 1 FROM inodes i WHERE i.store = ?1 AND i.number = history.inode))"
-            " GROUP BY inode",
+            f" AND (NOT ?3 OR {_IN_TRASH}) GROUP BY inode",
             store.store_number,
             json.dumps(inodes),
             removed_only,
