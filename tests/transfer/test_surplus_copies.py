@@ -599,3 +599,19 @@ async def test_a_list_of_holes_stays_when_a_new_file_has_it_too(world: World) ->
     alice.writer.append_store(world.store, feed_pb2.StorePublic(releases=[feed_pb2.Release(version_id=second)]))
     await world.days_pass(alice, 1)
     assert alice.reader.page(page) is None
+
+
+async def test_an_owner_whose_node_is_away_gives_up_no_copy(world: World) -> None:
+    """Its disk may have died since it was compared; nothing is stated as lost while it is silent."""
+    care = repair(world)
+    for now in (1.0, 2.0, 3.0):
+        await care.tick(now)
+    (node,) = world.disks[ALICE].all()
+    status, node.status = node.status, None
+    world.ask_for(1)
+    again = PlacementRetry(world.alice, lambda *wanted: [ALICE], lambda: EVERYBODY, own_is_compared=care.has_compared)
+    await again.tick(0.0)
+    assert world.placed() == {(ALICE, BOB, CAROL)}
+    node.status = status
+    await again.tick(70.0)
+    assert world.placed() == {(ALICE,)}

@@ -115,12 +115,16 @@ class ChunkRepair:
 
     def has_compared(self) -> bool:
         """Whether what this home says it holds was compared with its nodes, since the start and since the last epoch:
-        until then a home on a new disk counts as a holder of all that it ever wrote."""
+        until then a home on a new disk counts as a holder of all that it ever wrote. False while a node is away: its
+        disk may have died since."""
+        return self._was_compared() and self._all_nodes_answer()
+
+    def _was_compared(self) -> bool:
         return self._is_compared and not self._lacked_lists and chains(self.catalog.writer) == self._chains
 
     def unchecked(self) -> dict[bytes, int]:
         """DataStore -> how many versions count as held here and were not compared yet; {} once all were."""
-        if self.has_compared():
+        if self._was_compared():
             return {}
         held = copy_totals(self.catalog.reader, "feed_id", domain=self.catalog.own_domain)
         left = {store: copies.held - self._checked[store] for store, copies in held.items()}
