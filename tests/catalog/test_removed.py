@@ -14,6 +14,7 @@ from collective.catalog.models import Inline
 from collective.catalog.queries.past_tree import PastTree
 from collective.catalog.requests import versions
 from collective.catalog.requests.removed import list_removed
+from collective.catalog.retention import release
 from collective.core.errors import Conflict, NotFound
 from collective.wire import control_pb2, feed_pb2
 
@@ -366,3 +367,25 @@ def test_a_renamed_datastore_opens_no_other_one_below_its_new_path(federation: T
     assert not alice.reader.may_read(bob.own_domain, secret.feed_id, now)
     datastores.grant(alice.writer, b"/p/secret", [feed_pb2.READ], "bob@media.collective")
     assert datastores.rename_datastore(alice.writer, b"/public", b"/p").path == b"/p"
+
+
+def test_the_past_never_has_a_later_content(federation: TestFederation, alice: Catalog) -> None:
+    """The content of that time is given up between the listing of `get --at` and the file's turn."""
+    past, path = PastTree(alice.reader, int(federation.clock.wall() * 1e9)), b"/photos/2026/summer/one.jpg"
+    federation.clock.advance(HOUR)
+    put(alice, path, b"ruined")
+    listed = past.resolve(path)
+    release.release_inodes(alice.writer, listed.store_id or b"", [listed.number], removed_only=False)
+    with pytest.raises(NotFound):
+        past.content(listed)
+
+
+def test_queued_changes_do_not_alter_the_past(federation: TestFederation, alice: Catalog) -> None:
+    past = PastTree(alice.reader, int(federation.clock.wall() * 1e9))
+    federation.clock.advance(HOUR)
+    one, two, bad = (b"/photos/2026/summer/%s.jpg" % name for name in (b"one", b"two", b"bad"))
+    for request in (control_pb2.CopyPath(source=bad, destination=one), control_pb2.RemovePath(path=two)):
+        plan = plan_path(alice.writer, operation_id(alice.own_domain), request, "")
+        outbox.enqueue(alice.writer, plan.store.feed_id, plan.staged, now=federation.clock.wall())
+    assert past.content(past.resolve(one)) == Inline(b"one")
+    assert past.content(past.resolve(two)) == Inline(b"two")

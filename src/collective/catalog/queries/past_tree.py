@@ -67,11 +67,15 @@ class PastTree:
 
     def content(self, node: Node) -> Inline | VersionReference:
         """Where the file's content of that time is. Raises: NotFound (given up since)."""
-        store = self._store_of(node.ino)
-        then = self._row_then(store, node.number, self._last_change(store)) if store is not None else None
-        if then is None:
-            return self._reader.tree.content(node)
-        return content_in(node.store_id or b"", then[0])
+        if (store := self._store_of(node.ino)) is not None:
+            last = self._last_change(store)
+            # first: a content moves from there to the history
+            query = "SELECT content FROM inodes WHERE store = ? AND number = ? AND content_change <= ?"
+            if row := self._reader.database.row(query, store.store_number, node.number, last):
+                return content_in(store.feed_id, feed_pb2.Content.FromString(row[0] or b""))
+            if then := self._row_then(store, node.number, last):
+                return content_in(store.feed_id, then[0])
+        raise NotFound("its content of that time is not kept any more")
 
     def xattrs(self, ino: int) -> dict[bytes, bytes]:
         """As they are now; none of what is gone."""
@@ -114,7 +118,9 @@ class PastTree:
         found: dict[bytes, Node] = {}
         query = f"SELECT i.number, i.content_change {CHILDREN}"
         made = dict(self._reader.database.rows(query, store.store_number, folder))
-        for name, node in folder_entries(self._reader.tree.list, located(store, folder)):
+        # a restore must not bring back what a queued change has moved
+        tree = self._reader.tree if self._is_one_store else self._reader.tree.committed()
+        for name, node in folder_entries(tree.list, located(store, folder)):
             change = made.get(node.number)
             if node.store_id != store.feed_id:  # another DataStore that stands inside, or a folder leading to one
                 if not self._is_one_store:
