@@ -714,3 +714,24 @@ def test_get_replaces_neither_a_link_to_its_output_nor_a_pipe_with_a_link(librar
     library.run("get", "/media/in/stdout", source / "pipe", fails=True)
     assert (source / "stdout").is_symlink()
     assert stat.S_ISFIFO((source / "pipe").lstat().st_mode)
+
+
+def test_a_hard_link_is_not_lost_when_its_first_name_is_replaced(
+    library: Library, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After the listing. It would be stored as a name of the new file, and removed as unchanged."""
+    folder = tmp_path / "linked"
+    folder.mkdir()
+    (folder / "a").write_text("old")
+    (folder / "b").hardlink_to(folder / "a")
+
+    def then_replace(*arguments: Any) -> list[local_tree.LocalFile]:
+        found = local_tree.read_tree(*arguments)
+        (folder / "a").unlink()
+        (folder / "a").write_text("new")
+        return found
+
+    monkeypatch.setattr(put, "read_tree", then_replace)
+    library.run("put", "--move", folder, "/media/linked", fails=True)
+    assert (folder / "b").read_text() == "old"
+    library.run("get", "/media/linked/b", tmp_path / "b", fails=True)

@@ -49,6 +49,12 @@ class LocalFile:
     def size_bytes(self) -> int:
         return self.status.st_size if self.has_content else 0
 
+    def was_replaced(self) -> bool:
+        """Whether its name leads to another file than was listed, or to none."""
+        with suppress(OSError):
+            return not os.path.samestat(self.source.lstat(), self.status)
+        return True
+
 
 def identity(status: os.stat_result) -> tuple[int, ...]:
     """What is equal for the names of one unchanged file. Inode numbers are used again, and repeat among the disks of a

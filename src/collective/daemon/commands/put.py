@@ -190,9 +190,11 @@ class _Put:
     _gate: asyncio.Semaphore = field(default_factory=lambda: asyncio.Semaphore(FILES_AT_ONCE))
     _stored: list[_Stored] = field(default_factory=list)
     _errors: dict[bytes, CollectiveError] = field(default_factory=dict)  # by path in the library
+    _linked: set[bytes] = field(default_factory=set)  # the paths of files that get further names
 
     async def run(self, files: list[LocalFile], level: str | None) -> list[_Stored]:
         """Store them, portion after portion; one is committed while the next is encrypted."""
+        self._linked = {file.same_file for file in files}
         first = control_pb2.BeginUploadRequest(path=files[0].path, owner=self.owner)
         if files[0].is_folder:
             first.path += b"/-"  # a user who may write in the folder need not be allowed to change it
@@ -229,6 +231,9 @@ class _Put:
             if not (left := [file for file in left if isinstance(outcomes[file.path], Refused)]):
                 break
         for file in portion:
+            if file.path in self._linked and isinstance(outcomes[file.path], _Ready) and file.was_replaced():
+                # its other names would get a content that they never had
+                outcomes[file.path] = Conflict(f"{file.source} was replaced meanwhile", "put it again")
             if isinstance(error := outcomes[file.path], CollectiveError):
                 self._fail(file, error)
         return [one for one in outcomes.values() if isinstance(one, _Ready)]
