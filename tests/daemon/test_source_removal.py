@@ -6,17 +6,19 @@ import os
 from contextlib import nullcontext
 from pathlib import Path
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
+from support.homes import wait_for
 
-from collective.core.errors import Refused
+from collective.core.errors import Conflict, Refused
 from collective.daemon.commands import local_tree, source_removal
 from collective.daemon.commands.local_tree import LocalFile, judge_own_folders, library_devices, read_tree
 from collective.daemon.commands.many_files import Failures, LeftOut
 from collective.daemon.commands.source_removal import SourceRemoval, check_may_move
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.own_disks import note_disk
+from collective.transfer.content.upload import UploadPlan, upload_file
 
 
 @pytest.fixture
@@ -138,3 +140,26 @@ def test_what_belongs_to_another_home_stays_there(tmp_path: Path) -> None:
         with pytest.raises(Refused, match="cannot be moved"):
             check_may_move(tmp_path / source, home.path)
     check_may_move(tmp_path / "film", home.path)
+
+
+def edit_keeping_size_and_time(file: LocalFile) -> None:
+    """As tag editors and encrypted containers do."""
+
+    def edit() -> bool:
+        file.source.write_text("CONTENT")
+        os.utime(file.source, ns=(file.status.st_atime_ns, file.status.st_mtime_ns))
+        return file.source.stat().st_ctime_ns != file.status.st_ctime_ns
+
+    wait_for(edit, "the next tick of the kernel's clock")
+
+
+def test_a_file_whose_time_was_put_back_after_an_edit_stays(files: dict[str, LocalFile]) -> None:
+    edit_keeping_size_and_time(files["one"])
+    SourceRemoval(LeftOut()).remove([files["one"]])
+    assert files["one"].source.exists()
+
+
+async def test_a_file_whose_time_was_put_back_while_it_is_read_is_not_stored(files: dict[str, LocalFile]) -> None:
+    plan = UploadPlan(bytes(32), bytes(32), bytes(32), 1 << 20, b"", [])
+    with pytest.raises(Conflict, match="changed while it was read"):
+        await upload_file(files["one"].source, plan, AsyncMock(), lambda done: edit_keeping_size_and_time(files["one"]))

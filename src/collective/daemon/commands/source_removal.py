@@ -42,6 +42,7 @@ class SourceRemoval:
         self._libraries = with_views(library_devices())
         self._folders: set[Path] = set()  # that the library has
         self._spared: set[Path] = set()
+        self._unlinked: set[tuple[int, ...]] = set()  # files with further names, whose ctime this has changed
         self.removed = 0
         self.kept = 0
 
@@ -102,9 +103,14 @@ class SourceRemoval:
         with _closed_to_writers(file) as is_closed:
             if not is_closed:
                 return "a program has it open for writing"
-            if identity(os.lstat(file.source)) != identity(file.status):
+            status, listed = os.lstat(file.source), identity(file.status)
+            # tag editors and encrypted containers keep size and mtime
+            is_touched = status.st_ctime_ns != file.status.st_ctime_ns and listed not in self._unlinked
+            if is_touched or identity(status) != listed:
                 return "it was changed meanwhile; put it again"
             os.unlink(file.source)
+            if status.st_nlink > 1:
+                self._unlinked.add(listed)
         return ""
 
 

@@ -187,7 +187,7 @@ class _FileBytes:
     def verify_unchanged(self) -> None:
         """Raises: Conflict."""
         after, before = os.fstat(self._descriptor), self._before
-        if (after.st_size, after.st_mtime_ns) != (before.st_size, before.st_mtime_ns):
+        if any(getattr(after, name) != getattr(before, name) for name in ("st_size", "st_mtime_ns", "st_ctime_ns")):
             raise Conflict(
                 f"{self._name} changed while it was read; nothing was stored",
                 "put it again when no program writes to it",
