@@ -217,3 +217,20 @@ def test_the_node_ends_with_a_killed_coordinator(federation: Federation) -> None
     wait_for(lambda: not Path(f"/proc/{node}").exists(), "the node to end")
     alice.start()
     assert alice.status()["nodes"][0]["answers"]
+
+
+def test_a_new_small_file_is_not_safe_for_lying_beside_one_that_is(federation: Federation, tmp_path: Path) -> None:
+    """The second backup of a folder, while the other home is off: the small file lies in the entry alone."""
+    alice, bob = federation.found("alice"), federation.join("bob")
+    for home in (alice, bob):
+        home.start()
+    federation.connected()
+    alice.ok("datastore", "create", "/safe", "--strategy", "backup", "--replicas", "2")
+    folder = tmp_path / "papers"
+    folder.mkdir()
+    random_file(folder / "scan", 5000)
+    alice.ok("put", folder, "/safe", "--level", "two")
+    bob.kill()
+    (folder / "note").write_text("new")
+    moved = alice.run("put", "--move", folder, "/safe", "--level", "two", "--timeout", "0.1", "--json")
+    assert (moved.json["level"], (folder / "note").exists()) == ("local", True)

@@ -409,17 +409,18 @@ class _Put:
 async def _await_level(
     control: CoordinatorCalls, stored: list[_Stored], timeout_seconds: float, result: PutResult
 ) -> None:
-    """Wait for each version in turn, or for the entry of what has none; the result carries the lowest level reached."""
+    """Wait for the entry, which has names and small contents, then for each version in turn: that may be of an earlier
+    entry. The result carries the lowest level reached."""
     if result.asked != "two":
         return
     result.level = "two"
     for one in stored:
-        waiting = one.version_ids or [b""]
+        waiting = [b"", *one.version_ids]
         while waiting:
             request = control_pb2.AwaitLevelRequest(
                 store_id=one.reply.store_id,
                 version_id=waiting[0],
-                more_versions=waiting[1:],
+                more_versions=waiting[1:] if waiting[0] else [],  # `holders` is to be of a version
                 position=one.reply.position,
                 level="two",
                 timeout_milliseconds=int(timeout_seconds * 1000),
