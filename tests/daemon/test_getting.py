@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import fcntl
 import os
 import stat
 from contextlib import suppress
@@ -79,3 +80,18 @@ async def test_a_second_get_leaves_the_partial_file_of_the_first_alone(
     monkeypatch.setattr("collective.daemon.commands.fetch_file.write_version", write)
     await fetch_file(side, tree, node, tmp_path / "film", {}, lambda done: None)
     assert (tmp_path / "film").read_bytes() == b"abcdef"
+
+
+async def test_a_second_get_does_not_cut_the_file_that_the_first_has_completed(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The first gives the partial file its name after the second has opened it."""
+    tree = Mock(**{"content.return_value.version_id": bytes(32)})
+    side = AsyncMock(**{"open.return_value.layout": Mock(chunk_size_bytes=8, size_bytes=6)})
+    partial, film = tmp_path / ".film.part-000000000000", tmp_path / "film"
+    partial.write_bytes(b"abcdef")
+    monkeypatch.setattr(fcntl, "flock", lambda descriptor, how: partial.replace(film))
+    monkeypatch.setattr("collective.daemon.commands.fetch_file.write_version", AsyncMock(side_effect=Unreachable("")))
+    with suppress(Conflict, Unreachable):
+        await fetch_file(side, tree, Mock(), film, {}, lambda done: None)
+    assert film.read_bytes() == b"abcdef"

@@ -120,7 +120,7 @@ async def _fetch_into(
     try:
         descriptor = _open_partial(partial)
         try:
-            _lock(descriptor, target)
+            _lock(descriptor, partial, target)
             start = await verified_bytes(source, descriptor, advance)
             os.ftruncate(descriptor, start)
             os.lseek(descriptor, start, os.SEEK_SET)
@@ -134,9 +134,9 @@ async def _fetch_into(
             except asyncio.CancelledError:
                 os.fchmod(descriptor, OWN_BITS)  # so that it can be continued
                 raise
+            partial.replace(target)  # under the lock
         finally:
             os.close(descriptor)
-        partial.replace(target)
     except OSError as error:
         raise cannot_write(target, error) from error
     return start
@@ -171,12 +171,13 @@ def _open_partial(partial: Path) -> int:
     return os.open(partial, os.O_RDWR | os.O_CREAT | os.O_NOFOLLOW | os.O_CLOEXEC, 0o600)
 
 
-def _lock(descriptor: int, target: Path) -> None:
+def _lock(descriptor: int, partial: Path, target: Path) -> None:
     """Raises: Conflict. A second `get` would cut the partial file, and leave a hole in what the first one completes."""
     with contextlib.suppress(OSError):  # a file system without locks
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError:
+            partial.lstat()  # the first may have renamed it since it was opened
+        except (BlockingIOError, FileNotFoundError):
             raise Conflict(f"another get is fetching {target}", "wait for it, or end it") from None
 
 
