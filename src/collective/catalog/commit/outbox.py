@@ -141,6 +141,11 @@ def stores_with_work(writer: FeedWriter) -> list[bytes]:
     return writer.database.column("SELECT DISTINCT feed_id FROM staged WHERE state = ?", WAITING)
 
 
+def queued_versions(writer: FeedWriter) -> list[tuple[bytes, bytes]]:
+    """(store, version) that queued changes bring, also refused ones."""
+    return writer.database.rows("SELECT DISTINCT feed_id, version_id FROM staged WHERE version_id IS NOT NULL")
+
+
 def has_work(writer: FeedWriter, store_id: bytes, *, refused: bool = False) -> bool:
     """Whether a change waits to be sent, before which no later one may be done; or one was `refused`."""
     states = WAITING, REFUSED if refused else WAITING

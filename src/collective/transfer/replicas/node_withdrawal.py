@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from collective.catalog import Catalog
+from collective.catalog.commit.outbox import queued_versions
 from collective.catalog.holdings import versions_stated_here
 from collective.chunks.index import ChunkIndex
 from collective.core.errors import CollectiveError, Unreachable
@@ -74,11 +75,15 @@ class NodeWithdrawal:
         return await list_chunks(self.nodes, others)
 
     def _lacking(self, there: ChunkIndex) -> Iterator[list[tuple[bytes, bytes]]]:
-        """Versions that this home says it holds, and of which chunks are not there, in portions."""
+        """Versions that this home has queued or says it holds, and of which chunks may not be there, in portions."""
+        yield [version for version in queued_versions(self.catalog.writer) if not self._is_whole(version, there)]
         after = (b"", b"")
         while versions := versions_stated_here(self.catalog.writer, after, COMPARED_AT_ONCE):
             after = versions[-1]
             yield [version for version in versions if not self._is_whole(version, there)]
 
     def _is_whole(self, version: tuple[bytes, bytes], there: ChunkIndex) -> bool:
-        return all(there.size_of(id_) is not None for id_, _ in known_chunks(self.catalog.reader, version))
+        reader = self.catalog.reader
+        if any(reader.page(name) is None for name in reader.layout(*version).pages):
+            return False
+        return all(there.size_of(id_) is not None for id_, _ in known_chunks(reader, version))

@@ -1,0 +1,37 @@
+"""What a user is told before a storage node is revoked."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import pytest
+from simulation.disks import Disk
+from support.catalogs import a_layout
+from support.writing import World
+
+from collective.catalog import datastores
+from collective.catalog.commit import outbox
+from collective.chunks import page_name
+from collective.core.layout import ChunkReference, encode_page
+from collective.transfer.replicas.node_withdrawal import NodeWithdrawal
+from collective.wire import feed_pb2
+
+
+@pytest.mark.parametrize("is_queued", [True, False])
+async def test_files_that_are_queued_or_lack_their_list_count_as_lost(members: World, is_queued: bool) -> None:
+    """No other home has them, and the home has no other node."""
+    alice = members.members["alice"]
+    store = datastores.create_datastore(alice.catalog.writer, b"/media", 0, 1, {}).feed_id
+    page = encode_page([ChunkReference(b"c" * 32, 5000)])
+    layout = a_layout(5000, pages=[page_name(page)], members=[alice.domain])
+    if is_queued:
+        staged = await alice.make(store, b"film")
+        staged.layout.CopyFrom(layout)
+        staged.pages.append(page)
+        outbox.enqueue(alice.catalog.writer, store, [staged], now=0)
+    else:
+        alice.catalog.writer.append_store(store, feed_pb2.StorePublic(layouts=[layout]))
+    disk: Any = Disk()
+    unused: Any = None
+    found = await NodeWithdrawal(alice.catalog, disk, unused, unused).consequences("node-01")
+    assert (found.unknown_reason, found.contents_lost) == ("", 1)
