@@ -2,19 +2,24 @@
 
 from __future__ import annotations
 
+import asyncio
 from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
+from click.testing import CliRunner
 from simulation.disks import Disk
-from support.catalogs import put, put_versions
+from support.catalogs import commit_path, operation_id, put, put_versions
 from support.writing import World, WritingMember
 
 from collective.catalog import datastores
+from collective.catalog.requests.removed import list_removed
 from collective.catalog.requests.versions import list_versions
 from collective.catalog.retention import release
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
+from collective.cli import trash
 from collective.core.errors import Conflict, Unreachable
+from collective.transfer.api.trash import TrashService
 from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.nodes.chunk_lists import known_chunks
 from collective.wire import control_pb2, feed_pb2
@@ -88,3 +93,27 @@ async def test_a_longer_retention_holds_for_a_release_under_way(owner: Owner, mo
     monkeypatch.setattr(release, "give_up", keep_longer)
     await owner.deletion.release_ended()
     assert len(list_versions(writer, b"/media/plan")) == 3
+
+
+@pytest.mark.parametrize("words", [["/media"], ["/media/papers"], ["/media", "--versions"]])
+async def test_what_is_removed_while_the_question_is_open_stays_in_the_trash(
+    owner: Owner, monkeypatch: pytest.MonkeyPatch, words: list[str]
+) -> None:
+    service, loop = TrashService(owner.catalog, owner.deletion), asyncio.get_running_loop()
+
+    def remove(path: bytes) -> object:
+        return commit_path(owner.catalog, operation_id(), control_pb2.RemovePath(path=path), "")
+
+    def call(home: Any, request: Any, *more: object, need_running: bool) -> control_pb2.EmptyTrashReply:
+        return asyncio.run_coroutine_threadsafe(service.empty(home, request), loop).result()
+
+    for name in (b"junk", b"thesis", b"thesis"):
+        put(owner.catalog, b"/media/papers/" + name)
+    remove(b"/media/papers/junk")
+    monkeypatch.setattr(trash, "current_folder", lambda: None)
+    monkeypatch.setattr(trash, "own_path", lambda home, address, what: address.encode())
+    monkeypatch.setattr(trash, "call", call)
+    monkeypatch.setattr(trash, "confirmed", lambda question: remove(b"/media/papers/thesis"))
+    await asyncio.to_thread(CliRunner().invoke, trash.empty, words, catch_exceptions=False)
+    assert [item.path for item in list_removed(owner.catalog.writer, b"/media", "")] == [b"/media/papers/thesis"]
+    assert len(list_versions(owner.catalog.writer, b"/media/papers/thesis")) == (1 if "--versions" in words else 2)

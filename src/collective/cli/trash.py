@@ -123,6 +123,7 @@ def empty(address: str, versions: bool, dry_run: bool, yes: bool) -> None:
     request = control_pb2.EmptyTrashRequest(path=path, with_versions=versions, dry_run=True)
     if not (dry_run or yes):
         emptied = call(home, request, control_pb2.EmptyTrashReply, LARGE_CHANGE_SECONDS, need_running=True)
+        request.up_to.extend(emptied.up_to)
         question = f"Give up {format_count(emptied.contents, 'file')} ({format_size(emptied.size_bytes)}) for good?"
         if emptied.contents and not confirmed(question):
             raise Refused("nothing was deleted: it could not be brought back", "if that is what you want, add --yes")

@@ -2336,20 +2336,26 @@ class EmptyTrashRequest(_message.Message):
     PATH_FIELD_NUMBER: _builtins.int
     WITH_VERSIONS_FIELD_NUMBER: _builtins.int
     DRY_RUN_FIELD_NUMBER: _builtins.int
+    UP_TO_FIELD_NUMBER: _builtins.int
     path: _builtins.bytes
     with_versions: _builtins.bool
     """earlier versions of files that are there too"""
     dry_run: _builtins.bool
+    @_builtins.property
+    def up_to(self) -> _containers.RepeatedCompositeFieldContainer[_feed_pb2.FeedHead]:
+        """of the dry run that the user confirmed; none: the present heads"""
+
     def __init__(
         self,
         *,
         path: _builtins.bytes = ...,
         with_versions: _builtins.bool = ...,
         dry_run: _builtins.bool = ...,
+        up_to: _abc.Iterable[_feed_pb2.FeedHead] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "path", b"path", "with_versions", b"with_versions"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["dry_run", b"dry_run", "path", b"path", "up_to", b"up_to", "with_versions", b"with_versions"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -2362,6 +2368,7 @@ class EmptyTrashReply(_message.Message):
     CONTENTS_FIELD_NUMBER: _builtins.int
     SIZE_BYTES_FIELD_NUMBER: _builtins.int
     WAITS_FOR_FIELD_NUMBER: _builtins.int
+    UP_TO_FIELD_NUMBER: _builtins.int
     contents: _builtins.int
     size_bytes: _builtins.int
     """that no file and no kept content needs any more"""
@@ -2369,16 +2376,21 @@ class EmptyTrashReply(_message.Message):
     def waits_for(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """why it cannot be done now, in sentences"""
 
+    @_builtins.property
+    def up_to(self) -> _containers.RepeatedCompositeFieldContainer[_feed_pb2.FeedHead]:
+        """what ended after these entries is left alone"""
+
     def __init__(
         self,
         *,
         contents: _builtins.int = ...,
         size_bytes: _builtins.int = ...,
         waits_for: _abc.Iterable[_builtins.str] | None = ...,
+        up_to: _abc.Iterable[_feed_pb2.FeedHead] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["contents", b"contents", "size_bytes", b"size_bytes", "waits_for", b"waits_for"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["contents", b"contents", "size_bytes", b"size_bytes", "up_to", b"up_to", "waits_for", b"waits_for"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

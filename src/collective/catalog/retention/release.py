@@ -13,6 +13,7 @@ import json
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
+from collective.catalog.entries.entry import MAX_SEQ
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore
 from collective.catalog.queries.past_tree import inodes_at
@@ -36,14 +37,17 @@ _IN_TRASH = (
     " AND (n.mode & 61440) = 32768 AND NOT EXISTS (SELECT 1 FROM gone c WHERE c.store = g.store"
     " AND c.parent = g.inode))"
 )
+_REMOVED_BY = "(SELECT change FROM gone g WHERE g.store = h.store AND g.inode = h.inode)"
 
 
 @dataclass(frozen=True)
 class Rule:
-    """How long a DataStore keeps earlier contents. `newest`: so many of a file that stands stay whatever their age."""
+    """How long a DataStore keeps earlier contents. `newest`: so many of a file that stands stay whatever their age.
+    `last_seq`: what ended after this entry stays."""
 
     keep_seconds: int
     newest: int = 0
+    last_seq: int = MAX_SEQ
 
 
 @dataclass(frozen=True)
@@ -89,10 +93,11 @@ def ended(writer: FeedWriter, store: DataStore, rule: Rule, after: int, *, remov
         last = seq_of_age(writer.reader, store.feed_id, rule.keep_seconds)
     return writer.database.rows(
         "SELECT inode, replaced_change FROM history h WHERE store = ?1 AND replaced_change > ?2"
-        f" AND replaced_change < ?3 AND (NOT ?4 OR {_IN_TRASH}) ORDER BY replaced_change LIMIT ?5",
+        f" AND replaced_change < ?3 AND (NOT ?4 OR {_IN_TRASH} AND {_REMOVED_BY} < ?3)"
+        " ORDER BY replaced_change LIMIT ?5",
         store.store_number,
         after,
-        (last + 1) * CHANGES_PER_SEQ,
+        (min(last, rule.last_seq) + 1) * CHANGES_PER_SEQ,
         removed_only,
         AT_ONCE,
     )
@@ -179,8 +184,10 @@ def release_ended(
         return given_up + GivenUp(looked_up_to=found[-1][1] if len(found) == AT_ONCE else 0)
 
 
-def release_inodes(writer: FeedWriter, store_id: bytes, inodes: Sequence[int], *, removed_only: bool) -> GivenUp:
-    """Give up all earlier contents of up to `AT_ONCE` inodes, whatever their age."""
+def release_inodes(
+    writer: FeedWriter, store_id: bytes, inodes: Sequence[int], last_seq: int = MAX_SEQ, *, removed_only: bool
+) -> GivenUp:
+    """Give up all earlier contents of up to `AT_ONCE` inodes that ended by an entry, whatever their age."""
     with writer.database.change():
         store = writer.reader.store(store_id)
         if waits_for(writer, store_id):
@@ -188,10 +195,11 @@ def release_inodes(writer: FeedWriter, store_id: bytes, inodes: Sequence[int], *
         rows = writer.database.rows(
             "SELECT inode, max(replaced_change) FROM history h WHERE store = ?1"
             " AND inode IN (SELECT value FROM json_each(?2))"
-            f" AND (NOT ?3 OR {_IN_TRASH}) GROUP BY inode",
+            f" AND replaced_change < ?4 AND (NOT ?3 OR {_IN_TRASH} AND {_REMOVED_BY} < ?4) GROUP BY inode",
             store.store_number,
             json.dumps(inodes),
             removed_only,
+            (last_seq + 1) * CHANGES_PER_SEQ,
         )
         return give_up(writer, store, rows)
 

@@ -50,6 +50,7 @@ class TrashService:
         Raises: NotFound, Refused (an append-only DataStore named itself, or another member's).
         """
         reply = control_pb2.EmptyTrashReply()
+        heads = {one.feed_id: one.head for one in request.up_to} or self.catalog.reader.heads()
         for named, folder in self._named(request.path):
             store = self.catalog.reader.store(named.feed_id)  # as it is after those before it were emptied
             if store.owner != self.catalog.own_domain:
@@ -58,17 +59,21 @@ class TrashService:
             if store.limits.append_only:
                 raise Refused("nothing of an append-only DataStore ends before its time")
             waits_for = release.waits_for(self.catalog.writer, store.feed_id)
+            last_seq = reply.up_to.add(feed_id=store.feed_id, head=heads.get(store.feed_id)).head.seq
+            dry_run = request.dry_run or bool(waits_for)
             given_up = await self._release(
-                store, folder, removed_only=not request.with_versions, dry_run=request.dry_run or bool(waits_for)
+                store, folder, last_seq, removed_only=not request.with_versions, dry_run=dry_run
             )
             reply.contents += given_up.contents
             reply.size_bytes += given_up.size_bytes
             reply.waits_for.extend(why for why in waits_for if why not in reply.waits_for)
         return reply
 
-    async def _release(self, store: DataStore, folder: bytes, *, removed_only: bool, dry_run: bool) -> release.GivenUp:
+    async def _release(
+        self, store: DataStore, folder: bytes, last_seq: int, *, removed_only: bool, dry_run: bool
+    ) -> release.GivenUp:
         """`folder`: a file or folder in the DataStore, also one that is gone; b"": all of it. `removed_only`: not the
-        earlier contents of files that still stand."""
+        earlier contents of files that still stand. What ended after the entry `last_seq` stays."""
         writer, store_id, inodes = self.catalog.writer, store.feed_id, None
         if folder:
             below = release.inodes_below(writer, store, folder)
@@ -76,12 +81,14 @@ class TrashService:
         if dry_run:
             return await asyncio.to_thread(release.would_end, writer, store, inodes, removed_only=removed_only)
         if inodes is None:
-            rule = release.Rule(release.ALL_OF_THEM)
+            rule = release.Rule(release.ALL_OF_THEM, last_seq=last_seq)
             given_up = await self.deletion.release_portions(store_id, rule, removed_only=removed_only)
         else:
             given_up = release.GivenUp()
             for part in by_count(inodes, release.AT_ONCE):
-                given_up += await self.catalog.change(release.release_inodes, store_id, part, removed_only=removed_only)
+                given_up += await self.catalog.change(
+                    release.release_inodes, store_id, part, last_seq, removed_only=removed_only
+                )
         if given_up.size_bytes:
             self.deletion.soon()
         return given_up
