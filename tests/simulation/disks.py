@@ -71,7 +71,7 @@ class _Refetcher(ChunkRepair):
 
     life: Life
 
-    async def _pull(self, version: Any, lacking: Any, node: Any) -> None:
+    async def _pull(self, version: Any, lacking: Any, pages: Any) -> None:
         for domain in self.catalog.reader.holders(*version):
             other = self.life.home.street.homes[domain]
             if reaches(self.life.home, other) and all(id_ in other.disk.chunks for id_, _ in lacking):

@@ -248,7 +248,7 @@ async def test_a_full_disk_takes_no_copy_that_is_still_counted(world: World) -> 
 class Repair(ChunkRepair):
     """Of a home that reaches no other."""
 
-    async def _pull(self, version: Any, lacking: Any, node: Any) -> None:
+    async def _pull(self, version: Any, lacking: Any, pages: Any) -> None:
         raise Unreachable("nobody answers")
 
 

@@ -235,13 +235,16 @@ class ChunkRepair:
         pages = self._pages(version)
         await needing.enter_async_context(self.guard.needing(id_ for id_, _ in chunks_of_pages(pages)))
         if lacking := await self._lacking(version):
-            size_bytes = sum(size for _, size in lacking)
-            node = await self.nodes.for_writing(version[1], size_bytes)
-            signed, _ = self.tickets.upload(self.catalog.own_domain, version[0], size_bytes)
-            store = partial(self.nodes.store_chunk, node, signed)
-            async for _ in self.elsewhere.bring(version, pages, lacking, store):
-                pass
+            await self._pull(version, lacking, pages)
         self.catalog.observer.info("refetch.whole", version=version[1].hex(), chunks=len(lacking))
+
+    async def _pull(self, version: Version, lacking: Chunks, pages: list[bytes]) -> None:
+        """Bring chunks from other homes to an own node. The simulation has its own way."""
+        size_bytes = sum(size for _, size in lacking)
+        node = await self.nodes.for_writing(version[1], size_bytes)
+        signed, _ = self.tickets.upload(self.catalog.own_domain, version[0], size_bytes)
+        async for _ in self.elsewhere.bring(version, pages, lacking, partial(self.nodes.store_chunk, node, signed)):
+            pass
 
     async def _state_whole(self, versions: Iterable[Version]) -> None:
         by_store: dict[bytes, list[bytes]] = {}
