@@ -357,7 +357,7 @@ async def test_a_copy_that_is_still_there_brings_back_the_last_one(world: World)
 
 
 async def test_a_copy_that_was_given_up_is_asked_for_when_the_last_one_breaks(world: World) -> None:
-    """Its chunks stay for a week. It does not count as held meanwhile."""
+    """Its chunks stay until the repair is done, however long that takes. It does not count as held meanwhile."""
     world.ask_for(1)
     await world.place()
     for host in (world.bob, world.carol):
@@ -369,6 +369,12 @@ async def test_a_copy_that_was_given_up_is_asked_for_when_the_last_one_breaks(wo
     for catalog in (world.alice, world.bob):
         assert catalog.reader.partial_holders(*version) == [ALICE, BOB, CAROL]
         assert catalog.reader.holders(*version) == []
+    await world.days_pass(world.bob, 9)
+    assert set(world.disks[BOB].chunks) == set(world.chunks_of(version[1]))
+    holdings.hold(world.alice.writer, world.store, [version[1]])
+    world.federation.sync()
+    await world.days_pass(world.bob, 9)
+    assert not world.disks[BOB].chunks
 
 
 async def test_a_full_disk_takes_popular_copies_at_once(world: World) -> None:

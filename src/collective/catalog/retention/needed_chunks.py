@@ -2,6 +2,7 @@
 
 Needed is what is listed by
 - a version that is not released, and that this home holds, wrote, or is to hold;
+- a copy that this home gave up, while no member holds the version: repair reads from it;
 - a change that waits here for its owner, or was refused and is still readable;
 - a released version that such a change names, or that the contents in a mount's journal build on;
 - a layout of an entry that was taken back: its owner will sign it anew.
@@ -34,6 +35,15 @@ from collective.wire import feed_pb2, submit_pb2
 VERSIONS_AT_ONCE = 512  # some 10 ms between two rests
 CHUNKS_AT_ONCE = 2048  # likewise
 RELEASED_PER_ROUND = 100_000  # whose lists are in memory; the others come when these are done
+# whether this home (?1) gave up a version v that no member holds now, and whose owner is still a member
+_LAST_COPY = (
+    "EXISTS (SELECT 1 FROM stated_copies s WHERE s.feed_id = v.feed_id AND s.domain = ?1"
+    " AND s.version_id = v.version_id AND NOT s.held"
+    " AND NOT EXISTS (SELECT 1 FROM copies c JOIN members m ON m.domain = c.domain AND NOT m.removed"
+    " WHERE c.feed_id = s.feed_id AND c.version_id = s.version_id AND c.held)"
+    " AND EXISTS (SELECT 1 FROM datastores d JOIN members m ON m.domain = d.owner AND NOT m.removed"
+    " WHERE d.feed_id = s.feed_id))"
+)
 
 
 class Chunks(Protocol):
@@ -117,11 +127,12 @@ def _find_released(writer: FeedWriter, found: list[tuple[tuple[bytes, bytes], fe
 
 
 def _portions(writer: FeedWriter, condition: str) -> Iterator[list[tuple[Any, ...]]]:
-    """Versions in order: (store, version, layout, whether this home says it holds it, is to, does, wrote it)."""
+    """Versions in order: (store, version, layout, whether this home says it holds it, is to, does or has the last
+    copy, wrote it)."""
     after = (b"", b"")
     while rows := writer.database.rows(
         f"SELECT v.feed_id, v.version_id, v.layout, {STATED_HERE}, {PLACED_HERE}, EXISTS (SELECT 1 FROM held h"
-        " WHERE h.feed_id = v.feed_id AND h.version_id = v.version_id), v.writer = ?1"
+        f" WHERE h.feed_id = v.feed_id AND h.version_id = v.version_id) OR {_LAST_COPY}, v.writer = ?1"
         f" FROM versions v WHERE (v.feed_id, v.version_id) > (?2, ?3) AND {condition}"
         " ORDER BY v.feed_id, v.version_id LIMIT ?4",
         writer.own_domain,

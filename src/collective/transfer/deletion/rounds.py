@@ -141,7 +141,7 @@ class Deletion:
     async def _note_long_uploads(self) -> None:
         if ends := self.long_uploads[:]:
             await self.catalog.change(unneeded.note_long_uploads, ends, self.catalog.clock.wall())
-            del self.long_uploads[: len(ends)]  # more may have begun meanwhile
+            self.long_uploads[:] = set(self.long_uploads).difference(ends)  # more may have begun meanwhile
 
     def _note_releases(self, now: float) -> None:
         """Others release too what lies here: fewer versions are placed on this home then."""
