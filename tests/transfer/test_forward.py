@@ -15,7 +15,7 @@ from collective.catalog.commit import inode_numbers, outbox
 from collective.catalog.commit.outbox import keep_refused
 from collective.catalog.database.connection import database_error
 from collective.catalog.tree.overlay import Overlay
-from collective.core.errors import Unreachable
+from collective.core.errors import Refused, Unreachable
 from collective.mount.changes.committed_changes import CommittedChanges
 from collective.transfer.writes import commit_service, outbox_sender
 from collective.transfer.writes.number_stock import NumberStock
@@ -422,3 +422,38 @@ async def test_a_change_that_is_submitted_again_while_its_answer_arrives_is_appl
 
     monkeypatch.setattr(bob.catalog, "change", overtaken)
     assert words(await bob.submit.submit(media.feed_id, operations, compare_and_set=False)) == ["APPLIED"]
+
+
+@pytest.mark.parametrize(
+    ("reason", "least_operations", "outcome"),
+    [
+        ("192.0.2.1:8002 is coord@carol.media.collective, not coord@alice.media.collective", 0, "STAGED"),
+        ("alice.media.collective was removed from the federation", 0, "REFUSED"),
+        ("bob.media.collective was removed from the federation", 0, "REFUSED"),
+        ("the request is too large", 1, "REFUSED"),
+    ],
+)
+async def test_a_refused_connection_refuses_no_change(
+    members: World,
+    media: DataStore,
+    bob: WritingMember,
+    monkeypatch: pytest.MonkeyPatch,
+    reason: str,
+    least_operations: int,
+    outcome: str,
+) -> None:
+    """Another home has the owner's address, or a certificate has ended: that passes. A removal does not."""
+    monkeypatch.setattr(outbox_sender, "ANSWER_SECONDS", 0.1 if outcome == "STAGED" else PATIENCE_SECONDS)
+    film = await bob.make(media.feed_id, b"film", b"content")
+    call = bob.call
+
+    async def refuse(domain: str, method: Any, request: Any, timeout_seconds: float) -> Any:
+        if len(request.operations) >= least_operations:
+            raise Refused(reason)
+        return await call(domain, method, request, timeout_seconds)
+
+    with monkeypatch.context() as patch:
+        patch.setattr(bob, "call", refuse)
+        assert words(await bob.submit.submit(media.feed_id, [film], compare_and_set=False)) == [outcome]
+    await settled(members, bob)
+    assert members.members["alice"].names(b"/media") == ([b"film"] if outcome == "STAGED" else [])

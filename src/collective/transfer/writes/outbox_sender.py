@@ -28,7 +28,7 @@ from collective.catalog.commit import outbox
 from collective.catalog.commit.outbox import QueuedRow, needless_changes
 from collective.catalog.feeds import rollback_check
 from collective.core.backoff import Backoff
-from collective.core.errors import CollectiveError, Full, Misconfigured, Unreachable
+from collective.core.errors import CollectiveError, Full, Misconfigured, Refused, Unreachable
 from collective.core.halving import in_halves
 from collective.core.tasks import Tasks, end_all
 from collective.net.calls import SUBMIT
@@ -268,6 +268,11 @@ class OutboxSender:
             return await self._send(store, [row.staged for row in rows], compare_and_set=False)
         except (Unreachable, Full, Misconfigured):
             raise  # the owner is away, or cannot write just now
+        except Refused as error:
+            if not any(f"{home} was removed" in error.message for home in (store.owner, self.catalog.own_domain)):
+                # raises too where the cause is a certificate, a clock or a wrong address, and not these changes
+                await self._send(store, (), compare_and_set=False)
+            return error
         except CollectiveError as error:
             return error
 
