@@ -14,6 +14,7 @@ from collective.catalog import DataStore, datastores
 from collective.catalog.commit import inode_numbers, outbox
 from collective.catalog.commit.outbox import keep_refused
 from collective.catalog.database.connection import database_error
+from collective.catalog.rights import revoke
 from collective.catalog.tree.overlay import Overlay
 from collective.core.errors import Refused, Unreachable
 from collective.mount.changes.committed_changes import CommittedChanges
@@ -457,3 +458,31 @@ async def test_a_refused_connection_refuses_no_change(
         assert words(await bob.submit.submit(media.feed_id, [film], compare_and_set=False)) == [outcome]
     await settled(members, bob)
     assert members.members["alice"].names(b"/media") == ([b"film"] if outcome == "STAGED" else [])
+
+
+async def test_a_refused_file_stays_visible_when_its_rename_is_refused_too(
+    members: World, media: DataStore, bob: WritingMember
+) -> None:
+    """Programs save under one name, and rename."""
+    members.away.add("alice")
+    made = await bob.make(media.feed_id, b"part", b"work")
+    rename = feed_pb2.Rename(
+        inode=made.operation.create.inode, from_parent=1, from_name=b"part", to_parent=1, to_name=b"text"
+    )
+    await bob.submit.submit(media.feed_id, [made, bob.change(rename=rename)], compare_and_set=False)
+    assert bob.names(b"/media") == [b"text"]
+    revoke(members.members["alice"].catalog.writer, b"/media", [feed_pb2.WRITE], "bob@media.collective", now=0.0)
+    members.away.clear()
+    await settled(members, bob)
+    assert bob.names(b"/media") == [b"part"]
+
+
+async def test_a_discarded_content_is_not_shown_below_a_later_change(media: DataStore, bob: WritingMember) -> None:
+    made = await bob.make(media.feed_id, b"text", b"old")
+    await bob.submit.submit(media.feed_id, [made], compare_and_set=True)
+    writer, number = bob.catalog.writer, made.operation.create.inode
+    keep_refused(writer, media.feed_id, [(bob.change(set_content=feed_pb2.SetContent(inode=number)), "no")], now=0.0)
+    outbox.enqueue(writer, media.feed_id, [bob.change(set_attributes=feed_pb2.SetAttributes(inode=number))], now=0.0)
+    assert writer.reader.tree.resolve(b"/media/text").size_bytes == 0
+    outbox.discard(writer, [change.number for change in outbox.pending(writer)])
+    assert writer.reader.tree.resolve(b"/media/text").size_bytes == 3

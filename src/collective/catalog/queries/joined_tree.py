@@ -19,7 +19,7 @@ from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, ROOT_INO
 from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER
 from collective.catalog.tree.overlay import Overlay
 from collective.core.errors import NotFound, Refused
-from collective.wire import submit_pb2
+from collective.wire import feed_pb2, submit_pb2
 
 if TYPE_CHECKING:
     from collective.catalog.queries.reader import Counters, Reader
@@ -40,6 +40,8 @@ class JoinedTree:
         self._seen_joined = 0
         self._has_hidden = False  # whether there are rows of a DataStore that cannot be read here
         self._rows: dict[int, int] = {}  # number of a row that was looked at -> prefix of its DataStore
+        self._ids: dict[int, bytes] = {}  # the same -> random part of its operation's id
+        self._has_remains = False  # whether the overlay may show effects of changes that were refused or discarded
         self._queued_prefixes: frozenset[int] = frozenset()
         reader.database.after_rollback.append(self._forget)
 
@@ -240,22 +242,28 @@ class JoinedTree:
             self._overlay.settle(went)
             for row in went:
                 del self._rows[row]
+                id_ = feed_pb2.OperationId(writer=self._reader.own_domain, random=self._ids.pop(row))
+                self._has_remains = self._has_remains or not self._reader.is_applied(id_)
+        # a long queue is laid on anew once, at its end, and not after each batch that is refused
+        waiting = "SELECT 1 FROM staged WHERE state = 'waiting' LIMIT 1"
+        if self._has_remains and (len(self._rows) <= ROWS_PER_LOOK or not database.has(waiting)):
+            self._rows.clear()
         if self._rows:
             self._overlay.base = committed
         else:
-            self._overlay = Overlay(committed)
+            self._overlay, self._ids, self._has_remains = Overlay(committed), {}, False
         known = self._reader.stores_at(counters.joined)
         last = max(self._rows, default=0)
         while rows := database.rows(
-            "SELECT number, feed_id, since_ms, operation, state = 'refused' FROM staged WHERE number > ? AND shown"
-            " ORDER BY number LIMIT ?",
+            "SELECT number, feed_id, random, since_ms, operation, state = 'refused' FROM staged"
+            " WHERE number > ? AND shown ORDER BY number LIMIT ?",
             last,
             ROWS_PER_LOOK,
         ):
-            for number, feed_id, since, raw, refused in rows:
+            for number, feed_id, random, since, raw, refused in rows:
                 last = number
                 store = known.get(feed_id)
-                self._rows[last] = NOT_SHOWN
+                self._rows[last], self._ids[last] = NOT_SHOWN, random
                 if store is not None and store.readable:
                     staged = submit_pb2.StagedOperation.FromString(raw)
                     staged.promised &= not refused
