@@ -9,7 +9,6 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator
 from dataclasses import replace
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import click
@@ -299,8 +298,7 @@ def test_who_admits_members_is_not_its_own_deputy() -> None:
 
 
 def test_one_change_that_waits_is_one(federation: TestFederation, monkeypatch: pytest.MonkeyPatch) -> None:
-    waiting = SimpleNamespace(owner=BOB, state="waiting", since_milliseconds=0, reason="")
-    monkeypatch.setattr(outbox, "pending", lambda writer: [waiting])
+    monkeypatch.setattr(outbox, "pending_totals", lambda writer: [(BOB, "waiting", 1, 0, "")])
     report = status_service(next(iter(federation.catalogs.values()))).document([], {})
     assert f"1 change waits for {BOB}" in [finding["message"] for finding in report["findings"]]
 

@@ -17,6 +17,7 @@ from collective.catalog.database.connection import database_error
 from collective.catalog.rights import revoke
 from collective.catalog.tree.overlay import Overlay
 from collective.core.errors import Refused, Unreachable
+from collective.health.pending_changes import ChangesReport
 from collective.mount.changes.committed_changes import CommittedChanges
 from collective.transfer.writes import commit_service, outbox_sender
 from collective.transfer.writes.number_stock import NumberStock
@@ -486,3 +487,16 @@ async def test_a_discarded_content_is_not_shown_below_a_later_change(media: Data
     assert writer.reader.tree.resolve(b"/media/text").size_bytes == 0
     outbox.discard(writer, [change.number for change in outbox.pending(writer)])
     assert writer.reader.tree.resolve(b"/media/text").size_bytes == 3
+
+
+async def test_a_long_queue_hides_no_refused_change(media: DataStore, bob: WritingMember) -> None:
+    """`pending` lists it, and the report counts all."""
+    *waiting, last = (bob.change(set_attributes=feed_pb2.SetAttributes(inode=1)) for _ in range(1002))
+    outbox.enqueue(bob.catalog.writer, media.feed_id, waiting, now=0.0)
+    keep_refused(bob.catalog.writer, media.feed_id, [(last, "no")], now=0.0)
+    assert outbox.pending(bob.catalog.writer)[-1].state == "refused"
+    rows = ChangesReport(bob.catalog, []).pending()
+    assert [(row["state"], row["changes"], row["reason"]) for row in rows] == [
+        ("refused", 1, "no"),
+        ("waiting", 1001, ""),
+    ]

@@ -11,11 +11,10 @@ removes it. Others show its state as `left` instead of `dead` (gossip/membership
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import Awaitable, Callable, Iterable, Iterator
 from dataclasses import dataclass
 
-from collective.catalog import Catalog, HeldHere, Pending, holdings
+from collective.catalog import Catalog, HeldHere, holdings
 from collective.catalog.commit import outbox
 from collective.core.address import member_identity
 from collective.core.errors import CollectiveError
@@ -67,21 +66,21 @@ class LeaveService:
         """Give changes that were just made the time to arrive."""
         quiet = 0
         for _ in range(LOOKS):
-            quiet = 0 if self.unsent() or any(self._waiting()) else quiet + 1
+            quiet = 0 if self.unsent() or self._waiting() else quiet + 1
             if quiet == QUIET_LOOKS:
                 return
             await asyncio.sleep(LOOK_SECONDS)
 
-    def _waiting(self) -> Iterator[Pending]:
-        """Changes for other members that were not refused."""
-        return (change for change in outbox.pending(self.catalog.writer) if change.state != "refused")
+    def _waiting(self) -> dict[str, int]:
+        """How many changes wait, by the owner of their DataStore."""
+        totals = outbox.pending_totals(self.catalog.writer)
+        return {owner: count for owner, state, count, *_ in totals if state == outbox.WAITING}
 
     def _means(self) -> Iterator[str]:
         held = holdings.held_here(self.catalog.writer)
         yield from _own_words(each for each in held if each.owner == self.catalog.own_domain)
         yield from _foreign_words(each for each in held if each.owner != self.catalog.own_domain)
-        waiting = Counter(change.owner for change in self._waiting())
-        for owner, count in sorted(waiting.items()):
+        for owner, count in self._waiting().items():
             yield f"not arrived at {member_identity(owner)}, until you come back: {format_count(count, 'change')}"
         if unsent := self.unsent():
             yield f"in no other home, until you come back: {format_count(unsent, 'change')} made in this home's mounts"

@@ -62,21 +62,9 @@ class ChangesReport:
     @cached_property
     def _queued(self) -> list[dict[str, Any]]:
         """A row for each owner and state, with the time of its oldest change and the reason of its newest."""
-        rows: dict[tuple[str, str], dict[str, Any]] = {}
-        for change in outbox.pending(self.catalog.writer):
-            key = change.owner, change.state
-            if key not in rows:
-                rows[key] = {
-                    "owner": change.owner,
-                    "state": change.state,
-                    "changes": 0,
-                    "since_milliseconds": change.since_milliseconds,
-                    "reason": "",
-                    "mend": "collective pending",
-                }
-            rows[key]["changes"] += 1
-            rows[key]["reason"] = change.reason or rows[key]["reason"]
-        return [rows[key] for key in sorted(rows)]
+        keys = "owner", "state", "changes", "since_milliseconds", "reason"
+        totals = outbox.pending_totals(self.catalog.writer)
+        return [dict(zip(keys, row, strict=True), mend="collective pending") for row in totals]
 
     @cached_property
     def conflicts(self) -> list[dict[str, Any]]:

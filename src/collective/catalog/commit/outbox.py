@@ -232,13 +232,9 @@ def send_again(writer: FeedWriter, store_id: bytes) -> int:
 
 
 def pending(writer: FeedWriter, limit: int = 1000) -> list[Pending]:
-    """What waits and what was refused, the oldest first."""
-    rows = writer.database.rows(
-        "SELECT number, feed_id, state, reason, since_ms, operation FROM staged WHERE state <> ? ORDER BY number"
-        " LIMIT ?",
-        DONE,
-        limit,
-    )
+    """What waits and what was refused, up to `limit` of each; the oldest first."""
+    query = "SELECT number, feed_id, state, reason, since_ms, operation FROM staged WHERE state = ? ORDER BY 1 LIMIT ?"
+    rows = sorted(row for state in (WAITING, REFUSED) for row in writer.database.rows(query, state, limit))
     listed = []
     for number, feed_id, state, reason, since, raw in rows:
         store = writer.reader.store(feed_id)
@@ -246,6 +242,17 @@ def pending(writer: FeedWriter, limit: int = 1000) -> list[Pending]:
         path = changed_path(writer.reader.tree, store, operation)
         listed.append(Pending(number, feed_id, store.owner, path, change_word(operation), state, reason, since))
     return listed
+
+
+def pending_totals(writer: FeedWriter) -> list[tuple[str, str, int, int, str]]:
+    """(owner, state, changes, time of the oldest in milliseconds, reason of the newest) of all that is pending."""
+    return writer.database.rows(
+        "SELECT t.owner, t.state, t.changes, o.since_ms, n.reason FROM"
+        " (SELECT owner, state, count(*) changes, min(s.number) oldest, max(s.number) newest FROM staged s"
+        " JOIN datastores USING (feed_id) WHERE state <> ? GROUP BY 1, 2) t"
+        " JOIN staged o ON o.number = oldest JOIN staged n ON n.number = newest ORDER BY 1, 2",
+        DONE,
+    )
 
 
 _WORDS = {
