@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Any, cast
 
 import pytest
-from support.catalogs import commit_path, operation_id
+from support.catalogs import commit_path, operation_id, put
 from support.writing import FOLDER, World, WritingMember
 
 from collective.catalog import datastores
@@ -145,3 +145,36 @@ async def test_who_repeats_a_change_that_the_owner_has_done_is_told_that_this_ho
     await turns.commit(move_path=move)
     with pytest.raises(Conflict, match="has not arrived here"):
         await bob.commit(move_path=move)
+
+
+async def test_a_request_that_is_sent_again_after_a_part_does_the_rest(turns: Turns) -> None:
+    before, count = turns.names(), OPERATIONS_AT_ONCE + 9
+    files = [control_pb2.PutFile(path=b"/media/%d" % number, mtime_nanoseconds=1) for number in range(count)]
+    request = control_pb2.CommitRequest(id=operation_id(), put_many=control_pb2.PutMany(path=b"/media", files=files))
+    task = asyncio.create_task(turns.service.commit(HERE, request))
+    turns.between = lambda: task.cancel() if turns.names() > before else None
+    with pytest.raises(asyncio.CancelledError):
+        await task
+    await turns.service.commit(HERE, request)
+    assert turns.names() == before + count
+
+
+async def bobs_turns(members: World, writable: bytes) -> Turns:
+    """bob may read alice's /media, which has a file and a folder, and write at a path."""
+    alice, bob = members.members["alice"].catalog, members.members["bob"]
+    datastores.create_datastore(alice.writer, b"/media", 0, 0, {})
+    put(alice, b"/media/film")
+    commit_path(alice, operation_id(), control_pb2.MakeDirectory(path=b"/media/bob"), "")
+    datastores.grant(alice.writer, b"/media", [feed_pb2.READ], "bob@media.collective")
+    datastores.grant(alice.writer, writable, [feed_pb2.WRITE], "bob@media.collective")
+    members.flow()
+    await bob.numbers.tick()
+    return Turns(bob)
+
+
+async def test_a_queued_request_that_is_sent_again_changes_nothing(members: World) -> None:
+    bob = await bobs_turns(members, b"/media")
+    members.away.add("alice")
+    request = control_pb2.CommitRequest(id=operation_id(), make_directory=control_pb2.MakeDirectory(path=b"/media/new"))
+    assert [(await bob.service.commit(HERE, request)).staged for _ in range(2)] == [True, True]
+    assert len(outbox.pending(bob.member.catalog.writer)) == 1

@@ -1,7 +1,8 @@
 """Turns a request by path into tree operations, checked against the tree as this home shows it.
 
 A plan is complete: it is committed (own DataStore) or queued for the owner as it is. Its last operation carries the id
-of the request, the others ids derived from it, so that the same request planned again is absorbed once. Each operation
+of the request, by which a request that was carried out is recognized. The others' ids derive from it and from what they
+change: the rest of a request that was done in part must not be taken for that part. Each operation
 says what it expects to find.
 """
 
@@ -92,8 +93,9 @@ class Planner:
     def add(self, **change: object) -> submit_pb2.StagedOperation:
         """One more operation."""
         place = len(self.staged).to_bytes(8, "big")
-        id_ = feed_pb2.OperationId(writer=self.writer.own_domain, random=blake3(self._random + place).digest(16))
-        operation = feed_pb2.TreeOperation(id=id_, actor=self._actor, time_nanoseconds=self._time_ns, **change)  # type: ignore[arg-type]
+        operation = feed_pb2.TreeOperation(actor=self._actor, **change)  # type: ignore[arg-type]
+        operation.id.random = blake3(self._random + place + operation.SerializeToString()).digest(16)
+        operation.id.writer, operation.time_nanoseconds = self.writer.own_domain, self._time_ns
         self.staged.append(submit_pb2.StagedOperation(operation=operation))
         return self.staged[-1]
 

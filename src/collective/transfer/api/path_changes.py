@@ -98,9 +98,10 @@ class PathChangeService:
         actor = str(actor_of(caller, self.own_address))
         store, rest = self._place(request)
         self._check_may_write(store, rest)
-        done = done_before(self.catalog.writer, request.id)
-        if done is not None:
-            return _reply(request, store, done)
+        if self.catalog.reader.has_change(request.id):
+            reply = _reply(request, store, done_before(self.catalog.writer, request.id))
+            reply.staged = not reply.position.seq
+            return reply
         if request.HasField("check_removal"):
             planned = await self._plan(request, actor)
             return control_pb2.CommitReply(store_id=store.feed_id, changes=len(planned.staged))
