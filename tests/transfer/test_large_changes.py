@@ -13,7 +13,7 @@ from support.writing import FOLDER, World, WritingMember
 from collective.catalog import datastores
 from collective.catalog.commit import outbox
 from collective.core.address import FederatedAddress
-from collective.core.errors import Conflict
+from collective.core.errors import Conflict, Refused
 from collective.net.methods import Caller
 from collective.transfer.api.path_changes import OPERATIONS_AT_ONCE, PathChangeService
 from collective.wire import control_pb2, feed_pb2
@@ -178,3 +178,15 @@ async def test_a_queued_request_that_is_sent_again_changes_nothing(members: Worl
     request = control_pb2.CommitRequest(id=operation_id(), make_directory=control_pb2.MakeDirectory(path=b"/media/new"))
     assert [(await bob.service.commit(HERE, request)).staged for _ in range(2)] == [True, True]
     assert len(outbox.pending(bob.member.catalog.writer)) == 1
+
+
+async def test_copies_need_the_right_to_write_at_their_destination(members: World) -> None:
+    bob = await bobs_turns(members, b"/media/bob")
+    put(members.members["alice"].catalog, b"/media/film", b"newer")
+    members.flow()
+    await bob.commit(copy_path=control_pb2.CopyPath(source=b"/media/film", destination=b"/media/bob"))
+    await bob.commit(restore_version=control_pb2.RestoreVersion(path=b"/media/film", destination=b"/media/bob/old"))
+    assert members.members["alice"].names(b"/media/bob") == [b"film", b"old"]
+    members.away.add("alice")
+    with pytest.raises(Refused, match="may not write"):
+        await bob.commit(move_path=control_pb2.MovePath(source=b"/media/bob/old", destination=b"/media/old"))

@@ -97,7 +97,8 @@ class PathChangeService:
         request.id.writer = self.own_address.domain
         actor = str(actor_of(caller, self.own_address))
         store, rest = self._place(request)
-        self._check_may_write(store, rest)
+        for path in self._changed_paths(request, store, rest):
+            self._check_may_write(store, path)
         if self.catalog.reader.has_change(request.id):
             reply = _reply(request, store, done_before(self.catalog.writer, request.id))
             reply.staged = not reply.position.seq
@@ -300,6 +301,15 @@ class PathChangeService:
         asked.owner = self._owner(asked.owner)
         path = asked.source if change in ("move_path", "copy_path") else asked.path
         return self.catalog.reader.tree.datastore_at(path, asked.owner or None)
+
+    def _changed_paths(self, request: control_pb2.CommitRequest, store: DataStore, source: bytes) -> list[bytes]:
+        """Where a request changes its DataStore; `store` and `source` are its `_place`. Raises: NotFound."""
+        asked = getattr(request, request.WhichOneof("change") or "")
+        if destination := getattr(asked, "destination", b""):
+            target, path = self.catalog.reader.tree.datastore_at(destination, asked.owner or None)
+            if target.feed_id == store.feed_id:  # else it cannot be planned
+                return [source, path] if request.HasField("move_path") else [path]
+        return [source]
 
     def _grant_line(self, store: DataStore, rights: str) -> str:
         """What the owner types to give this home rights."""
