@@ -337,3 +337,15 @@ def test_extended_attributes_free_their_quota_with_their_inode(federation: TestF
     assert [bob.make(b"labelled", mode=mode), bob.label(b"/safe/labelled", bytes(600))] == [0, 0]
     assert bob.unlink(b"labelled") == 0
     assert [bob.make(b"too large", 1001), bob.make(b"fits", 1000)] == [errno.EDQUOT, 0]
+
+
+@pytest.mark.parametrize("removes", [True, False])
+def test_what_a_member_added_to_anothers_file_is_free_when_that_content_goes(
+    federation: TestFederation, removes: bool
+) -> None:
+    alice = limited(federation.catalogs["alice"], member_quotas={"bob.media.collective": 100})
+    put(alice, b"/safe/hers", bytes(10))
+    bob, owner = Bob(federation, alice), Bob(federation, alice, alice.own_domain)
+    assert bob.write(b"/safe/hers", 100) == 0
+    assert (owner.unlink(b"hers") if removes else owner.write(b"/safe/hers", 10)) == 0
+    assert bob.make(b"his", 50) == 0

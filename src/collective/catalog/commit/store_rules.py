@@ -71,7 +71,7 @@ class StoreRules:
         node = self._view.node(number)
         if node is None or node.creator == self._domain or number in self._overwritten:
             return
-        if member_of(node.content_actor) in ("", node.creator):
+        if _is_creators_content(node):
             self._overwritten[number] = node.size_bytes
 
     def _growth(self, operation: feed_pb2.TreeOperation) -> tuple[str, int]:
@@ -82,7 +82,7 @@ class StoreRules:
             case "set_content":
                 node = self._view.node(operation.set_content.inode)
                 more = operation.set_content.content.size_bytes - (node.size_bytes if node is not None else 0)
-                self._is_exact &= _creator(node) == self._domain
+                self._is_exact &= _creator(node) == self._domain and _is_creators_content(node)
                 return self._domain if more >= 0 else _creator(node), more
             case "set_xattr":
                 change = operation.set_xattr
@@ -102,12 +102,17 @@ class StoreRules:
         """A name less; content and extended attributes go with the last one."""
         if node is None or (node.link_count > 1 and not node.is_directory):
             return _creator(node), 0
+        self._is_exact &= _is_creators_content(node)
         content_bytes = node.size_bytes if stat.S_ISREG(node.mode) else 0
         return node.creator, -content_bytes - self._view.tables.xattr_bytes(node.number)
 
 
 def _creator(node: InodeRow | None) -> str:
     return node.creator if node is not None else ""
+
+
+def _is_creators_content(node: InodeRow | None) -> bool:
+    return node is None or member_of(node.content_actor) in ("", node.creator)
 
 
 class AppendOnly:
