@@ -580,3 +580,15 @@ def test_a_change_that_follows_a_conflict_name_spares_a_content_that_it_did_not_
     operation.expectations.add(content=feed_pb2.ExpectedContent(inode=edited, inline_hash=token_of(inline(b"old"))))
     assert words(bench.commit(operation)) == ["REFUSED" if change == "remove" else "CONFLICT"]
     assert b"hers" in bench.tree().values()
+
+
+def test_a_name_that_a_datastore_took_meanwhile_is_a_conflict(bench: Bench) -> None:
+    """The DataStore would hide what is put there; a folder on the way to it hides only a file."""
+    for path in (b"/media/kids", b"/media/old/films"):
+        datastores.create_datastore(bench.alice.writer, path, 0, 0, {})
+    folder, file = bench.make(b"kids", mode=FOLDER), bench.make(b"file", data=b"moved")
+    inside = bench.make(b"film", folder.create.inode, data=b"inside")
+    move = bench.move(file.create.inode, (1, b"file"), (1, b"old"))
+    outcomes = bench.commit(folder, inside, file, move, bench.make(b"old", mode=FOLDER))
+    assert {b"inside", b"moved"} <= set(bench.tree().values())
+    assert words(outcomes) == ["CONFLICT", "APPLIED", "APPLIED", "CONFLICT", "APPLIED"]

@@ -72,7 +72,8 @@ class View:
         tree = 0 if store.is_deleted else store.store_number  # a deleted one has no folder to write in
         self.tables = InodeTables(reader.database, tree, reader.head(store.feed_id).seq + 1, 0)
         self.node, self.place = self.tables.row, self.tables.place
-        self._nested = reader.tree.committed().namespace.children
+        namespace = reader.tree.committed().namespace
+        self._nested, self._roots = namespace.children, namespace.roots
 
     def child(self, parent: int, name: bytes) -> InodeRow | None:
         """What stands under a name; a DataStore that stands there inside this one is no part of its tree."""
@@ -80,6 +81,16 @@ class View:
         if number is None or name in self._nested.get(located(self.store, parent), ()):
             return None
         return self.node(number)
+
+    def would_hide(self, operation: feed_pb2.TreeOperation) -> bool:
+        """Whether a DataStore inside this one has the name that an operation gives, or needs a folder there."""
+        place = new_name(operation)
+        if place is None or (ino := self._nested.get(located(self.store, place[0]), {}).get(place[1])) is None:
+            return False
+        if self.tables.target(*place) is not None:  # the rules of the tree judge that
+            return False
+        moved = self.node(operation.rename.inode)
+        return ino in self._roots or not stat.S_ISDIR(moved.mode if moved is not None else operation.create.mode)
 
     def is_empty(self, number: int) -> bool:
         """Whether a directory has no names, and no DataStore inside."""
@@ -180,6 +191,8 @@ def find_obstacle(view: View, operation: feed_pb2.TreeOperation, knows: Knows) -
             found = _inode(view, changed_inode(operation))
         case _:
             found = Obstacle(Violation.HOPELESS, errno.EOPNOTSUPP, "a change of a later version")
+    if found is None and view.would_hide(operation):
+        found = Obstacle(Violation.NAME_TAKEN, errno.EEXIST)
     return found or _unexpected(view, operation, knows)
 
 
