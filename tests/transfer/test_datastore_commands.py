@@ -324,3 +324,16 @@ async def test_the_trash_is_emptied_by_its_owner_alone(members: World, path: byt
     with pytest.raises(Refused, match="owns this DataStore"):
         await empty(bob)
     assert [await empty(alice, dry_run=True), await empty(alice), await empty(alice)] == [contents, contents, 0]
+
+
+async def test_a_client_cannot_shorten_append_only_by_the_strategy(members: World) -> None:
+    """Backups are kept for 90 days unless a time was set, all else for 30."""
+    commands, limits = service(members, "alice"), control_pb2.DataStoreLimits(append_only=True)
+    await commands.create_datastore(HERE, control_pb2.CreateDataStoreRequest(path=b"/backups", limits=limits))
+    client = cast(Caller, type("Client", (), {"identity": object()})())
+    request = control_pb2.CreateDataStoreRequest(path=b"/backups", strategy=feed_pb2.MEDIA)
+    with pytest.raises(Refused, match="append-only"):
+        await commands.create_datastore(client, request)
+    request.limits.keep_seconds = commands.datastore_named(b"/backups", "").limits.keep_seconds
+    reply = await commands.create_datastore(client, request)
+    assert (reply.datastore.strategy, reply.datastore.limits.keep_seconds) == (feed_pb2.MEDIA, 90 * 86_400)

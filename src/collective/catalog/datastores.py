@@ -21,7 +21,7 @@ from collective.catalog.grant_paths import (
 from collective.catalog.holdings import holds_copies
 from collective.catalog.hosted import offered_by
 from collective.catalog.invites import awaiting_confirmation, is_promised
-from collective.catalog.limits import change_limits
+from collective.catalog.limits import change_limits, limits_of
 from collective.catalog.models import DataStore, Member
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.copy_totals import copy_totals
@@ -228,6 +228,15 @@ def definition_of(writer: FeedWriter, store_id: bytes) -> feed_pb2.DataStoreDefi
     """As its owner signed it last."""
     raw = writer.database.value("SELECT definition FROM datastores WHERE feed_id = ?", store_id)
     return feed_pb2.DataStoreDefinition.FromString(raw)
+
+
+def limits_with(
+    writer: FeedWriter, store: DataStore, settings: control_pb2.CreateDataStoreRequest
+) -> control_pb2.DataStoreLimits:
+    """The limits that would count with these settings: their defaults depend on the strategy."""
+    definition = definition_of(writer, store.feed_id)
+    _apply_settings(definition, settings)
+    return limits_of(definition)
 
 
 def _apply_settings(definition: feed_pb2.DataStoreDefinition, settings: control_pb2.CreateDataStoreRequest) -> None:

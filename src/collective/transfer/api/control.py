@@ -56,12 +56,14 @@ class ControlService:
         self._resolve_members(request.limits)
         standing = next((one for one in self.catalog.reader.own_datastores() if one.path == request.path), None)
         if standing is not None:
-            _check_may_loosen(caller, standing, request.limits)
             notes.append("it was there already; the settings given were applied")
 
         def create(writer: FeedWriter) -> DataStore:
             if standing is None:
                 notes.extend(self._moved_aside(request.path))
+            for store in writer.reader.own_datastores():
+                if store.path == request.path:
+                    _check_may_loosen(caller, store, datastores.limits_with(writer, store, request))
             return datastores.configure_datastore(writer, request)
 
         before = self.standing_grants()
@@ -247,8 +249,8 @@ class ControlService:
 
 def _check_may_loosen(caller: Caller, store: DataStore, limits: control_pb2.DataStoreLimits) -> None:
     """Append-only guards against a person who has one of this home's clients. Raises: Refused."""
-    ends = limits.HasField("append_only") and not limits.append_only
-    shortens = limits.HasField("keep_seconds") and limits.keep_seconds < store.limits.keep_seconds
+    ends = not limits.append_only
+    shortens = limits.keep_seconds < store.limits.keep_seconds
     if caller.identity is not None and store.limits.append_only and (ends or shortens):
         raise Refused(
             f"{shown(store.path)} is append-only, which only the coordinator's own machine can end or shorten",
