@@ -14,6 +14,7 @@ from collective.catalog import Catalog, VersionReference
 from collective.chunks import decrypt_key_page
 from collective.core.address import FederatedAddress
 from collective.core.errors import Conflict, Refused
+from collective.health.access_document import access_document
 from collective.net.methods import Caller
 from collective.transfer.api.control import ControlService
 from collective.transfer.api.grants import GrantService
@@ -337,3 +338,17 @@ async def test_a_client_cannot_shorten_append_only_by_the_strategy(members: Worl
     request.limits.keep_seconds = commands.datastore_named(b"/backups", "").limits.keep_seconds
     reply = await commands.create_datastore(client, request)
     assert (reply.datastore.strategy, reply.datastore.limits.keep_seconds) == (feed_pb2.MEDIA, 90 * 86_400)
+
+
+async def test_the_dashboard_lists_no_grants_of_deleted_datastores_or_to_removed_members(
+    members: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    alice = members.members["alice"].catalog
+    for path in (b"/media", b"/old"):
+        await create(members, "alice", path)
+        await grant(members, path, feed_pb2.READ)
+    delete_datastore(alice.writer, b"/old")
+    rows: Any = access_document(alice, 0.0, {})["grants"]
+    assert [row["path"] for row in rows] == ["/media"]
+    monkeypatch.setattr(alice.reader, "removed_members", lambda: {"bob.media.collective"})
+    assert access_document(alice, 0.0, {})["grants"] == []

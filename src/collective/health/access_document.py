@@ -8,6 +8,7 @@ from collective.catalog import Catalog
 from collective.catalog.invites import invites_of
 from collective.catalog.queries.copy_totals import copy_totals
 from collective.catalog.queries.reader import Reader
+from collective.core.address import member_identity
 from collective.health.store_safety import copies_under_way
 from collective.transfer.replicas.sender import SentBytes
 from collective.wire import feed_pb2
@@ -59,10 +60,11 @@ def _copies(catalog: Catalog, sent: Mapping[str, SentBytes]) -> Iterator[dict[st
 def _grants(reader: Reader, now: float) -> Iterator[dict[str, object]]:
     """In this home's own DataStores, those that have not ended."""
     seen: set[bytes] = set()
-    for store in reader.own_datastores():
+    removed = set(map(member_identity, reader.removed_members()))
+    for store in (one for one in reader.own_datastores() if not one.is_deleted):
         for grant in reader.grants(store.feed_id):
             until = grant.valid_until_milliseconds / 1000 or None
-            if grant.id in seen or (until is not None and until < now):
+            if grant.id in seen or grant.subject in removed or (until is not None and until < now):
                 continue
             seen.add(grant.id)
             yield {
