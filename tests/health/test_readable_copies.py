@@ -208,3 +208,12 @@ async def test_an_object_store_that_is_down_lowers_availability(
         assert ("An object store reports errors" in summary(report)) == bool(error)
         await watch.note(report, 30.0)
     assert service.history.availability(store_of(alice).feed_id.hex()) == share
+
+
+def test_a_node_that_was_off_since_the_start_counts_as_silent(alice: Catalog) -> None:
+    second = replace(SILENT_NODE, address=parse_address(f"node-02@{ALICE}"))
+    card = alice.reader.own_member_record()
+    card.nodes.extend(feed_pb2.NodeCard(address=str(node.address)) for node in (ANSWERS, second))
+    alice.writer.publish(card)
+    for registered in ([ANSWERS, second], [ANSWERS]):
+        assert counted(alice, registered, carol=State.ALIVE).unreadable_at_most == 10

@@ -50,7 +50,7 @@ from collective.health.store_safety import (
 from collective.identity import Credentials, PeerIdentity
 from collective.net.methods import Caller
 from collective.transfer.feeds.gossip_view import PeerState
-from collective.transfer.nodes.absent_nodes import unregistered_nodes
+from collective.transfer.nodes.absent_nodes import absent_nodes, unregistered_nodes
 from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
 from collective.transfer.peers.answer_times import PathTimes
 from collective.transfer.replicas.chunk_repair import ChunkRepair
@@ -159,7 +159,9 @@ class StatusService:
 
     def _assess(self, nodes: Sequence[NodeRecord], peers: Mapping[str, PeerState]) -> list[StoreSafety]:
         """Every DataStore that is not deleted."""
-        stores, reach = self.catalog.reader.datastores(), reach_of(self.catalog.reader, nodes, peers)
+        is_starting = self.catalog.clock.monotonic() - self.started_at < REGISTERING_SECONDS
+        awaited = unregistered_nodes(self.catalog.reader, self.nodes) if is_starting else set()
+        stores, reach = self.catalog.reader.datastores(), reach_of(self.catalog.reader, nodes, peers, awaited)
         self.catalog.file_counts.forget(store.feed_id for store in stores)
         return [assess(self.catalog, store, reach, self.history) for store in stores if not store.is_deleted]
 
@@ -167,7 +169,8 @@ class StatusService:
         """The machines that may be off at times, the silent nodes of such members, and each home while only such nodes
         of it are off. `of_others`: addresses of silent nodes by member."""
         asleep = self.sleepers.union(*(names for domain, names in of_others.items() if domain in self.sleepers))
-        silent = {**of_others, self.own.member_domain: [str(node.address) for node in nodes if node.status is None]}
+        own = [str(node.address) for node in nodes if node.status is None]
+        silent = {**of_others, self.own.member_domain: own + absent_nodes(self.catalog.reader, nodes)}
         return asleep.union(domain for domain, names in silent.items() if names and asleep.issuperset(names))
 
     # ------------------------------------------------------------ parts of the document

@@ -18,6 +18,7 @@ from collective.core.sizes import format_count, format_span, parse_duration
 from collective.health.finding import Finding
 from collective.health.history import HealthHistory
 from collective.transfer.feeds.gossip_view import PeerState
+from collective.transfer.nodes.absent_nodes import nodes_on_record
 from collective.transfer.nodes.directory import NodeRecord
 from collective.wire import feed_pb2
 
@@ -47,9 +48,11 @@ def _may_fail_reads(node: NodeRecord) -> bool:
     return not refuses_only_changes(node.status.last_disk_error)
 
 
-def reach_of(reader: Reader, nodes: Sequence[NodeRecord], peers: Mapping[str, PeerState]) -> Reach | None:
+def reach_of(
+    reader: Reader, nodes: Sequence[NodeRecord], peers: Mapping[str, PeerState], awaited: Set[str] = frozenset()
+) -> Reach | None:
     """None when there is no node and no peer answers, as while no coordinator runs. Of other members' nodes their
-    member records tell."""
+    member records tell. `awaited`: own nodes that had no time to register yet, and do not count as silent."""
     others = frozenset(domain for domain, state in peers.items() if state.connected)
     if not others and not nodes:
         return None
@@ -59,7 +62,8 @@ def reach_of(reader: Reader, nodes: Sequence[NodeRecord], peers: Mapping[str, Pe
     perhaps = surely.union(domain for domain, names in silent.items() if len(names) < len(cards[domain]))
     if any(node.status is not None for node in nodes):
         perhaps |= {reader.own_domain}
-        if not any(node.withholds_chunks for node in nodes):
+        unregistered = nodes_on_record(reader) - {str(node.address) for node in nodes} - awaited
+        if not unregistered and not any(node.withholds_chunks for node in nodes):
             surely |= {reader.own_domain}
     failing = frozenset({reader.own_domain} if any(map(_may_fail_reads, nodes)) else ())
     return Reach(surely, perhaps, silent, failing)
