@@ -15,6 +15,7 @@ from collective.catalog.commit import inode_numbers
 from collective.catalog.commit.batch import commit_operations, list_conflicts
 from collective.catalog.commit.inode_numbers import BLOCK_COUNT
 from collective.catalog.commit.preconditions import NUMBER_FIELDS, token_of
+from collective.catalog.queries.changed_folders import ChangedFolders
 from collective.catalog.tree.namespace import conflict_name
 from collective.catalog.tree.operations import MAX_NUMBER
 from collective.chunks import page_name
@@ -592,3 +593,15 @@ def test_a_name_that_a_datastore_took_meanwhile_is_a_conflict(bench: Bench) -> N
     outcomes = bench.commit(folder, inside, file, move, bench.make(b"old", mode=FOLDER))
     assert {b"inside", b"moved"} <= set(bench.tree().values())
     assert words(outcomes) == ["CONFLICT", "APPLIED", "APPLIED", "CONFLICT", "APPLIED"]
+
+
+def test_a_new_folder_hides_no_new_file_beside_it_from_media_servers(bench: Bench) -> None:
+    folders = ChangedFolders(bench.alice.reader)
+    folders.next()
+    bench.commit(bench.make(b"one", mode=FOLDER))
+    assert [folder.own_path for folder in folders.next()] == [b"/media/one"]
+    bench.commit(bench.make(b"two", mode=FOLDER), bench.make(b"film", data=b"x"))
+    assert b"/media" in [folder.own_path for folder in folders.next()]
+    gone = bench.alice.reader.tree.resolve(b"/media/film").number
+    bench.commit(bench.make(b"three", mode=FOLDER), bench.remove(1, b"film", gone))
+    assert b"/media" in [folder.own_path for folder in folders.next()]

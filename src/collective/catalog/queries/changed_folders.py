@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from collective.catalog.models import DataStore
 from collective.catalog.queries.reader import Reader
+from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 
 
 class ChangedFolder(NamedTuple):
@@ -35,7 +36,8 @@ class ChangedFolders:
         self._seen: dict[bytes, _Seen] = {}
 
     def next(self) -> list[ChangedFolder]:
-        """Of a new folder that has new ones only the first is named, and not the one that it was made in."""
+        """Of a new folder that has new ones only the first is named; the one that it was made in only
+        when files were written or removed there too."""
         changed = []
         for store in self._reader.datastores():
             feed = self._reader.feed(store.feed_id)
@@ -69,9 +71,12 @@ class ChangedFolders:
         changed = {inner(number) for number, date in now.dates.items() if before.dates.get(number, date) != date}
         query = "SELECT number FROM inodes WHERE store = ? AND content_change > ?"
         written = self._reader.database.column(query, store.store_number, before.content_change)
-        changed |= {_folder(inner(number)) for number in written}
+        of_files = {_folder(inner(number)) for number in written if number not in now.dates}
+        query = "SELECT DISTINCT parent FROM gone WHERE store = ? AND change >= ?"
+        removed_from = self._reader.database.column(query, store.store_number, (before.seq + 1) * CHANGES_PER_SEQ)
+        of_files |= {inner(number) for number in removed_from if number in now.dates}
         made_in = {_folder(folder) for folder in fresh}
-        return {folder for folder in fresh if _folder(folder) not in fresh} | (changed - made_in - fresh)
+        return {folder for folder in fresh if _folder(folder) not in fresh} | (((changed - made_in) | of_files) - fresh)
 
 
 def _folder(path: bytes) -> bytes:
