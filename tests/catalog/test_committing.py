@@ -19,7 +19,7 @@ from collective.catalog.queries.changed_folders import ChangedFolders
 from collective.catalog.tree.namespace import conflict_name
 from collective.catalog.tree.operations import MAX_NUMBER
 from collective.chunks import page_name
-from collective.core.errors import Full, Refused
+from collective.core.errors import Conflict, Full, Refused
 from collective.core.layout import ChunkReference, encode_page, encrypted_size
 from collective.wire import feed_pb2, submit_pb2
 
@@ -605,3 +605,15 @@ def test_a_new_folder_hides_no_new_file_beside_it_from_media_servers(bench: Benc
     gone = bench.alice.reader.tree.resolve(b"/media/film").number
     bench.commit(bench.make(b"three", mode=FOLDER), bench.remove(1, b"film", gone))
     assert b"/media" in [folder.own_path for folder in folders.next()]
+
+
+def test_the_path_of_a_datastore_hides_no_file(bench: Bench) -> None:
+    """Who sees the file is refused; carol does not, and hers stands beside it."""
+    bench.commit(bench.make(b"notes", data=b"text"))
+    datastores.create_datastore(bench.federation.catalogs["carol"].writer, b"/media/notes/hers", 0, 0, {})
+    bench.federation.sync()
+    tree = bench.alice.reader.tree
+    assert tree.resolve(b"/media/notes").size_bytes == 4
+    assert tree.resolve(tree.shown_path(bench.alice.reader.datastores()[-1])).owner == "carol.media.collective"
+    with pytest.raises(Conflict, match="/media/notes is a file"):
+        datastores.create_datastore(bench.alice.writer, b"/media/notes/old/mine", 0, 0, {})

@@ -169,7 +169,10 @@ def check_free(writer: FeedWriter, path: bytes, *, may_move: bool) -> None:
         )
     standing = None
     with suppress(Refused):  # what cannot be read from here can be hidden from nobody here
-        standing = writer.reader.tree.find(path)
+        standing, above = writer.reader.tree.find(path), path
+        while standing is None and (above := above.rpartition(b"/")[0]):
+            if (node := writer.reader.tree.find(above)) is not None and not node.is_directory:
+                raise Conflict(f"{_text(above)} is a file", "choose another path")
     if standing is None or standing.store_id is None or (moved and standing.number == ROOT_NUMBER):
         return
     store = writer.reader.store(standing.store_id)

@@ -88,15 +88,15 @@ class CommittedTree:
         """Where a DataStore stands in the joined tree."""
         return self.namespace.shown.get(store.feed_id, store.path)
 
-    def _walk(self, store: DataStore, names: Sequence[bytes]) -> tuple[int, int]:
-        """How many of the names exist as directories in a store, and the ino of the last one."""
+    def _walk(self, store: DataStore, names: Sequence[bytes]) -> tuple[int, int, bool]:
+        """How many of the names exist as directories in a store, the ino of the last, and whether a file is next."""
         number, depth = ROOT_NUMBER, 0
         for name in names:
             row = self._database.row(_LOOKUP, store.store_number, number, name)
             if row is None or not stat.S_ISDIR(row[1]):
-                break
+                return depth, located(store, number), row is not None
             number, depth = row[0], depth + 1
-        return depth, located(store, number)
+        return depth, located(store, number), False
 
     def get(self, ino: int) -> Node:
         """Raises: NotFound; Refused inside a DataStore that is not readable here."""

@@ -92,17 +92,18 @@ def _paths_shown(stores: Sequence[DataStore], own_domain: str) -> dict[bytes, by
 
 
 def join(
-    stores: Sequence[DataStore], own_domain: str, walk: Callable[[DataStore, Sequence[bytes]], tuple[int, int]]
+    stores: Sequence[DataStore], own_domain: str, walk: Callable[[DataStore, Sequence[bytes]], tuple[int, int, bool]]
 ) -> Joined:
     """Lay the DataStores, sorted by who was first here, into one tree.
 
-    `walk(store, names)` tells how many of the names exist as directories inside a DataStore, and the ino of the last.
+    `walk(store, names)` tells how many of the names exist as directories inside a DataStore, the ino of the last,
+    and whether a file has the next one.
     """
     joined = Joined(synthetic={ROOT_INO}, shown=_paths_shown(stores, own_domain))
     # outer ones first, so that inner ones find them
     for store in sorted(stores, key=lambda one: len(joined.shown[one.feed_id])):
         if not store.is_deleted:
-            _attach(joined, stores, store, walk)
+            _attach(joined, stores, store, walk, gives_way=store.owner != own_domain)
     for ino, store in joined.roots.items():
         if not store.readable and _keep_readable(joined, ino):
             joined.synthetic.add(ino)
@@ -125,8 +126,11 @@ def _attach(
     joined: Joined,
     stores: Sequence[DataStore],
     store: DataStore,
-    walk: Callable[[DataStore, Sequence[bytes]], tuple[int, int]],
+    walk: Callable[[DataStore, Sequence[bytes]], tuple[int, int, bool]],
+    *,
+    gives_way: bool,
 ) -> None:
+    """`gives_way`: a folder on its path gets the owner's suffix where it would hide a file."""
     shown = joined.shown[store.feed_id]
     outer = [
         other
@@ -140,7 +144,12 @@ def _attach(
         nearest = max(outer, key=lambda other: len(joined.shown[other.feed_id]))
         base = joined.shown[nearest.feed_id]
         names = shown[len(base) :].strip(b"/").split(b"/")
-        depth, parent = walk(nearest, names[:-1])
+        depth, parent, meets_file = walk(nearest, names[:-1])
+        if meets_file and gives_way:
+            beside = marked(b"/".join([base, *names[: depth + 1]]), b"@" + store.owner.encode())
+            joined.shown[store.feed_id] = b"/".join([beside, *names[depth + 1 :]])
+            _attach(joined, stores, store, walk, gives_way=False)
+            return
     else:
         base, parent, depth = b"", ROOT_INO, 0
         names = shown.strip(b"/").split(b"/")
