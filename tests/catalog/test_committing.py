@@ -617,3 +617,15 @@ def test_the_path_of_a_datastore_hides_no_file(bench: Bench) -> None:
     assert tree.resolve(tree.shown_path(bench.alice.reader.datastores()[-1])).owner == "carol.media.collective"
     with pytest.raises(Conflict, match="/media/notes is a file"):
         datastores.create_datastore(bench.alice.writer, b"/media/notes/old/mine", 0, 0, {})
+
+
+def test_a_long_chain_of_conflict_files_keeps_every_save(bench: Bench) -> None:
+    """alice edits each conflict file before bob's next save arrives."""
+    made = bench.make(b"text", data=b"0")
+    bench.commit(made)
+    for save in range(8):
+        (name,) = (name for name, data in bench.tree().items() if data == b"%d" % save)
+        number = bench.alice.reader.tree.resolve(b"/media/" + name).number
+        bench.commit(bench.write(number, b"%d" % save, b"hers", writer=ALICE), writer=ALICE)
+        bench.commit(bench.write(made.create.inode, b"%d" % save, b"%d" % (save + 1)))
+    assert sorted(bench.tree().values()) == [b"8", *[b"hers"] * 8]

@@ -255,7 +255,7 @@ class Batch:
                 obstacle = find_reservation(self._reserved, operation, self._here)
             if obstacle is None:
                 break
-            if self._resolver.follow_redirect(operation):
+            if attempt < MAX_REPAIRS - 1 and self._resolver.follow_redirect(operation):
                 continue
             if self._compare_and_set:
                 return Outcome(outcome=submit_pb2.MISSED, reason=obstacle.reason, errno=obstacle.errno)
