@@ -329,14 +329,17 @@ class LeaseService:
 
     def _note_out(self) -> None:
         if not self._marked:
-            self._marked = True
-            self._mark(True)
+            self._set_mark(out=True)
 
     def _note_in(self, now: float) -> None:
         """Remove the mark when no lease is out, of this run or the one before."""
         if self._marked and now >= self._doubt_until and not self.table.all_held(now):
-            self._marked = False
-            self._mark(False)
+            self._set_mark(out=False)
+
+    def _set_mark(self, *, out: bool) -> None:
+        with suppress(OSError):  # the disk is full or read-only: tried again with the next lease
+            self._mark(out)
+            self._marked = out
 
     def _wake(self) -> None:
         self._moved.set()
