@@ -24,10 +24,12 @@ PLAYER, COPIER = 1, 2
 @pytest.fixture
 def evening(names, sources, observer, tmp_path, monkeypatch):
     """Plays a film that needs 60 % of the line. Returns by how many seconds it was late at most, and the share of the
-    line that each reader got, the film first."""
+    line that each reader got, the film first. `copied_at`: the film is copied too, from that offset."""
 
-    async def run(copies, *, mbit=20, program="cp", film_after=0.0, copies_after=0.0, film_from="alice"):
-        loop, line_rate, data = asyncio.get_running_loop(), mbit * 125_000, bytes(80 * MIB)
+    async def run(
+        copies, *, mbit=20, program="cp", film_after=0.0, copies_after=0.0, film_from="alice", copied_at=None
+    ):
+        loop, line_rate, data = asyncio.get_running_loop(), mbit * 125_000, bytes(6 * mbit * MIB)
         rates, free_at, fetched, late = {"alice": LineRate(), "carol": LineRate()}, Counter(), Counter(), [0.0]
 
         async def fill(source, chunk, first, count, out):
@@ -38,12 +40,12 @@ def evening(names, sources, observer, tmp_path, monkeypatch):
             rates[home].answered(question, len(out), loop.time())
             fetched[source] += len(out)
 
-        async def read(content, thread, after, rate):
+        async def read(content, thread, after, rate, start=0):
             await asyncio.sleep(after)
-            content.thread = thread
-            for offset in range(0, len(data), READ_BYTES):
+            for offset in range(0, len(data) - start, READ_BYTES):
                 await asyncio.sleep(after + offset / rate - loop.time())
-                await reader.read(content, offset, READ_BYTES)
+                content.thread = thread
+                await reader.read(content, start + offset, READ_BYTES)
                 if thread == PLAYER:
                     late.append(loop.time() - after - offset / rate)
 
@@ -58,6 +60,8 @@ def evening(names, sources, observer, tmp_path, monkeypatch):
             film, *others = (reader.open(names.content(names.get(ino))) for ino in inos)
             tasks = [loop.create_task(read(film, PLAYER, film_after, 0.6 * line_rate))]
             tasks += [loop.create_task(read(other, COPIER, copies_after, float("inf"))) for other in others]
+            if copied_at is not None:
+                tasks.append(loop.create_task(read(film, COPIER, copies_after, float("inf"), copied_at)))
             ended, _ = await asyncio.wait(tasks, timeout=SECONDS)
             assert not ended
             for task in tasks:
@@ -75,6 +79,13 @@ def test_copies_get_what_a_film_leaves_of_the_line(evening, copies, film_after, 
     assert late_seconds < 1.5
     assert sum(shares) > 0.95
     assert min(shares) > 0.15 / copies
+
+
+@pytest.mark.parametrize(("copies", "copied_at"), [(0, 80 * MIB), (3, 80 * MIB), (3, 0)])
+def test_a_film_that_is_copied_too_keeps_its_priority(evening, copies, copied_at):
+    late_seconds, shares = evening(copies, copied_at=copied_at)
+    assert late_seconds < 1.5
+    assert sum(shares) > 0.95
 
 
 def test_other_programs_share_the_line_equally(evening):

@@ -17,8 +17,9 @@ from collective.core.sizes import MIB
 from collective.mount.library_interface import Source
 from collective.mount.read.blocks import Blocks
 from collective.mount.read.queues import COPY_PROGRAMS, FetchQueue
-from collective.mount.read.read_ahead import ReadAhead
+from collective.mount.read.read_ahead import ReadAhead, Stream
 from collective.mount.read.retry import Outage
+from collective.mount.read.shares import ACTIVE_SECONDS
 from collective.mount.settings import MountSettings
 
 PLAYED_BYTES = 16 * MIB  # a smaller file is no film
@@ -33,7 +34,7 @@ def content_key(reference: VersionReference) -> tuple[bytes, bytes]:
 class Content:
     """`users` are open handles, `busy` counts reads and fetches under way; the first read opens `source`, and finds out
     its `blocks`. `last_quarter`: where it begins, until a player was there. `thread` opened the handle that was read
-    last; 0: unknown."""
+    last; 0: unknown. What copies want counts in `copy_fetches`, not in `fetches`: a player does not wait behind it."""
 
     reference: VersionReference
     readahead: ReadAhead
@@ -42,6 +43,7 @@ class Content:
     busy: int = 0
     thread: int = 0
     fetches: FetchQueue = field(default_factory=FetchQueue)
+    copy_fetches: FetchQueue = field(default_factory=FetchQueue)
     source: Source | None = None
     blocks: Blocks | None = None
     outage: Outage = field(default_factory=Outage)
@@ -56,11 +58,15 @@ class Content:
     def idle(self) -> bool:
         return not self.users and not self.busy
 
-    @property
-    def is_copied(self) -> bool:
+    def note_reader(self, stream: Stream) -> None:
+        """`thread` just read in this stream. Its name is not looked up for a home nearby."""
+        if self.source is not None and self.source.distant_home is None:
+            return
         if self._program[0] != self.thread:
             self._program = self.thread, program_name(self.thread)
-        return self._program[1] in COPY_PROGRAMS
+        if self._program[1] not in COPY_PROGRAMS:
+            stream.played_at = stream.seen
+        stream.is_copy = stream.seen - stream.played_at >= ACTIVE_SECONDS
 
 
 class ContentTable:

@@ -96,9 +96,18 @@ class Fetches:
         if not content.readahead.wants_more:
             self.forget(content)
             return
+        kinds = {stream.is_copy for stream in content.readahead.streams}
+        begun = [self._begin_ahead(content, source, blocks, is_copy=is_copy) for is_copy in sorted(kinds)]
+        if all(begun):
+            self.forget(content)
+        else:
+            self._hungry[content] = None
+
+    def _begin_ahead(self, content: Content, source: Source, blocks: Blocks, *, is_copy: bool) -> bool:
+        """The same for its copies, or for its other readers. Whether all that they want was begun."""
         now = asyncio.get_running_loop().time()
         step = step_of(source)
-        queue, most_bytes = self._window(content, source)
+        queue, most_bytes = self._window(content, source, is_copy=is_copy)
         # while a program waits for bytes, the wire and the processors are for those; a thin line has its own limit
         is_waited_for = self.count > self._ahead_count and step == RUN_BYTES
         allowed = BESIDE_DEMANDED if is_waited_for else self._settings.parallel_fetches
@@ -106,10 +115,9 @@ class Fetches:
             # a file that nobody reads yet gets what all others leave of the line
             if (queue if content.readahead.proven_bytes else self._all).size_bytes + step > most_bytes:
                 break
-            span = content.readahead.take(now, step)
+            span = content.readahead.take(now, step, is_copy=is_copy)
             if span is None:
-                self._hungry.pop(content, None)
-                return
+                return True
             index = span.start // blocks.size_bytes
             slot = self._cache.obtain((content.key, index), blocks.size_of(index), now, ahead=True)
             if slot is None:
@@ -118,7 +126,7 @@ class Fetches:
             if not slot.valid and not slot.pending and not slot.pins:
                 slot.unread_since = now
             self.launch(content, source, blocks, slot, index, span, ahead=True)
-        self._hungry[content] = None
+        return False
 
     def launch(
         self,
@@ -136,9 +144,9 @@ class Fetches:
         `in_turn`: each waits until the line has room, as those of copies always do beside a film. Others start at once,
         since the disk cache may have them."""
         self.check_open()
-        queues = self._queues(content, source)
-        queue, most_bytes = self._window(content, source)
-        in_turn |= queue is not content.fetches
+        queues = self._queues(content, source, is_copy=span.is_copy)
+        queue, most_bytes = self._window(content, source, is_copy=span.is_copy)
+        in_turn |= span.is_copy and self.beside_film(source) is not None
         for first, count in stretches(slot.absent(_within(blocks, index, span)), step_of(source) // SEGMENT_BYTES):
             done: Done = asyncio.get_running_loop().create_future()
             after = queue.must_end(most_bytes - count * SEGMENT_BYTES) if in_turn else None
@@ -156,25 +164,28 @@ class Fetches:
             out = slot.segments(first, count)
             self._start(self._fill_slot(content, slot, fetch, partial(source.fill, chunk, segment, count, out)))
 
-    def _queues(self, content: Content, source: Source) -> list[FetchQueue]:
+    def _queues(self, content: Content, source: Source, *, is_copy: bool) -> list[FetchQueue]:
         """The queues in which a fetch counts that begins now."""
-        queues = [self._all, content.fetches]
+        queues = [self._all, content.copy_fetches if is_copy else content.fetches]
         if (home := source.distant_home) is not None:
             line = self._lines[home]
-            if content.is_copied:
+            if is_copy:
                 queues.append(line.copies)
             elif content.size_bytes >= PLAYED_BYTES and content.readahead.proven_bytes:
                 queues.append(line.films)
                 line.played_at = asyncio.get_running_loop().time()
         return queues
 
-    def _window(self, content: Content, source: Source) -> tuple[FetchQueue, int]:
+    def _window(self, content: Content, source: Source, *, is_copy: bool) -> tuple[FetchQueue, int]:
         """The queue that limits the content's fetches, and how many bytes of it may be in flight."""
-        if (home := source.distant_home) is not None and content.is_copied:
-            line = self._lines[home]
-            if asyncio.get_running_loop().time() - line.played_at < ACTIVE_SECONDS:
-                return line.copies, source.ahead_bytes - line.films.size_bytes
-        return content.fetches, source.ahead_bytes
+        if is_copy and (line := self.beside_film(source)) is not None:
+            return line.copies, source.ahead_bytes - line.films.size_bytes
+        return content.copy_fetches if is_copy else content.fetches, source.ahead_bytes
+
+    def beside_film(self, source: Source) -> Line | None:
+        """The line to the source's home, if that is distant and a film plays from there."""
+        line = self._lines.get(source.distant_home or "")
+        return line if line and asyncio.get_running_loop().time() - line.played_at < ACTIVE_SECONDS else None
 
     async def wait_for(self, slot: Slot, needed: int) -> None:
         """Wait for the fetches that bring `needed`. Raises the error of a demanded one."""

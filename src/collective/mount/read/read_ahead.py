@@ -38,17 +38,19 @@ _BY_PROOF = attrgetter("proven", "seen")
 
 @dataclass(frozen=True, slots=True)
 class Span:
-    """Bytes `start` up to `end` (exclusive) of a content."""
+    """Bytes `start` up to `end` (exclusive) of a content; `is_copy` as of the stream that wants them."""
 
     start: int
     end: int
+    is_copy: bool = False
 
 
 @dataclass(eq=False, slots=True)
 class Stream:
     """One reader, which began at `began`: bytes below `frontier` were asked for, below `scheduled` fetching has begun.
     Once a run was read `window` bytes beyond the frontier may be fetched, until then what lies before `first_end`.
-    `waiting` requests of it wait for a home that is away."""
+    `waiting` requests of it wait for a home that is away. `is_copy`: only copying programs read here lately; another
+    one did at `played_at`."""
 
     frontier: int
     scheduled: int
@@ -58,6 +60,8 @@ class Stream:
     began: float = 0.0
     seen: float = 0.0
     waiting: int = 0
+    is_copy: bool = False
+    played_at: float = float("-inf")
 
 
 class ReadAhead:
@@ -121,12 +125,12 @@ class ReadAhead:
         """False when `take` would certainly return nothing."""
         return any(stream.scheduled < self._limit(stream) for stream in self._streams)
 
-    def take(self, now: float, step_bytes: int = RUN_BYTES) -> Span | None:
-        """The next bytes to fetch ahead, up to an edge of steps, the most recent reader first; None when there is
-        nothing to do."""
+    def take(self, now: float, step_bytes: int = RUN_BYTES, *, is_copy: bool = False) -> Span | None:
+        """The next bytes to fetch ahead, up to an edge of steps, the most recent reader first among the copies, or
+        among the others; None when there is nothing to do."""
         since = max((now - IDLE_SECONDS, *(stream.began for stream in self._streams)))
         for stream in sorted(self._streams, key=lambda stream: -stream.seen):
-            if stream.seen >= since and (span := self._next(stream, step_bytes)) is not None:
+            if stream.seen >= since and stream.is_copy == is_copy and (span := self._next(stream, step_bytes)):
                 stream.scheduled = span.end
                 return span
         return None
@@ -152,7 +156,7 @@ class ReadAhead:
         distant film's beginning up to where a request of the kernel ends the next time, when that part is cached."""
         step = step_bytes if stream.window >= RUN_BYTES else SEGMENT_BYTES
         last_step = REQUEST_BYTES if stream.first_end and step == SEGMENT_BYTES else step
-        return Span(start // step * step, min(self._size_bytes, -(-end // last_step) * last_step))
+        return Span(start // step * step, min(self._size_bytes, -(-end // last_step) * last_step), stream.is_copy)
 
     def _nearest(self, offset: int, end: int) -> Stream | None:
         best, best_distance = None, REACH_BYTES + 1
@@ -196,4 +200,4 @@ class ReadAhead:
             else:
                 end = limit // SEGMENT_BYTES * SEGMENT_BYTES
         start = start // SEGMENT_BYTES * SEGMENT_BYTES
-        return Span(start, end) if start < end else None
+        return Span(start, end, stream.is_copy) if start < end else None

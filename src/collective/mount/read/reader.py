@@ -225,6 +225,7 @@ class ContentReader:
         self.check_right(content.reference, RIGHT_OF_OPEN_SECONDS)
         now = asyncio.get_running_loop().time()
         stream = content.readahead.observe(offset, length, now)
+        content.note_reader(stream)
         if stream.window:
             stream.window = min(stream.window, self._shares.window(stream, now))
             if content.size_bytes >= PLAYED_BYTES and stream.proven >= MIB:  # scanners read less
