@@ -88,6 +88,13 @@ def test_a_film_that_is_copied_too_keeps_its_priority(evening, copies, copied_at
     assert sum(shares) > 0.95
 
 
+@pytest.mark.parametrize("copies", [1, 4])
+def test_a_film_has_priority_on_a_line_that_carries_more_than_the_parallel_fetches(evening, copies):
+    late_seconds, shares = evening(copies, mbit=85, copies_after=1)
+    assert late_seconds < 1.5
+    assert sum(shares) > 0.95
+
+
 def test_other_programs_share_the_line_equally(evening):
     _, shares = evening(1, program="vlc")
     assert shares == pytest.approx([0.5, 0.5], abs=0.05)

@@ -110,8 +110,9 @@ class Fetches:
         queue, most_bytes = self._window(content, source, is_copy=is_copy)
         # while a program waits for bytes, the wire and the processors are for those; a thin line has its own limit
         is_waited_for = self.count > self._ahead_count and step == RUN_BYTES
-        allowed = BESIDE_DEMANDED if is_waited_for else self._settings.parallel_fetches
-        while self._ahead_count < min(allowed, self._settings.parallel_fetches):
+        # copies leave one fetch to a film, which then gets each that ends until it has enough
+        allowed = self._settings.parallel_fetches - (is_copy and self.beside_film(source) is not None)
+        while self._ahead_count < (min(allowed, BESIDE_DEMANDED) if is_waited_for else allowed):
             # a file that nobody reads yet gets what all others leave of the line
             if (queue if content.readahead.proven_bytes else self._all).size_bytes + step > most_bytes:
                 break
@@ -179,7 +180,8 @@ class Fetches:
     def _window(self, content: Content, source: Source, *, is_copy: bool) -> tuple[FetchQueue, int]:
         """The queue that limits the content's fetches, and how many bytes of it may be in flight."""
         if is_copy and (line := self.beside_film(source)) is not None:
-            return line.copies, source.ahead_bytes - line.films.size_bytes
+            window_bytes = min(source.ahead_bytes, self._settings.parallel_fetches * step_of(source))
+            return line.copies, window_bytes - line.films.size_bytes
         return content.copy_fetches if is_copy else content.fetches, source.ahead_bytes
 
     def beside_film(self, source: Source) -> Line | None:
