@@ -55,7 +55,7 @@ class Folder:
         self.fetched: list[int] = []
         self.calls: list[int] = []
         self.listed: list[int] = []
-        self.time, self.is_playing = 0.0, False
+        self.time, self.is_playing, self.is_yielding = 0.0, False, False
         self.sources = self
         self.prefetcher = Prefetcher(cast(Any, self), self.unread, cast(Any, self), lambda: self.time)
 
@@ -79,6 +79,9 @@ class Folder:
 
     def fetch_beginning(self, content: Any) -> None:
         self.note([self.numbers[content.version_id]])
+
+    def yields_to_film(self, node: Any) -> bool:
+        return self.is_yielding
 
     def open_prefetched(self, content: Any) -> bool:
         assert self.numbers[content.version_id] in self.fetched
@@ -266,6 +269,14 @@ def test_a_film_keeps_its_share_of_the_line(names: MemoryNames) -> None:
     assert tree.misses(range(20)) == 20
     tree.is_playing = False
     assert tree.misses(range(20, 40)) == 1
+
+
+def test_a_copy_of_small_files_gets_nothing_prefetched_beside_a_film(names: MemoryNames) -> None:
+    folder = Folder(names, distant=True)
+    folder.is_yielding = True
+    assert folder.misses(range(20)) == 20
+    folder.is_yielding = False
+    assert folder.misses(range(20, 40)) == 1
 
 
 def test_two_programs_in_trees_of_their_own(names: MemoryNames) -> None:

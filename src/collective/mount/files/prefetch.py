@@ -16,7 +16,8 @@ its own, and time on a thin line, so they wait in the plan until they are likely
 Read-ahead goes on from file to file: a scan that read some bytes of whole files has as many fetched of the next ones
 with that suffix. A scan that skips many files, as an incremental backup does, would wait on a thin line for what it
 does not want: from a distant home it gets only first bytes, and only within one folder. So does any scan while a
-film plays.
+film plays. A copy from the film's home gets none: they come over the coordinator's connection, which takes half of the
+line as soon as it is never idle.
 """
 
 from __future__ import annotations
@@ -223,9 +224,9 @@ class Prefetcher:
             else:
                 before, scan = None, _Scan(entry, 0.0, {suffix(name)})
             self._scans[parent_ino], self._last_folder, scan.opened_at = scan, parent_ino, self._now()
-            if scan.plan is not None:
-                self._fetch(scan.plan, scan)
             if before is not None:
+                if scan.plan is not None:
+                    self._fetch(scan.plan, scan, before)
                 self._read_ahead(scan, before)
         except CollectiveError:  # the folder is gone, or not readable any more
             self._scans.pop(parent_ino, None)
@@ -315,7 +316,7 @@ class Prefetcher:
 
     # ------------------------------------------------------------------ fetching them
 
-    def _fetch(self, plan: _Plan, scan: _Scan) -> None:
+    def _fetch(self, plan: _Plan, scan: _Scan, before: Entry) -> None:
         """Let the plan grow, and fetch what is due of it."""
         if added := self._next_files(plan, scan, plan.growth()):
             distant = self._reader.sources.prefetch([file.content for file in added.values()])
@@ -325,6 +326,8 @@ class Prefetcher:
             plan.files |= added
             plan.has_distant |= bool(distant)
         for file in plan.due(beside_film=self._reader.is_playing):
+            if self._reader.yields_to_film(before.node):
+                break
             file.is_begun = True
             with suppress(NotFound):  # it may have been read or removed since it was planned
                 if self._unread(file.entry.node) is not None:

@@ -167,6 +167,13 @@ class ContentReader:
         content = self._contents.find((node.store_id, node.version_id))
         return content is not None and content.readahead.proven_bytes >= content.size_bytes * 3 // 4
 
+    def yields_to_film(self, node: Node) -> bool:
+        """Whether this file was copied lately from a home from which a film plays."""
+        content = self._contents.find((node.store_id, node.version_id))
+        if content is None or content.source is None or self._fetches.beside_film(content.source) is None:
+            return False
+        return any(stream.is_copy for stream in content.readahead.streams)
+
     def read_ahead(self, reference: VersionReference, size_bytes: int) -> None:
         """Fetch so many of the first bytes, since a program will probably read them; not while a film plays, which
         needs the line more. May be repeated."""
