@@ -7,6 +7,7 @@ import os
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -192,6 +193,21 @@ async def test_a_read_waits_shorter_for_a_copy_that_no_home_reports_than_for_a_h
     await source.close()
     await fetcher.close()
     await node.stop()
+
+
+async def test_a_file_that_was_never_read_counts_from_when_its_home_went_away(world: World) -> None:
+    """Else a scan of a library would wait five minutes for each of that home's files."""
+    node = await world.node("alice")
+    await world.put(node, os.urandom(70_001))
+    world.open = AsyncMock(side_effect=Unreachable("away"))  # type: ignore[method-assign]
+    fetcher, clock = world.fetcher(), ManualClock()
+    fetcher.absences = Absences(clock)
+    for seconds in (0, 200, 400):
+        with pytest.raises(Unreachable) as caught:
+            await world.read_all(fetcher)
+        assert caught.value.away_seconds == seconds
+        clock.advance(200)
+    await fetcher.close()
 
 
 def test_how_long_nobody_has_answered() -> None:

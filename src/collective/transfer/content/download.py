@@ -263,6 +263,7 @@ class VersionSource:
             raise Unreachable(
                 f"no home that has the file answers: {'; '.join(reasons) or 'none reports a copy'}",
                 "try again when one of them is back; `collective status` says which are away",
+                self._away_seconds(reasons),
             )
 
     async def _take_cached(self, index: int, take: Callable[[bytes, bytes], None], *, is_last: bool = False) -> bool:
@@ -458,11 +459,15 @@ class VersionSource:
         message = f"no holder gave the bytes: {'; '.join(reasons) or 'no member holds them'}"
         if lacks and all(lacks):  # no member is away that might have it: there is nothing to wait for
             raise Corrupt(message)
-        away_seconds = self._fetcher.absences.seconds(self._holders.domains()) if reasons else LOST_SECONDS
+        away_seconds = self._away_seconds(reasons)
         if any(lacks) and not self._fetcher.reader.holders(self._reference.store_id, self._reference.version_id):
             away_seconds = max(away_seconds, LOST_SECONDS)  # former holders rarely still have it: wait less long
             message = f"the file is damaged (store it again, or try when its former holders are back); {message}"
         raise Unreachable(message, away_seconds=away_seconds)
+
+    def _away_seconds(self, reasons: list[str]) -> float:
+        """For how long the holders have been away that failed for these reasons."""
+        return self._fetcher.absences.seconds(self._holders.domains()) if reasons else LOST_SECONDS
 
     def _may_read(self) -> bool:
         return self._fetcher.reader.may_read_here(self._reference.store_id, self._fetcher.clock.wall())
