@@ -17,7 +17,7 @@ import pytest
 from support.clocks import ManualClock
 from support.nodes import CHUNK, CLOCK, FOREVER, SECRET, STORE_ID, Connection, World, copy
 
-from collective.chunks import EncryptedChunk, derive_chunk_key, encrypt_chunk
+from collective.chunks import EncryptedChunk, compute_layout_hash, derive_chunk_key, encrypt_chunk
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, NotFound, Refused, Unreachable
 from collective.identity import ComponentKind, generate_signing_key
@@ -575,3 +575,19 @@ async def test_a_node_that_answers_for_other_chunks_than_were_asked_is_corrupt()
     node.call.return_value = DataReply(lane_pb2.HasReply(present=[True]).SerializeToString(), memoryview(b""))
     with pytest.raises(Corrupt, match="1 chunks of 2"):
         await ask_present(node, 1, [(b"a" * 32, 20), (b"b" * 32, 20)], 1.0)
+
+
+@pytest.mark.parametrize(("stored_bytes", "stated_bytes"), [(5000, 60_000), (CHUNK, 2 * CHUNK)])
+async def test_chunks_that_do_not_add_up_to_the_size_are_not_read(
+    world: World, stored_bytes: int, stated_bytes: int
+) -> None:
+    """The rest of the reader's buffer holds bytes of the file that it was used for before."""
+    layout = (await world.put(await world.node("alice"), os.urandom(stored_bytes))).layout
+    layout.size_bytes = stated_bytes
+    layout.layout_hash = compute_layout_hash(layout)
+    fetcher = world.fetcher()
+    try:
+        with pytest.raises(CollectiveError):
+            await world.read_all(fetcher)
+    finally:
+        await fetcher.close()

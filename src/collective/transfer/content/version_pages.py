@@ -11,7 +11,7 @@ from collective.catalog import VersionReference
 from collective.chunks import decrypt_key_page, page_name
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import Corrupt
-from collective.core.layout import ChunkReference, decode_page
+from collective.core.layout import CHUNKS_PER_PAGE, ChunkReference, VersionLayout, decode_page
 from collective.wire import control_pb2, feed_pb2
 
 PAGES_KEPT = 16  # 35 KB each, 4 GiB of a version
@@ -82,4 +82,8 @@ class VersionPages:
         chunks, keys = decode_page(public), decrypt_key_page(self._store_key, encrypted)
         if len(chunks) != len(keys):
             raise Corrupt("a page and its keys do not match")
+        shape = VersionLayout(self._layout.size_bytes, self._layout.chunk_size_bytes)
+        listed = range(shape.chunk_count)[index * CHUNKS_PER_PAGE : (index + 1) * CHUNKS_PER_PAGE]
+        if [chunk.size_bytes for chunk in chunks] != [*map(shape.chunk_size, listed)]:
+            raise Corrupt("the chunks listed do not add up to the file's size")
         self._pages[index] = Page(public, encrypted, chunks, keys)
