@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from support.nodes import CHUNK, CLOCK, Parts, World
@@ -200,4 +201,21 @@ async def test_the_limit_holds_where_files_have_no_holes(tmp_path: Path, monkeyp
         cache.keep(run, bytes(16 * HASH_BYTES), memoryview(bytes(run.encrypted_bytes)), lambda: None)
         await cache.has_written(0)
         assert sum(path.stat().st_blocks * 512 for path in tmp_path.glob("new/*/*")) <= limit
+    cache.close()
+
+
+@pytest.mark.parametrize("lacks_room", [False, True])
+async def test_a_page_that_was_not_written_is_written_the_next_time(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, lacks_room: bool
+) -> None:
+    """Without it, the chunks that are cached later are of no use while their holders are away."""
+    cache = open_cache(tmp_path)
+    with monkeypatch.context() as full:
+        full.setattr(Room, "take", Mock(return_value=not lacks_room))
+        full.setattr(ReadCache, "write_pages", Mock(side_effect=OSError(errno.ENOSPC, "full")))
+        cache.keep_pages(b"name", b"public", b"sealed")
+        await cache.has_written(0)
+    cache.keep_pages(b"name", b"public", b"sealed")
+    await cache.has_written(0)
+    assert await cache.pages(b"name") == (b"public", b"sealed")
     cache.close()

@@ -162,7 +162,7 @@ class DiskCache:
         if self._is_closed or self._queued_bytes + len(encrypted) > QUEUE_BYTES:
             written()
             return
-        self._write(len(encrypted), partial(self._files.write, run, hashes, encrypted), written)
+        self._write(len(encrypted), partial(self._files.write, run, hashes, encrypted), lambda _: written())
 
     def keep_pages(self, name: bytes, public: bytes, encrypted: bytes) -> None:
         """Write a version's pages, without which its chunks are of no use while the holders are away."""
@@ -170,20 +170,26 @@ class DiskCache:
             return
         if len(self._names) < MOST_NAMES:
             self._names.add(name)
-        self._write(len(public) + len(encrypted), partial(self._files.write_pages, name, public, encrypted))
 
-    def _write(self, size_bytes: int, write: Callable[[], int], written: Callable[[], None] = lambda: None) -> None:
-        def write_in_limits() -> None:
-            if self._room.take(size_bytes):
+        def on_end(is_written: bool) -> None:
+            if not is_written:
+                self.forget_pages(name)
+
+        self._write(len(public) + len(encrypted), partial(self._files.write_pages, name, public, encrypted), on_end)
+
+    def _write(self, size_bytes: int, write: Callable[[], int], on_end: Callable[[bool], None]) -> None:
+        def write_in_limits() -> bool:
+            if has_room := self._room.take(size_bytes):
                 self._room.take(max(0, write() - size_bytes))
+            return has_room
 
         self._queued_bytes += size_bytes
         writing = asyncio.get_running_loop().run_in_executor(self._writer, write_in_limits)
 
-        def ended(done: asyncio.Future[None]) -> None:
+        def ended(done: asyncio.Future[bool]) -> None:
             self._queued_bytes -= size_bytes
-            written()
             error = None if done.cancelled() else done.exception()
+            on_end(not done.cancelled() and error is None and done.result())
             if isinstance(error, OSError):
                 self.failure = disk_error(error, f"not all could be written into the cache in {self._files.folder}")
             if error is not None and not self._is_failing:
