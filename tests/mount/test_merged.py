@@ -218,16 +218,18 @@ def test_prefetch_enters_a_large_folder_only_once_it_is_prepared(homes: Homes, m
     assert planned() == [b"1", b"2", b"3", b"4", b"z"]
 
 
-def test_a_key_that_is_on_its_way_never_makes_a_list_shorter(homes: Homes) -> None:
+@pytest.mark.parametrize("path", [b"/media", b"/media/films"])
+def test_a_key_that_is_on_its_way_never_makes_a_list_shorter(homes: Homes, path: bytes) -> None:
     """Its owner has made a new one, since another member lost the right: the folders say so until it is there."""
-    put(homes.bob, b"/media/film.mkv")
+    homes.tree = MergedTree(homes.carol.reader, [MergedPath(path)], homes.federation.clock)
+    put(homes.bob, path + b"/film.mkv")
     homes.federation.sync()
     assert homes.names() == ["film.mkv"]
     store = homes.bob.reader.tree.datastore_at(b"/media", "bob.media.collective")[0]
     with homes.carol.database.change() as connection:
         connection.execute("DELETE FROM keys WHERE feed_id = ?", (store.feed_id,))
         note_joined(connection)
-    put(homes.carol, b"/media/hers.mkv")
+    put(homes.carol, path + b"/hers.mkv")
     with pytest.raises(Refused, match="has not come yet"):
         homes.names()
 

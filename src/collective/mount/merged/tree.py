@@ -352,7 +352,8 @@ class MergedTree:
                     found.append(_Origin(names, top, _short(store), store.readable))
                 elif path_covers(store.path, path):
                     with suppress(NotFound, Refused):
-                        inside = self._inside(top, path[len(store.path) :].strip(b"/").split(b"/"))
+                        below = path[len(store.path) :].strip(b"/").split(b"/")
+                        inside = self._inside(top, below) if store.readable else top  # which may have the folder
                         found.append(_Origin((), inside, _short(store), store.readable))
         return found
 
