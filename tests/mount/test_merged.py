@@ -328,3 +328,19 @@ async def test_a_film_plays_from_the_home_that_answers(homes: Homes, monkeypatch
         off.clear()
         off.add(now_off)
         assert await played_from() == expected
+
+
+def test_an_open_file_keeps_its_size_when_another_homes_changes(homes: Homes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A large folder is not compared again for that, and the kernel would cut the film at the other one's end."""
+    monkeypatch.setattr("collective.mount.merged.tree.LARGE", 0)
+    for catalog in (homes.carol, homes.bob):
+        put_film(catalog, b"/media/Up.mkv", [catalog.own_domain])
+    homes.federation.sync()
+    tree, film = homes.tree, homes.ino("Up.mkv")
+    _, bobs = tree.versions(film)
+    tree.choose(film, bobs)
+    tree.opened(tree.get(film))
+    put(homes.carol, b"/media/Up.mkv", b"short")
+    root = tree.root().ino
+    for node in (tree.get(film), tree.lookup(root, b"Up.mkv"), tree.list(root)[0][1]):
+        assert node.size_bytes == tree.content(node).size_bytes == 5000

@@ -161,7 +161,7 @@ class MergedTree:
             known = self._reader.tree.get_many(files + folders)
             for number, entry in zip(numbers, entries, strict=True):
                 first = known.get(entry.inos[0]) if entry.kind != stat.S_IFDIR else None
-                if first is not None:
+                if first is not None and number not in self._open:
                     found.append((entry.name, _file_node(number, first)))
                     continue
                 with suppress(NotFound):  # it has gone since
@@ -417,6 +417,8 @@ class MergedTree:
             first = next((nodes[one] for one in entry.inos if one in nodes), None)
         if first is None:
             raise NotFound("there is no such file any more")
+        if (opened := self._open.get(ino, first.ino)) != first.ino:  # in a large folder their sizes may differ by now
+            first = first._replace(size_bytes=self._reader.tree.get_many([opened]).get(opened, first).size_bytes)
         return _file_node(ino, first)
 
     def _folder_node(self, ino: int, inos: Sequence[int], known: Mapping[int, Node] = NOTHING_KNOWN) -> Node:
