@@ -252,6 +252,13 @@ def test_the_mount_table_is_read_with_its_escapes(tmp_path: Path) -> None:
     assert find_mount(Path("/mnt/two"), table) is None
 
 
+@pytest.mark.parametrize("name", ["/mnt/disk\r", "/mnt/a\fb", "/mnt/a\u2028b"])
+def test_only_a_newline_ends_a_line_of_the_mount_table(tmp_path: Path, name: str) -> None:
+    table = tmp_path / "mountinfo"
+    table.write_text(f"38 35 0:46 / {name} rw - ext4 /dev/sda rw\n")
+    assert find_mount(Path(name), table) is not None
+
+
 def test_read_ahead_of_what_is_not_mounted_is_told(tmp_path: Path) -> None:
     assert "mount table" in raise_read_ahead(tmp_path, 1 << 20)
 

@@ -75,7 +75,7 @@ def find_mount(directory: Path, table: Path = MOUNT_TABLE) -> MountEntry | None:
 def _mounts(table: Path) -> list[MountEntry]:
     """All lines of the table, in the order in which they were mounted."""
     found = []
-    for line in table.read_text(errors="surrogateescape").splitlines():
+    for line in os.fsdecode(table.read_bytes()).split("\n")[:-1]:  # other line breaks are not escaped
         before, _, after = line.partition(" - ")
         fields, rest = before.split(" "), after.split(" ")
         found.append(MountEntry(Path(_unescape(fields[4])), fields[2], rest[0], _unescape(rest[1])))
