@@ -618,3 +618,19 @@ async def test_a_signal_ends_a_direct_read_of_what_is_away_and_no_other(
             assert await ended.wait() == -number
         away_now = False
         assert (await patient.communicate())[0] == film[: 4 * KIB]
+
+
+async def test_a_large_direct_read_waits_for_a_home_that_restarts(
+    mounted: Mounted, names: MemoryNames, sources: MemorySources
+) -> None:
+    """The kernel splits it into requests that look like its read-ahead, but does not repeat those that fail."""
+    film = pattern_bytes(1, 6 * MIB)
+    names.make_file(b"film", film)
+    sources.failure = Unreachable("the node is starting")
+    async with mounted() as library:
+        dd = "dd", f"if={library}/film", "iflag=direct", "bs=6M", "count=1"
+        reader = await asyncio.create_subprocess_exec(*dd, stdout=asyncio.subprocess.PIPE)
+        await until(lambda: sum(fill[:2] == (0, 0) for fill in sources.fills) > 3)
+        sources.failure = None
+        is_whole = (await reader.communicate())[0] == film
+    assert is_whole

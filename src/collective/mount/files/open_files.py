@@ -312,23 +312,23 @@ class OpenFiles:
         dirty = self._written.dirty.get(opened.ino) if self._written is not None else None
         if dirty is not None:
             self._use_base(opened, dirty)
-            return await self._read_dirty(opened, dirty, offset, length)
+            return await self._read_dirty(handle, dirty, offset, length)
         counter = self._view.change_counter()
         if opened.seen != counter:
             with suppress(NotFound):  # removed: its content is the one it had
                 self._look(opened, self._view.get(opened.ino), counter)
-        if opened.content is not None:
-            opened.content.thread = handle.thread
-        return await self._read_base(opened, offset, length)
+        return await self._read_base(handle, offset, length)
 
-    async def _read_base(self, opened: OpenInode, offset: int, length: int) -> bytes | memoryview:
+    async def _read_base(self, handle: FileHandle, offset: int, length: int) -> bytes | memoryview:
+        opened = handle.opened
         if opened.content is None:
             return opened.inline[offset : offset + length]
         if offset >= opened.content.last_quarter and self.reader.is_nearly_played(opened.content):
             self.on_nearly_played(opened.ino)
-        return await self.reader.read(opened.content, offset, length)
+        opened.content.thread = handle.thread
+        return await self.reader.read(opened.content, offset, length, direct=handle.direct)
 
-    async def _read_dirty(self, opened: OpenInode, dirty: DirtyFile, offset: int, length: int) -> bytes | memoryview:
+    async def _read_dirty(self, handle: FileHandle, dirty: DirtyFile, offset: int, length: int) -> bytes | memoryview:
         assert self._written is not None
         pieces = dirty.plan(offset, length)
         if not pieces:
@@ -336,8 +336,8 @@ class OpenFiles:
         if len(pieces) == 1 and pieces[0].seq > 0:
             return self._written.written(pieces[0])
         if len(pieces) == 1 and pieces[0].seq == BASE:
-            return await self._read_base(opened, offset, pieces[0].end - offset)
-        content, inline = opened.content, opened.inline
+            return await self._read_base(handle, offset, pieces[0].end - offset)
+        content, inline = handle.opened.content, handle.opened.inline
         whole = bytearray(pieces[-1].end - offset)
         below = []
         for piece in pieces:  # the journal's part first: what waits below must not see it go
@@ -349,7 +349,7 @@ class OpenFiles:
             if content is None:
                 data: bytes | memoryview = inline[piece.start : piece.end]
             else:
-                data = await self.reader.read(content, piece.start, piece.end - piece.start)
+                data = await self.reader.read(content, piece.start, piece.end - piece.start, direct=handle.direct)
             whole[piece.start - offset : piece.end - offset] = data
         return memoryview(whole)
 

@@ -221,8 +221,8 @@ class ContentReader:
             if forgotten.source is not None and not forgotten.source.is_idle:
                 self._start(self._close_source(forgotten))
 
-    async def read(self, content: Content, offset: int, length: int) -> bytes | memoryview:
-        """The bytes `offset` … of the content, fewer than `length` only at its end.
+    async def read(self, content: Content, offset: int, length: int, *, direct: bool = False) -> bytes | memoryview:
+        """The bytes `offset` … of the content, fewer than `length` only at its end. `direct`: for O_DIRECT.
 
         The view is good until the caller's next `await`. Raises: CollectiveError.
         """
@@ -255,6 +255,7 @@ class ContentReader:
                 stream,
                 lambda: self._assemble(content, stream, offset, offset + length),
                 content.reference.version_id.hex(),
+                direct=direct,
             )
         finally:
             content.busy -= 1

@@ -60,8 +60,11 @@ class Patience:
         """No home comes back any more: those that wait get the error now."""
         self._shut.set()
 
-    async def read(self, outage: Outage, stream: Stream, attempt: Callable[[], Awaitable[T]], what: str) -> T:
-        """What `attempt` returns. Raises: Unreachable when the time is over, and what else `attempt` raises."""
+    async def read(
+        self, outage: Outage, stream: Stream, attempt: Callable[[], Awaitable[T]], what: str, *, direct: bool
+    ) -> T:
+        """What `attempt` returns. `direct`: a read past the page cache, which is never read-ahead. Raises: Unreachable
+        when the time is over, and what else `attempt` raises."""
         loop = asyncio.get_running_loop()
         began = loop.time()
         try:
@@ -70,7 +73,7 @@ class Patience:
             outage.failed(error, loop.time(), self._seconds)
             outage.since = min(outage.since, began)
             until = outage.since + self._seconds
-            with self._counted(stream) as may_wait:
+            with self._counted(stream, direct=direct) as may_wait:
                 result = await self._again(outage, attempt, what, until if may_wait else began, error)
         outage.ended()
         return result
@@ -94,12 +97,12 @@ class Patience:
         raise error
 
     @contextmanager
-    def _counted(self, stream: Stream) -> Iterator[bool]:
+    def _counted(self, stream: Stream, *, direct: bool) -> Iterator[bool]:
         """Whether one more may wait."""
         self._waiting += 1
         stream.waiting += 1
         try:
-            yield self._waiting <= self.most_waiting and stream.waiting <= MOST_WAITING_FOR_ONE
+            yield self._waiting <= self.most_waiting and (direct or stream.waiting <= MOST_WAITING_FOR_ONE)
         finally:
             self._waiting -= 1
             stream.waiting -= 1
