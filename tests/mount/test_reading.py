@@ -507,3 +507,15 @@ async def test_few_reads_wait_and_those_of_other_files_go_on(
     await reader.shut()
     with pytest.raises(Unreachable):
         await waiting
+
+
+async def test_the_next_episode_is_fetched_in_steps_on_a_thin_line(
+    film: VersionReference, sources: MemorySources, observer: object, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The one that plays waits behind each of them."""
+    monkeypatch.setattr(MemorySource, "ahead_bytes", 256 * KIB)
+    settings = MountSettings(tmp_path, cache_folder=tmp_path)
+    async with ContentReader(Sources(sources.open), settings, observer) as reader:  # type: ignore[arg-type]
+        reader.fetch_edge(film)
+        await until(lambda: sources.filled_bytes == 4 * MIB)
+    assert {count for _, _, count in sources.fills} == {2}

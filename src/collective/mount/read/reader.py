@@ -411,7 +411,8 @@ class ContentReader:
 
 async def _read_edge(content: Content, source: Source) -> None:
     """Read the first bytes and drop them: the disk cache keeps what passes it."""
-    out = memoryview(fresh_buffer(RUN_BYTES))
-    for start in range(0, min(EDGE_BYTES, content.size_bytes), RUN_BYTES):
-        size = min(RUN_BYTES, content.size_bytes - start)
+    step = step_of(source)
+    out = memoryview(fresh_buffer(step))
+    for start in range(0, min(EDGE_BYTES, content.size_bytes), step):
+        size = min(step, content.size_bytes - start)
         await source.fill(0, start // SEGMENT_BYTES, -(-size // SEGMENT_BYTES), out[:size])
