@@ -8,6 +8,7 @@ from typing import Any, cast
 from support.clocks import ManualClock
 
 from collective.core.errors import Unreachable
+from collective.transfer.content.download import Fetcher
 from collective.transfer.content.version_holders import ORDER_SECONDS, VersionHolders
 
 
@@ -22,7 +23,7 @@ def test_a_database_that_cannot_be_read_for_a_moment_changes_no_holder() -> None
 
     reader, clock = SimpleNamespace(holders=holders, partial_holders=lambda *version: []), ManualClock()
     reference, anything = SimpleNamespace(store_id=b"store", version_id=b"version"), cast(Any, None)
-    one = VersionHolders(cast(Any, reference), cast(Any, reader), anything, anything, {}, "alice", clock)
+    one = VersionHolders(cast(Any, reference), Fetcher(cast(Any, reader), anything, anything, "alice", clock, anything))
     best = one.best(clock.monotonic())
     assert best is not None
     is_broken = True

@@ -16,24 +16,12 @@ class CachedVersion:
     def __init__(
         self, cache: DiskCache, reference: VersionReference, layout: VersionLayout, pages: VersionPages
     ) -> None:
-        self._cache = cache
+        self.cache = cache
         self._names = reference.key_pages
         self._layout = layout
         self._pages = pages
         self.is_empty = False
         """Whether the disk knew nothing of it when it was opened, and nothing was taken since."""
-
-    async def pages(self, index: int, *, is_last: bool = False) -> tuple[bytes, bytes] | None:
-        """The public and the encrypted page of that index, not verified. `is_last`: no holder can be asked."""
-        return await self._cache.pages(self._names[index], is_last=is_last)
-
-    def keep_pages(self, index: int, public: bytes, encrypted: bytes) -> None:
-        """Take verified pages that a holder sent."""
-        self._cache.keep_pages(self._names[index], public, encrypted)
-
-    def forget_pages(self, index: int) -> None:
-        """Those that are here are damaged: the next that are taken replace them."""
-        self._cache.forget_pages(self._names[index])
 
     async def fill(
         self,
@@ -50,7 +38,7 @@ class CachedVersion:
         if self.is_empty and not is_last:
             return 0
         run = run_of(self._layout, chunk_index, chunk_id, first, count)
-        return await self._cache.fill(run, key, out, is_last=is_last)
+        return await self.cache.fill(run, key, out, is_last=is_last)
 
     def keep(
         self,
@@ -66,6 +54,6 @@ class CachedVersion:
         self.is_empty = False
         index = chunk_index // CHUNKS_PER_PAGE
         if (page := self._pages.known(index)) is not None:
-            self._cache.keep_pages(self._names[index], page.public, page.encrypted)
+            self.cache.keep_pages(self._names[index], page.public, page.encrypted)
         run = run_of(self._layout, chunk_index, chunk_id, first, -(-len(encrypted) // ENCRYPTED_SEGMENT_BYTES))
-        self._cache.keep(run, hashes, encrypted, written)
+        self.cache.keep(run, hashes, encrypted, written)

@@ -148,15 +148,7 @@ class VersionSource:
         if not is_intact or self._layout.size_bytes != reference.size_bytes:
             raise Corrupt("the version's layout is not the one its name leads to")
         self.layout = VersionLayout(self._layout.size_bytes, self._layout.chunk_size_bytes)
-        self._holders = VersionHolders(
-            reference,
-            fetcher.reader,
-            fetcher.provider,
-            fetcher.connections,
-            fetcher.backed_off,
-            fetcher.own_domain,
-            fetcher.clock,
-        )
+        self._holders = VersionHolders(reference, fetcher)
         self._pages = VersionPages(reference, store_key, self._layout, fetcher.reader.page)
         self._cached: CachedVersion | None = None
         if fetcher.cache is not None and fetcher.own_domain not in fetcher.reader.holders(
@@ -256,7 +248,7 @@ class VersionSource:
                 reasons.append(f"{holder.domain}: {error.message}")
             else:
                 if self._cached is not None:
-                    self._cached.keep_pages(index, public, encrypted)
+                    self._cached.cache.keep_pages(self._reference.key_pages[index], public, encrypted)
                 return
         self._check_right()
         if not await self._take_cached(index, take, is_last=True):
@@ -268,12 +260,13 @@ class VersionSource:
 
     async def _take_cached(self, index: int, take: Callable[[bytes, bytes], None], *, is_last: bool = False) -> bool:
         """Whether the disk cache had the page. `is_last`: no holder gave it, so a disk that sleeps is waited for."""
-        if self._cached is None or (pages := await self._cached.pages(index, is_last=is_last)) is None:
+        name = self._reference.key_pages[index]
+        if self._cached is None or (pages := await self._cached.cache.pages(name, is_last=is_last)) is None:
             return False
         try:
             take(*pages)
         except Corrupt:
-            self._cached.forget_pages(index)
+            self._cached.cache.forget_pages(name)
             return False
         return True
 

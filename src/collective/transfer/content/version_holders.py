@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Mapping
+from typing import Protocol
 
 from collective.catalog import VersionReference
 from collective.core.clock import Clock
@@ -14,40 +14,36 @@ from collective.transfer.peers.connection_pool import ConnectionPool
 ORDER_SECONDS = 5.0  # for so long short reads go where the last one went, whichever home got a copy since
 
 
-class VersionHolders:
-    """Whole copies come first; among them those that have not failed lately, and this home before others.
-    `backed_off`: member -> monotonic time until which it is asked last."""
+class FetcherParts(Protocol):
+    """What the versions of one process share: see `download.Fetcher`."""
 
-    def __init__(
-        self,
-        reference: VersionReference,
-        reader: VersionFacts,
-        provider: TicketProvider,
-        connections: ConnectionPool,
-        backed_off: Mapping[str, float],
-        own_domain: str,
-        clock: Clock,
-    ) -> None:
-        self._reference = reference
-        self._reader = reader
-        self._provider = provider
-        self._connections = connections
-        self._backed_off = backed_off
-        self._own_domain = own_domain
-        self._clock = clock
+    reader: VersionFacts
+    provider: TicketProvider
+    connections: ConnectionPool
+    own_domain: str
+    clock: Clock
+    backed_off: dict[str, float]
+
+
+class VersionHolders:
+    """Whole copies come first; among them those that have not failed lately, and this home before others."""
+
+    def __init__(self, reference: VersionReference, fetcher: FetcherParts) -> None:
+        self._version = reference.store_id, reference.version_id
+        self._fetcher = fetcher
         self._known: dict[str, Holder] = {}
         self._best: tuple[float, Holder | None] = (float("-inf"), None)  # when it was looked up
 
     def all(self) -> list[Holder]:
         """The best first. Looked up each time, since copies come and go."""
-        now, version = self._clock.monotonic(), (self._reference.store_id, self._reference.version_id)
-        whole = self._reader.holders(*version)
+        now = self._fetcher.clock.monotonic()
+        whole = self._fetcher.reader.holders(*self._version)
         ordered = sorted(
-            map(self.of, (*whole, *self._reader.partial_holders(*version))),
+            map(self.of, (*whole, *self._fetcher.reader.partial_holders(*self._version))),
             key=lambda holder: (
                 holder.domain not in whole,
-                self._backed_off.get(holder.domain, 0.0) > now,
-                holder.domain != self._own_domain,
+                self._fetcher.backed_off.get(holder.domain, 0.0) > now,
+                holder.domain != self._fetcher.own_domain,
             ),
         )
         self._best = (now, ordered[0] if ordered else None)
@@ -64,20 +60,14 @@ class VersionHolders:
 
     def of(self, domain: str) -> Holder:
         """That member, as this reader knows it."""
-        if (holder := self._known.get(domain)) is None:
-            holder = self._known[domain] = Holder(
-                domain,
-                self._reference.store_id,
-                self._reference.version_id,
-                self._provider,
-                self._connections,
-                self._clock,
-            )
-        return holder
+        if domain not in self._known:
+            fetcher = self._fetcher
+            self._known[domain] = Holder(domain, *self._version, fetcher.provider, fetcher.connections, fetcher.clock)
+        return self._known[domain]
 
     def use(self, holder: Holder) -> None:
         """Take this one for the best, without looking it up."""
-        self._best = self._clock.monotonic(), holder
+        self._best = self._fetcher.clock.monotonic(), holder
 
     def domains(self) -> list[str]:
         """Of all that were known so far."""
