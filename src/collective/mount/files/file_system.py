@@ -10,13 +10,14 @@ import asyncio
 import errno
 import os
 import stat
-from collections.abc import Awaitable, Callable, Coroutine, Iterable, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import Any, TypeVar
 
 from collective.catalog.models import Node
 from collective.core.errors import CollectiveError, NotFound
+from collective.core.tasks import Tasks
 from collective.mount.changes.operations import RENAME_EXCHANGE, AttributeChange, NewInode
 from collective.mount.changes.tree_changes import TreeChanges
 from collective.mount.files.handles import DirectoryHandle, HandleTable, OpenInode
@@ -81,7 +82,7 @@ class FileSystem:
         lists_quickly = preparation.lists_quickly if preparation is not None else lambda folder: True
         self._prefetcher = Prefetcher(view, files.unread, files.reader, now, lists_quickly)
         self.again = LookedUpAgain(view, files, self.release)
-        self._dropping: set[asyncio.Future[None]] = set()
+        self._dropping = Tasks()
         files.is_locked, files.on_kept = is_locked, self._renew_later
         files.on_nearly_played = self._prefetcher.nearly_played
         if preparation is not None:
@@ -501,13 +502,7 @@ class FileSystem:
         self._kernel_cache.changed_here(await self._files.write(number, offset, data))
         opened = self._files.with_old_pages(number, offset)
         if opened is not None:
-            await asyncio.wait({self._begin(self._drop_pages(opened))}, timeout=DROP_SECONDS)
-
-    def _begin(self, work: Coroutine[Any, Any, None]) -> asyncio.Future[None]:
-        working = asyncio.ensure_future(work)
-        self._dropping.add(working)
-        working.add_done_callback(self._dropping.discard)
-        return working
+            await asyncio.wait({self._dropping.start(self._drop_pages(opened))}, timeout=DROP_SECONDS)
 
     async def _drop_pages(self, opened: OpenInode) -> None:
         """Have the kernel drop the pages that it has or waits for."""
@@ -516,7 +511,7 @@ class FileSystem:
         opened.dropped_reads = max(opened.dropped_reads, reads)
 
     def _renew_later(self, opened: OpenInode) -> None:
-        self._begin(self._renew_unlocked(opened))
+        self._dropping.start(self._renew_unlocked(opened))
 
     async def _renew_unlocked(self, opened: OpenInode) -> None:
         """Others replaced a file that a program here has locked: show the new content when the lock is gone, and the
@@ -541,10 +536,7 @@ class FileSystem:
 
     async def stop(self) -> None:
         """The kernel is made to drop nothing more when this returns."""
-        for dropping in self._dropping:
-            dropping.cancel()
-        if self._dropping:
-            await asyncio.wait(self._dropping)
+        await self._dropping.cancel()
 
     def flush(self, number: int) -> None:
         self._files.flush(number)

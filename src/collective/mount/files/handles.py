@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import errno
-from collections import OrderedDict
 from collections.abc import Hashable, Iterator
 from dataclasses import dataclass, field
 from typing import Generic, TypeVar
 
 from collective.catalog.models import Node
+from collective.core.bounded_map import BoundedMap
 from collective.mount.read.contents import Content
 
 MAXIMUM_HANDLES = 65_536  # far above any open-files limit of the programs that read; a leak must show, not grow
@@ -111,15 +111,12 @@ class LastOpened:
     """The content with which each inode was opened last: the kernel's cached pages belong to it."""
 
     def __init__(self) -> None:
-        self._keys: OrderedDict[int, Hashable] = OrderedDict()
+        self._keys = BoundedMap[int, Hashable](REMEMBERED_INODES)
 
     def opened(self, ino: int, key: Hashable) -> bool:
         """Record the opening. Whether the kernel's cached pages are still valid."""
         same = self._keys.get(ino) == key
         self._keys[ino] = key
-        self._keys.move_to_end(ino)
-        if len(self._keys) > REMEMBERED_INODES:
-            self._keys.popitem(last=False)
         return same
 
     def had(self, ino: int, key: Hashable) -> bool:
@@ -145,17 +142,14 @@ class KnownEnds:
     """
 
     def __init__(self) -> None:
-        self._ends: OrderedDict[int, tuple[int, ...]] = OrderedDict()  # the one it was sent last comes last
+        self._ends = BoundedMap[int, tuple[int, ...]](REMEMBERED_INODES)  # the one it was sent last comes last
 
     def __len__(self) -> int:
         return len(self._ends)
 
     def opened(self, ino: int, size_bytes: int) -> None:
         """To be written; `size_bytes` counts where nothing is known."""
-        self._ends.setdefault(ino, (size_bytes,))
-        self._ends.move_to_end(ino)
-        if len(self._ends) > REMEMBERED_INODES:
-            self._ends.popitem(last=False)
+        self._ends[ino] = self._ends.get(ino, (size_bytes,))
 
     def set_known_size(self, ino: int, size_bytes: int) -> None:
         """The kernel was sent a size."""

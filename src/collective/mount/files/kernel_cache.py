@@ -14,6 +14,7 @@ from dataclasses import dataclass
 from math import inf
 
 from collective.catalog.models import Node
+from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError
 from collective.mount.library_interface import Names
 
@@ -57,7 +58,7 @@ class KernelCache:
         self._nodes: OrderedDict[int, tuple[Node, float, int]] = OrderedDict()  # ino -> node, cached at, parent or 0
         self._name_of: dict[int, Entry] = {}  # ino -> the one of its entries that was cached last
         self._entries: OrderedDict[Entry, tuple[int, float]] = OrderedDict()
-        self._sizes_dropped: OrderedDict[int, int] = OrderedDict()  # ino -> its size when it was found to be stale
+        self._sizes_dropped = BoundedMap[int, int](MAXIMUM_CACHED)  # ino -> its size when it was found to be stale
 
     def __len__(self) -> int:
         return len(self._nodes) + len(self._entries)
@@ -227,8 +228,6 @@ class KernelCache:
         if self._nodes.pop(cached.ino, None) is None:
             return None
         self._sizes_dropped[cached.ino] = cached.size_bytes
-        if len(self._sizes_dropped) > MAXIMUM_CACHED:
-            self._sizes_dropped.popitem(last=False)
         return Stale(cached.ino)
 
     def owed_in(self, now: float) -> float | None:

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
 
 from collective.core.observe import Observer
+from collective.core.tasks import finish
 from collective.mount.files.kernel_cache import KernelCache, Stale
 from collective.mount.library_interface import Names
 
@@ -80,12 +81,7 @@ async def take_back(batch: Sequence[Stale], kernel_cache: KernelCache, note: Cal
         return
     loop = asyncio.get_running_loop()
     began = loop.time()
-    sending = loop.run_in_executor(THREADS, send)
-    try:
-        await asyncio.shield(sending)
-    except asyncio.CancelledError:
-        await sending
-        raise
+    await finish(loop.run_in_executor(THREADS, send))
     kernel_cache.taken_back(batch, began)
 
 

@@ -23,6 +23,7 @@ from typing import Any, Concatenate, ParamSpec, TypeVar
 import pyfuse3
 
 from collective.catalog.models import Node
+from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, Misconfigured, NotFound, codes_of
 from collective.core.observe import Observer
 from collective.mount.changes.operations import AttributeChange, NewInode
@@ -114,7 +115,7 @@ class Operations(pyfuse3.Operations):
         self.read_deadlines = Deadlines(settings.deadline_seconds + settings.away_seconds)
         self.direct_io = DirectIo()
         self._interrupts = Interrupts()
-        self._told: dict[tuple[str, str], float] = {}
+        self._told = BoundedMap[tuple[str, str], float](MOST_TOLD)
         self._files = files
         self._settings = settings
         self._root_ino = files.root_ino
@@ -147,8 +148,6 @@ class Operations(pyfuse3.Operations):
         now = asyncio.get_running_loop().time()
         if now - self._told.get((operation, reason), -inf) < TOLD_AGAIN_SECONDS:
             return
-        if len(self._told) >= MOST_TOLD:
-            self._told.clear()
         self._told[operation, reason] = now
         self._observer.error("mount.call_failed", operation=operation, kind=type(error).__name__, reason=reason)
 

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 import ctypes
 import errno
 from collections.abc import Awaitable, Callable
 
 import pyfuse3
 
+from collective.core.tasks import Tasks
 from collective.mount.kernel.handler_table import LIBFUSE
 
 # request, inode, mode, offset, length, open file
@@ -26,7 +26,7 @@ class Preallocation:
     def __init__(self, handler: Callable[[int, int, int, int], Awaitable[None]]) -> None:
         self.works = False
         self._handler = handler
-        self._answering: set[asyncio.Task[None]] = set()
+        self._answering = Tasks()
         self._asked = Fallocate(self._begin)  # libfuse keeps its address
 
     def install(self, entry: ctypes.c_void_p) -> None:
@@ -35,13 +35,11 @@ class Preallocation:
     async def finish(self) -> None:
         """Every request is answered; before the session ends."""
         while self._answering:
-            await asyncio.wait(self._answering)
+            await self._answering.ended()
 
     def _begin(self, request: int, inode: int, mode: int, offset: int, length: int, _: int) -> None:
         """Called by libfuse in the event loop, in the middle of pyfuse3's reading of requests."""
-        answering = asyncio.get_running_loop().create_task(self._answer(request, inode, mode, offset, length))
-        self._answering.add(answering)
-        answering.add_done_callback(self._answering.discard)
+        self._answering.start(self._answer(request, inode, mode, offset, length))
 
     async def _answer(self, request: int, inode: int, mode: int, offset: int, length: int) -> None:
         number = errno.EIO

@@ -13,6 +13,7 @@ from contextlib import suppress
 from functools import partial
 
 from collective.catalog import VersionReference
+from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError
 from collective.core.layout import SEGMENT_BYTES
 from collective.mount.library_interface import OpenSource
@@ -35,7 +36,7 @@ class NearestVersion:
         self._open_source = open_source
         self._lies_here = lies_here
         self._choosing: dict[int, asyncio.Task[None]] = {}
-        self._opened: dict[int, float] = {}  # when a home was chosen for a file, monotonic
+        self._opened = BoundedMap[int, float](MOST_CHOSEN)  # when a home was chosen for a file, monotonic
 
     async def choose(self, ino: int) -> None:
         """Before a file is opened that no program has open; never raises."""
@@ -67,10 +68,7 @@ class NearestVersion:
 
     def _choose_now(self, ino: int, chosen: int, now: float) -> None:
         self._tree.choose(ino, chosen)
-        self._opened.pop(ino, None)
         self._opened[ino] = now
-        if len(self._opened) > MOST_CHOSEN:
-            del self._opened[next(iter(self._opened))]
 
     async def _try(self, ino: int, reference: VersionReference) -> int:
         """Returns the inode number when the first bytes are here. Raises: CollectiveError."""

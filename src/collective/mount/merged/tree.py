@@ -35,6 +35,7 @@ from collective.catalog import DataStore, Inline, Node, Reader, VersionReference
 from collective.catalog.permissions import path_covers
 from collective.catalog.tree.namespace import NUMBER_BITS
 from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER
+from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, NotFound, Refused
 from collective.mount.merged.listing import Entry, Listed, merge_listings, name_key
@@ -46,6 +47,7 @@ NAMES_PER_TURN, PAUSE_SECONDS = 1000, 0.001
 LARGE = 2000  # names: compared in 3 ms
 MOST_NAMES = 1_000_000  # of folders that are remembered: 200 MB
 MOST_CHOSEN = 10_000
+MOST_NOT_FOUND = 10_000  # stale handles of NFS clients: 1 MB
 _new_tuple = tuple.__new__
 NOTHING_KNOWN: Mapping[int, Node] = MappingProxyType({})
 
@@ -109,12 +111,14 @@ class MergedTree:
         self._places: dict[int, tuple[int, bytes]] = {}  # what was given out: ino -> (ino of the folder, key)
         self._folders: OrderedDict[int, _Folder] = OrderedDict()
         self._names_kept = 0
-        self._chosen: OrderedDict[int, int] = OrderedDict()
+        self._chosen = BoundedMap[int, int](MOST_CHOSEN)
         self._open: dict[int, int] = {}  # ino -> the inode of the library that programs are reading as it
         self._preparing: dict[int, asyncio.Task[None]] = {}
         self._thread = ThreadPoolExecutor(1, "merged-names")
         self._thread.submit(reader.change_counter)  # opens the database now: later another file may stand there
-        self._not_found: dict[int, int] = {}  # numbers that were searched for in vain -> the change counter then
+        self._not_found = BoundedMap[int, int](
+            MOST_NOT_FOUND
+        )  # numbers searched for in vain -> the change counter then
         self.change_counter = reader.change_counter
 
     def close(self) -> None:
@@ -225,9 +229,6 @@ class MergedTree:
     def choose(self, ino: int, chosen: int) -> None:
         """From now on read this file from that inode of the library."""
         self._chosen[ino] = chosen
-        self._chosen.move_to_end(ino)
-        if len(self._chosen) > MOST_CHOSEN:
-            self._chosen.popitem(last=False)
 
     # ------------------------------------------------------------ folders
 
