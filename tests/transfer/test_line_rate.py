@@ -43,3 +43,15 @@ def test_answers_that_were_held_up_do_not_make_a_line_look_faster() -> None:
 
 def test_a_home_that_never_answered_is_asked_for_little() -> None:
     assert LineRate().ahead_bytes == MIB
+
+
+def test_a_longer_path_is_filled_after_a_pause() -> None:
+    """With the round trip of the path before, the window would shrink to its least and stay there."""
+    rate, now, step = LineRate(), 100.0, 128 << 10
+    rate.answered(rate.asked(0.0), step, 0.02)
+    for _ in range(5):
+        questions = [rate.asked(now) for _ in range(rate.ahead_bytes // step)]
+        now += 0.3
+        for question in questions:
+            rate.answered(question, step, now)
+    assert rate.ahead_bytes > LineRate().ahead_bytes

@@ -15,6 +15,7 @@ from collective.core.sizes import KIB, MIB
 
 QUEUED_SECONDS = 0.15  # what is beyond: the line is busy while the next question is on its way
 FIRST_BYTES, LEAST_BYTES = MIB, 256 * KIB
+PAUSE_SECONDS = 60.0  # after it the round trip is measured anew: another path or network may have a longer one
 KEPT = 0.95  # of the limit, with each answer that speaks for less: a connection is slow at first
 
 
@@ -37,6 +38,8 @@ class LineRate:
         self._newest: Question | None = None  # until it is answered
 
     def asked(self, now: float) -> Question:
+        if now - self._answered_asked_at > PAUSE_SECONDS:
+            self._quickest_seconds = inf
         if self._newest is None:  # the line was idle
             self._answered_asked_at = now
         self._newest = Question(now, self._arrived_bytes, now - self._answered_asked_at)
