@@ -895,7 +895,10 @@ async def test_who_reads_a_database_elsewhere_takes_no_log_from_who_uses_it(home
     writing, reading = await home.mount(), await home.mount()
     place = top(writing)
     log, memory = b"library.db-wal", b"library.db-shm"
-    await create(writing, place, b"library.db", b"pages")
+    database = await create(writing, place, b"library.db", b"pages")
+    await writing.settled()
+    for mount in (writing, reading):
+        await mount.files.open(database.ino, os.O_RDONLY)
     open_log = (await writing.files.create(place, log, file(), os.O_RDWR))[0].handle
     await writing.files.write(open_log, 0, b"commits")
     shared = (await writing.files.create(place, memory, file(), os.O_RDWR))[0].handle
@@ -1050,6 +1053,18 @@ async def test_fsync_works_on_an_open_file_that_another_mount_removed(home: Home
     assert await one.files.read(opened.handle, 0, 10) == b"kept"
 
 
+# ------------------------------------------------------------ what reaches the library
+
+
+@pytest.mark.parametrize("neighbour", [b"other", b"test"])
+async def test_a_file_that_is_only_named_like_shared_memory_keeps_its_content(home: Home, neighbour: bytes) -> None:
+    mount = await home.mount()
+    await create(mount, top(mount), neighbour, b"a program")
+    await create(mount, top(mount), b"test-shm", b"another one")
+    await mount.settled()
+    assert stored(home, mount)[b"test-shm"] == b"another one"
+
+
 # ------------------------------------------------------------ changes to damaged files
 
 LOG = b"x" * 100_000
@@ -1073,7 +1088,7 @@ async def write_log(mount: Mount, flags: int, offset: int, data: bytes) -> None:
 def stored(home: Home, mount: Mount) -> dict[bytes, bytes]:
     tree = home.names.tree
     contents = {name: tree.content(node).to_content() for name, node in tree.list(top(mount))}
-    return {name: one.inline or home.coordinator.contents[one.version_id] for name, one in contents.items()}
+    return {name: home.coordinator.contents.get(one.version_id, one.inline) for name, one in contents.items()}
 
 
 @pytest.fixture

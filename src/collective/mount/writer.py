@@ -87,6 +87,7 @@ class Writer:
         )
         self.write_back.journal_of = self._contents.journal_of
         self.files = OpenFiles(self.view, reader, self._contents, self._wall_ns)
+        self._contents.is_open = self.files.is_open
         self.stuck = StuckChanges(self.view, self._dirty, self.write_back, self.files, observer)
         self._names = NameChanges(
             self.view, self._overlay, content_leases, self.files, journal, self.write_back, observer

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 
@@ -59,6 +60,7 @@ class FileContents:
         self.write_back = write_back
         self._committer = committer
         self._observer = observer
+        self.is_open: Callable[[int], bool] = lambda ino: False
         self.alone: dict[str, int] = {}
         """How many fsyncs there were since one reached the second home, by path of a DataStore that asks for it."""
 
@@ -184,9 +186,16 @@ class FileContents:
             file = self.dirty.begin(node.ino, node.store_id, base, node.mtime_ns)
             place = self._view.place_of(node.ino)
             file.for_recovery = place is not None and place[1].endswith(DATABASE_JOURNALS)
-            if not node.link_count or (place is not None and place[1].endswith(SHARED_MEMORY)):
+            if not node.link_count or (place is not None and self._is_shared_memory(*place)):
                 self.write_back.orphan(node.ino)
         return file
+
+    def _is_shared_memory(self, folder_ino: int, name: bytes) -> bool:
+        """Whether a name belongs to a database that is open here. Other files may end so too: `libxcb-shm`."""
+        if name.endswith(SHARED_MEMORY):
+            with suppress(NotFound):
+                return self.is_open(self._view.lookup(folder_ino, name.removesuffix(SHARED_MEMORY)).ino)
+        return False
 
     def _base(self, node: Node) -> Base:
         """The content that the library has now. Raises: OSError (ESTALE)."""
