@@ -13,7 +13,7 @@ from dataclasses import replace
 from math import inf
 from pathlib import Path
 from random import Random
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from home_in_memory import ALICE, Coordinator, MemoryCommitter, Mount, coordinator_of, make_home, mount_in_memory
@@ -1063,6 +1063,14 @@ async def test_a_file_that_is_only_named_like_shared_memory_keeps_its_content(ho
     await create(mount, top(mount), b"test-shm", b"another one")
     await mount.settled()
     assert stored(home, mount)[b"test-shm"] == b"another one"
+
+
+async def test_a_change_of_names_fails_when_the_journals_disk_is_full(home: Home) -> None:
+    mount = await home.mount()
+    failures = [OSError(errno.ENOSPC, "full")] * 100 + [AssertionError("it is retried without end")]
+    with patch("os.pwritev", side_effect=failures), pytest.raises(Full):
+        await mount.files.make(top(mount), b"folder", folder())
+    await mount.files.make(top(mount), b"folder", folder())
 
 
 # ------------------------------------------------------------ changes to damaged files

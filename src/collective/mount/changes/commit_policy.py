@@ -54,7 +54,7 @@ class Recorder(Protocol):
         ...
 
     async def room(self) -> None:
-        """Return when the journal takes another record. Raises: Full."""
+        """After `record` raised Full: return when it is worth another try. Raises: Full."""
         ...
 
     async def before(self, store_id: bytes, operation: feed_pb2.TreeOperation, *, of_directory: bool) -> None:

@@ -56,7 +56,7 @@ class NameChanges:
             raise OSError(errno.EIO, reason)
 
     async def room(self) -> None:
-        await self._journal.room(0)
+        await self._journal.make_room()
 
     async def before(self, store_id: bytes, operation: feed_pb2.TreeOperation, *, of_directory: bool) -> None:
         await self._write_back.before(store_id, operation, of_directory=of_directory)

@@ -258,6 +258,15 @@ class Journal:
             except TimeoutError:
                 continue  # others may have made room on the disk
 
+    async def make_room(self) -> None:
+        """After an operation was refused: return when space was freed for it. Raises: Full, Unreachable."""
+        if self.space.far_over:
+            await self.room(0)
+        elif self.gains_by_sync:
+            await self.sync()
+        else:
+            raise Full("the disk of the mount's journal is full", "make room on the disk of the home")
+
     async def compact(self) -> bool:
         """Free the oldest segment by writing its live records again, where that is worth it; whether it was freed. To
         be repeated. Raises: Full, Unreachable, Corrupt (the disk); nothing is lost then."""
