@@ -8,7 +8,7 @@ import os
 import stat
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import replace
 from math import inf
 from pathlib import Path
@@ -1071,6 +1071,45 @@ async def test_a_change_of_names_fails_when_the_journals_disk_is_full(home: Home
     with patch("os.pwritev", side_effect=failures), pytest.raises(Full):
         await mount.files.make(top(mount), b"folder", folder())
     await mount.files.make(top(mount), b"folder", folder())
+
+
+async def test_an_append_after_chmod_keeps_what_another_mount_appended(home: Home) -> None:
+    one, other = await home.mount(), await home.mount()
+    log = await create(one, top(one), b"log", b"one\n")
+    await one.settled()
+    with patch.object(one.committer, "submit", side_effect=Unreachable("busy")):
+        await one.files.set_attributes(log.ino, AttributeChange(mode=0o600))
+        await write_log(other, os.O_APPEND, 4, b"two\n")
+        await create(one, top(one), b"log", b"three\n", os.O_APPEND)
+    await one.settled()
+    assert stored(home, one) == {b"log": b"one\ntwo\nthree\n"}
+
+
+async def test_a_rename_over_a_file_whose_chmod_is_unsent_is_no_conflict(home: Home) -> None:
+    one, other = await home.mount(), await home.mount()
+    log = await create(one, top(one), b"log", b"one\n")
+    async with held_uploads(one):
+        await create(one, top(one), b"tmp", LOG)
+        await one.files.set_attributes(log.ino, AttributeChange(mode=0o600))
+        await submitted(one.writing.write_back)
+        await other.files.set_attributes(log.ino, AttributeChange(size_bytes=2))
+        await one.files.rename((top(one), b"tmp"), (top(one), b"log"), 0)
+    await one.settled()
+    assert stored(home, one) == {b"log": LOG}
+
+
+@asynccontextmanager
+async def held_uploads(mount: Mount) -> AsyncIterator[None]:
+    """No upload begins inside."""
+    gate, upload = asyncio.Event(), mount.committer.upload
+
+    async def held(content: PlainContent) -> EncryptedContent:
+        await gate.wait()
+        return await upload(content)
+
+    with patch.object(mount.committer, "upload", held):
+        yield
+    gate.set()
 
 
 # ------------------------------------------------------------ changes to damaged files

@@ -92,6 +92,7 @@ class Writer:
         self._names = NameChanges(
             self.view, self._overlay, content_leases, self.files, journal, self.write_back, observer
         )
+        self._leases.on_granted = self._names.leased
         self.changes = TreeChanges(
             self.view,
             Commits(author.domain, self._names, self._overlay, self._committed, self._leases, committer),

@@ -99,6 +99,16 @@ class Overlay:
                 if not override.pending:
                     self._forget(override)
 
+    def refresh_content(self, ino: int) -> None:
+        """Show an overridden file with the base's present content. Raises: as the base's `get`."""
+        override = self.nodes.get(ino)
+        if override is not None and override.node is not None and stat.S_ISREG(override.node.mode):
+            node = self.base.get(ino)
+            override.content = None
+            override.node = override.node._replace(
+                size_bytes=node.size_bytes, version_id=node.version_id, hole_bytes=node.hole_bytes
+            )
+
     def _forget(self, override: Override) -> None:
         match override:
             case NodeOverride():

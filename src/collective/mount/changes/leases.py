@@ -69,6 +69,7 @@ class Leases:
         self._held: dict[DirectoryKey, _Held] = {}  # granted in that session
         self._asking: dict[DirectoryKey, asyncio.Future[None]] = {}
         self._recalled: set[DirectoryKey] = set()  # of those, before the answer came
+        self.on_granted: Callable[[bytes, int], None] = lambda store_id, inode: None
 
     @property
     def are_to_be_had(self) -> bool:
@@ -119,6 +120,7 @@ class Leases:
             self._follow_session()
             if term_seconds is not None and key not in self._recalled and session == self._session:
                 self._held.setdefault(key, _Held(self._now()))
+                self.on_granted(*key)
         finally:
             self._recalled.discard(key)
             del self._asking[key]

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Sequence
+from contextlib import suppress
 
 from collective.catalog.models import DataStore
-from collective.catalog.tree.namespace import NUMBER_MASK
+from collective.catalog.tree.namespace import NUMBER_MASK, located
 from collective.catalog.tree.overlay import Overlay
-from collective.core.errors import NotFound
+from collective.core.errors import NotFound, Refused
 from collective.core.observe import Observer
 from collective.mount.changes.content_leases import ContentLeases
 from collective.mount.changes.view import TreeView
@@ -60,6 +61,11 @@ class NameChanges:
 
     async def before(self, store_id: bytes, operation: feed_pb2.TreeOperation, *, of_directory: bool) -> None:
         await self._write_back.before(store_id, operation, of_directory=of_directory)
+
+    def leased(self, store_id: bytes, number: int) -> None:
+        """A lease was granted. An unsent chmod or rename must not hide what its last holder wrote to the file."""
+        with suppress(NotFound, Refused):
+            self._overlay.refresh_content(located(self._view.store(store_id), number))
 
     def settled(self, seqs: Sequence[int], arrived: Sequence[Arrived]) -> None:
         """The database has these changes, and the contents that came with them."""
