@@ -1112,6 +1112,35 @@ async def held_uploads(mount: Mount) -> AsyncIterator[None]:
     gate.set()
 
 
+def published(home: Home, mount: Mount, name: bytes) -> set[bytes | None]:
+    """Collects the content that the library has under a name after each batch."""
+    seen, submit = set(), mount.committer.submit
+
+    async def watched(*arguments: object, **options: bool) -> Sequence[submit_pb2.OperationOutcome]:
+        outcomes = await submit(*arguments, **options)
+        seen.add(stored(home, mount).get(name))
+        return outcomes
+
+    mount.committer.submit = watched
+    return seen
+
+
+@pytest.mark.parametrize("then", ["touch", "open"])
+async def test_a_rename_does_not_overtake_the_end_of_its_file(home: Home, then: str) -> None:
+    mount = await home.mount()
+    seen = published(home, mount, b"film")
+    async with held_uploads(mount):
+        node = await create(mount, top(mount), b"part", LOG)
+        await create(mount, top(mount), b"part", b"end", os.O_APPEND)
+        await mount.files.rename((top(mount), b"part"), (top(mount), b"film"), 0)
+        if then == "open":
+            await create(mount, top(mount), b"film", flags=0)
+        await mount.files.set_attributes(node.ino, AttributeChange(mtime_ns=5))
+    await mount.settled()
+    assert seen - {None} == {LOG + b"end"}
+    assert mount.files.getattr(node.ino).mtime_ns == 5
+
+
 # ------------------------------------------------------------ changes to damaged files
 
 LOG = b"x" * 100_000

@@ -239,6 +239,12 @@ class DirtyFile:
 
     # ------------------------------------------------------------ flushes
 
+    @property
+    def is_marked(self) -> bool:
+        """Whether the content that was marked, or else frozen, has every change."""
+        last = self._mark or self.frozen
+        return last is not None and last.upto >= self._last_seq()
+
     def mark(self) -> None:
         """The next freeze takes the content as it is now, whatever is written until then."""
         self._mark = _Mark(

@@ -105,11 +105,12 @@ class Contents:
             return
         if growing and file.ino in self._under_way:
             return  # one at a time is what the writer can be slowed down to
+        has_changed = not file.is_marked
         file.mark()
         asked = self._asked.get(file.ino)
         if asked is not None:
             asked.last = asked.last or last
-            if asked.item.ticket != asked.queue.schedule.last:
+            if has_changed and asked.item.ticket != asked.queue.schedule.last:
                 asked.move_behind(self._journal.last_seq)
                 self._let_pass_if_stuck(asked)
             return
@@ -137,13 +138,6 @@ class Contents:
     def _let_pass_if_stuck(self, flush: Flush) -> None:
         if flush.file.ino in self.waiting:
             flush.let_pass()
-
-    def attributes_queued(self, file: DirtyFile) -> None:
-        """A change of the file's attributes was queued: content that is not frozen yet is sent after it, since it
-        carries the times of the last write."""
-        file.times_set()
-        if (asked := self._asked.get(file.ino)) is not None:
-            asked.move_behind(self._journal.last_seq)
 
     def flushes_of(self, ino: int) -> list[Flush]:
         """The contents of a file that are on their way, in the order of sending: only the first may be uploading, the

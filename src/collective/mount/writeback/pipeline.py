@@ -190,7 +190,7 @@ class WriteBack:
         if attributes.HasField("mtime_nanoseconds"):
             file.mtime_ns = attributes.mtime_nanoseconds
             self._contents.renew_base(file)
-        self._contents.attributes_queued(file)
+        file.times_set()
 
     async def write(self, file: DirtyFile, offset: int, data: bytes | memoryview, time_ns: int) -> None:
         """Data of a file that the dirty table gave out: in the journal and in the file when this returns. Waits for
