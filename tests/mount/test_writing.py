@@ -1141,6 +1141,21 @@ async def test_a_rename_does_not_overtake_the_end_of_its_file(home: Home, then: 
     assert mount.files.getattr(node.ino).mtime_ns == 5
 
 
+async def test_a_file_that_is_saved_again_and_again_with_fsync_is_never_empty(home: Home) -> None:
+    mount = await home.mount()
+    seen = published(home, mount, b"text")
+    async with held_uploads(mount):
+        for number in range(3):
+            opened, _ = await mount.files.create(top(mount), b"tmp", file(), os.O_WRONLY)
+            await mount.files.write(opened.handle, 0, LOG + b"%d" % number)
+            await mount.files.fsync(opened.handle)
+            mount.files.release(opened.handle)
+            await mount.files.rename((top(mount), b"tmp"), (top(mount), b"text"), 0)
+    await mount.settled()
+    assert b"" not in seen
+    assert stored(home, mount) == {b"text": LOG + b"2"}
+
+
 # ------------------------------------------------------------ changes to damaged files
 
 LOG = b"x" * 100_000

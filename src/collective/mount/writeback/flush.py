@@ -37,12 +37,18 @@ class Flush:
     dropped: bool = False
     is_late: bool = False  # a recall has waited for its upload in vain: the next ones do not
     replaced_by: Flush | None = None
+    is_needed: bool = False  # its file is replaced, and `replaced_by` cannot keep its place
     emptied: list[Queued] = field(default_factory=list)  # the places that are kept until this one can go
 
     @property
     def is_awaited(self) -> bool:
         """Whether the content is still to be uploaded."""
         return self.item.staged is None and not self.dropped
+
+    @property
+    def is_final(self) -> bool:
+        """Of a file without writers: whether no flush has to follow that declares the content complete."""
+        return self.frozen is None or not (self.frozen.provisional or self.growing)
 
     @property
     def is_in_create(self) -> bool:

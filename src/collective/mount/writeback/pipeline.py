@@ -48,6 +48,9 @@ holder may take to answer a recall (transfer/writes/lease_service)."""
 UPLOAD_SECONDS = 5.0
 """How long a recall waits for the upload that a change of names depends on, and up to 2 s more until it checks: a node
 restarts within that, and a command waits 10 s for the recall."""
+REPLACED_SECONDS = 2.0
+"""How long the upload of a replaced file goes on where others would else find it empty until its successor arrives,
+which waits for it."""
 BUSY_SECONDS = 0.001  # between two looks whether a write that was under way is sent too
 GATHERED_BYTES = 64 * MIB  # of one file, before what is complete of it is sent; a share of a large file's size …
 GATHERED_MOST_BYTES = 512 * MIB  # … since each time the list of all its chunks is sent, but never more than this
@@ -88,6 +91,7 @@ class WriteBack:
         self._group: asyncio.TaskGroup | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self._writers: dict[int, int] = {}
+        self._replaced: dict[DirtyFile, float] = {}  # until when their uploads go on, by the event loop's clock
         self._next_sync = 0.0
         self._pace = Pace(lambda: journal.space.half_full)
         self._contents = Contents(
@@ -173,9 +177,11 @@ class WriteBack:
         if operation.rename.replaced_inode and not operation.rename.flags:
             replaced = self._dirty.find(store_id, operation.rename.replaced_inode)
             source = self._dirty.find(store_id, operation.rename.inode)
-            if replaced is not None and source is not None and (flushes := self._contents.flushes_of(source.ino)):
+            if replaced is not None:
+                flushes = self._contents.flushes_of(source.ino) if source is not None else []
                 for flush in self._contents.flushes_of(replaced.ino):
-                    flush.replaced_by = flushes[0]
+                    flush.replaced_by = flushes[0] if flushes else None
+                    flush.is_needed = len(flushes) != 1 or not flushes[0].is_awaited
         attributes = operation.set_attributes
         number = attributes.inode or operation.set_xattr.inode
         if not number:
@@ -316,9 +322,15 @@ class WriteBack:
             self._journal.disown(self._contents.drop(file))
 
     def forget(self, ino: int) -> None:
-        """The file is gone, and no program has it open: what is not sent is dropped."""
+        """The file is gone, and no program has it open: what is not sent is dropped, within REPLACED_SECONDS."""
         self._writers.pop(ino, None)
-        if (file := self._dirty.get(ino)) is not None:
+        if (file := self._dirty.get(ino)) is None:
+            return
+        flushes = self._contents.flushes_of(ino)
+        is_needed = bool(flushes) and flushes[-1].is_needed and flushes[-1].is_awaited and flushes[-1].is_final
+        if is_needed and file.is_marked and ino not in self._contents.waiting:
+            self._replaced[file] = asyncio.get_running_loop().time() + REPLACED_SECONDS
+        else:
             self.discard(file)
 
     def discard(self, file: DirtyFile) -> None:
@@ -432,6 +444,7 @@ class WriteBack:
     async def tick(self, now: float) -> None:
         """Send files that were left alone; now and then sync the journal, and have go of it what can."""
         self._journal.space.node_reserve_bytes = self._committer.space().reserve_bytes
+        self._drop_replaced()
         for file in self._dirty:
             if not file.records or self._contents.is_under_way(file.ino) or not self._timing.is_over(file, now):
                 continue
@@ -450,6 +463,13 @@ class WriteBack:
                     continue
             except CollectiveError as error:
                 self._observer.error("replay.journal_failed", reason=error.message)
+
+    def _drop_replaced(self) -> None:
+        now = asyncio.get_running_loop().time()
+        for file in [file for file, until in self._replaced.items() if until <= now]:
+            del self._replaced[file]
+            if self._dirty.get(file.ino) is file:
+                self.discard(file)
 
     def _relieve(self) -> None:
         """A writer waits for space in the journal: send whatever there is."""
