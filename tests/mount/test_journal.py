@@ -753,20 +753,18 @@ async def fill_small(journal: Journal) -> list[int]:
 
 
 async def test_a_removed_file_stays_removed_when_its_segment_is_written_again(place: Place) -> None:
-    """What was disowned is not copied behind its settlement: its segment stays until it is settled."""
+    """What was disowned is moved like all else, stays readable, and is not recovered."""
     journal = await place.open(settings=SMALL)
     seq = await journal.append_write(INO, 0, b"removed, and open", 77)
     stays = journal.append_operation(STORE, operation(b"stays"))
     journal.disown([seq])
     for _ in range(60):
         journal.settle([await journal.append_write(INO + 1, 0, b"x" * (4 * KIB), 78)])
-    assert not await journal.compact()
+    assert await journal.compact()
     assert journal.read(seq, 0, 7) == b"removed"
     journal.write_held()
     again = await place.open(path=place.copy("killed"), settings=SMALL)
     assert [record.seq for record in again.recovered] == [stays]
-    journal.settle([seq])
-    assert await journal.compact()
 
 
 @law(40)

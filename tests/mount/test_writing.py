@@ -1156,6 +1156,19 @@ async def test_a_file_that_is_saved_again_and_again_with_fsync_is_never_empty(ho
     assert stored(home, mount) == {b"text": LOG + b"2"}
 
 
+@pytest.mark.parametrize("rewrites", [False, True])
+async def test_a_removed_file_that_stays_open_does_not_fill_the_journal(home: Home, rewrites: bool) -> None:
+    small = replace(SETTINGS, bound_bytes=2_000_000, segment_bytes=100_000, deadline_seconds=5)
+    with patch("home_in_memory.JournalSettings", return_value=small):
+        mount = await home.mount()
+    opened, _ = await mount.files.create(top(mount), b"scratch", file(), os.O_RDWR | os.O_TRUNC)
+    await mount.files.write(opened.handle, 0, b"kept")
+    await mount.files.unlink(top(mount), b"scratch")
+    for _ in range(30):
+        await (mount.files.write(opened.handle, 4, LOG) if rewrites else write_log(mount, 0, 0, LOG))
+    assert await mount.files.read(opened.handle, 0, 4) == b"kept"
+
+
 # ------------------------------------------------------------ changes to damaged files
 
 LOG = b"x" * 100_000

@@ -280,7 +280,7 @@ class Journal:
         oldest.pins += 1  # until the copies are safe
         try:
             for one in await self._in_thread(set(places), lambda: read_standing(places, seqs)):
-                if self._live.may_move(one.seq):
+                if one.seq in self._live:
                     self._write_again(one)
                     await asyncio.sleep(0)  # others have their turn
             await self.sync()
@@ -291,8 +291,14 @@ class Journal:
         return number not in self._segments
 
     def _write_again(self, one: Standing) -> None:
+        flags = one.flags
+        if self._live.is_disowned(one.seq):
+            if not one.data_bytes:  # only data is read back
+                self.settle([one.seq])
+                return
+            flags |= records.UNOWNED
         self._prepare()
-        self._write([*self._held_parts(), *records.pack_record(one.kind, one.flags, one.seq, one.payload)])
+        self._write([*self._held_parts(), *records.pack_record(one.kind, flags, one.seq, one.payload)])
         number = self._active.number
         self._live.put(one.seq, number, number, self._active.end - one.data_bytes, one.data_bytes)
 

@@ -69,11 +69,12 @@ class LiveRecords:
                 self._segments[place.number].live -= 1
                 if place.data_number != place.number:
                     self._segments[place.data_number].live -= 1
+        self._disowned.difference_update(gone)
         return gone
 
     def disown(self, seqs: Iterable[int]) -> None:
-        """These are never to be recovered, so never written again."""
-        self._disowned = {seq for seq in (*self._disowned, *seqs) if seq in self._places}
+        """These are never to be recovered."""
+        self._disowned.update(seq for seq in seqs if seq in self._places)
 
     def data(self, seq: int, skip: int, size_bytes: int) -> tuple[Segment, int]:
         """The segment and position of a write's data from `skip` on. Raises: NotFound."""
@@ -83,13 +84,12 @@ class LiveRecords:
         return self._segments[place.data_number], place.position + skip
 
     def keeping(self, number: int) -> Set[int]:
-        """The seqs that a segment is kept for; none when one of them is disowned."""
-        seqs = {seq for seq, place in self._places.items() if number in (place.number, place.data_number)}
-        return frozenset() if seqs & self._disowned else seqs
+        """The seqs that a segment is kept for."""
+        return {seq for seq, place in self._places.items() if number in (place.number, place.data_number)}
 
-    def may_move(self, seq: int) -> bool:
-        """Whether the record may be written again."""
-        return seq in self._places and seq not in self._disowned
+    def is_disowned(self, seq: int) -> bool:
+        """Whether it was disowned since it was last `put`."""
+        return seq in self._disowned
 
     def segments_of(self, seqs: Iterable[int]) -> set[Segment]:
         """Where these and their data stand."""

@@ -211,6 +211,16 @@ class DirtyFile:
             return [self.records.pop()]
         return []
 
+    def take_overwritten(self) -> list[int]:
+        """Of an unowned file: forget the records that hold none of its bytes; their seqs."""
+        if self.frozen is not None:
+            return []
+        needed = {piece.seq for piece in self.extents}
+        gone = [seq for seq in self.records if seq not in needed]
+        self.records = sorted(needed)
+        self._cuts.clear()
+        return gone
+
     def has_zeros(self, start: int, end: int) -> bool:
         """Whether nothing is stored in [start, end), which may lie behind the end."""
         return all(piece.seq == ZEROS for piece in self.plan(start, end - start))

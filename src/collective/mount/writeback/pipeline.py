@@ -474,7 +474,9 @@ class WriteBack:
     def _relieve(self) -> None:
         """A writer waits for space in the journal: send whatever there is."""
         for file in self._dirty:
-            if not self._contents.is_under_way(file.ino):
+            if file.unowned:
+                self._journal.settle(file.take_overwritten())
+            elif not self._contents.is_under_way(file.ino):
                 self._contents.ask(file)
 
     def _queue(self, store_id: bytes) -> StoreQueue:
