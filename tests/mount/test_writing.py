@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import os
+import shutil
 import stat
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
@@ -1273,3 +1274,9 @@ async def test_a_change_to_a_version_that_no_home_gives_can_be_discarded_once_th
     assert unsent.path == "/media/log"
     assert appended.writing.stuck.discard(unsent.number)
     assert not appended.writing.journal.unsettled_count
+
+
+async def test_a_discarded_change_does_not_return_after_a_crash(home: Home, appended: Mount) -> None:
+    assert appended.writing.stuck.discard(appended.writing.unsent(1)[0].number)
+    shutil.copytree(home.folder / "journals-1", home.folder / "journals-2")
+    assert not (await home.mount()).writing.unsent(1)

@@ -60,7 +60,7 @@ class StuckChanges:
         for file, its_number in self.numbers().items():
             if its_number == number and not file.writers:
                 self._observer.warning("mount.change_discarded", number=number, size_bytes=file.extents.size_bytes)
-                self._write_back.discard(file)
+                self._write_back.abandon(file)
                 self._files.invalidate_pages(file.ino)
                 return True
         return False

@@ -339,6 +339,12 @@ class WriteBack:
         self._dirty.drop(file)
         self._settled([*self._contents.drop(file), *self._contents.take_overdue(file.ino)])
 
+    def abandon(self, file: DirtyFile) -> None:
+        """As `discard`, and journalled at once: no removal says so after a crash."""
+        self.discard(file)
+        with suppress(CollectiveError):  # the disk: the next sync tries again
+            self._journal.write_held()
+
     def failing(self) -> list[tuple[DirtyFile, CollectiveError]]:
         """The files whose last upload failed, and why."""
         waiting = self._contents.waiting
