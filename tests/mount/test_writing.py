@@ -1170,6 +1170,22 @@ async def test_a_removed_file_that_stays_open_does_not_fill_the_journal(home: Ho
     assert await mount.files.read(opened.handle, 0, 4) == b"kept"
 
 
+async def test_a_mount_runs_and_starts_while_the_key_of_a_changed_datastore_is_missing(home: Home) -> None:
+    """As after a revocation, until the new key arrives."""
+    mount = await home.mount()
+    await write_log(mount, 0, 0, b"old")
+    opened, node = await mount.files.create(top(mount), b"log", file(), os.O_WRONLY)
+    await mount.files.write(opened.handle, 0, b"new")
+    await mount.files.set_attributes(node.ino, AttributeChange(mode=0o600))
+    shutil.copytree(home.folder / "journals-1", home.folder / "journals-2")
+    with patch.object(home.names, "store_key", return_value=None):
+        datastores.create_datastore(home.coordinator.catalog.writer, b"/other", feed_pb2.MEDIA, 1, {})
+        assert not home.names.store(node.store_id).readable
+        assert (await home.mount()).writing.unsent(1)
+        await mount.writing.write_back.tick(inf)
+        mount.files.release(opened.handle)
+
+
 # ------------------------------------------------------------ changes to damaged files
 
 LOG = b"x" * 100_000

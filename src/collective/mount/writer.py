@@ -21,7 +21,7 @@ from collective.catalog import Reader
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.catalog.tree.overlay import Overlay
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, NotFound
+from collective.core.errors import CollectiveError, NotFound, Refused
 from collective.core.observe import Observer
 from collective.mount.changes.commit_policy import Commits
 from collective.mount.changes.committed_changes import CommittedChanges
@@ -104,7 +104,9 @@ class Writer:
             self._wall_ns,
         )
         for record in self.write_back.recover():
-            with suppress(NotFound):  # its DataStore is not known here now: the change waits, and is not shown
+            with suppress(
+                NotFound, Refused
+            ):  # its DataStore is unknown or unreadable: the change waits, and is not shown
                 self._overlay.apply(record.seq, self.view.store(record.store_id), record.operation, self._wall_ns())
         self.to_claim, self.give_up = self.write_back.to_claim, self._leases.give_up
         self.waiting_bytes, self.base_versions = self._dirty.need.taken_bytes, self._dirty.base_versions

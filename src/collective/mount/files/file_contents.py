@@ -9,7 +9,7 @@ from contextlib import suppress
 from functools import partial
 
 from collective.catalog.models import DataStore, Node, VersionReference
-from collective.core.errors import NotFound, Unreachable
+from collective.core.errors import NotFound, Refused, Unreachable
 from collective.core.layout import CHUNKS_PER_PAGE, INLINE_LIMIT_BYTES, MAX_CHUNK_SIZE_BYTES, MAX_VERSION_PAGES
 from collective.core.observe import Observer
 from collective.mount.changes.content_leases import ContentLeases
@@ -145,6 +145,8 @@ class FileContents:
                 node = self._view.get(ino)
             except NotFound:
                 reserved.release(ino)
+            except Refused:
+                return  # until the DataStore's key arrives
             else:
                 reserved.look(ino, node.size_bytes, node.hole_bytes, is_stored=self.dirty.get(ino) is None)
 
@@ -209,7 +211,7 @@ class FileContents:
         if (place := self._view.place_of(ino)) is None:
             return None
         for suffix in DATABASE_JOURNALS:
-            with suppress(NotFound):
+            with suppress(NotFound, Refused):
                 journal = self.dirty.get(self._view.lookup(place[0], place[1] + suffix).ino)
                 if journal is not None and journal.size_bytes:
                     return journal

@@ -81,7 +81,7 @@ class NameChanges:
         file = arrived.file
         try:
             time_ns = max(arrived.time_ns, self._overlay.get(file.ino).ctime_ns)
-        except NotFound:
+        except (NotFound, Refused):
             return  # removed, and the removal is under way
         operation = feed_pb2.TreeOperation(time_nanoseconds=time_ns)
         operation.set_content.inode = file.ino & NUMBER_MASK
