@@ -132,7 +132,7 @@ def test_a_home_full_of_removed_files_goes_on_after_what_it_says(federation: Fed
 @pytest.mark.parametrize("replaces", [False, True])
 def test_room_can_be_made_where_a_rename_waits_for_it(federation: Federation, tmp_path: Path, replaces: bool) -> None:
     """A file that it replaces stays whole so long, and what is stored under its name meanwhile is not lost."""
-    alice = federation.found("alice", storage="40MB")
+    alice = federation.found("alice", storage="200MB")
     alice.start()
     alice.ok("datastore", "create", "/media", "--replicas", "1")
     source, library, new = tmp_path / "source", tmp_path / "library", os.urandom(15 * MIB)
@@ -140,12 +140,15 @@ def test_room_can_be_made_where_a_rename_waits_for_it(federation: Federation, tm
         source.write_bytes(b"good")
         alice.ok("put", source, "/media/film")
     source.write_bytes(os.urandom(28 * MIB))
+    alice.ok("put", source, "/media/large")
     library.mkdir()
     alice.ok("mount", library)
-    with (library / "media/.tmp").open("wb") as file:
-        file.write(new)
-        alice.ok("put", source, "/media/large")
+    os.kill(alice.node_pid(), signal.SIGSTOP)
+    (library / "media/.tmp").write_bytes(new)
     (library / "media/.tmp").rename(library / "media/film")
+    alice.kill()
+    alice.storage = "40MB"
+    alice.start()
     wait_for(lambda: "storage is full" in alice.run("pending").out, "the upload to fail")
 
     def stored() -> dict[str, bytes]:
