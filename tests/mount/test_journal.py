@@ -866,3 +866,14 @@ async def test_a_journal_is_adopted_once_by_who_follows_a_mount_that_died_adopti
     writes = [data_of(again, record) for record in again.recovered if isinstance(record, WriteRecord)]
     assert (writes, again.unsettled_count) == ([b"own", b"one", b"two"], 7)
     assert list(directory.unfinished_journals(moments[copied - 1])) == [1]
+
+
+async def test_an_empty_journal_takes_data_after_others_filled_most_of_its_disk(
+    place: Place, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Its newest segment is larger than what the disk allows it now."""
+    journal = await place.open()
+    journal.settle([await journal.append_write(INO, 0, bytes(9 * MIB), 77)])
+    monkeypatch.setattr(JournalSettings, "disk", lambda *_: (8 * MIB, 0))
+    await journal.append_write(INO, 0, b"more", 78)
+    assert journal.size_bytes < MIB

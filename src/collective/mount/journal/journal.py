@@ -242,6 +242,9 @@ class Journal:
         deadline = loop.time() + self._settings.deadline_seconds
         while not look():
             left = deadline - loop.time()
+            if self._active.end >= self.space.segment_bytes:  # as when the limit shrank: only older segments are freed
+                self._prepare()
+                self._drop_settled()
             if self.gains_by_sync:
                 await self.sync()
                 continue
