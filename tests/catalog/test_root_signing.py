@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import random
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -133,3 +134,19 @@ def test_separated_deputies_agree(tmp_path: Path, seed: int) -> None:
         assert not catalog.writer.forked_feeds()
     for catalog in federation.catalogs.values():
         catalog.close()
+
+
+@pytest.mark.parametrize("name", ["zoe", "bob"])
+def test_a_database_is_lost_after_a_deputy_took_over(tmp_path: Path, name: str) -> None:
+    """The root feed changes its signer while it is fetched again."""
+    federation = make(tmp_path, ("zoe", "bob", "carol"), ("bob",))
+    go_on(federation, "bob")
+    federation.keys["bob"] = replace(federation.keys["bob"], root_key=federation.authority.key)
+    admit(federation, "bob", "erin")
+    federation.exchange("zoe", "bob", "carol")
+    restarted = federation.restart(name, {})
+    federation.exchange("zoe", "bob", "carol")
+    assert restarted.writer.unverified_feeds() == {}
+    admit(federation, "bob", "fred")
+    federation.exchange("zoe", "bob", "carol")
+    assert member_list(federation.catalogs["zoe"]) == {"zoe", "bob", "carol", "erin", "fred"}

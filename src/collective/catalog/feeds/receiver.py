@@ -18,7 +18,7 @@ from collections.abc import Iterator
 from collective.catalog.entries.chain_rules import Feed, FeedState, Fork, Gap, Step, judge
 from collective.catalog.entries.entry import ParsedEntry, epoch_start_of, parse_entry
 from collective.catalog.feeds.rollback import go_back, is_made, unapply
-from collective.catalog.feeds.rollback_check import FOREIGN
+from collective.catalog.feeds.rollback_check import BEHIND, FOREIGN
 from collective.catalog.feeds.store_keys import open_wraps
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.state.epochs import entry_standing_at, is_folded, keep_abandoned, last_kept_seq
@@ -142,7 +142,16 @@ class FeedReceiver:
                         open_wraps(self._writer)  # a DataStore has a new key: its readers must never be without it
                     if own:
                         self._writer.note_taken_back(entry.header.feed_id)
+                    elif kind == "root":
+                        self._check_signer()
         return True
+
+    def _check_signer(self) -> None:
+        """A received entry that makes this home the root feed's signer is one that its database lost, and more may
+        follow. Inside the change that applied it."""
+        root = self._writer.root_feed_id
+        if self._writer.writes("root", "") and not self._writer.is_unverified(root):
+            self._writer.mark_unverified(root, BEHIND)
 
     def _change_branch(self, feed: Feed, base: feed_pb2.Position, entry: ParsedEntry) -> None:
         """Go over to an epoch of the root feed that another home opened, at once: in between, the home that signed on
@@ -167,6 +176,7 @@ class FeedReceiver:
             for one in (*between, entry):
                 self._applier.apply(connection, one)
             self._writer.note_taken_back(feed.feed_id)
+            self._check_signer()
 
     def _unapply(self, connection: sqlite3.Connection, feed: Feed, kept_seq: int) -> None:
         count = unapply(self._applier, connection, feed, kept_seq)
