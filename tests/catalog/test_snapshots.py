@@ -375,3 +375,24 @@ def test_no_entries_are_dropped_for_a_snapshot_that_was_stored_in_part(
         keep_blocks(bob.database, store, base, breaking_off(), encrypted=True)
     with pytest.raises(NotFound):
         drop_entries(bob.writer, store, base)
+
+
+def test_no_epoch_opens_before_the_tree_is_back(folded: tuple[TestFederation, bytes, int]) -> None:
+    """After a lost database the public part may come first; changes would be judged by an empty tree."""
+    federation, store, base = folded
+    federation.sync()
+    bob, carol = federation.catalogs["bob"], federation.catalogs["carol"]
+    for follower in (bob, carol):
+        for encrypted in (False, True):
+            copy_blocks(federation.catalogs["alice"], follower, store, base, encrypted=encrypted)
+        drop_entries(follower.writer, store, base)
+    alice = federation.restart("alice", {})
+    federation.pull(bob, alice)
+    start(bob, alice, store, base, with_encrypted=False)
+    federation.exchange("alice", "bob", "carol")
+    assert alice.writer.is_unverified(store)
+    copy_blocks(bob, alice, store, base, encrypted=True)
+    list(open_base(alice.writer, store))
+    federation.exchange("alice", "bob", "carol")
+    assert not alice.writer.unverified_feeds()
+    assert tree_of(alice) == tree_of(bob)

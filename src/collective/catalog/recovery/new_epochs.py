@@ -21,7 +21,7 @@ def open_epochs(writer: FeedWriter) -> bool:
     if writer.member_responses.is_replaced:
         return False
     own = _own_feed_ids(writer)
-    if any(writer.applier.waits_to_be_opened(feed_id) for feed_id in own):
+    if any(_lacks_tree(writer, feed_id) for feed_id in own):
         return False  # a change would be judged by a tree that is not all there
     with writer.database.change() as connection:
         unverified_feeds = writer.unverified_feeds()
@@ -45,6 +45,12 @@ def open_epochs(writer: FeedWriter) -> bool:
         writer.heads_kept.settle()
         begin_contacts(writer)
     return bool(opening)
+
+
+def _lacks_tree(writer: FeedWriter, feed_id: bytes) -> bool:
+    """Whether a snapshot's encrypted part, or entries, are still to be applied."""
+    feed = writer.reader.feed(feed_id)
+    return feed is not None and (feed.opened_seq < feed.dropped_seq or writer.applier.waits_to_be_opened(feed_id))
 
 
 def _own_feed_ids(writer: FeedWriter) -> list[bytes]:

@@ -22,6 +22,7 @@ from collective.catalog import (
     maintenance,
     public_snapshot_key,
 )
+from collective.catalog.feeds.store_keys import open_wraps
 from collective.catalog.snapshots import create, load, offers, truncate
 from collective.catalog.state import snapshot_blocks
 from collective.core.errors import Conflict, Corrupt, NotFound
@@ -165,6 +166,7 @@ class SnapshotTaker:
             place = offer.store_id, offer.owner, offer.base_seq
             holders = list(dict.fromkeys([peer, offer.owner, *offer.public.members]))
             await self._fetch(offer, holders, encrypted=False)
+            await self.catalog.change(open_wraps)  # the key may have come with the same pull
             with_encrypted = self.catalog.reader.store_key(offer.key_name) is not None
             if with_encrypted:
                 await self._fetch(offer, holders, encrypted=True)
