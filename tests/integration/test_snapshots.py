@@ -62,3 +62,37 @@ def test_a_new_member_starts_from_a_snapshot(federation: Federation, tmp_path: P
     (tmp_path / "after").write_text("after")
     alice.ok("put", tmp_path / "after", "/media/after")
     wait_for(lambda: "after" in carol.run("ls", "/media").out.split(), "carol to follow on")
+
+
+def folded_before_a_friend_joined(federation: Federation, tmp_path: Path, storage: str) -> tuple[Home, Home]:
+    """alice's DataStore has one copy, and neither she nor bob has its first entries."""
+    alice = federation.found("alice")
+    fold_often(alice)
+    alice.start()
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    alice.ok("datastore", "grant", "/media", "read", "*@*.collective")
+    (tmp_path / "film").write_bytes(b"a film" * 10_000)
+    alice.ok("put", tmp_path / "film", "/media/film")
+    for number in range(8):
+        alice.ok("mkdir", f"/media/{number}")
+    wait_for(lambda: told(alice, "snapshot.dropped"), "alice to drop entries")
+    bob = federation.join("bob", storage=storage)
+    bob.start()
+    wait_for(lambda: bob.run("ls", "/media/7").code == 0, "bob to list it")
+    federation.connected()
+    return alice, bob
+
+
+def recover_without_database(home: Home) -> None:
+    for path in home.path.glob("catalog.db*"):
+        path.unlink()
+    home.start()
+    wait_for(lambda: home.status()["doubt"] is None, "recovery mode to end")
+
+
+def test_a_lost_database_comes_back_from_a_snapshot_on_the_own_disk(federation: Federation, tmp_path: Path) -> None:
+    alice, _ = folded_before_a_friend_joined(federation, tmp_path, storage="")
+    alice.stop()
+    recover_without_database(alice)
+    alice.ok("get", "/media/film", tmp_path / "back")
+    assert (tmp_path / "back").read_bytes() == (tmp_path / "film").read_bytes()

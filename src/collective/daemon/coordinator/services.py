@@ -103,7 +103,9 @@ def build_snapshots(context: HomeContext) -> Snapshots:
         ),
         taker=SnapshotTaker(
             catalog=context.catalog,
-            provider=provider,
+            coordinators=context.coordinators,
+            nodes=context.nodes,
+            tickets=context.tickets,
             dial=context.dial,
             paths=context.paths,
             folder=context.home.snapshots,

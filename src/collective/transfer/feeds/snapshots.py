@@ -11,12 +11,14 @@ import asyncio
 import struct
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from collective.catalog import (
     Catalog,
     ChooseMembers,
     Offer,
+    Reader,
     VersionReference,
     holdings,
     maintenance,
@@ -29,8 +31,8 @@ from collective.core.errors import Conflict, Corrupt, NotFound
 from collective.core.layout import CHUNK_SIZE_BYTES, VersionLayout
 from collective.net.paths.table import Paths
 from collective.transfer.content.download import Fetcher, VersionSource
-from collective.transfer.content.holder import TicketProvider
 from collective.transfer.content.node_client import UploadPlan
+from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.content.upload import Uploaded, upload
 from collective.transfer.feeds.page_backup import PageBackup
 from collective.transfer.feeds.page_recovery import PageRecovery
@@ -38,11 +40,12 @@ from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.nodes.chunk_lists import chunks_of_pages
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
+from collective.transfer.peers.client import PeerCalls
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.peers.dialing import Dial
 from collective.transfer.time_slices import in_slices
 from collective.transfer.version_stream import write_version
-from collective.wire import feed_pb2
+from collective.wire import control_pb2, feed_pb2
 
 PAUSE_SECONDS = 30.0  # after a round that failed
 _LENGTH = struct.Struct(">I")
@@ -145,7 +148,9 @@ class SnapshotTaker:
     """The follower's side: starts feeds from snapshots, fetches trees whose key came later, drops entries."""
 
     catalog: Catalog
-    provider: TicketProvider
+    coordinators: PeerCalls
+    nodes: NodeDirectory
+    tickets: TicketIssuer
     dial: Dial
     paths: Paths
     folder: Path
@@ -164,12 +169,11 @@ class SnapshotTaker:
             if offer is None:
                 return False
             place = offer.store_id, offer.owner, offer.base_seq
-            holders = list(dict.fromkeys([peer, offer.owner, *offer.public.members]))
-            await self._fetch(offer, holders, encrypted=False)
+            await self._fetch(offer, peer, encrypted=False)
             await self.catalog.change(open_wraps)  # the key may have come with the same pull
             with_encrypted = self.catalog.reader.store_key(offer.key_name) is not None
             if with_encrypted:
-                await self._fetch(offer, holders, encrypted=True)
+                await self._fetch(offer, peer, encrypted=True)
             await in_slices(
                 self.catalog.write, load.start_from(self.catalog.writer, *place, with_encrypted=with_encrypted)
             )
@@ -187,28 +191,32 @@ class SnapshotTaker:
         while await self.catalog.change(maintenance.sweep):
             continue
         for offer in offers.unopened_offers(self.catalog.writer):
-            await self._fetch(offer, [offer.owner, *offer.encrypted.members], encrypted=True)
+            await self._fetch(offer, offer.owner, encrypted=True)
             await in_slices(self.catalog.write, load.open_base(self.catalog.writer, offer.store_id))
             self.catalog.notifier.notify()
         for offer in offers.droppable(self.catalog.writer, wall):
             feed, place = self.catalog.reader.feed(offer.store_id), (offer.store_id, offer.base_seq)
             for encrypted in (False, True) if feed is not None and feed.opened_seq else (False,):
                 if next(snapshot_blocks.blocks_here(self.catalog.database, *place, encrypted=encrypted), None) is None:
-                    await self._fetch(offer, [offer.owner, *offer.public.members], encrypted=encrypted)
+                    await self._fetch(offer, offer.owner, encrypted=encrypted)
             await self.catalog.change(truncate.drop_entries, *place)
             self.catalog.observer.info("snapshot.dropped", store=offer.store_id.hex(), up_to=offer.base_seq)
 
-    async def _fetch(self, offer: Offer, holders: Sequence[str], *, encrypted: bool) -> None:
+    async def _fetch(self, offer: Offer, peer: str, *, encrypted: bool) -> None:
         """One part from its holders into the database's blocks; every byte verified against the offer's layout."""
         layout = offer.encrypted if encrypted else offer.public
         key = self.catalog.reader.store_key(offer.key_name) if encrypted else public_snapshot_key(offer.store_id)
         if key is None:
             raise NotFound("the key of that DataStore is not here")
-        others = [domain for domain in dict.fromkeys(holders) if domain != self.catalog.own_domain]
+        reader, own = self.catalog.reader, self.catalog.own_domain
+        named = [peer, *reader.holders(offer.store_id, layout.version_id), offer.owner, *layout.members]
+        holders = [domain for domain in dict.fromkeys(named) if domain != own]
+        if all(map(reader.page, layout.pages)):  # after a lost database nothing else says that it is here
+            holders.append(own)
         connections = ConnectionPool(self.dial, self.catalog.clock, self.paths)
         fetcher = Fetcher(
-            _OfferedVersion(layout, others),
-            self.provider,
+            _OfferedVersion(layout, holders, reader),
+            _SnapshotTickets(self.coordinators, own, partial(self._own_ticket, layout)),
             connections,
             self.catalog.own_domain,
             self.catalog.clock,
@@ -231,6 +239,29 @@ class SnapshotTaker:
             await source.close()
             await fetcher.close()
 
+    def _own_ticket(self, layout: feed_pb2.Layout) -> control_pb2.OpenVersionReply:
+        signed, expires = self.tickets.read(self.catalog.own_domain, layout.layout_hash)
+        nodes = self.nodes.locations()
+        return control_pb2.OpenVersionReply(
+            layout=layout, signed_ticket=signed, expires_milliseconds=expires, nodes=nodes
+        )
+
+
+class _SnapshotTickets(RpcTicketProvider):
+    """Issues the ticket for this home's nodes itself: its catalogue may not know the version yet."""
+
+    def __init__(self, coordinators: PeerCalls, own: str, issue: Callable[[], control_pb2.OpenVersionReply]) -> None:
+        super().__init__(coordinators, own)
+        self._own = own
+        self._issue = issue
+
+    async def open(
+        self, holder_domain: str, store_id: bytes, version_id: bytes, *, with_content: bool = False
+    ) -> control_pb2.OpenVersionReply:
+        if holder_domain == self._own:
+            return self._issue()
+        return await super().open(holder_domain, store_id, version_id, with_content=with_content)
+
 
 @dataclass(frozen=True)
 class _OfferedVersion:
@@ -238,6 +269,7 @@ class _OfferedVersion:
 
     offered: feed_pb2.Layout
     domains: Sequence[str]
+    reader: Reader
 
     def layout(self, store_id: bytes, version_id: bytes) -> feed_pb2.Layout:
         return self.offered
@@ -249,7 +281,7 @@ class _OfferedVersion:
         return []
 
     def page(self, name: bytes) -> bytes | None:
-        return None
+        return self.reader.page(name)
 
     def store_key(self, key_name: bytes) -> bytes | None:
         return None
