@@ -396,3 +396,14 @@ def test_no_epoch_opens_before_the_tree_is_back(folded: tuple[TestFederation, by
     federation.exchange("alice", "bob", "carol")
     assert not alice.writer.unverified_feeds()
     assert tree_of(alice) == tree_of(bob)
+
+
+def test_blocks_of_superseded_snapshots_do_not_pile_up(folded: tuple[TestFederation, bytes, int]) -> None:
+    """No entries are dropped while a follower is away, and no snapshot is finished while the node is full."""
+    federation, store, base = folded
+    alice, bases = federation.catalogs["alice"], []
+    drop_entries(alice.writer, store, base)
+    for number in range(7):
+        put(alice, b"/media/more-%d" % number)
+        bases.append(point(alice, store) if number < 4 else fold(alice.writer, store).seq)
+    assert set(alice.database.column("SELECT base_seq FROM snapshot_blocks")) == {base, *bases[2:4], bases[-1]}

@@ -11,6 +11,7 @@ from blake3 import blake3
 
 from collective.catalog.database.connection import open_for_reading
 from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.snapshots.truncate import SWEPT_PER_SLICE
 from collective.catalog.state import stores as applying
 from collective.catalog.state.snapshot_blocks import FORMAT, PUBLIC_TABLES, TREE_TABLES, blocks_of, keep_blocks
 from collective.core.errors import NotFound
@@ -37,6 +38,7 @@ def due_for_snapshot(writer: FeedWriter, every: int) -> list[bytes]:
 
 def fold(writer: FeedWriter, store_id: bytes) -> feed_pb2.Position:
     """Write the blocks of both parts at the head as it is now; the base. Others may append meanwhile."""
+    _delete_unused_blocks(writer, store_id)
     with closing(open_for_reading(writer.database.path)) as reading:
         reading.execute("BEGIN")
         row = reading.execute(
@@ -54,6 +56,18 @@ def fold(writer: FeedWriter, store_id: bytes) -> feed_pb2.Position:
             head.sealed = encrypted
             keep_blocks(writer.database, store_id, seq, blocks_of(reading, keys, tables, head), encrypted=encrypted)
         return base
+
+
+def _delete_unused_blocks(writer: FeedWriter, store_id: bytes) -> None:
+    """Those of failed attempts and of released snapshots, unless they stand for dropped entries; in slices."""
+    while writer.database.execute(
+        "DELETE FROM snapshot_blocks WHERE rowid IN (SELECT b.rowid FROM feeds f JOIN snapshot_blocks b USING (feed_id)"
+        " WHERE f.feed_id = ? AND b.base_seq <> f.dropped_seq"
+        " AND b.base_seq NOT IN (SELECT base_seq FROM snapshots WHERE feed = f.id) LIMIT ?)",
+        store_id,
+        SWEPT_PER_SLICE,
+    ):
+        continue
 
 
 def point_to(
