@@ -77,11 +77,12 @@ def _offers(entry: ParsedEntry, owner: str) -> Iterator[Offer]:
 
 
 def unopened_offers(writer: FeedWriter) -> list[Offer]:
-    """Snapshots that feeds here started from without their trees, whose key is here now."""
+    """For each feed that started from a snapshot without its tree, the oldest one that can give it: not released, not
+    before that one, and its key is here now."""
     rows = writer.database.rows(
-        "SELECT e.entry, f.owner, f.dropped_seq FROM feeds f"
-        " JOIN snapshots s ON s.feed = f.id AND s.base_seq = f.dropped_seq"
-        " JOIN entries e ON e.feed = f.id AND e.seq = s.seq WHERE f.opened_seq < f.dropped_seq"
+        "SELECT e.entry, f.owner, min(s.base_seq) FROM feeds f"
+        " JOIN snapshots s ON s.feed = f.id AND s.base_seq >= f.dropped_seq"
+        " JOIN entries e ON e.feed = f.id AND e.seq = s.seq WHERE f.opened_seq < f.dropped_seq GROUP BY f.id"
     )
     return [
         offer

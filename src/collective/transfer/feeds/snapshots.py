@@ -191,16 +191,26 @@ class SnapshotTaker:
         while await self.catalog.change(maintenance.sweep):
             continue
         for offer in offers.unopened_offers(self.catalog.writer):
-            await self._fetch(offer, offer.owner, encrypted=True)
-            await in_slices(self.catalog.write, load.open_base(self.catalog.writer, offer.store_id))
-            self.catalog.notifier.notify()
+            await self._open(offer)
         for offer in offers.droppable(self.catalog.writer, wall):
-            feed, place = self.catalog.reader.feed(offer.store_id), (offer.store_id, offer.base_seq)
-            for encrypted in (False, True) if feed is not None and feed.opened_seq else (False,):
-                if next(snapshot_blocks.blocks_here(self.catalog.database, *place, encrypted=encrypted), None) is None:
-                    await self._fetch(offer, offer.owner, encrypted=encrypted)
-            await self.catalog.change(truncate.drop_entries, *place)
-            self.catalog.observer.info("snapshot.dropped", store=offer.store_id.hex(), up_to=offer.base_seq)
+            await self._drop(offer)
+
+    async def _open(self, offer: Offer) -> None:
+        await self._fetch(offer, offer.owner, encrypted=True)
+        await self._drop(offer)
+        await in_slices(self.catalog.write, load.open_base(self.catalog.writer, offer.store_id))
+        self.catalog.notifier.notify()
+
+    async def _drop(self, offer: Offer) -> None:
+        """Let a snapshot stand for the entries up to its base."""
+        feed, place = self.catalog.reader.feed(offer.store_id), (offer.store_id, offer.base_seq)
+        if feed is None or feed.dropped_seq >= offer.base_seq:
+            return
+        for encrypted in (False, True) if feed.opened_seq else (False,):
+            if next(snapshot_blocks.blocks_here(self.catalog.database, *place, encrypted=encrypted), None) is None:
+                await self._fetch(offer, offer.owner, encrypted=encrypted)
+        await self.catalog.change(truncate.drop_entries, *place)
+        self.catalog.observer.info("snapshot.dropped", store=offer.store_id.hex(), up_to=offer.base_seq)
 
     async def _fetch(self, offer: Offer, peer: str, *, encrypted: bool) -> None:
         """One part from its holders into the database's blocks; every byte verified against the offer's layout."""

@@ -1,0 +1,76 @@
+"""Followers of DataStores that have had several snapshots, while rights and holders changed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from unittest.mock import Mock
+
+import pytest
+from support.catalogs import TestFederation, a_layout, put, tree_of
+from support.memory import tmp_path as tmp_path
+
+from collective.catalog import Offer, datastores
+from collective.catalog.snapshots import create
+from collective.catalog.state.snapshot_blocks import blocks_here, keep_blocks
+from collective.core.errors import NotFound
+from collective.transfer.feeds.snapshots import SnapshotTaker
+from collective.wire import feed_pb2
+
+ALICE, BOB = "alice.media.collective", "bob.media.collective"
+
+
+class Homes(SnapshotTaker):
+    """bob hosts alice's DataStores; he fetches snapshots from her database."""
+
+    def __init__(self, folder: Path) -> None:
+        self.federation = TestFederation(folder)
+        self.alice, self.bob = self.federation.add("alice"), self.federation.add("bob")
+        self.alice.writer.choose_hosts = lambda feed, replicas, others: [BOB]
+        super().__init__(self.bob, Mock(), Mock(), Mock(), Mock(), Mock(), folder)
+
+    def create(self, path: bytes) -> bytes:
+        store = datastores.create_datastore(self.alice.writer, path, 0, 1, {})
+        self.federation.sync()
+        put(self.alice, path + b"/file")
+        return store.feed_id
+
+    def grant(self, path: bytes) -> None:
+        datastores.grant(self.alice.writer, path, [feed_pb2.READ], "bob@media.collective")
+        self.federation.sync()
+
+    def snapshot(self, store: bytes, *members: str) -> int:
+        """Placed on `members`, and held by the first of them; its base."""
+        base = create.fold(self.alice.writer, store)
+        create.point_to(self.alice.writer, store, base, a_layout(members=members), a_layout(members=members))
+        self.bob.writer.member_responses.heads[ALICE, store] = base.seq
+        return base.seq
+
+    async def _fetch(self, offer: Offer, peer: str, *, encrypted: bool) -> None:
+        place = offer.store_id, offer.base_seq
+        blocks = list(blocks_here(self.alice.database, *place, encrypted=encrypted))
+        if not blocks or (encrypted and not self.alice.reader.may_read(BOB, offer.store_id, 0)):
+            raise NotFound("no such version here for you")
+        keep_blocks(self.bob.database, *place, blocks, encrypted=encrypted)
+
+
+@pytest.fixture
+def homes(tmp_path: Path) -> Iterator[Homes]:
+    made = Homes(tmp_path)
+    yield made
+    made.federation.close()
+
+
+async def test_a_host_gets_read_after_its_snapshot_was_released(homes: Homes) -> None:
+    """It dropped no entries since, as when a follower is away."""
+    store = homes.create(b"/media")
+    homes.snapshot(store, ALICE)
+    homes.federation.sync()
+    await homes.tick(0)
+    homes.snapshot(store, ALICE)
+    homes.snapshot(store, ALICE)
+    homes.bob.writer.member_responses.heads.clear()
+    homes.grant(b"/media")
+    await homes.tick(0)
+    homes.federation.sync()
+    assert tree_of(homes.bob) == tree_of(homes.alice)
