@@ -11,6 +11,7 @@ from support.catalogs import TestFederation, a_layout, put, tree_of
 from support.memory import tmp_path as tmp_path
 
 from collective.catalog import Offer, datastores
+from collective.catalog.rights import revoke
 from collective.catalog.snapshots import create
 from collective.catalog.state.snapshot_blocks import blocks_here, keep_blocks
 from collective.core.errors import NotFound
@@ -74,3 +75,24 @@ async def test_a_host_gets_read_after_its_snapshot_was_released(homes: Homes) ->
     await homes.tick(0)
     homes.federation.sync()
     assert tree_of(homes.bob) == tree_of(homes.alice)
+
+
+async def test_a_host_that_lost_read_does_not_ask_for_the_tree(homes: Homes) -> None:
+    store = homes.create(b"/media")
+    homes.grant(b"/media")
+    revoke(homes.alice.writer, b"/media", [], "bob@media.collective", now=0)
+    homes.snapshot(store, ALICE)
+    homes.federation.sync()
+    await homes.tick(0)
+    assert homes.bob.reader.feed(store).dropped_seq == 0
+
+
+async def test_a_snapshot_that_cannot_be_fetched_holds_up_no_other(homes: Homes) -> None:
+    first, second = homes.create(b"/first"), homes.create(b"/second")
+    homes.snapshot(first, ALICE)
+    homes.alice.database.execute("DELETE FROM snapshot_blocks")
+    base = homes.snapshot(second, ALICE)
+    homes.federation.sync()
+    with pytest.raises(NotFound):
+        await homes.tick(0)
+    assert homes.bob.reader.feed(second).dropped_seq == base

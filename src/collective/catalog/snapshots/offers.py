@@ -76,19 +76,21 @@ def _offers(entry: ParsedEntry, owner: str) -> Iterator[Offer]:
             yield Offer(entry.header.feed_id, owner, pointer.base.seq, *parts, entry.header.key_name)
 
 
-def unopened_offers(writer: FeedWriter) -> list[Offer]:
+def unopened_offers(writer: FeedWriter, now: float) -> list[Offer]:
     """For each feed that started from a snapshot without its tree, the oldest one that can give it: not released, not
-    before that one, and its key is here now."""
+    before that one, and readable here now."""
     rows = writer.database.rows(
         "SELECT e.entry, f.owner, min(s.base_seq) FROM feeds f"
         " JOIN snapshots s ON s.feed = f.id AND s.base_seq >= f.dropped_seq"
         " JOIN entries e ON e.feed = f.id AND e.seq = s.seq WHERE f.opened_seq < f.dropped_seq GROUP BY f.id"
     )
     return [
-        offer
-        for raw, owner, base in rows
-        if (offer := _stored(raw, owner, base)) and writer.reader.store_key(offer.key_name) is not None
+        offer for raw, owner, base in rows if (offer := _stored(raw, owner, base)) and _is_readable(writer, offer, now)
     ]
+
+
+def _is_readable(writer: FeedWriter, offer: Offer, now: float) -> bool:
+    return writer.reader.store_key(offer.key_name) is not None and writer.reader.may_read_here(offer.store_id, now)
 
 
 def _stored(raw: bytes, owner: str, base_seq: int) -> Offer | None:
@@ -101,17 +103,19 @@ def droppable(writer: FeedWriter, now: float) -> list[Offer]:
     The newest of each feed. Whether the blocks are here is another question (`truncate.drop_entries`).
     """
     rows = writer.database.rows(
-        "SELECT f.feed_id, f.owner, s.base_seq, e.entry FROM snapshots s JOIN feeds f ON f.id = s.feed"
+        "SELECT f.feed_id, f.owner, f.opened_seq, s.base_seq, e.entry FROM snapshots s JOIN feeds f ON f.id = s.feed"
         " JOIN entries e ON e.feed = s.feed AND e.seq = s.seq WHERE s.base_seq > f.dropped_seq AND NOT f.forked"
         " ORDER BY f.id, s.base_seq DESC"
     )
     known = {store.feed_id for store in writer.reader.datastores()}
     found: dict[bytes, Offer] = {}
-    for store_id, owner, base, raw in rows:
+    for store_id, owner, opened, base, raw in rows:
         if store_id in found or store_id not in known or writer.is_unverified(store_id):
             continue
         offer = _stored(raw, owner, base)
-        if offer is not None and _is_held(writer, offer) and _all_past(writer, offer, now):
+        if offer is None or (opened and not _is_readable(writer, offer, now)):
+            continue  # a former reader could not rebuild its tree in a rollback
+        if _is_held(writer, offer) and _all_past(writer, offer, now):
             found[store_id] = offer
     return list(found.values())
 

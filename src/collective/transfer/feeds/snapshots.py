@@ -27,7 +27,7 @@ from collective.catalog import (
 from collective.catalog.feeds.store_keys import open_wraps
 from collective.catalog.snapshots import create, load, offers, truncate
 from collective.catalog.state import snapshot_blocks
-from collective.core.errors import Conflict, Corrupt, NotFound
+from collective.core.errors import CollectiveError, Conflict, Corrupt, NotFound
 from collective.core.layout import CHUNK_SIZE_BYTES, VersionLayout
 from collective.net.paths.table import Paths
 from collective.transfer.content.download import Fetcher, VersionSource
@@ -186,14 +186,19 @@ class SnapshotTaker:
     async def tick(self, wall: float) -> None:
         """What is left over is swept; trees whose key is here now are opened; then entries go that may go.
 
-        `wall` in seconds since 1970. Raises: as `take`.
+        `wall` in seconds since 1970. Raises: as `take`, when all other DataStores have had their turn.
         """
         while await self.catalog.change(maintenance.sweep):
             continue
-        for offer in offers.unopened_offers(self.catalog.writer):
-            await self._open(offer)
-        for offer in offers.droppable(self.catalog.writer, wall):
-            await self._drop(offer)
+        errors = []
+        for due, work in ((offers.unopened_offers, self._open), (offers.droppable, self._drop)):
+            for offer in due(self.catalog.writer, wall):
+                try:
+                    await work(offer)
+                except CollectiveError as error:
+                    errors.append(error)
+        if errors:
+            raise errors[0]
 
     async def _open(self, offer: Offer) -> None:
         await self._fetch(offer, offer.owner, encrypted=True)
