@@ -12,7 +12,7 @@ from support.memory import tmp_path as tmp_path
 
 from collective.catalog import Offer, datastores
 from collective.catalog.rights import revoke
-from collective.catalog.snapshots import create
+from collective.catalog.snapshots import create, offers
 from collective.catalog.state.snapshot_blocks import blocks_here, keep_blocks
 from collective.core.errors import NotFound
 from collective.transfer.feeds.snapshots import SnapshotTaker
@@ -96,3 +96,16 @@ async def test_a_snapshot_that_cannot_be_fetched_holds_up_no_other(homes: Homes)
     with pytest.raises(NotFound):
         await homes.tick(0)
     assert homes.bob.reader.feed(second).dropped_seq == base
+
+
+async def test_a_host_offers_the_snapshot_that_outlives_the_owner(homes: Homes) -> None:
+    """The newest had not left the owner's home when that was lost."""
+    store = homes.create(b"/media")
+    homes.snapshot(store, BOB)
+    homes.federation.sync()
+    await homes.tick(0)
+    copied = offers.offer_for(homes.bob.writer, store, None)
+    homes.snapshot(store, ALICE, BOB)
+    homes.federation.sync()
+    assert copied
+    assert offers.offer_for(homes.bob.writer, store, None, entries_wanted=True) == copied

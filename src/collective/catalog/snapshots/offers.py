@@ -38,18 +38,25 @@ def offer_for(
 
     `entries_wanted`: only when the entries they lack are dropped here.
     """
-    row = writer.database.row(
-        "SELECT f.dropped_seq, s.base_seq, e.entry FROM feeds f JOIN snapshots s ON s.feed = f.id"
-        " JOIN entries e ON e.feed = s.feed AND e.seq = s.seq WHERE f.feed_id = ? ORDER BY s.base_seq DESC LIMIT 1",
+    rows = writer.database.rows(
+        "SELECT f.dropped_seq, s.base_seq, e.entry, f.owner, s.public_version, s.sealed_version FROM feeds f"
+        " JOIN snapshots s ON s.feed = f.id JOIN entries e ON e.feed = s.feed AND e.seq = s.seq"
+        " WHERE f.feed_id = ? AND s.base_seq >= f.dropped_seq ORDER BY s.base_seq DESC",
         feed_id,
     )
-    if row is None:
+    if not rows:
         return None
-    dropped, base, entry = row
+    dropped, base, entry, *_ = next((row for row in rows if _is_available(writer, feed_id, *row[3:])), rows[0])
     start = meeting_seq(writer.reader, feed_id, theirs)
     if start >= base or (start >= dropped and (entries_wanted or base - start < WORTH_ENTRIES)):
         return None
     return entry
+
+
+def _is_available(writer: FeedWriter, store_id: bytes, owner: str, *versions: bytes) -> bool:
+    """Whether this home holds each version, or another than the owner's, which may be lost."""
+    uncertain = {owner} - {writer.own_domain}
+    return all(set(writer.reader.holders(store_id, version)) - uncertain for version in versions)
 
 
 def offer_in(writer: FeedWriter, raw: bytes) -> Offer | None:
