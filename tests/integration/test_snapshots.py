@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import json
+import shutil
 import sqlite3
+from contextlib import closing
 from pathlib import Path
 
 import pytest
 from support.homes import Federation, Home, wait_for
+
+from collective.catalog import Reader
 
 pytestmark = [pytest.mark.long, pytest.mark.timeout(300)]  # many commands, each a process of its own
 # At worst: a comparison of heads with each peer, the next look at what gossip knows, an idle round of the snapshots.
@@ -96,3 +100,14 @@ def test_a_lost_database_comes_back_from_a_snapshot_on_the_own_disk(federation: 
     recover_without_database(alice)
     alice.ok("get", "/media/film", tmp_path / "back")
     assert (tmp_path / "back").read_bytes() == (tmp_path / "film").read_bytes()
+
+
+def test_a_snapshot_outlives_the_disk_of_a_datastore_with_one_copy(federation: Federation, tmp_path: Path) -> None:
+    """Without it the owner would stay in recovery mode, with all its DataStores."""
+    alice, bob = folded_before_a_friend_joined(federation, tmp_path, storage="2GB")
+    with closing(Reader.open(bob.path / "catalog.db", "bob.media.collective")) as reader:
+        wait_for(lambda: reader.database.value("SELECT count(*) FROM held") == 2, "bob to hold both parts", 80)
+    alice.stop()
+    shutil.rmtree(alice.path / "storage" / "chunks")
+    recover_without_database(alice)
+    alice.ok("mkdir", "/media/7/more")

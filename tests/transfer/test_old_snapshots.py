@@ -109,3 +109,10 @@ async def test_a_host_offers_the_snapshot_that_outlives_the_owner(homes: Homes) 
     homes.federation.sync()
     assert copied
     assert offers.offer_for(homes.bob.writer, store, None, entries_wanted=True) == copied
+
+
+def test_entries_stay_until_the_second_copy_of_a_snapshot_is_made(homes: Homes) -> None:
+    """Also in a DataStore with one copy."""
+    homes.snapshot(homes.create(b"/media"), ALICE, BOB)
+    homes.federation.sync()
+    assert offers.droppable(homes.bob.writer, 0) == []

@@ -7,6 +7,7 @@ from collections.abc import Iterable, Sequence, Set
 
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import HeldHere, MissingCopy
+from collective.catalog.state.stores import SNAPSHOT_COPIES
 from collective.core.errors import NotFound
 from collective.core.layout import decode_page
 from collective.wire import feed_pb2
@@ -25,6 +26,7 @@ _LIVE = (
     " OR EXISTS (SELECT 1 FROM snapshots s WHERE s.feed = f.id"
     " AND v.version_id IN (s.public_version, s.sealed_version)))"
 )
+_SNAPSHOT_VERSIONS = "SELECT public_version FROM snapshots UNION ALL SELECT sealed_version FROM snapshots"
 # whether this home (?1) says that a version v is whole here; who wrote it says so by the entry (docs/protocol/feeds.md)
 STATED_HERE = (
     "coalesce((SELECT s.held FROM stated_copies s WHERE s.feed_id = v.feed_id AND s.domain = ?1"
@@ -322,6 +324,11 @@ def versions_with_chunks(writer: FeedWriter, chunk_ids: set[bytes]) -> dict[byte
     return found
 
 
+def snapshot_versions(writer: FeedWriter) -> set[bytes]:
+    """The ids of both parts of all snapshots that are kept."""
+    return set(writer.database.column(_SNAPSHOT_VERSIONS))
+
+
 def versions_off_target(
     writer: FeedWriter,
     store_id: bytes,
@@ -333,13 +340,14 @@ def versions_off_target(
     full: Set[str] = frozenset(),
 ) -> list[tuple[bytes, int, list[str]]]:
     """Live versions of an own DataStore on fewer members than asked for, and than there are, or `with_surplus` on more;
-    by id past `after`. What another member wrote is on two at least.
+    by id past `after`. What another member wrote is on two at least, and so is a snapshot.
 
     Each with its plain bytes and the members that it is placed on, in order. Removed ones do not count, nor those that
     are `gone`, which are listed, and of those that are `full` only what they hold. A copy that lacked bytes does not.
     """
     replicas = writer.reader.store(store_id).replicas
-    wanted = min(replicas, len(writer.reader.active_members().keys() - gone))
+    members = len(writer.reader.active_members().keys() - gone)
+    too_few = f"placed < ?3 OR placed < ?9 AND p.version_id IN ({_SNAPSHOT_VERSIONS})"
     rows = writer.database.rows(
         # One pass in the order in which placements lie, which ends at the limit: a subquery around the groups would be
         # computed and sorted whole for each portion. Only what is off the target is looked at more closely.
@@ -348,19 +356,20 @@ def versions_off_target(
         " AND m.domain NOT IN (SELECT value FROM json_each(?7)) AND (p.domain, p.version_id) NOT IN (SELECT x.domain,"
         " x.version_id FROM json_each(?8) CROSS JOIN missing_copies x ON x.domain = value AND x.feed_id = ?1 UNION ALL"
         " SELECT domain, version_id FROM unproven_copies WHERE feed_id = ?1 AND missed_at IS NOT NULL)"
-        " WHERE p.feed_id = ?1 AND p.version_id > ?2 GROUP BY p.version_id HAVING (placed < ?3 OR placed > ?5)"
-        " AND (placed < ?3 OR placed > 1 + (SELECT writer <> ?6 FROM versions WHERE feed_id = ?1"
+        f" WHERE p.feed_id = ?1 AND p.version_id > ?2 GROUP BY p.version_id HAVING ({too_few} OR placed > ?5)"
+        f" AND ({too_few} OR placed > 1 + (SELECT writer <> ?6 FROM versions WHERE feed_id = ?1"
         " AND version_id = p.version_id)) AND EXISTS (SELECT 1 FROM versions v CROSS JOIN feeds f"
         " ON f.feed_id = v.feed_id WHERE v.feed_id = ?1 AND v.version_id = p.version_id AND NOT v.released"
         f" AND {_LIVE}) ORDER BY p.version_id LIMIT ?4",
         store_id,
         after,
-        wanted,
+        min(replicas, members),
         limit,
         replicas if with_surplus else ANY_NUMBER,
         writer.own_domain,
         json.dumps(sorted(gone)),
         json.dumps(sorted(full)),
+        min(SNAPSHOT_COPIES, members),
     )
     removed = writer.reader.removed_members()
     return [

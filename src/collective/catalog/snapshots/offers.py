@@ -13,6 +13,7 @@ from collective.catalog.entries.entry import ParsedEntry, parse_entry, parse_sto
 from collective.catalog.feeds.contacts import never_connected
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.state.epochs import meeting_seq
+from collective.catalog.state.stores import SNAPSHOT_COPIES
 from collective.core.errors import Corrupt
 from collective.wire import feed_pb2
 
@@ -128,8 +129,10 @@ def droppable(writer: FeedWriter, now: float) -> list[Offer]:
 
 
 def _is_held(writer: FeedWriter, offer: Offer) -> bool:
-    members = len(writer.reader.active_members())
-    target = min(max(writer.reader.store(offer.store_id).replicas, 1), members)
+    members = writer.reader.active_members().keys()
+    placed = members & writer.reader.placed_members(offer.store_id, offer.public.version_id)
+    least = min(len(placed), SNAPSHOT_COPIES)  # no other home may have storage
+    target = min(max(writer.reader.store(offer.store_id).replicas, least, 1), len(members))
     return all(
         len(writer.reader.holders(offer.store_id, layout.version_id)) >= target
         for layout in (offer.public, offer.encrypted)

@@ -20,6 +20,7 @@ from collective.wire import feed_pb2
 
 APPLIED_BEFORE = "applied before"
 SNAPSHOTS_KEPT = 2  # the one before the newest is held by more members than the newest
+SNAPSHOT_COPIES = 2  # at least: without its snapshot a feed cannot be recovered
 MOST_LEAP = 1 << 32  # more entries than any federation writes; so no member drives the clock to its end
 NUMBER_GAP = 1 << 24  # far above what one lost tail can have given out; 65,536 such gaps fit
 _ABSORB = "INSERT OR IGNORE INTO absorbed VALUES (?, ?, ?, ?)"

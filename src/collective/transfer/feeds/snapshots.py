@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import struct
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
 
@@ -27,6 +27,7 @@ from collective.catalog import (
 from collective.catalog.feeds.store_keys import open_wraps
 from collective.catalog.snapshots import create, load, offers, truncate
 from collective.catalog.state import snapshot_blocks
+from collective.catalog.state.stores import SNAPSHOT_COPIES
 from collective.core.errors import CollectiveError, Conflict, Corrupt, NotFound
 from collective.core.layout import CHUNK_SIZE_BYTES, VersionLayout
 from collective.net.paths.table import Paths
@@ -139,6 +140,7 @@ class SnapshotMaker:
         finally:
             path.unlink(missing_ok=True)
         store = self.catalog.reader.store(store_id)
+        store = replace(store, replicas=max(store.replicas, SNAPSHOT_COPIES))
         made.layout.members[:] = self.choose_members(store, made.layout.version_id, size, self.catalog.own_domain)
         return made
 

@@ -11,12 +11,13 @@ from functools import partial
 
 from collective.catalog import Catalog, ChooseMembers, DataStore, Member
 from collective.catalog.commit.batch import NO_MEMBERS
-from collective.catalog.holdings import versions_off_target
+from collective.catalog.holdings import snapshot_versions, versions_off_target
 from collective.catalog.hosted import free_for_others, offered_by
 from collective.catalog.proofs import failed_members, missed_members, place_anew
 from collective.catalog.queries.copy_totals import CopyTotals, copy_totals
 from collective.catalog.queries.reader import Reader
 from collective.catalog.retention.surplus_copies import members_to_keep
+from collective.catalog.state.stores import SNAPSHOT_COPIES
 from collective.chunks import CandidateMember, PlacementInput, place_members, rank_hosts
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.wire import feed_pb2
@@ -188,7 +189,9 @@ class PlacementRetry:
         gone, restless, own = self.gone(), self.restless(), self.catalog.own_domain
         here = copy_totals(self.catalog.reader, "domain", domain=own, store_id=store_id).get(own, CopyTotals())
         may_come, silent = FETCHED_AT_MOST - here.missing, frozenset(self.silent)
+        snapshots = snapshot_versions(self.catalog.writer)
         for version_id, size_bytes, standing in short:
+            replicas = max(store.replicas, SNAPSHOT_COPIES) if version_id in snapshots else store.replicas
             author = writer = next(iter(self.catalog.reader.layout(store_id, version_id).members), "")
             if author not in standing and author != self.catalog.own_domain:  # whose copies may have left this home
                 author = standing[0] if standing else ""
@@ -198,18 +201,18 @@ class PlacementRetry:
             idle -= {author, self.catalog.own_domain}  # its writer and this home stay, whatever they have
             there = [one for one in standing if one not in gone and one not in idle]
             away = [one for one in standing if one in gone and one not in idle]
-            if len(there) > store.replicas:
+            if len(there) > replicas:
                 if not is_compared or version_id in self.leaving:
                     continue
                 version = store_id, version_id
                 steady = sorted(sorted(there, key=restless.__contains__), key=writer.__ne__)  # its writer first
-                members = [*members_to_keep(self.catalog.writer, version, steady, store.replicas, in_step), *away]
+                members = [*members_to_keep(self.catalog.writer, version, steady, replicas, in_step), *away]
             elif standing:
-                more = replace(store, replicas=store.replicas + len(away) + len(idle) + (own not in standing))
+                more = replace(store, replicas=replicas + len(away) + len(idle) + (own not in standing))
                 chosen = [one for one in self.choose(more, version_id, size_bytes, author) if one not in gone]
                 if own not in standing:
                     chosen.sort(key=own.__eq__)  # what left this home goes from one of the others to the next
-                wanted = max(len(there), store.replicas) + len(away)
+                wanted = max(len(there), replicas) + len(away)
                 kept = [one for one in standing if one not in idle]
                 able = [one for one in chosen if one not in idle]
                 answering = [one for one in able if one not in silent]  # no silent member replaces another
