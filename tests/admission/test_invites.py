@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import cast
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from cryptography import x509
@@ -525,3 +525,19 @@ async def test_an_interrupted_removal_reaches_the_trust_store(world: World) -> N
     interrupted.set()
     await asyncio.wait([command])
     assert trusted == [{"alice"}]
+
+
+async def test_a_deputy_takes_over_again_after_an_older_backup_was_restored(world: World) -> None:
+    """The root feed names it as the signer, and its folder lacks the root key."""
+    bob = world.federation.add("bob")
+    world.alice.writer.publish_root(deputy_for(world.alice.writer, bob.own_domain))
+    world.federation.sync()
+    take_over(bob.writer, root_key_of(bob.writer))
+    bob = world.federation.restart("bob")
+    admission, answers = world.service("bob").admission, AsyncMock(return_value=True)
+    with pytest.raises(Refused) as refused:
+        admission.check_signs()
+    service = DeputyService(bob, world.home("bob"), admission, answers, AsyncMock(return_value=[]), lambda: None)
+    await service.take_over(Caller(None), control_pb2.TakeOverRequest())
+    assert admission.holds_root()
+    assert "take-over" in refused.value.hint

@@ -47,7 +47,7 @@ class DeputyService:
         key = root_key_of(self.catalog.writer)
         silent = await self.collect()  # first: another deputy may have taken over
         before = self.catalog.reader.root_state().signer
-        if await self.answers(before):
+        if before != self.catalog.own_domain and await self.answers(before):  # a restored folder may lack the key
             raise Refused(
                 f"{member_identity(before)}'s home answers, and admits members",
                 "take over only when it is gone for good; when it is to leave: collective federation leave, there",

@@ -135,8 +135,11 @@ class OfflineJoinService:
     def check_signs(self) -> None:
         """Raises: Refused where another home admits and removes members."""
         if not self.holds_root():
-            signer = member_identity(self.catalog.reader.root_state().signer)
-            raise Refused("this home does not hold the federation's root key", f"{signer}'s home does it")
+            state = self.catalog.reader.root_state()
+            hint = f"{member_identity(state.signer)}'s home does it"
+            if state.signer == self.catalog.own_domain and state.signer in state.deputies:
+                hint = "get it back: collective federation take-over"
+            raise Refused("this home does not hold the federation's root key", hint)
 
     def bundle_for(self, domain: str, ca: x509.Certificate) -> admission_pb2.Bundle:
         """What an admitted member's home begins with."""
