@@ -443,3 +443,17 @@ def test_nothing_is_passed_on_at_a_folder_that_leads_to_datastores(federation: T
     datastores.grant(alice.writer, b"/media", [feed_pb2.READ, feed_pb2.SHARE], f"bob@{FEDERATION}")
     with pytest.raises(Refused, match="folder with DataStores"):
         check_may_share(alice.writer, b"/media/shows", [feed_pb2.READ], f"alice@{FEDERATION}", bob, 0)
+
+
+def test_a_clock_in_the_past_gives_no_new_key_for_an_expired_grant(federation: TestFederation) -> None:
+    """As on a machine without a real-time clock, after it boots."""
+    alice, bob, clock = federation.catalogs["alice"], federation.add("bob"), federation.clock
+    datastores.create_datastore(alice.writer, b"/media", 0, 0, {})
+    until = int(clock.wall() + 100) * 1000
+    datastores.grant(alice.writer, b"/media", [feed_pb2.READ], "bob@media.collective", valid_until=until)
+    federation.sync()
+    clock.advance(1000)
+    federation.add("carol")  # her entries confirm the time
+    clock.jump(-2000)
+    federation.sync()
+    assert bob.reader.store_key(alice.reader.datastores()[0].key_name) is None

@@ -349,6 +349,7 @@ def maintain(writer: FeedWriter, now: float) -> bool:
     Keys for us are opened; own DataStores get their hosts, a new key when a member lost READ, and missing wraps.
     """
     with writer.database.change() as connection:
+        now = store_keys.time_for_keys(writer, now)
         changed = store_keys.open_wraps(writer) > 0
         for store in writer.reader.datastores():
             changed = writer.applier.open_waiting(connection, store.feed_id) > 0 or changed
@@ -381,6 +382,7 @@ def _maintain_own(writer: FeedWriter, store: DataStore, now: float) -> bool:
     definition.hosts[:] = hosts
     wraps = []
     if rotate:
+        store_keys.note_rotation(writer, now)
         key = os.urandom(KEY_BYTES)
         definition.key_name = store_keys.keep_key(writer, store.feed_id, key)
         for domain, wrapping_key in store_keys.readers_of(writer, store, now):

@@ -7,9 +7,10 @@ usable key gets none, and does not delay the others.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterator
 
-from collective.catalog.entries.entry import key_name_of
+from collective.catalog.entries.entry import key_name_of, parse_entry
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore
 from collective.catalog.queries.reader import Reader
@@ -46,6 +47,28 @@ def readers_of(writer: FeedWriter, store: DataStore, now: float) -> Iterator[tup
         key = member.card.wrapping_key if member.card is not None else b""
         if is_wrapping_key(key) and writer.reader.may_read(domain, store.feed_id, now):
             yield domain, key
+
+
+def note_rotation(writer: FeedWriter, now: float) -> None:
+    """Record when a key was replaced, for `time_for_keys`."""
+    writer.database.set_meta("key_rotated", math.ceil(now))
+
+
+def time_for_keys(writer: FeedWriter, now: float) -> float:
+    """The time by which grants are judged when keys are wrapped, which cannot be undone.
+
+    A clock that shows a time before the last rotation is behind, or was ahead then. It counts as behind as far as the
+    last entry of another member confirms it.
+    """
+    rotated = writer.database.meta("key_rotated") or 0
+    if now >= rotated:
+        return now
+    last_entries = writer.database.column(
+        "SELECT e.entry FROM members m JOIN feeds f USING (feed_id) JOIN entries e ON e.feed = f.id AND e.seq = f.seq"
+        " WHERE NOT m.removed AND m.domain <> ?",
+        writer.own_domain,
+    )
+    return max([now, *(min(rotated, parse_entry(raw).header.wall_milliseconds / 1000) for raw in last_entries)])
 
 
 def key_recipients(reader: Reader, store: DataStore) -> set[str]:
