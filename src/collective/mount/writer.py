@@ -104,9 +104,7 @@ class Writer:
             self._wall_ns,
         )
         for record in self.write_back.recover():
-            with suppress(
-                NotFound, Refused
-            ):  # its DataStore is unknown or unreadable: the change waits, and is not shown
+            with suppress(NotFound, Refused):  # an unknown or unreadable DataStore: the change waits, and is not shown
                 self._overlay.apply(record.seq, self.view.store(record.store_id), record.operation, self._wall_ns())
         self.to_claim, self.give_up = self.write_back.to_claim, self._leases.give_up
         self.waiting_bytes, self.base_versions = self._dirty.need.taken_bytes, self._dirty.base_versions

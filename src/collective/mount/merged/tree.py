@@ -116,9 +116,7 @@ class MergedTree:
         self._preparing: dict[int, asyncio.Task[None]] = {}
         self._thread = ThreadPoolExecutor(1, "merged-names")
         self._thread.submit(reader.change_counter)  # opens the database now: later another file may stand there
-        self._not_found = BoundedMap[int, int](
-            MOST_NOT_FOUND
-        )  # numbers searched for in vain -> the change counter then
+        self._not_found = BoundedMap[int, int](MOST_NOT_FOUND)  # ino -> the change counter when its search failed
         self.change_counter = reader.change_counter
 
     def close(self) -> None:
