@@ -11,6 +11,7 @@ from support.catalogs import FILM_KEY, commit_path, operation_id, put, put_film,
 from support.writing import FOLDER, SYSTEM, World
 
 from collective.catalog import Catalog, VersionReference
+from collective.catalog.deleted_datastores import delete_datastore
 from collective.chunks import decrypt_key_page
 from collective.core.address import FederatedAddress
 from collective.core.errors import Conflict, Refused
