@@ -45,7 +45,7 @@ class _Asking(Examiner):
     async def _ask(self, domain: str, question: Question) -> Answer:
         other = self.life.home.street.homes[domain]
         try:
-            found = self._segment_at(question)
+            found = await self._segment_at(domain, question)
         except CollectiveError:
             return Answer.SILENCE
         if not reaches(self.life.home, other):
