@@ -163,3 +163,21 @@ async def test_a_file_whose_time_was_put_back_while_it_is_read_is_not_stored(fil
     plan = UploadPlan(bytes(32), bytes(32), bytes(32), 1 << 20, b"", [])
     with pytest.raises(Conflict, match="changed while it was read"):
         await upload_file(files["one"].source, plan, AsyncMock(), lambda done: edit_keeping_size_and_time(files["one"]))
+
+
+def remove_another_name(file: LocalFile) -> None:
+    """This changes the file's ctime, and not its content."""
+
+    def touch() -> bool:
+        file.source.chmod(file.status.st_mode)
+        return file.source.stat().st_ctime_ns != file.status.st_ctime_ns
+
+    if (other := file.source.with_name("other-name")).exists():
+        wait_for(touch, "the next tick of the kernel's clock")
+        other.unlink()
+
+
+async def test_a_file_that_loses_a_hard_link_while_it_is_read_is_stored(files: dict[str, LocalFile]) -> None:
+    plan, file = UploadPlan(bytes(32), bytes(32), bytes(32), 1 << 20, b"", []), files["still"]
+    uploaded = await upload_file(file.source, plan, AsyncMock(), lambda done: remove_another_name(file))
+    assert uploaded.layout.size_bytes == file.status.st_size

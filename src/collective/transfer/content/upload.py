@@ -16,7 +16,7 @@ import contextlib
 import os
 from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Protocol
 
@@ -128,6 +128,9 @@ async def upload_file(source: Path, plan: UploadPlan, client: ChunkSink, advance
     """As `upload`, with a client that may serve other files at the same time."""
     with _opened(source) as file:
         uploaded = await upload_content(file, plan, client, advance=advance)
+        if file.accept_new_ctime():
+            again = await upload_content(file, plan, client, advance=advance)
+            uploaded = replace(again, sent_bytes=min(uploaded.sent_bytes + again.sent_bytes, file.size_bytes))
         file.verify_unchanged()
         return uploaded
 
@@ -183,6 +186,15 @@ class _FileBytes:
             if count == 0:
                 raise Conflict("the file became shorter while it was read", "put it again when no program writes to it")
             got += count
+
+    def accept_new_ctime(self) -> bool:
+        """Whether only the ctime has changed. Then the file must be read again: a new name or mode looks the same as
+        an edit that restores the mtime."""
+        after, before = os.fstat(self._descriptor), self._before
+        if (after.st_size, after.st_mtime_ns) != (before.st_size, before.st_mtime_ns):
+            return False
+        self._before = after
+        return after.st_ctime_ns != before.st_ctime_ns
 
     def verify_unchanged(self) -> None:
         """Raises: Conflict."""
