@@ -181,3 +181,10 @@ async def test_a_file_that_loses_a_hard_link_while_it_is_read_is_stored(files: d
     plan, file = UploadPlan(bytes(32), bytes(32), bytes(32), 1 << 20, b"", []), files["still"]
     uploaded = await upload_file(file.source, plan, AsyncMock(), lambda done: remove_another_name(file))
     assert uploaded.layout.size_bytes == file.status.st_size
+
+
+def test_a_file_whose_hard_link_was_moved_before_it_is_removed(files: dict[str, LocalFile]) -> None:
+    """mergerfs caches each name's attributes, and may give each its own inode number."""
+    remove_another_name(files["still"])
+    SourceRemoval(LeftOut()).remove([files["still"]])
+    assert not files["still"].source.exists()

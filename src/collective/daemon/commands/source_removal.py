@@ -42,7 +42,6 @@ class SourceRemoval:
         self._libraries = with_views(library_devices())
         self._folders: set[Path] = set()  # that the library has
         self._spared: set[Path] = set()
-        self._unlinked: set[tuple[int, ...]] = set()  # files with further names, whose ctime this has changed
         self.removed = 0
         self.kept = 0
 
@@ -103,14 +102,12 @@ class SourceRemoval:
         with _closed_to_writers(file) as is_closed:
             if not is_closed:
                 return "a program has it open for writing"
-            status, listed = os.lstat(file.source), identity(file.status)
-            # tag editors and encrypted containers keep size and mtime
-            is_touched = status.st_ctime_ns != file.status.st_ctime_ns and listed not in self._unlinked
-            if is_touched or identity(status) != listed:
+            status, listed = os.lstat(file.source), file.status
+            # tag editors and encrypted containers keep size and mtime; moving another hard link changes the ctime too
+            is_touched = status.st_ctime_ns != listed.st_ctime_ns and status.st_nlink >= listed.st_nlink
+            if is_touched or identity(status) != identity(listed):
                 return "it was changed meanwhile; put it again"
             os.unlink(file.source)
-            if status.st_nlink > 1:
-                self._unlinked.add(listed)
         return ""
 
 
