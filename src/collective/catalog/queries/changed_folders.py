@@ -72,7 +72,7 @@ class ChangedFolders:
         query = "SELECT number FROM inodes WHERE store = ? AND content_change > ?"
         written = self._reader.database.column(query, store.store_number, before.content_change)
         of_files = {_folder(inner(number)) for number in written if number not in now.dates}
-        query = "SELECT DISTINCT parent FROM gone WHERE store = ? AND change >= ?"
+        query = "SELECT DISTINCT +parent FROM gone WHERE store = ? AND change >= ?"  # +: faster without the index
         removed_from = self._reader.database.column(query, store.store_number, (before.seq + 1) * CHANGES_PER_SEQ)
         of_files |= {inner(number) for number in removed_from if number in now.dates}
         made_in = {_folder(folder) for folder in fresh}
