@@ -353,3 +353,26 @@ async def test_the_dashboard_lists_no_grants_of_deleted_datastores_or_to_removed
     assert [row["path"] for row in rows] == ["/media"]
     monkeypatch.setattr(alice.reader, "removed_members", lambda: {"bob.media.collective"})
     assert access_document(alice, 0.0, {})["grants"] == []
+
+
+async def split(members: World, **settings: Any) -> control_pb2.DataStoreReply:
+    request = control_pb2.CreateDataStoreRequest(path=b"/media/kids", from_folder=True, **settings)
+    return await service(members, "alice").create_datastore(HERE, request)
+
+
+@pytest.mark.parametrize(
+    ("before", "given", "days", "versions"),
+    [
+        ({"limits": {"keep_seconds": 365 * 86_400, "keep_versions": 5}}, {}, 365, 5),
+        ({"limits": {"keep_seconds": 365 * 86_400, "keep_versions": 5}}, {"limits": {"keep_seconds": 0}}, 0, 5),
+        ({"strategy": "BACKUP"}, {"strategy": "MEDIA"}, 90, 0),
+        ({}, {"strategy": "BACKUP"}, 90, 0),
+    ],
+)
+async def test_a_folder_keeps_its_retention_unless_another_is_given(
+    members: World, before: dict[str, Any], given: dict[str, Any], days: int, versions: int
+) -> None:
+    await service(members, "alice").create_datastore(HERE, control_pb2.CreateDataStoreRequest(path=b"/media", **before))
+    put(members.members["alice"].catalog, b"/media/kids/film")
+    limits = (await split(members, **given)).datastore.limits
+    assert (limits.keep_seconds, limits.keep_versions) == (days * 86_400, versions)

@@ -21,7 +21,7 @@ from collective.catalog.grant_paths import (
 from collective.catalog.holdings import holds_copies
 from collective.catalog.hosted import offered_by
 from collective.catalog.invites import awaiting_confirmation, is_promised
-from collective.catalog.limits import change_limits, limits_of
+from collective.catalog.limits import change_limits, inherit_retention, limits_of
 from collective.catalog.models import DataStore, Member
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.copy_totals import copy_totals
@@ -77,6 +77,9 @@ def configure_datastore(
         else:
             strategy, replicas = feed_pb2.Strategy.ValueType(in_place_of.strategy), in_place_of.replicas
         definition = feed_pb2.DataStoreDefinition(path=path, strategy=strategy, replicas=replicas)
+        if in_place_of is not None:
+            definition.strategy = settings.strategy or strategy
+            inherit_retention(definition, definition_of(writer, in_place_of.feed_id))
         _apply_settings(definition, settings)
         return begin_feed(writer, definition, in_place_of.hosts if in_place_of else ())
 

@@ -43,6 +43,14 @@ def change_limits(definition: feed_pb2.DataStoreDefinition, wanted: control_pb2.
             del definition.member_quotas[domain]
 
 
+def inherit_retention(definition: feed_pb2.DataStoreDefinition, source: feed_pb2.DataStoreDefinition) -> None:
+    """Keep old contents as `source` does. Where that has a default time, the longer of the two defaults counts."""
+    keep_seconds = limits_of(source).keep_seconds
+    if source.HasField("keep_seconds") or keep_seconds > limits_of(definition).keep_seconds:
+        definition.keep_seconds = keep_seconds
+    definition.keep_versions = source.keep_versions
+
+
 def check_limits(definition: feed_pb2.DataStoreDefinition) -> None:
     """Raises: Refused (beyond what every home can count with)."""
     if definition.keep_seconds > MAX_KEEP_SECONDS:
