@@ -376,3 +376,12 @@ async def test_a_folder_keeps_its_retention_unless_another_is_given(
     put(members.members["alice"].catalog, b"/media/kids/film")
     limits = (await split(members, **given)).datastore.limits
     assert (limits.keep_seconds, limits.keep_versions) == (days * 86_400, versions)
+
+
+async def test_settings_that_a_folder_does_not_inherit_are_named(members: World) -> None:
+    limits = control_pb2.DataStoreLimits(quota_bytes=1000, member_quotas={"bob@media.collective": 100})
+    request = control_pb2.CreateDataStoreRequest(path=b"/media", limits=limits, metadata={"backup_within": "2d"})
+    await service(members, "alice").create_datastore(HERE, request)
+    put(members.members["alice"].catalog, b"/media/kids/film")
+    (note,) = (await split(members, limits={"quota_bytes": 0})).notes
+    assert note.startswith("not inherited from /media: the quota of bob@media.collective, backup_within=2d;")

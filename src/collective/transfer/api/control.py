@@ -68,6 +68,7 @@ class ControlService:
 
         before = self.standing_grants()
         if request.from_folder and standing is None:
+            notes += self.folders.not_inherited(request)
             made = await self.folders.make(request, self.catalog.clock.wall())
         else:
             made = await self.catalog.change(create)

@@ -18,7 +18,7 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 
 from collective.catalog import Catalog, DataStore, Node, VersionReference, maintenance
-from collective.catalog.datastores import configure_datastore, grant_again
+from collective.catalog.datastores import MADE_AT, configure_datastore, grant_again
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import put_pages
 from collective.catalog.permissions import path_covers
@@ -27,6 +27,7 @@ from collective.catalog.requests.path_changes import copy_node
 from collective.catalog.requests.planner import Planner
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.chunks import decrypt_key_page, encrypt_key_page, page_name
+from collective.core.address import member_identity
 from collective.core.errors import Conflict, Misconfigured, NotFound, Refused
 from collective.core.sizes import format_count
 from collective.transfer.time_slices import by_count
@@ -48,6 +49,16 @@ class FolderToDataStore:
     catalog: Catalog
     leases: LeaseService
     actor: str
+
+    def not_inherited(self, request: control_pb2.CreateDataStoreRequest) -> list[str]:
+        """A note on the settings that end for the folder, unless the request gives them anew. Raises: as `make`."""
+        old, _ = _folder_at(self.catalog.writer, request.path)
+        ended = ["the quota"] if old.limits.quota_bytes and not request.limits.HasField("quota_bytes") else []
+        members = {*old.limits.member_quotas} - {*request.limits.member_quotas}
+        ended += [f"the quota of {member_identity(domain)}" for domain in sorted(members)]
+        ended += [f"{key}={old.metadata[key]}" for key in sorted({*old.metadata} - {MADE_AT, *request.metadata})]
+        source = old.path.decode(errors="replace")
+        return [f"not inherited from {source}: {', '.join(ended)}; see: collective datastore set"] if ended else []
 
     async def make(self, request: control_pb2.CreateDataStoreRequest, now: float) -> DataStore:
         """Raises: NotFound, Refused, Conflict (files are not whole at this home), Unreachable."""
