@@ -385,3 +385,13 @@ async def test_settings_that_a_folder_does_not_inherit_are_named(members: World)
     put(members.members["alice"].catalog, b"/media/kids/film")
     (note,) = (await split(members, limits={"quota_bytes": 0})).notes
     assert note.startswith("not inherited from /media: the quota of bob@media.collective, backup_within=2d;")
+
+
+async def test_a_folder_keeps_its_own_extended_attributes(members: World) -> None:
+    alice = members.members["alice"]
+    media, tree = (await create(members, "alice", b"/media")).datastore.feed_id, alice.catalog.reader.tree
+    put(alice.catalog, b"/media/kids/film")
+    xattr = feed_pb2.SetXattr(inode=tree.resolve(b"/media/kids").number, name=b"user.age", value=b"6")
+    await alice.submit.submit(media, [alice.change(set_xattr=xattr)], compare_and_set=True)
+    await split(members)
+    assert tree.xattrs(tree.resolve(b"/media/kids").ino) == {b"user.age": b"6"}

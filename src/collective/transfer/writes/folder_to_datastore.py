@@ -163,6 +163,8 @@ class _Splitting:
         """All names and contents; at the end the dates of folders, which what was made in them has changed."""
         plan = self._plan(new)
         numbers = {folder.number: ROOT_NUMBER}
+        for xattr, value in plan.tree.xattrs(folder.ino).items():
+            plan.add(set_xattr=feed_pb2.SetXattr(inode=ROOT_NUMBER, name=xattr, value=value))
         self._find_layouts(old, {node.version_id for _, _, node in found if node.version_id is not None})
         contents: dict[bytes, feed_pb2.Content] = {}
         for parent, name, node in found:
