@@ -395,3 +395,16 @@ async def test_a_folder_keeps_its_own_extended_attributes(members: World) -> Non
     await alice.submit.submit(media, [alice.change(set_xattr=xattr)], compare_and_set=True)
     await split(members)
     assert tree.xattrs(tree.resolve(b"/media/kids").ino) == {b"user.age": b"6"}
+
+
+async def test_the_files_of_a_folder_keep_their_creators(members: World) -> None:
+    """Quotas count by them, and a member without DELETE may remove only what it made."""
+    alice, bob = members.members["alice"].catalog, members.members["bob"].domain
+    media = (await create(members, "alice", b"/media")).datastore.feed_id
+    put(alice, b"/media/kids/hers", b"1")
+    folder, content = alice.reader.tree.resolve(b"/media/kids"), feed_pb2.Content(size_bytes=3, inline=b"his")
+    his = feed_pb2.Create(parent=folder.number, name=b"his", inode=1 << 30, mode=0o100644, content=content)
+    operation = feed_pb2.TreeOperation(id=operation_id(bob), actor=f"coord@{bob}", create=his)
+    alice.writer.append_store(media, operations=[operation])
+    assert dict((await split(members)).datastore.used_by_member) == {alice.own_domain: 1, bob: 3}
+    assert alice.reader.tree.resolve(b"/media/kids/his").creator == bob

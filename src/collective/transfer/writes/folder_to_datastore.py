@@ -176,6 +176,8 @@ class _Splitting:
                 contents[node.version_id], layout = self._version(new, node)
             content = contents.get(node.version_id) if node.version_id is not None else None
             numbers[node.number] = copy_node(plan, node, numbers[parent.number], name, content)
+            creation = plan.staged[place].operation  # quotas, and who needs DELETE, go by its writer and actor
+            creation.id.writer, creation.actor = self._authors(old, node)
             if layout is not None:
                 plan.staged[place].layout.CopyFrom(layout)
         for node in [folder, *(node for _, _, node in found if node.is_directory)]:
@@ -185,6 +187,12 @@ class _Splitting:
             plan.add(set_attributes=same)
         put_pages(self._writer, self._key_pages)
         self._append(new, plan.plan().staged)
+
+    def _authors(self, old: DataStore, node: Node) -> tuple[str, str]:
+        """The member that created an inode, and the actor that wrote it last."""
+        query = "SELECT content_actor FROM inodes WHERE store = ? AND number = ?"
+        creator = node.creator or old.owner
+        return creator, self._writer.database.value(query, old.store_number, node.number) or f"coord@{creator}"
 
     def _remove(self, old: DataStore, folder: Node, found: list[tuple[Node, bytes, Node]]) -> None:
         place = self._writer.reader.tree.place_of(folder.ino)
