@@ -12,6 +12,7 @@ from support.writing import FOLDER, SYSTEM, World
 
 from collective.catalog import Catalog, VersionReference
 from collective.catalog.deleted_datastores import delete_datastore
+from collective.catalog.retention import pins
 from collective.chunks import decrypt_key_page
 from collective.core.address import FederatedAddress
 from collective.core.errors import Conflict, Refused
@@ -408,3 +409,16 @@ async def test_the_files_of_a_folder_keep_their_creators(members: World) -> None
     alice.writer.append_store(media, operations=[operation])
     assert dict((await split(members)).datastore.used_by_member) == {alice.own_domain: 1, bob: 3}
     assert alice.reader.tree.resolve(b"/media/kids/his").creator == bob
+
+
+@pytest.mark.parametrize("path", [b"/media", b"/media/kids", b"/media/kids/film", b"/media/other"])
+async def test_what_was_pinned_in_a_folder_stays_pinned(members: World, path: bytes) -> None:
+    alice = members.members["alice"].catalog
+    await create(members, "alice", b"/media")
+    put(alice, b"/media/other")
+    put_film(alice, b"/media/kids/film", [alice.own_domain])
+    pins.pin(alice.writer, alice.reader.tree.resolve(path))
+    await split(members)
+    film = alice.reader.tree.resolve(b"/media/kids/film").version_id
+    assert film
+    assert pins.is_pinned(alice.writer, film) == (path != b"/media/other")

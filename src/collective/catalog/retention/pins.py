@@ -6,11 +6,14 @@ not placed, so their owner makes no fewer elsewhere.
 
 from __future__ import annotations
 
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore, Node
+from collective.catalog.permissions import path_covers
 from collective.catalog.retention.popular import POPULAR
+from collective.catalog.tree.operations import ROOT_NUMBER
 
 _KEY = "pin "  # then the store's number and the inode's, in `meta`
 _CONTENTS_BELOW = (
@@ -37,6 +40,17 @@ def pin(writer: FeedWriter, node: Node) -> None:
 def unpin(writer: FeedWriter, node: Node) -> bool:
     """Keep it no longer for this reason; False when it had no pin itself."""
     return writer.database.execute("DELETE FROM meta WHERE key = ?", _key(writer, node)) > 0
+
+
+def copy_pins(writer: FeedWriter, old: DataStore, new: DataStore, numbers: Mapping[int, int]) -> None:
+    """Pin in a DataStore what is pinned of the folder that it is made of; all of it when a folder above is.
+
+    `numbers`: the new inode numbers by the old ones.
+    """
+    for one in pinned(writer):
+        number = ROOT_NUMBER if path_covers(one.path, new.path) else numbers.get(one.number)
+        if one.store.feed_id == old.feed_id and number is not None:
+            writer.database.set_meta(f"{_KEY}{new.store_number} {number}", 1)
 
 
 def _key(writer: FeedWriter, node: Node) -> str:

@@ -25,6 +25,7 @@ from collective.catalog.permissions import path_covers
 from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.requests.path_changes import copy_node
 from collective.catalog.requests.planner import Planner
+from collective.catalog.retention.pins import copy_pins
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.chunks import decrypt_key_page, encrypt_key_page, page_name
 from collective.core.address import member_identity
@@ -187,6 +188,7 @@ class _Splitting:
             plan.add(set_attributes=same)
         put_pages(self._writer, self._key_pages)
         self._append(new, plan.plan().staged)
+        copy_pins(self._writer, old, new, numbers)
 
     def _authors(self, old: DataStore, node: Node) -> tuple[str, str]:
         """The member that created an inode, and the actor that wrote it last."""
