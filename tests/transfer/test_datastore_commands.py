@@ -15,7 +15,7 @@ from collective.catalog.deleted_datastores import delete_datastore
 from collective.catalog.retention import pins
 from collective.chunks import decrypt_key_page
 from collective.core.address import FederatedAddress
-from collective.core.errors import Conflict, Refused
+from collective.core.errors import Conflict, NotFound, Refused
 from collective.health.access_document import access_document
 from collective.net.methods import Caller
 from collective.transfer.api.control import ControlService
@@ -422,3 +422,18 @@ async def test_what_was_pinned_in_a_folder_stays_pinned(members: World, path: by
     film = alice.reader.tree.resolve(b"/media/kids/film").version_id
     assert film
     assert pins.is_pinned(alice.writer, film) == (path != b"/media/other")
+
+
+async def test_the_way_to_what_was_removed_from_a_folder_before_is_told(members: World) -> None:
+    alice, path = members.members["alice"].catalog, b"/media/kids/film"
+    await create(members, "alice", b"/media")
+    put(alice, path)
+    commit_path(alice, operation_id(), control_pb2.RemovePath(path=path), "")
+    await split(members)
+    with pytest.raises(NotFound) as missing:
+        commit_path(alice, operation_id(), control_pb2.RestoreRemoved(path=path), "")
+    assert "collective datastore rename /media/kids NEW_PATH" in missing.value.hint
+    rename = control_pb2.RenameDataStoreRequest(path=b"/media/kids", new_path=b"/aside")
+    await service(members, "alice").rename_datastore(HERE, rename)
+    commit_path(alice, operation_id(), control_pb2.RestoreRemoved(path=path, destination=b"/media/film"), "")
+    assert alice.reader.tree.find(b"/media/film")

@@ -16,7 +16,7 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore, Node
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.committed_tree import CHILDREN
-from collective.catalog.queries.past_tree import PastTree, held_names, inodes_named
+from collective.catalog.queries.past_tree import PastTree, held_names, inodes_at, inodes_named
 from collective.catalog.requests.path_changes import copy_node
 from collective.catalog.requests.planner import (
     PAGE_NAMES,
@@ -258,7 +258,7 @@ def _stood_at(plan: Planner, request: control_pb2.RestoreRemoved, names: list[by
 
 
 def _where_else(plan: Planner, request: control_pb2.RestoreRemoved) -> str:
-    """The remedy when nothing was removed at a path: a file manager's trash may hold it, or a deleted DataStore."""
+    """The remedy when nothing was removed at a path: a file manager's trash may hold it, or another DataStore."""
     path = request.path
     trashed = plan.writer.database.row(
         "SELECT t.name FROM links t JOIN links f ON f.store = t.store AND f.parent = t.inode AND f.name = ?"
@@ -284,6 +284,13 @@ def _where_else(plan: Planner, request: control_pb2.RestoreRemoved) -> str:
             if any(other.path == store.path_before for other in own):
                 remedy += f"; before that, rename the present one: collective datastore rename {quote(shown)} NEW_PATH"
             return remedy
+    for store in own if plan.store.owner == plan.writer.own_domain else ():
+        is_above = store.path != plan.store.path and path_covers(store.path, plan.store.path)
+        if is_above and inodes_at(plan.writer.reader, store, path[len(store.path) :].strip(b"/").split(b"/")):
+            return (
+                f"the DataStore {shown_path(store.path)} had that path before. To restore from it, move this one aside"
+                f" meanwhile: collective datastore rename {quote(shown_path(plan.store.path))} NEW_PATH"
+            )
     return "see what is: collective trash list"
 
 
