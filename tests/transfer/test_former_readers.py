@@ -119,3 +119,22 @@ async def test_who_lost_read_cannot_open_a_later_snapshot(
     assert alice.reader.is_public_snapshot_for(BOB, media.feed_id, public)
     assert not alice.reader.is_public_snapshot_for(BOB, media.feed_id, encrypted)
     assert not alice.reader.is_public_snapshot_for("carol.media.collective", media.feed_id, public)
+
+
+async def test_a_snapshot_that_fails_delays_no_other(
+    members: World, media: DataStore, maker: Maker, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    music = datastores.create_datastore(members.members["alice"].catalog.writer, b"/music", 0, 0, {})
+    tried: list[bytes] = []
+
+    async def make(store_id: bytes) -> None:
+        tried.append(store_id)
+        if store_id == tried[0]:
+            raise Conflict("no room")
+
+    monkeypatch.setattr(maker, "_make", make)
+    with pytest.raises(Conflict):
+        await maker.tick(0)
+    assert set(tried) == {media.feed_id, music.feed_id}
+    await maker.tick(1)
+    assert tried[2:] == [tried[1]], "only the one that failed pauses"

@@ -48,7 +48,7 @@ from collective.transfer.time_slices import in_slices
 from collective.transfer.version_stream import write_version
 from collective.wire import control_pb2, feed_pb2
 
-PAUSE_SECONDS = 30.0  # after a round that failed
+PAUSE_SECONDS = 30.0  # after a snapshot that failed
 _LENGTH = struct.Struct(">I")
 
 
@@ -84,16 +84,22 @@ class SnapshotMaker:
     folder: Path
     every: int  # entries between two snapshots
     guard: ChunkGuard = field(default_factory=ChunkGuard)
-    _not_before: float = 0.0
+    _not_before: dict[bytes, float] = field(default_factory=dict)  # by DataStore
 
     async def tick(self, now: float) -> None:
-        """One round, `now` in monotonic seconds. Raises: CollectiveError; the round is made again later."""
-        if now < self._not_before:
-            return
-        self._not_before = now + PAUSE_SECONDS
+        """One round, `now` in monotonic seconds. Raises: CollectiveError, when all DataStores have had their turn."""
+        errors = []
         for store_id in create.due_for_snapshot(self.catalog.writer, self.every):
-            await self._make(store_id)
-        self._not_before = now
+            if now < self._not_before.get(store_id, now):
+                continue
+            self._not_before[store_id] = now + PAUSE_SECONDS
+            try:
+                await self._make(store_id)
+                del self._not_before[store_id]
+            except CollectiveError as error:
+                errors.append(error)
+        if errors:
+            raise errors[0]
 
     async def _make(self, store_id: bytes) -> None:
         store = self.catalog.reader.store(store_id)
