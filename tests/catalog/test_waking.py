@@ -31,7 +31,7 @@ from collective.catalog.feeds.contacts import never_connected, note_contact
 from collective.catalog.recovery.late_answers import unanswered
 from collective.catalog.recovery.reapply import replay
 from collective.catalog.recovery.return_entries import superseded_entries
-from collective.core.errors import Conflict, Corrupt, Full, Misconfigured
+from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, Misconfigured
 from collective.health.rollback_status import unverified_findings
 from collective.identity import MemberAuthority
 from collective.wire import control_pb2, feed_pb2
@@ -633,3 +633,19 @@ def test_the_files_of_two_copies_that_recovered_at_once_are_merged(three: TestFe
     three.pull_from("carol", "copy")
     three.exchange("copy", "bob")
     assert names(three.catalogs["bob"]) == {b"before", b"of alice", b"of copy"}
+
+
+def test_no_quota_refuses_a_returned_file(three: TestFederation) -> None:
+    """It was acknowledged, and its writer has no other copy to send."""
+    settings = control_pb2.CreateDataStoreRequest(path=b"/media", limits={"quota_bytes": 100})
+    datastores.configure_datastore(three.catalogs["alice"].writer, settings)
+    old = three.saved_database("alice")
+    put(three.catalogs["alice"], b"/media/returned", bytes(60))
+    three.exchange("alice", "carol")
+    alice = three.restart("alice", old, "carol")
+    three.exchange("alice", "bob")
+    put(alice, b"/media/meanwhile", bytes(60))
+    three.exchange("alice", "bob", "carol")
+    assert names(alice) == {b"before", b"returned", b"meanwhile"}
+    with pytest.raises(CollectiveError, match="quota"):
+        put(alice, b"/media/more")

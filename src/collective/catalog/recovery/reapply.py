@@ -10,6 +10,8 @@ Releases are never reapplied; a new epoch based before one cancels it.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from copy import deepcopy
+from dataclasses import replace
 from functools import partial
 from itertools import groupby
 from typing import TypeVar
@@ -93,11 +95,19 @@ def _replay_store(writer: FeedWriter, entry: ParsedEntry, public: feed_pb2.Store
         writer.append_store(store.feed_id, lacking, leases=leases)
     for domain, group in groupby(operations, lambda operation: operation.id.writer):
         staged = [submit_pb2.StagedOperation(operation=operation) for operation in group]
-        outcomes, _ = _Again(writer, store, domain, now, False, writer_and_owner).commit(staged)
+        outcomes, _ = _Again(writer, _without_quotas(store), domain, now, False, writer_and_owner).commit(staged)
         for one, outcome in zip(staged, outcomes, strict=True):
             if outcome.outcome not in (submit_pb2.APPLIED, submit_pb2.CONFLICT):
                 _report_refused(writer, store, one.operation, outcome.reason)
     return True
+
+
+def _without_quotas(store: DataStore) -> DataStore:
+    """What was acknowledged must not be lost because its room was used again since."""
+    limits = deepcopy(store.limits)
+    limits.quota_bytes = 0
+    limits.member_quotas.clear()
+    return replace(store, limits=limits)
 
 
 class _Again(Batch):
