@@ -649,3 +649,18 @@ def test_no_quota_refuses_a_returned_file(three: TestFederation) -> None:
     assert names(alice) == {b"before", b"returned", b"meanwhile"}
     with pytest.raises(CollectiveError, match="quota"):
         put(alice, b"/media/more")
+
+
+def test_returned_entries_that_wait_delay_no_other_feed(three: TestFederation, monkeypatch: pytest.MonkeyPatch) -> None:
+    datastores.create_datastore(three.catalogs["alice"].writer, b"/photos", 0, 0, {})
+    old = three.saved_database("alice")
+    for path in (b"/media/one", b"/media/two", b"/photos/one"):
+        put(three.catalogs["alice"], path)
+    three.exchange("alice", "carol")
+    alice = three.restart("alice", old, "carol")
+    three.exchange("alice", "bob")
+    media = datastores.own_datastore_at(alice.writer, b"/media").feed_id
+    monkeypatch.setattr("collective.catalog.recovery.reapply.ENTRIES_PER_ROUND", 2)
+    monkeypatch.setattr(alice.writer, "is_forked", lambda feed_id: feed_id == media)
+    three.exchange("alice", "bob", "carol")
+    assert alice.reader.tree.find(b"/photos/one")

@@ -32,29 +32,32 @@ _SAID_ANEW = frozenset({"card", "holding"})
 
 def replay(writer: FeedWriter, now: float) -> bool:
     """Sign returned operations of own verified feeds again; whether there were any. `now` in seconds since 1970."""
-    rows = writer.database.rows(
-        "SELECT a.feed_id, a.epoch_number, a.seq, a.hash, a.entry, f.kind FROM abandoned a"
-        " JOIN feeds f ON f.feed_id = a.feed_id WHERE a.replayed = 0 AND (f.owner = ? OR (f.kind = 'root' AND ?))"
-        " ORDER BY CASE f.kind WHEN 'root' THEN 0 WHEN 'member' THEN 1 ELSE 2 END, f.id, a.epoch_number, a.seq LIMIT ?",
+    feeds = writer.database.rows(
+        "SELECT feed_id, kind FROM feeds WHERE feed_id IN (SELECT feed_id FROM abandoned WHERE replayed = 0)"
+        " AND (owner = ? OR (kind = 'root' AND ?))"
+        " ORDER BY CASE kind WHEN 'root' THEN 0 WHEN 'member' THEN 1 ELSE 2 END, id",
         writer.own_domain,
         writer.writes("root", ""),
-        ENTRIES_PER_ROUND,
     )
-    waiting: set[bytes] = set()
-    done = False
-    for feed_id, epoch, seq, hash_, raw, kind in rows:
-        if feed_id in waiting or writer.is_unverified(feed_id) or writer.is_forked(feed_id):
+    done = 0
+    for feed_id, kind in feeds:
+        if writer.is_unverified(feed_id) or writer.is_forked(feed_id):
             continue
-        with writer.database.change() as connection:
-            if not _replay_entry(writer, kind, parse_entry(raw), now):
-                waiting.add(feed_id)  # its key is on the way; what comes after it waits too
-                continue
-            connection.execute(
-                "UPDATE abandoned SET replayed = 1 WHERE feed_id = ? AND epoch_number = ? AND seq = ? AND hash = ?",
-                (feed_id, epoch, seq, hash_),
-            )
-            done = True
-    return done
+        for epoch, seq, hash_, raw in writer.database.rows(
+            "SELECT epoch_number, seq, hash, entry FROM abandoned WHERE feed_id = ? AND replayed = 0"
+            " ORDER BY epoch_number, seq LIMIT ?",
+            feed_id,
+            ENTRIES_PER_ROUND - done,
+        ):
+            with writer.database.change() as connection:
+                if not _replay_entry(writer, kind, parse_entry(raw), now):
+                    break  # its key is on the way; what comes after it waits too
+                connection.execute(
+                    "UPDATE abandoned SET replayed = 1 WHERE feed_id = ? AND epoch_number = ? AND seq = ? AND hash = ?",
+                    (feed_id, epoch, seq, hash_),
+                )
+            done += 1
+    return done > 0
 
 
 def _replay_entry(writer: FeedWriter, kind: str, entry: ParsedEntry, now: float) -> bool:
