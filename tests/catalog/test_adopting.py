@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from pathlib import Path
 from unittest.mock import Mock
 
@@ -217,3 +218,22 @@ def test_pins_and_popular_files_go_to_the_adopted_datastore(world: World) -> Non
         (new.feed_id, world.films[0]),
     ]
     assert pins.unpin(carol.writer, carol.reader.tree.resolve(b"/media/films"))
+
+
+def begin_adoption(world: World, steps: int) -> Iterator[None]:
+    """bob's. After one step the DataStore is empty, after two it has the names of its top folder."""
+    world.remove_alice()
+    begun = adopt_datastore(world.bob.writer, world.bob.reader.store(world.old.feed_id), b"/media", 0.0)
+    for _ in range(steps):
+        next(begun)
+    return begun
+
+
+def test_a_name_taken_during_an_adoption_loses_no_file(world: World) -> None:
+    begun = begin_adoption(world, 1)
+    put(world.bob, b"/media/films/new")
+    next(begun)
+    world.adopt(world.bob)
+    (kept,) = [path for path in tree_of(world.carol) if path.endswith(b"/list")]
+    assert kept.startswith(b"/media/films (conflict alice ")
+    assert world.carol.reader.tree.find(b"/media/films/new")

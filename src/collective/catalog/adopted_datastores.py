@@ -24,6 +24,7 @@ from collective.catalog.models import DataStore
 from collective.catalog.permissions import has_expired
 from collective.catalog.queries.committed_tree import CHILDREN
 from collective.catalog.state.validation import check_datastore_path
+from collective.catalog.tree.namespace import conflict_name
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import member_identity, parse_address, parse_pattern
 from collective.core.errors import Conflict, Misconfigured, NotFound, Refused
@@ -189,8 +190,10 @@ class _Copying:
     def _bring(self, folder: int, name: bytes, number: int, *, is_linked: bool) -> None:
         database, tree = self.writer.database, self._tree()
         standing = "SELECT inode FROM links WHERE store = ? AND parent = ? AND name = ?"
-        if database.has(standing, tree, folder, name):
-            return  # an adoption before came as far
+        while (other := database.value(standing, tree, folder, name)) is not None:
+            if other == number:
+                return  # an adoption before came as far
+            name = self._beside(name, number, other)
         row = database.row(
             "SELECT mode, uid, gid, rdev, mtime_ns, ctime_ns, symlink_target, content, creator, content_actor"
             " FROM inodes WHERE store = ? AND number = ?",
@@ -200,13 +203,10 @@ class _Copying:
         if row is None:
             return
         mode, uid, gid, rdev, mtime_ns, ctime_ns, target, stored, creator, actor = row
-        is_there = number in self.linked or (
-            is_linked
-            and not stat.S_ISDIR(mode)
-            and database.has("SELECT 1 FROM inodes WHERE store = ? AND number = ?", tree, number)
-        )
+        is_there = number in self.linked or self._has(number)
         if is_there:
-            self._add(creator, "", ctime_ns, link=feed_pb2.Link(inode=number, parent=folder, name=name))
+            if is_linked and not stat.S_ISDIR(mode):  # else it was renamed here
+                self._add(creator, "", ctime_ns, link=feed_pb2.Link(inode=number, parent=folder, name=name))
             return
         create = feed_pb2.Create(
             parent=folder,
@@ -230,6 +230,12 @@ class _Copying:
         ):
             xattr = feed_pb2.SetXattr(inode=number, name=key, value=value)
             self._add(creator, "", ctime_ns, set_xattr=xattr)
+
+    def _beside(self, name: bytes, number: int, other: int) -> bytes:
+        """The name of an inode whose own name another has taken meanwhile; the same when an adoption is resumed."""
+        query = "SELECT ctime_ns FROM inodes WHERE store = ? AND number = ?"
+        ctime_ns = self.writer.database.value(query, self.old.store_number, number)
+        return conflict_name(name, self.old.owner, ctime_ns, other.to_bytes(8, "little"), digits=10)
 
     def _lay_out(self, version_id: bytes) -> None:
         """The version as it is, held by those who hold it."""
@@ -277,6 +283,9 @@ class _Copying:
             lose(self.writer, [(self.new.feed_id, version) for version in self.nowhere])
         self.operations, self.nowhere, self.size_bytes = [], [], 0
         self.layouts.clear()
+
+    def _has(self, number: int) -> bool:
+        return self.writer.database.has("SELECT 1 FROM inodes WHERE store = ? AND number = ?", self._tree(), number)
 
     def _tree(self) -> int:
         return self.writer.reader.store(self.new.feed_id).store_number
