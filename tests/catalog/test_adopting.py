@@ -11,6 +11,7 @@ from support.catalogs import (
     FEDERATION,
     TestFederation,
     check_copies,
+    commit_path,
     copies_to_send,
     operation_id,
     put,
@@ -27,7 +28,7 @@ from collective.catalog.rights import revoke
 from collective.catalog.state.stores import note_joined
 from collective.core.errors import Conflict, Refused
 from collective.transfer.api.control import ControlService
-from collective.wire import feed_pb2
+from collective.wire import control_pb2, feed_pb2
 
 ALICE, BOB, CAROL = (f"{name}.{FEDERATION}" for name in ("alice", "bob", "carol"))
 EVERY_RIGHT = [feed_pb2.READ, feed_pb2.WRITE, feed_pb2.DELETE, feed_pb2.SHARE]
@@ -237,3 +238,19 @@ def test_a_name_taken_during_an_adoption_loses_no_file(world: World) -> None:
     (kept,) = [path for path in tree_of(world.carol) if path.endswith(b"/list")]
     assert kept.startswith(b"/media/films (conflict alice ")
     assert world.carol.reader.tree.find(b"/media/films/new")
+
+
+@pytest.mark.parametrize("interrupted", [False, True])
+def test_a_removal_during_an_adoption_takes_only_what_was_there(world: World, interrupted: bool) -> None:
+    """The folder only seems empty."""
+    put(world.alice, b"/media/note")
+    world.federation.sync()
+    begun = begin_adoption(world, 2)
+    for path in (b"/media/films", b"/media/note"):
+        commit_path(world.bob, operation_id(BOB), control_pb2.RemovePath(path=path), "")
+    if interrupted:
+        world.adopt(world.bob)
+    else:
+        list(begun)
+    assert world.bob.reader.tree.find(b"/media/films/list")
+    assert not world.bob.reader.tree.find(b"/media/note")

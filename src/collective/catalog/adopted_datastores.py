@@ -32,6 +32,7 @@ from collective.core.sizes import KIB
 from collective.wire import feed_pb2
 
 NAMES_AT_ONCE = 256  # some 10 ms, during which nothing else changes the catalogue
+MAX_PASSES = 8  # over the tree, against a program that goes on removing empty folders
 MAX_PART_BYTES = 300 * KIB  # of an entry's 1 MiB
 
 
@@ -167,14 +168,19 @@ class _Copying:
     layouts: dict[bytes, feed_pb2.Layout] = field(default_factory=dict)
     nowhere: list[bytes] = field(default_factory=list)  # versions that no member has
     size_bytes: int = 0
-    linked: set[int] = field(default_factory=set)  # files with several names that are there
+    linked: set[int] = field(default_factory=set)  # files with several names that `operations` create
 
     def all(self) -> Iterator[None]:
         page = f"SELECT l.name, l.inode, i.mode, i.link_count {CHILDREN} AND l.name > ? ORDER BY l.name LIMIT ?"
-        folders = [ROOT_NUMBER]
+        folders, passes = [ROOT_NUMBER], 1
         while folders:
             folder, after = folders.pop(), b""
             while rows := self.writer.database.rows(page, self.old.store_number, folder, after, NAMES_AT_ONCE):
+                if not self._has(folder):  # removed here before it was filled: the next pass makes it again
+                    if passes == MAX_PASSES:
+                        raise Conflict("folders are being removed from it", "adopt it again when that is done")
+                    folders, passes = [ROOT_NUMBER], passes + 1
+                    break
                 after = rows[-1][0]
                 with self.writer.database.change():
                     for name, number, mode, names in rows:
@@ -208,6 +214,8 @@ class _Copying:
             if is_linked and not stat.S_ISDIR(mode):  # else it was renamed here
                 self._add(creator, "", ctime_ns, link=feed_pb2.Link(inode=number, parent=folder, name=name))
             return
+        if not is_linked and database.has("SELECT 1 FROM gone WHERE store = ? AND inode = ?", tree, number):
+            return  # removed here since; folders count as linked
         create = feed_pb2.Create(
             parent=folder,
             name=name,
@@ -254,7 +262,8 @@ class _Copying:
         """A folder's own time and mode: what came into it has changed them."""
         query = "SELECT mode, mtime_ns, ctime_ns, creator FROM inodes WHERE store = ? AND number = ?"
         before = self.writer.database.row(query, self.old.store_number, folder)
-        if before is None or before[:2] == (self.writer.database.row(query, self._tree(), folder) or ())[:2]:
+        present = self.writer.database.row(query, self._tree(), folder)
+        if before is None or present is None or before[:2] == present[:2]:
             return
         mode, mtime_ns, ctime_ns, creator = before
         change = feed_pb2.SetAttributes(inode=folder, mode=stat.S_IMODE(mode), mtime_nanoseconds=mtime_ns)
@@ -283,6 +292,7 @@ class _Copying:
             lose(self.writer, [(self.new.feed_id, version) for version in self.nowhere])
         self.operations, self.nowhere, self.size_bytes = [], [], 0
         self.layouts.clear()
+        self.linked.clear()
 
     def _has(self, number: int) -> bool:
         return self.writer.database.has("SELECT 1 FROM inodes WHERE store = ? AND number = ?", self._tree(), number)
