@@ -22,6 +22,7 @@ from support.catalogs import (
 from collective.catalog import Catalog, datastores, holdings
 from collective.catalog.adopted_datastores import adopt_datastore, adoptable_from, release_replaced
 from collective.catalog.datastores import definition_of
+from collective.catalog.deleted_datastores import delete_datastore
 from collective.catalog.models import DataStore
 from collective.catalog.retention import pins, popular
 from collective.catalog.rights import revoke
@@ -254,3 +255,16 @@ def test_a_removal_during_an_adoption_takes_only_what_was_there(world: World, in
         list(begun)
     assert world.bob.reader.tree.find(b"/media/films/list")
     assert not world.bob.reader.tree.find(b"/media/note")
+
+
+@pytest.mark.parametrize("adopter", ["bob", "carol"])
+async def test_an_unfinished_adoption_that_was_deleted_hides_nothing(world: World, adopter: str) -> None:
+    """Anybody may begin anew."""
+    begun = begin_adoption(world, 1)
+    delete_datastore(world.bob.writer, b"/media")
+    with pytest.raises(Conflict, match="deleted"):
+        list(begun)
+    world.federation.sync()
+    service = ControlService(world.federation.catalogs[adopter], Mock())
+    reply = await service.adopt_datastore(Mock(), control_pb2.AdoptDataStoreRequest(path=b"/media"))
+    assert (reply.datastore.path, reply.datastore.file_count) == (b"/media", 4)

@@ -13,6 +13,7 @@ import os
 import stat
 from collections.abc import Iterator
 from dataclasses import dataclass, field
+from itertools import chain
 from shlex import quote
 
 from collective.catalog.datastores import begin_feed, check_free, definition_of, grant_again
@@ -45,8 +46,10 @@ def adopt_datastore(writer: FeedWriter, old: DataStore, path: bytes, now: float)
     """
     with writer.database.change():
         new = _begun(writer, old) or _begin(writer, old, path, now)
-    yield
-    yield from _Copying(writer, old, new).all()
+    for _ in chain([None], _Copying(writer, old, new).all()):
+        yield
+        if writer.reader.store(new.feed_id).is_deleted:
+            raise Conflict(f"{_text(new.path)} was deleted during its adoption")
     with writer.database.change():
         definition = definition_of(writer, new.feed_id)
         definition.adopted_whole = True
@@ -93,6 +96,8 @@ def _begun(writer: FeedWriter, old: DataStore) -> DataStore | None:
     for store in writer.reader.datastores():
         if store.adopts != old.feed_id or store.owner in removed or not _may_have_adopted(writer, store, old):
             continue
+        if store.is_being_adopted and store.path != store.path_before:
+            continue  # given up and deleted
         shown = _text(store.path_before)
         if store.owner != writer.own_domain:
             whose = member_identity(store.owner)

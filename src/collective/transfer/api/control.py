@@ -149,7 +149,7 @@ class ControlService:
         new = next(
             store
             for store in self.catalog.reader.datastores()
-            if store.adopts == old.feed_id and store.owner == self.catalog.own_domain
+            if store.adopts == old.feed_id and store.adopted_whole and store.owner == self.catalog.own_domain
         )
         self.catalog.observer.info("datastore.adopted", path=shown(new.path), owner=old.owner)
         return new
