@@ -268,3 +268,17 @@ async def test_an_unfinished_adoption_that_was_deleted_hides_nothing(world: Worl
     service = ControlService(world.federation.catalogs[adopter], Mock())
     reply = await service.adopt_datastore(Mock(), control_pb2.AdoptDataStoreRequest(path=b"/media"))
     assert (reply.datastore.path, reply.datastore.file_count) == (b"/media", 4)
+
+
+def test_the_top_folder_is_adopted_with_its_owner_and_extended_attributes(world: World) -> None:
+    changes = {
+        "set_attributes": feed_pb2.SetAttributes(inode=1, mode=0o2770, uid=7, gid=8),
+        "set_xattr": feed_pb2.SetXattr(inode=1, name=b"user.kind", value=b"films"),
+    }
+    operations = [feed_pb2.TreeOperation(id=operation_id(), **{kind: one}) for kind, one in changes.items()]
+    world.alice.writer.append_store(world.old.feed_id, operations=operations)
+    world.federation.sync()
+    world.remove_alice()
+    world.adopt(world.bob)
+    top = world.carol.reader.tree.resolve(b"/media")
+    assert (top.uid, top.gid, world.carol.reader.tree.xattrs(top.ino)) == (7, 8, {b"user.kind": b"films"})

@@ -195,7 +195,7 @@ class _Copying:
                     self._append()
                 yield
             with self.writer.database.change():
-                self._set_times(folder)
+                self._set_attributes(folder)
                 self._append()
 
     def _bring(self, folder: int, name: bytes, number: int, *, is_linked: bool) -> None:
@@ -238,7 +238,10 @@ class _Copying:
         self._add(creator, actor, ctime_ns, create=create)
         if is_linked and not stat.S_ISDIR(mode):
             self.linked.add(number)
-        for key, value in database.rows(
+        self._bring_xattrs(number, creator, ctime_ns)
+
+    def _bring_xattrs(self, number: int, creator: str, ctime_ns: int) -> None:
+        for key, value in self.writer.database.rows(
             "SELECT name, value FROM xattrs WHERE store = ? AND inode = ?", self.old.store_number, number
         ):
             xattr = feed_pb2.SetXattr(inode=number, name=key, value=value)
@@ -263,15 +266,21 @@ class _Copying:
         layout.members[:] = list(dict.fromkeys([*holders, own]))
         self.layouts[version_id] = layout
 
-    def _set_times(self, folder: int) -> None:
-        """A folder's own time and mode: what came into it has changed them."""
-        query = "SELECT mode, mtime_ns, ctime_ns, creator FROM inodes WHERE store = ? AND number = ?"
+    def _set_attributes(self, folder: int) -> None:
+        """A folder's own: what came into it has changed its time, and no operation has created the top one."""
+        query = "SELECT mode, uid, gid, mtime_ns, ctime_ns, creator FROM inodes WHERE store = ? AND number = ?"
         before = self.writer.database.row(query, self.old.store_number, folder)
         present = self.writer.database.row(query, self._tree(), folder)
-        if before is None or present is None or before[:2] == present[:2]:
+        if before is None or present is None:
             return
-        mode, mtime_ns, ctime_ns, creator = before
-        change = feed_pb2.SetAttributes(inode=folder, mode=stat.S_IMODE(mode), mtime_nanoseconds=mtime_ns)
+        mode, uid, gid, mtime_ns, ctime_ns, creator = before
+        if folder == ROOT_NUMBER:
+            self._bring_xattrs(folder, creator, ctime_ns)
+        if before[:4] == present[:4]:
+            return
+        change = feed_pb2.SetAttributes(
+            inode=folder, mode=stat.S_IMODE(mode), uid=uid, gid=gid, mtime_nanoseconds=mtime_ns
+        )
         self._add(creator, "", ctime_ns, set_attributes=change)
 
     def _add(self, creator: str, actor: str, time_ns: int, **change: object) -> None:
