@@ -282,3 +282,16 @@ def test_the_top_folder_is_adopted_with_its_owner_and_extended_attributes(world:
     world.adopt(world.bob)
     top = world.carol.reader.tree.resolve(b"/media")
     assert (top.uid, top.gid, world.carol.reader.tree.xattrs(top.ino)) == (7, 8, {b"user.kind": b"films"})
+
+
+def test_the_newer_files_keep_the_path_when_the_adopter_is_removed_too(world: World) -> None:
+    world.remove_alice()
+    world.adopt(world.bob)
+    put(world.bob, b"/media/new")
+    world.federation.sync()
+    removal = feed_pb2.RemoveMember(member_domain=BOB)
+    world.erin.writer.append_root([feed_pb2.RootOperation(id=operation_id(), remove_member=removal)])
+    world.federation.catalogs.pop("bob").close()
+    world.federation.sync()
+    assert world.carol.reader.tree.find(b"/media/new")
+    assert world.carol.reader.tree.find(b"/media/films/list", ALICE)

@@ -193,7 +193,12 @@ class Reader:
 
     def _with_adopted(self, stores: list[DataStore]) -> list[DataStore]:
         """The same, where those that took over all files of a removed member's, and can be read here, stand in its
-        place."""
+        place. One whose owner was removed too hides nothing, but comes first and so keeps the path."""
+        for heir in [store for store in stores if store.adopted_whole and store.readable]:
+            old = next((store for store in stores[: stores.index(heir)] if store.feed_id == heir.adopts), None)
+            if old and {old.owner, heir.owner} <= self.removed_members() and self._was_granted(heir.owner, old):
+                stores.remove(heir)
+                stores.insert(stores.index(old), heir)
         for at, store in enumerate(stores):
             if store.is_being_adopted and store.owner != self.own_domain:
                 stores[at] = replace(store, is_hidden=True)
@@ -210,8 +215,9 @@ class Reader:
         """Whether a member that is there has a right in a DataStore whose owner was removed. Grants that ended since
         count: this does not change with the time."""
         removed = self.removed_members()
-        if store.owner not in removed or member in removed:
-            return False
+        return store.owner in removed and member not in removed and self._was_granted(member, store, right)
+
+    def _was_granted(self, member: str, store: DataStore, right: int = feed_pb2.READ) -> bool:
         subject = FederatedAddress("coord", member)
         whole = [grant for grant in self.grants_of(store.owner) if not grant.sealed_sub_path]
         return self.judge(whole, subject, right, store, now=0.0).allowed
