@@ -33,11 +33,12 @@ from collective.catalog.hosted import hosted_here
 from collective.catalog.retention import release
 from collective.core.address import FederatedAddress
 from collective.core.errors import Refused, Unreachable
-from collective.core.layout import ChunkReference, encrypted_size
+from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, ChunkReference, encrypted_size
 from collective.health.access_document import access_document
 from collective.net.paths.table import Paths
 from collective.transfer.content.holder import Holder
 from collective.transfer.content.node_client import NodeClient
+from collective.transfer.content.routes import CALL_TIMEOUT_SECONDS
 from collective.transfer.nodes.chunk_lists import chunks_of_pages
 from collective.transfer.replicas import sender
 from collective.transfer.replicas.forwarding import Elsewhere
@@ -525,3 +526,46 @@ async def test_what_is_said_to_be_on_its_way_is_what_arrives(world: World, seed:
     arrived = {domain: len(node.chunks) for domain, node in world.nodes.items() if node.chunks}
     assert announced == {domain: (count, 5000 * count) for domain, count in arrived.items()}
     assert not any(map(on_dashboard, world.federation.catalogs.values()))
+
+
+def a_film(world: World, members: list[str]) -> tuple[bytes, bytes]:
+    """Of alice's, with three chunks of 8 MiB."""
+    store_id, chunks = store_of(world, len(members)), [ChunkReference(os.urandom(32), 8 << 20) for _ in range(3)]
+    (version,) = put_versions(world.federation.catalogs["alice"], store_id, 1, members, chunks=chunks)
+    world.federation.sync()
+    return store_id, version
+
+
+async def fetch_film(world: World, monkeypatch: pytest.MonkeyPatch, bytes_per_second: dict[str, float]) -> list[str]:
+    """alice repairs it from homes with such lines; whom she asked, for each read."""
+    film, (alice, *hosts) = a_film(world, [ALICE, BOB, CAROL]), world.federation.catalogs.values()
+    for host in hosts:
+        holdings.hold(host.writer, film[0], [film[1]])
+    world.federation.sync()
+    content, asked, stored = os.urandom(encrypted_size(8 << 20)), [], []
+
+    async def read(holder: Holder, *wanted: Any, hashes: bool) -> tuple[int, int]:
+        *_, first, count, into = wanted
+        asked.append(holder.domain)
+        if len(into) > CALL_TIMEOUT_SECONDS * bytes_per_second.get(holder.domain, 0):
+            raise Unreachable("no answer in time")
+        world.federation.clock.advance(len(into) / bytes_per_second[holder.domain])
+        into[:] = content[first * ENCRYPTED_SEGMENT_BYTES : (first + count) * ENCRYPTED_SEGMENT_BYTES]
+        return 0, len(into)
+
+    async def store(id_: bytes, encrypted: memoryview) -> None:
+        stored.append(bytes(encrypted) == content)
+
+    monkeypatch.setattr(Holder, "read", read)
+    pages = list(alice.reader.pages_of(alice.reader.layout(*film)))
+    async for _ in world.maker().elsewhere.bring(film, pages, chunks_of_pages(pages), store):
+        pass
+    assert stored == [True] * 3
+    return asked
+
+
+@pytest.mark.parametrize("megabits", [0.5, 5])
+async def test_a_film_is_repaired_over_a_thin_line(
+    world: World, monkeypatch: pytest.MonkeyPatch, megabits: float
+) -> None:
+    await fetch_film(world, monkeypatch, {BOB: megabits * 125_000})

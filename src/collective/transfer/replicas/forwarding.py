@@ -23,6 +23,29 @@ from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.peers.dialing import Dial
 from collective.wire import control_pb2
 
+FIRST_SEGMENTS = 4  # of the first read: within its timeout at a quarter of a megabit per second
+READ_SECONDS = 2.0  # that each further read is to take: a fifth of its timeout
+MOST_GROWTH = 8  # from one read to the next: a short one may pass in a burst
+
+
+@dataclass
+class _Source:
+    """A holder, and how many segments its line carries in one read."""
+
+    holder: Holder
+    segments: int = FIRST_SEGMENTS
+
+    async def read(self, id_: bytes, page_index: int, page: bytes, into: memoryview) -> None:
+        """Fill `into` with a whole chunk. Raises: as `Holder.read`, Corrupt."""
+        first, now = 0, self.holder.clock.monotonic
+        while part := into[first * ENCRYPTED_SEGMENT_BYTES : (first + self.segments) * ENCRYPTED_SEGMENT_BYTES]:
+            count, began = -(-len(part) // ENCRYPTED_SEGMENT_BYTES), now()
+            _, got = await self.holder.read(id_, page_index, page, first, count, part, hashes=False)
+            if got != len(part):
+                raise Corrupt("the answer has another length than was asked for")
+            first += count
+            self.segments = max(1, int(count * READ_SECONDS / max(now() - began, READ_SECONDS / MOST_GROWTH)))
+
 
 @dataclass
 class Elsewhere:
@@ -48,20 +71,18 @@ class Elsewhere:
     ) -> AsyncIterator[int]:
         """Hand (id, encrypted bytes) of each of these chunks to `store`, by the version's public pages; yields each
         size. Raises: Unreachable with each holder's reason, Full (from `store`)."""
-        holders = [
-            Holder(domain, *version, self.provider, self.connections, self.catalog.clock)
+        sources = [
+            _Source(Holder(domain, *version, self.provider, self.connections, self.catalog.clock))
             for domain in self.holders(version, partial_too=True)
         ]
         page_of = {id_: index for index, page in enumerate(pages) for id_ in ids_in_page(page)}
         buffer = memoryview(bytearray(MAX_ENCRYPTED_CHUNK_BYTES))
         for id_, size in chunks:
             reasons, index = [], page_of[id_]
-            for holder in holders:
+            for source in sources:
+                holder = source.holder
                 try:
-                    segments = -(-size // ENCRYPTED_SEGMENT_BYTES)
-                    _, got = await holder.read(id_, index, pages[index], 0, segments, buffer[:size], hashes=False)
-                    if got != size:
-                        raise Corrupt("the answer has another length than was asked for")
+                    await source.read(id_, index, pages[index], buffer[:size])
                     await store(id_, buffer[:size])
                     break
                 except Full:  # where it was to go
