@@ -569,3 +569,9 @@ async def test_a_film_is_repaired_over_a_thin_line(
     world: World, monkeypatch: pytest.MonkeyPatch, megabits: float
 ) -> None:
     await fetch_film(world, monkeypatch, {BOB: megabits * 125_000})
+
+
+async def test_repair_waits_for_an_absent_holder_once_for_a_film(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    asked = await fetch_film(world, monkeypatch, {CAROL: 1e8})
+    assert asked.count(BOB) == 1
+    assert asked.count(CAROL) <= 5, "a fast line carries whole chunks"

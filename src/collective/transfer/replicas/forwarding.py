@@ -79,7 +79,7 @@ class Elsewhere:
         buffer = memoryview(bytearray(MAX_ENCRYPTED_CHUNK_BYTES))
         for id_, size in chunks:
             reasons, index = [], page_of[id_]
-            for source in sources:
+            for source in sources.copy():
                 holder = source.holder
                 try:
                     await source.read(id_, index, pages[index], buffer[:size])
@@ -88,6 +88,8 @@ class Elsewhere:
                 except Full:  # where it was to go
                     raise
                 except CollectiveError as error:
+                    sources.remove(source)
+                    sources.append(_Source(holder))  # asked last: an absent one would cost each chunk a timeout
                     reasons.append(f"{holder.domain}: {error.message}")
                     if isinstance(error, Corrupt):
                         with suppress(CollectiveError):
