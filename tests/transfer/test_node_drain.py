@@ -8,6 +8,7 @@ import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from support.nodes import CLOCK, Parts, RunningNode
@@ -17,10 +18,12 @@ from collective.chunks.disk import Disk
 from collective.core.address import FederatedAddress
 from collective.core.errors import Full, Misconfigured, NotFound, Refused, Unreachable
 from collective.core.observe import SILENT
+from collective.core.rate_schedule import LEAST_RATE
 from collective.daemon.home import Home as HomeFiles
 from collective.health.component_findings import node_findings
 from collective.identity import ComponentKind
 from collective.net.data.connection import DataConnection
+from collective.transfer.nodes import service
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.free_space import JournalDisk, nodes_room, space_of
 from collective.transfer.replicas import node_drain
@@ -384,3 +387,14 @@ async def test_a_chunk_whose_deletion_outlasts_the_call_does_not_count(
         assert not await home.nodes.present_on(node, b"", [chunk])
     finally:
         goes_on.set()
+
+
+async def test_a_pushed_chunk_has_time_for_its_share_of_the_least_rate(
+    home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Three members are sent copies, each on three connections."""
+    await fill(home.first, 1)
+    monkeypatch.setattr(service, "write_chunks", write := AsyncMock())
+    home.drain.begin("node-01")
+    await home.drain.tick(0.0)
+    assert write.call_args.args[-1] > (8 << 20) / (LEAST_RATE / 9)

@@ -61,7 +61,7 @@ CHUNKS_TOLD = 8192  # 36 bytes each: 0.3 MB, 10 ms
 PUSHES_AT_ONCE = 4  # chunks on the way to another node: 32 MiB …
 SMALL_PUSHES_AT_ONCE = 48  # … and beside them small ones, which wait for syncs that they share
 SMALL_PUSH_BYTES = 512 * KIB
-PUSH_CHUNK_TIMEOUT_SECONDS = 120.0
+PUSH_CHUNK_TIMEOUT_SECONDS = 900.0  # 8 MiB at a tenth of the least --bwlimit; a dead line is noticed within seconds
 SHORT_SEGMENTS = 2  # so many are answered in the step in which they are asked for
 
 
