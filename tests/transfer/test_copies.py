@@ -575,3 +575,21 @@ async def test_repair_waits_for_an_absent_holder_once_for_a_film(world: World, m
     asked = await fetch_film(world, monkeypatch, {CAROL: 1e8})
     assert asked.count(BOB) == 1
     assert asked.count(CAROL) <= 5, "a fast line carries whole chunks"
+
+
+async def test_a_film_that_always_fails_on_its_way_holds_up_no_other(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """alice's object store does not give its chunks."""
+    alice, push = world.federation.catalogs["alice"], Node.push
+    stuck, _ = (a_film(world, [ALICE, BOB]) for _ in range(2))
+    unread = dict(chunks_of_pages(alice.reader.pages_of(alice.reader.layout(*stuck))))
+
+    async def fails(self: Node, node: Node, request: lane_pb2.PushRequest) -> None:
+        if request.chunk_ids[0] in unread:
+            raise Unreachable("the bucket cannot be read")
+        await push(self, node, request)
+
+    monkeypatch.setattr(Node, "push", fails)
+    await world.rounds(world.maker(), 12)
+    assert copies_to_send(alice) == [(*stuck, BOB)]

@@ -45,6 +45,7 @@ FIRST_BYTES = 2 * MIB  # up to which the first call brings more chunks than that
 CALL_TIMEOUT_SECONDS = 15.0
 FIRST_PAUSE_SECONDS = 0.5
 LAST_PAUSE_SECONDS = 60.0
+RETRIES_IN_A_ROW = 3  # rounds of what is offered again; then the list has a turn, however much is due
 WITHDRAW_SECONDS = 30.0  # between two entries that take unwanted versions off a member
 LIST_SECONDS = 600.0  # after which a list is begun anew: what was passed over may be readable here by then
 
@@ -79,6 +80,7 @@ class _Progress:
 
     after: int = 0
     begun_at: float = 0.0
+    retries: int = 0  # rounds since the list had its turn
     silence: Backoff = field(default_factory=_backoff)  # after the member did not answer
     pauses: dict[int, Backoff] = field(default_factory=lambda: defaultdict(_backoff))  # of refused versions, by number
     waiting: list[tuple[float, int]] = field(default_factory=list)  # heap: when they are offered again
@@ -185,11 +187,18 @@ class ReplicaSender:
     def _next(self, member: str, small: bool, progress: _Progress) -> list[MissingCopy]:
         """What is offered again, else what follows in the list; none at its end."""
         most = COPIES_PER_CALL if small else 1
+        if progress.retries >= RETRIES_IN_A_ROW and (found := self._following(member, small, progress, most)):
+            return found
         while due := progress.take_due(self.catalog.clock.monotonic(), most):
             if found := missing_copies_numbered(self.catalog.writer, member, due):
+                progress.retries += 1
                 return found
             for number in due:  # they arrived on another way, or are not wanted any more
                 progress.pauses.pop(number, None)
+        return self._following(member, small, progress, most)
+
+    def _following(self, member: str, small: bool, progress: _Progress, most: int) -> list[MissingCopy]:
+        progress.retries = 0
         least, greatest = (0, SMALL_BYTES) if small else (SMALL_BYTES + 1, None)
         found, progress.after = holdings.missing_copies(
             self.catalog.writer, member, progress.after, most, least, greatest
