@@ -32,7 +32,7 @@ from collective.catalog import Catalog, datastores, holdings
 from collective.catalog.hosted import hosted_here
 from collective.catalog.retention import release
 from collective.core.address import FederatedAddress
-from collective.core.errors import Refused, Unreachable
+from collective.core.errors import Full, Refused, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, ChunkReference, encrypted_size
 from collective.health.access_document import access_document
 from collective.net.paths.table import Paths
@@ -60,6 +60,7 @@ class Node:
     chunks: set[bytes] = field(default_factory=set)
     broken: set[bytes] = field(default_factory=set)
     sent_by: str = ""  # "": as after a restart
+    free_bytes: int = 1 << 50
 
     def all(self) -> list[Node]:
         return [self]
@@ -68,7 +69,12 @@ class Node:
         return control_pb2.NodeLocation(address=self.domain)
 
     async def for_writing(self, key: bytes, needed_bytes: int) -> Node:
+        if not self.has_room(self, needed_bytes):
+            raise Full("the storage is full")
         return self
+
+    def has_room(self, node: Node, needed_bytes: int) -> bool:
+        return needed_bytes <= self.free_bytes
 
     async def holding(self, store_id: bytes, chunks: list[tuple[bytes, int]]) -> dict[bytes, Node]:
         return {id_: self for id_, _ in chunks if (self.holds_all or id_ in self.chunks) and id_ not in self.broken}
@@ -593,3 +599,21 @@ async def test_a_film_that_always_fails_on_its_way_holds_up_no_other(
     monkeypatch.setattr(Node, "push", fails)
     await world.rounds(world.maker(), 12)
     assert copies_to_send(alice) == [(*stuck, BOB)]
+
+
+@pytest.mark.parametrize("was_whole", [True, False])
+async def test_a_film_that_lacks_one_chunk_needs_room_for_one(world: World, was_whole: bool) -> None:
+    """The chunk broke, or both homes were restarted before it arrived. Another film has no room."""
+    film, (alice, bob, _) = a_film(world, [ALICE, BOB]), world.federation.catalogs.values()
+    pages = alice.reader.pages(alice.reader.layout(*film).pages)
+    *arrived, last = dict(chunks_of_pages(pages.values()))
+    if was_whole:
+        holdings.put_pages(bob.writer, pages)
+    else:
+        world.nodes[BOB].broken = {last}
+        await world.rounds(world.maker(), 1)
+        world.add("bob")
+    world.nodes[BOB].chunks, world.nodes[BOB].free_bytes = set(arrived), 10 << 20
+    other = a_film(world, [ALICE, BOB])
+    await world.rounds(world.maker(), 2)
+    assert copies_to_send(alice) == [(*other, BOB)]

@@ -12,6 +12,8 @@ from collective.catalog.queries.reader import Reader
 
 _KEY = "hosted_bytes"
 _HELD_BACK_KEY = "held_back_bytes"
+_BEGUN = "copy_begun "  # then version and node, in `meta`; the value counts up
+BEGUN_KEPT = 256  # large copies whose node is remembered
 STEP = 20  # a member record is written anew when the room on it is wrong by one part in so many …
 LEAST_STEP = 200  # … or this part of all that is offered, if that is more
 
@@ -46,6 +48,19 @@ def note_arrived(writer: FeedWriter, size_bytes: int) -> None:
         if is_first:  # nothing else needs to be counted
             connection.execute("INSERT OR IGNORE INTO meta VALUES (?, 0)", (_KEY,))
         connection.execute("UPDATE meta SET value = value + ? WHERE key = ?", (size_bytes, _KEY))
+
+
+def note_begun(writer: FeedWriter, version_id: bytes, node: str) -> None:
+    """A node had room for a large copy, which may take days to arrive."""
+    with writer.database.change() as connection:
+        last = connection.execute("SELECT max(value) FROM meta WHERE key GLOB ?", (f"{_BEGUN}*",)).fetchone()[0] or 0
+        connection.execute("DELETE FROM meta WHERE key GLOB ? AND value <= ?", (f"{_BEGUN}*", last + 1 - BEGUN_KEPT))
+        writer.database.set_meta(f"{_BEGUN}{version_id.hex()} {node}", last + 1)
+
+
+def has_begun(writer: FeedWriter, version_id: bytes, node: str) -> bool:
+    """Whether a part of a large copy may be on a node."""
+    return writer.database.meta(f"{_BEGUN}{version_id.hex()} {node}") is not None
 
 
 def free_for_others(reader: Reader, member: Member) -> int:

@@ -204,6 +204,10 @@ class NodeDirectory:
             raise self._full(needed_bytes, free)
         return self._nodes[ranked[0]]
 
+    def has_room(self, node: NodeRecord, needed_bytes: int) -> bool:
+        """Whether a node takes so much more, by its last status."""
+        return node.room is not None and node.room.free_bytes >= needed_bytes + self.promised_bytes()
+
     async def all_for_writing(self, key: bytes, needed_bytes: int, strategy: int = 0) -> list[NodeRecord]:
         """Our nodes that answer, the best first, for a content whose chunks may lie on several of them.
 

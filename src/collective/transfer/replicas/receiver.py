@@ -19,18 +19,20 @@ from itertools import chain
 
 from collective.catalog import Catalog, holdings
 from collective.catalog.chunk_origins import ChunkOrigins
-from collective.catalog.hosted import hosted_here, note_arrived
+from collective.catalog.hosted import has_begun, hosted_here, note_arrived, note_begun
 from collective.chunks import compute_layout_hash, page_name
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, NotFound, Refused
+from collective.core.layout import MAX_ENCRYPTED_CHUNK_BYTES
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages, distinct
-from collective.transfer.nodes.directory import NodeDirectory
+from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.wire import control_pb2, feed_pb2
 
 COPIES_PER_CALL = 256  # offered or completed together; one entry states them
 TO_SHOW_AT_MOST = COMING_AT_MOST = 4096  # versions
+LARGE_BYTES = 2 * MAX_ENCRYPTED_CHUNK_BYTES  # a larger copy goes on at the node that has a part of it
 ENTRY_SECONDS = 2.0  # an offer often overtakes the entry that it is about: gossip brings that within milliseconds
 
 
@@ -85,11 +87,31 @@ class ReplicaReceiver:
         if len(offered) > 1:
             reply.answers.extend(answers)
         if any(not answer.already_held and not answer.refused for answer in answers):
-            node = await self.nodes.for_writing(request.version_id, wanted_bytes)
+            if len(offered) == 1 and wanted_bytes > LARGE_BYTES:
+                node = await self._node_for_large(request.store_id, request.version_id, wanted_bytes)
+            else:
+                node = await self.nodes.for_writing(request.version_id, wanted_bytes)
             reply.node.CopyFrom(node.location())
             everything = any((sender, copy.version_id) in self._to_show for copy in offered)
             reply.signed_ticket, _ = self.tickets.upload(sender, request.store_id, wanted_bytes, everything=everything)
         return reply
+
+    async def _node_for_large(self, store_id: bytes, version_id: bytes, size_bytes: int) -> NodeRecord:
+        """What has arrived of a copy, or is left of a broken one, needs no room again. The chunks of one that was never
+        complete are not known here: it goes on while there is any room. Raises: Full, Unreachable."""
+        names = list(self.catalog.reader.layout(store_id, version_id).pages)
+        pages = self.catalog.reader.pages(names)
+        chunks = chunks_of_pages(pages.values()) if pages.keys() >= {*names} else []
+        there = await self.nodes.holding(store_id, chunks)
+        for node in self.nodes.all():
+            kept_bytes = sum(size for id_, size in chunks if there.get(id_) is node)
+            if has_begun(self.catalog.writer, version_id, node.location().address):
+                kept_bytes = size_bytes
+            if kept_bytes and self.nodes.has_room(node, max(MAX_ENCRYPTED_CHUNK_BYTES, size_bytes - kept_bytes)):
+                return node
+        node = await self.nodes.for_writing(version_id, size_bytes)
+        await self.catalog.change(note_begun, version_id, node.location().address)
+        return node
 
     async def _await_entry(self, store_id: bytes, head: feed_pb2.Position) -> None:
         """Give the store feed a moment to arrive as far as the sender had it."""
