@@ -621,3 +621,17 @@ async def test_an_owner_whose_node_is_away_gives_up_no_copy(world: World) -> Non
     node.status = status
     await again.tick(70.0)
     assert world.placed() == {(ALICE,)}
+
+
+@pytest.mark.parametrize("is_chosen", [True, False])
+async def test_no_copy_goes_in_favour_of_one_on_a_silent_node(world: World, is_chosen: bool) -> None:
+    world.ask_for(2)
+    if is_chosen:
+        await world.place()
+    card = world.bob.reader.own_member_record()
+    card.nodes.add(address=f"node-02@{BOB}", silent=True)
+    world.bob.writer.publish(card)
+    world.federation.sync()
+    await world.place()
+    await world.days_pass(world.carol, 9)
+    assert set(world.disks[CAROL].chunks) == world.chunks

@@ -15,6 +15,7 @@ from collections.abc import Container, Sequence
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import lose
 from collective.catalog.retention.pins import is_pinned
+from collective.wire import feed_pb2
 
 Version = tuple[bytes, bytes]
 """(store id, version id)."""
@@ -64,13 +65,15 @@ def give_up(writer: FeedWriter, versions: Sequence[Version], in_step: Container[
 
 
 def holds(writer: FeedWriter, version: Version, domain: str, in_step: Container[str]) -> bool:
-    """Whether a member is known to hold a version now."""
+    """Whether a member is known to hold a version now. None is whose member record names a silent node: that disk may
+    have died, and nothing is stated as lost meanwhile."""
     if domain != writer.own_domain and domain not in in_step:
         return False
     row = writer.database.row(
-        "SELECT c.held FROM copies c JOIN members m ON m.domain = c.domain AND NOT m.removed"
-        " WHERE c.feed_id = ? AND c.version_id = ? AND c.domain = ?",
+        "SELECT c.held, r.card FROM copies c JOIN members m ON m.domain = c.domain AND NOT m.removed"
+        " LEFT JOIN cards r ON r.domain = c.domain WHERE c.feed_id = ? AND c.version_id = ? AND c.domain = ?",
         *version,
         domain,
     )
-    return row is not None and bool(row[0])
+    is_held, card = row or (False, None)
+    return bool(is_held) and not any(node.silent for node in feed_pb2.Card.FromString(card or b"").nodes)
