@@ -6,6 +6,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from simulation.disks import Disk
@@ -635,3 +636,13 @@ async def test_no_copy_goes_in_favour_of_one_on_a_silent_node(world: World, is_c
     await world.place()
     await world.days_pass(world.carol, 9)
     assert set(world.disks[CAROL].chunks) == world.chunks
+
+
+async def test_a_chunk_that_another_node_has_again_is_not_looked_for_in_each_round(world: World) -> None:
+    disk: Any = world.disks[ALICE]
+    disk.all()[0].missing = frozenset(disk.chunks)
+    care = repair(world)
+    await care.tick(1.0)
+    disk.holding = AsyncMock(wraps=disk.holding)
+    await care.tick(2.0)
+    disk.holding.assert_not_called()

@@ -37,6 +37,7 @@ from collective.transfer.replicas.forwarding import Elsewhere
 COMPARED_AT_ONCE = 256
 COMPARE_SECONDS = 86_400.0
 TOGETHER_SECONDS = 2.0  # the files fetched within it share a journal entry
+LOSSES_SECONDS = 60.0  # between two looks at the same missing chunks: a node reports for ever what another has again
 COMPARE_SLICE_SECONDS = 1.0  # then broken chunks have their turn
 
 
@@ -52,6 +53,8 @@ class ChunkRepair:
     reasons: dict[bytes, str] = field(default_factory=dict)  # version -> why it could not be made whole yet
     _affected: dict[bytes, set[Version]] = field(default_factory=dict)  # missing chunk -> versions that list it
     _pauses: dict[bytes, Backoff] = field(default_factory=lambda: defaultdict(lambda: Backoff(1.0, 60.0)))  # by version
+    _losses: object = None  # the missing chunks of each node, and the change counter, at the last look …
+    _losses_due: float = 0.0  # … which holds until then, in monotonic seconds
     _left_out: int = 0  # lost versions that were tried in vain, while others wait behind them
     _compared: Version = (b"", b"")  # up to there in this round of comparing
     _compare_at: float = 0.0  # monotonic seconds
@@ -66,7 +69,11 @@ class ChunkRepair:
         """One round, `now` in monotonic seconds. Raises: Unreachable while a node that may have it does not answer."""
         if self.catalog.writer.own_feed_is_unverified():
             return  # nothing can be stated now
-        await self._state_losses()
+        missing = [node.missing for node in self.nodes.all()]
+        losses = missing, any(missing) and self.catalog.reader.change_counter()
+        if losses != self._losses or now >= self._losses_due:
+            await self._state_losses()
+            self._losses, self._losses_due = losses, now + LOSSES_SECONDS
         stand = chains(self.catalog.writer)
         if stand != self._chains or (self._lacked_lists and not missing_pages.pages_wanted(self.catalog.reader)):
             self._chains = stand
