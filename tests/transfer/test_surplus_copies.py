@@ -646,3 +646,15 @@ async def test_a_chunk_that_another_node_has_again_is_not_looked_for_in_each_rou
     disk.holding = AsyncMock(wraps=disk.holding)
     await care.tick(2.0)
     disk.holding.assert_not_called()
+
+
+async def test_a_file_that_no_home_has_room_for_keeps_no_other_from_leaving(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    allow_overflow(world, monkeypatch)
+    dave, fitting = "dave.media.collective", world.versions[-1]
+    overflow.note_opened(world.alice.writer, {fitting: 4e9})
+    leaving = overflowing(world, lambda store, id_, *_: [dave] * (id_ == fitting), None, lambda: {CAROL, dave})
+    await leaving.tick(0.0)
+    assert list(leaving.leaving) == [fitting]
+    assert not leaving.stuck

@@ -9,6 +9,7 @@ on this one again, which fetches it.
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import Awaitable, Callable, Iterable, Sequence, Set
 from dataclasses import dataclass, field, replace
 from functools import partial
@@ -109,23 +110,30 @@ class Overflow:
             found = [(*one, store) for store in stores for one in overflow.longest_unopened(self.catalog.writer, store)]
             return sorted(found, key=lambda one: one[0])
 
-        going: dict[bytes, list[tuple[bytes, int]]] = {}
-        for _, version_id, size_bytes, store in await asyncio.to_thread(look):
-            if lacking_bytes <= 0 or sum(map(len, going.values())) + len(self.leaving) >= LEAVING_AT_ONCE:
-                break
-            if version_id not in self.leaving and self._not_shown.get(version_id, 0.0) <= now:
-                going.setdefault(store.feed_id, []).append((version_id, size_bytes))
-                lacking_bytes -= size_bytes
+        found = await asyncio.to_thread(look)
         self.stuck.clear()
         self._not_shown = {version_id: until for version_id, until in self._not_shown.items() if until > now}
-        for store_id, versions in going.items():
-            await self.catalog.write(partial(self._place, store_id, versions))
+        left = deque(one for one in found if one[1] not in self.leaving and one[1] not in self._not_shown)
+        while left and lacking_bytes > 0 and (places := LEAVING_AT_ONCE - len(self.leaving)) > 0:
+            going: dict[bytes, list[tuple[bytes, int]]] = {}
+            while left and lacking_bytes > 0 and sum(map(len, going.values())) < places:
+                _, version_id, size_bytes, store = left.popleft()
+                going.setdefault(store.feed_id, []).append((version_id, size_bytes))
+                lacking_bytes -= size_bytes
+            for store_id, versions in going.items():
+                await self.catalog.write(partial(self._place, store_id, versions))
+                lacking_bytes += sum(size for id_, size in versions if id_ not in self.leaving)  # no home takes these
+        if lacking_bytes <= 0:
+            self.stuck.clear()
         self.catalog.notifier.notify()
 
     def _place(self, store_id: bytes, versions: Sequence[tuple[bytes, int]]) -> None:
         if self.catalog.writer.is_unverified(store_id):
             return  # nothing is signed there now
         store, placements = self.catalog.reader.store(store_id), []
+        if len(self._others(self.in_step())) < store.replicas:  # else `choose` would set room apart in vain
+            self.stuck[store_id] = store.replicas
+            return
         full = members_without_room(self.catalog.reader)
         for version_id, size_bytes in versions:
             standing = self.catalog.reader.placed_members(store_id, version_id)
