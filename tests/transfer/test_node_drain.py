@@ -28,6 +28,7 @@ from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.free_space import JournalDisk, nodes_room, space_of
 from collective.transfer.replicas import node_drain
 from collective.transfer.replicas.node_drain import ROUND_SECONDS, NodeDrain
+from collective.transfer.replicas.node_withdrawal import NodeWithdrawal
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 OWN = "alice.media.collective"
@@ -398,3 +399,14 @@ async def test_a_pushed_chunk_has_time_for_its_share_of_the_least_rate(
     home.drain.begin("node-01")
     await home.drain.tick(0.0)
     assert write.call_args.args[-1] > (8 << 20) / (LEAST_RATE / 9)
+
+
+async def test_a_node_that_got_a_chunk_since_its_last_status_is_not_removed(home: Home) -> None:
+    unused: Any = None
+    withdrawal = NodeWithdrawal(unused, home.nodes, unused, home.drain)
+    await home.nodes.refresh()
+    await fill(home.first, 1)
+    with pytest.raises(Refused, match="not empty"):
+        await withdrawal.withdraw_empty(f"node-01@{OWN}")
+    await withdrawal.withdraw_empty(f"node-02@{OWN}")
+    assert [node.address.local_part for node in home.nodes.all()] == ["node-01"]

@@ -30,6 +30,7 @@ class StorageNodes(Protocol):
     def is_node(self, address: str) -> bool: ...
     def is_carried(self, address: str) -> bool: ...
     async def consequences(self, address: str) -> control_pb2.RevokeMachineReply: ...
+    async def withdraw_empty(self, address: str) -> None: ...
     async def withdraw(self, address: str) -> None: ...
 
 
@@ -81,6 +82,8 @@ class RemovalService:
             raise _no_machine(request.name, machines)
         if request.dry_run:
             return await self.nodes.consequences(address) if is_node else control_pb2.RevokeMachineReply()
+        if request.only_if_empty:
+            await self.nodes.withdraw_empty(address)  # first: no commit counts on it from here on
         await self.home.change(self.catalog, lambda: self._revoke(request, voided, address))
         self.home.observer.info("machine.revoked", machine=request.name)
         if is_node:

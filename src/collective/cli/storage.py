@@ -71,7 +71,7 @@ def remove(name: str) -> None:
             f"{name} {left}",
             f"to move its data: collective node drain {name}; if its disk is gone: collective enroll revoke {name}",
         )
-    revoke_machine(home, control_pb2.RevokeMachineRequest(name=name, reason="removed"))
+    revoke_machine(home, control_pb2.RevokeMachineRequest(name=name, reason="removed", only_if_empty=True))
     print_result({"name": name, "removed": True}, [f"{name} is removed. Stop it on its machine."])
 
 

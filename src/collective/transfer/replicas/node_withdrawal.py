@@ -10,13 +10,14 @@ from collective.catalog import Catalog
 from collective.catalog.commit.outbox import queued_versions
 from collective.catalog.holdings import versions_stated_here
 from collective.chunks.index import ChunkIndex
-from collective.core.errors import CollectiveError, Unreachable
+from collective.core.errors import CollectiveError, Refused, Unreachable
+from collective.net.calls import NODE_STATUS
 from collective.transfer.nodes.absent_nodes import absent_nodes, nodes_on_record
 from collective.transfer.nodes.chunk_lists import known_chunks, list_chunks
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.replicas.chunk_repair import ChunkRepair
 from collective.transfer.replicas.node_drain import NodeDrain
-from collective.wire import control_pb2
+from collective.wire import control_pb2, lane_pb2
 
 COMPARED_AT_ONCE = 256
 NAMED_AT_MOST = 5
@@ -59,6 +60,16 @@ class NodeWithdrawal:
                 if len(reply.lost_paths) < NAMED_AT_MOST and path != self.catalog.reader.store(store_id).path:
                     reply.lost_paths.append(path)
         return reply
+
+    async def withdraw_empty(self, address: str) -> None:
+        """Stop using a node that has no chunk, until it registers again. Raises: Refused, Unreachable."""
+        name = address.partition("@")[0]
+        node = next((node for node in self.nodes.all() if str(node.address) == address), None)
+        if node is None:
+            raise Unreachable(f"{name} does not answer")
+        if (await self.nodes.call(node, NODE_STATUS, lane_pb2.NodeStatusRequest())).chunk_count:
+            raise Refused(f"{name} is not empty", f"to move its data: collective node drain {name}")
+        await self.nodes.withdraw(address)
 
     async def withdraw(self, address: str) -> None:
         """Stop using the node. What only it had is stated as lost, and fetched from other homes."""
