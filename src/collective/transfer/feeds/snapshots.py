@@ -327,4 +327,5 @@ class Snapshots:
         await self.page_backup.tick(now)
         await self.pages.tick(now, may_give_up=self.page_backup.is_restored)
         await self.maker.tick(now)
+        await self.page_backup.tick(now)  # the pages of a new snapshot, before the entries go that it stands for
         await self.taker.tick(self.taker.catalog.clock.wall())
