@@ -140,6 +140,32 @@ def test_clients_on_other_machines(alice: Home, tmp_path: Path) -> None:
     assert "collective enroll --token" in confused.err
 
 
+@pytest.mark.long
+def test_a_node_is_removed_once_it_is_drained(
+    federation: Federation, tmp_path: Path, running: list[subprocess.Popen[bytes]]
+) -> None:
+    alice = federation.found("alice", storage="")
+    alice.start()
+
+    def start_node(name: str) -> None:
+        options = ["--lane", f"127.0.0.1:{free_ports(1)[0]}", "--storage", "1GB"]
+        command = enrolled(alice, tmp_path, name).command("node", *options)
+        running.append(subprocess.Popen(command, stderr=subprocess.DEVNULL))
+        wait_for(lambda: len(alice.status()["nodes"]) == len(running), "the coordinator to know the node")
+
+    start_node("node-02")
+    (tmp_path / "film").write_bytes(os.urandom(3 << 20))
+    alice.ok("datastore", "create", "/media")
+    alice.ok("put", tmp_path / "film", "/media/film")
+    start_node("node-03")
+    assert "collective node drain node-02" in alice.run("node", "remove", "node-02").err
+    alice.ok("node", "drain", "node-02")
+    wait_for(lambda: alice.run("node", "remove", "node-02").code == 0, "the node to be empty", 120)
+    assert len(alice.status()["nodes"]) == 1
+    alice.ok("get", "/media/film", tmp_path / "back")
+    assert (tmp_path / "back").read_bytes() == (tmp_path / "film").read_bytes()
+
+
 async def test_a_client_searches_for_a_coordinator_that_moved(alice: Home, tmp_path: Path, monkeypatch) -> None:
     laptop = HomeFiles(enrolled(alice, tmp_path, "laptop").path)
     ((domain, endpoints),) = laptop.saved_peers().items()
