@@ -33,17 +33,17 @@ async def complete(self, sender, request):
         reply = await completed(self, sender, request)
         node = await self.nodes.for_writing(request.version_id, 0)
         for version_id in (request.version_id, *(other.version_id for other in request.others)):
-            layout = self.catalog.reader.layout(request.store_id, version_id)
-            await self.nodes.delete_chunks(node, [id_ for id_, _ in chunks_of_pages(repairs[0]._pages(layout.pages))])
+            pages = repairs[0]._pages((request.store_id, version_id))
+            await self.nodes.delete_chunks(node, [id_ for id_, _ in chunks_of_pages(pages)])
     return reply
 
 async def open_version(self, caller, request):
     version, repair = (request.store_id, request.version_id), repairs[0]
     async with turn:
-        chunks = chunks_of_pages(repair._pages(repair.catalog.reader.layout(*version).pages))
+        chunks = chunks_of_pages(repair._pages(version))
         node = await repair.nodes.for_writing(version[1], sum(size for _, size in chunks))
         if lacking := await repair._lacking(version):
-            await repair._pull(version, lacking, node)
+            await repair._pull(version, lacking, repair._pages(version))
     asyncio.create_task(forget(node, [id_ for id_, _ in chunks]))
     return await opened(self, caller, request)
 
