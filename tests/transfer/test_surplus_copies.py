@@ -274,6 +274,18 @@ async def test_a_chunk_is_unrepaired_until_any_node_has_it(world: World) -> None
     assert disk.unrepaired == set()
 
 
+async def test_a_loss_that_the_sender_finds_is_stated_before_the_next_comparison(world: World) -> None:
+    care, (lost, whole, _) = repair(world), [(world.store, version) for version in world.versions]
+    await care.tick(1.0)
+    del world.disks[ALICE].chunks[world.chunks_of(lost[1])[0]]
+    await care.tick(2.0)
+    assert ALICE in world.alice.reader.holders(*lost)
+    care.check_soon(lost)
+    care.check_soon(whole)
+    await care.tick(3.0)
+    assert [ALICE in world.alice.reader.holders(*version) for version in (lost, whole)] == [False, True]
+
+
 async def test_an_owner_with_a_new_disk_gives_up_no_copy(world: World) -> None:
     """What it wrote counts as held there until its nodes were compared."""
     world.ask_for(1)

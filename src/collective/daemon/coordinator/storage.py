@@ -58,6 +58,7 @@ class Storage:
             catalog, nodes, coordinators, elsewhere, lambda: context.copy_rate.now(clock.wall())
         )
         self.chunk_repair = ChunkRepair(catalog, nodes, tickets, elsewhere, context.guard)
+        self.copies.on_incomplete = self.chunk_repair.check_soon
         self.withdrawal = NodeWithdrawal(catalog, nodes, self.chunk_repair, self.drain)
         self.kept_copies = KeptCopies(catalog, self.chunk_repair, pages.fetch)
         self.popular_copies = PopularCopies(

@@ -51,6 +51,7 @@ class ChunkRepair:
     elsewhere: Elsewhere
     guard: ChunkGuard = field(default_factory=ChunkGuard)
     reasons: dict[bytes, str] = field(default_factory=dict)  # version -> why it could not be made whole yet
+    _reported: set[Version] = field(default_factory=set)  # by `check_soon`
     _affected: dict[bytes, set[Version]] = field(default_factory=dict)  # missing chunk -> versions that list it
     _pauses: dict[bytes, Backoff] = field(default_factory=lambda: defaultdict(lambda: Backoff(1.0, 60.0)))  # by version
     _losses: object = None  # the missing chunks of each node, and the change counter, at the last look …
@@ -71,7 +72,7 @@ class ChunkRepair:
             return  # nothing can be stated now
         missing = [node.missing for node in self.nodes.all()]
         losses = missing, any(missing) and self.catalog.reader.change_counter()
-        if losses != self._losses or now >= self._losses_due:
+        if self._reported or losses != self._losses or now >= self._losses_due:
             await self._state_losses()
             self._losses, self._losses_due = losses, now + LOSSES_SECONDS
         stand = chains(self.catalog.writer)
@@ -116,6 +117,10 @@ class ChunkRepair:
         self._pauses.pop(version[1], None)
         return True
 
+    def check_soon(self, version: Version) -> None:
+        """Chunks of it were not found. The last comparison has missed that if its change was still queued."""
+        self._reported.add(version)
+
     def compare_soon(self) -> None:
         """Compare from the beginning again, because a node is gone for good."""
         self._begin_comparing(0.0)
@@ -155,6 +160,9 @@ class ChunkRepair:
         if unknown := set(missing - self._affected.keys()):
             self._affected |= await asyncio.to_thread(holdings.versions_with_chunks, self.catalog.writer, unknown)
         suspects: set[Version] = set().union(*self._affected.values())
+        reported, self._reported = self._reported, set()
+        if reported and self._all_nodes_answer():
+            suspects |= reported
         lost = [
             version
             for version in sorted(suspects)

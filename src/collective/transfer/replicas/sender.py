@@ -103,6 +103,7 @@ class ReplicaSender:
     coordinators: PeerCalls
     elsewhere: Elsewhere  # sends on what is not here any more
     rate: Callable[[], int] = lambda: 0  # bytes per second that all copies together may take; 0: no limit
+    on_incomplete: Callable[[Version], None] = lambda version: None  # called when own nodes lack chunks of one
     reasons: dict[str, str] = field(default_factory=dict)  # member domain -> why its last copy failed
     sent: defaultdict[str, SentBytes] = field(default_factory=lambda: defaultdict(SentBytes))  # by member domain
     _progress: dict[tuple[str, bool], _Progress] = field(default_factory=dict)  # by member, and whether of small ones
@@ -279,6 +280,8 @@ class ReplicaSender:
             if any(id_ not in holding for id_, _ in copy.chunks)
             and not self.elsewhere.may_send((store_id, copy.missing.version_id), member)
         }
+        for version_id in refused:
+            self.on_incomplete((store_id, version_id))
         offered = [copy for copy in copies if copy.missing.version_id not in refused]
         if not offered:
             return refused
