@@ -49,6 +49,11 @@ def chunk_files(home: Home) -> dict[bytes, Path]:
     return {bytes.fromhex(path.name.split("-")[0]): path for path in (home.path / "storage/chunks").glob("*/*-*")}
 
 
+def store_seq(home: Home) -> int:
+    with closing(open_for_reading(home.path / "catalog.db")) as database:
+        return database.execute("SELECT coalesce(max(opened_seq), 0) FROM feeds WHERE kind = 'store'").fetchone()[0]
+
+
 def dashboard(home: Home) -> str:
     (link,) = home.ok("dashboard", "--json").json["links"]
     with urllib.request.build_opener(urllib.request.HTTPCookieProcessor()).open(link, timeout=20) as page:
@@ -77,6 +82,8 @@ class Story:
         library.mkdir(exist_ok=True)
         writer.ok("mount", library)
         wait_for(lambda: is_shown(library / "media") and os.access(library / "media", os.W_OK), "the DataStore")
+        seq = store_seq(self.alice)
+        wait_for(lambda: store_seq(writer) >= seq, "the writer to catch up")  # else its changes would conflict
         folder = library / "media" / str(self.folder)
         folder.mkdir(exist_ok=True)
         for home in away:
