@@ -194,21 +194,21 @@ class Reader:
     def _with_adopted(self, stores: list[DataStore]) -> list[DataStore]:
         """The same, where those that took over all files of a removed member's, and can be read here, stand in its
         place. One whose owner was removed too hides nothing, but comes first and so keeps the path."""
-        for heir in [store for store in stores if store.adopted_whole and store.readable]:
-            old = next((store for store in stores[: stores.index(heir)] if store.feed_id == heir.adopts), None)
-            if old and {old.owner, heir.owner} <= self.removed_members() and self._was_granted(heir.owner, old):
-                stores.remove(heir)
-                stores.insert(stores.index(old), heir)
+        for adopted in [store for store in stores if store.adopted_whole and store.readable]:
+            old = next((store for store in stores[: stores.index(adopted)] if store.feed_id == adopted.adopts), None)
+            if old and {old.owner, adopted.owner} <= self.removed_members() and self._was_granted(adopted.owner, old):
+                stores.remove(adopted)
+                stores.insert(stores.index(old), adopted)
         for at, store in enumerate(stores):
             if store.is_being_adopted and store.owner != self.own_domain:
                 stores[at] = replace(store, is_hidden=True)
-        for heir in [store for store in stores if store.adopted_whole and store.readable]:
-            place = next((at for at, store in enumerate(stores) if store.feed_id == heir.adopts), None)
-            if place is not None and self.could_adopt(heir.owner, stores[place]):
+        for adopted in [store for store in stores if store.adopted_whole and store.readable]:
+            place = next((at for at, store in enumerate(stores) if store.feed_id == adopted.adopts), None)
+            if place is not None and self.could_adopt(adopted.owner, stores[place]):
                 replaced = replace(stores[place], is_hidden=True)
-                rest = [store for store in stores if store is not heir and store.feed_id != heir.adopts]
-                before = sum(store is not heir for store in stores[:place])
-                stores = [*rest[:before], heir, *rest[before:], replaced]
+                rest = [store for store in stores if store is not adopted and store.feed_id != adopted.adopts]
+                before = sum(store is not adopted for store in stores[:place])
+                stores = [*rest[:before], adopted, *rest[before:], replaced]
         return stores
 
     def could_adopt(self, member: str, store: DataStore, right: int = feed_pb2.READ) -> bool:

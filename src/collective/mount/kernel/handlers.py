@@ -37,8 +37,8 @@ from collective.mount.settings import MountSettings
 
 KERNEL_ROOT_INO = 1
 BLOCK_BYTES = 4096
-TOLD_AGAIN_SECONDS = 60.0
-MOST_TOLD = 1000  # reasons that are remembered
+LOG_AGAIN_SECONDS = 60.0
+MOST_LOGGED = 1000  # reasons that are remembered
 READ_BLOCK_BYTES = 1 << 20  # st_blksize: what `cp` and `cat` read at a time
 
 P = ParamSpec("P")
@@ -115,7 +115,7 @@ class Operations(pyfuse3.Operations):
         self.read_deadlines = Deadlines(settings.deadline_seconds + settings.away_seconds)
         self.direct_io = DirectIo()
         self._interrupts = Interrupts()
-        self._told = BoundedMap[tuple[str, str], float](MOST_TOLD)
+        self._logged_at = BoundedMap[tuple[str, str], float](MOST_LOGGED)
         self._files = files
         self._settings = settings
         self._root_ino = files.root_ino
@@ -146,9 +146,9 @@ class Operations(pyfuse3.Operations):
         """Say why a program gets "Input/output error"; the same reason once a minute, since programs try again."""
         reason = error.message if isinstance(error, CollectiveError) else str(error) or "it took too long"
         now = asyncio.get_running_loop().time()
-        if now - self._told.get((operation, reason), -inf) < TOLD_AGAIN_SECONDS:
+        if now - self._logged_at.get((operation, reason), -inf) < LOG_AGAIN_SECONDS:
             return
-        self._told[operation, reason] = now
+        self._logged_at[operation, reason] = now
         self._observer.error("mount.call_failed", operation=operation, kind=type(error).__name__, reason=reason)
 
     def _ino(self, ino: int) -> int:
