@@ -617,3 +617,28 @@ async def test_a_film_that_lacks_one_chunk_needs_room_for_one(world: World, was_
     other = a_film(world, [ALICE, BOB])
     await world.rounds(world.maker(), 2)
     assert copies_to_send(alice) == [(*other, BOB)]
+
+
+async def test_a_full_host_gets_few_offers_and_all_copies_soon_after_it_has_room(world: World) -> None:
+    store_id, alice = store_of(world), world.federation.catalogs["alice"]
+    chunks = [ChunkReference(os.urandom(32), 8 << 20) for _ in range(3)]
+    put_versions(alice, store_id, 40, [ALICE, BOB], chunks=chunks)
+    world.pledge_bytes = 1
+    world.federation.sync()
+    maker = world.maker()
+
+    async def calls_in(minutes: int) -> int:
+        before = world.calls
+        for _ in range(minutes):
+            await maker.tick(world.federation.clock.monotonic())
+            await asyncio.gather(*maker._busy.values())
+            world.federation.clock.advance(60)
+        return world.calls - before
+
+    await calls_in(60)
+    assert 60 <= await calls_in(60) < 300
+    assert "pledged" in maker.reasons[BOB]
+    world.pledge_bytes = 1 << 40
+    await calls_in(2)
+    world.federation.sync()
+    assert copies_to_send(alice) == []

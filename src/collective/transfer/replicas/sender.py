@@ -44,7 +44,8 @@ PUSH_SECONDS = 5.0  # … and after about so long people see that it moves, also
 FIRST_BYTES = 2 * MIB  # up to which the first call brings more chunks than that: each call opens a connection
 CALL_TIMEOUT_SECONDS = 15.0
 FIRST_PAUSE_SECONDS = 0.5
-LAST_PAUSE_SECONDS = 60.0
+LAST_PAUSE_SECONDS = 60.0  # and as much more for each round of refused versions that wait already …
+LONGEST_PAUSE_SECONDS = 3600.0  # … up to this: a full host may refuse a whole library for weeks
 RETRIES_IN_A_ROW = 3  # rounds of what is offered again; then the list has a turn, however much is due
 WITHDRAW_SECONDS = 30.0  # between two entries that take unwanted versions off a member
 LIST_SECONDS = 600.0  # after which a list is begun anew: what was passed over may be readable here by then
@@ -70,26 +71,45 @@ class SentBytes:
     unfinished: int = 0
 
 
-def _backoff() -> Backoff:
-    return Backoff(FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS)
+def _backoff(rounds_waiting: int = 0) -> Backoff:
+    return Backoff(FIRST_PAUSE_SECONDS, min(LONGEST_PAUSE_SECONDS, LAST_PAUSE_SECONDS * (1 + rounds_waiting)))
 
 
 @dataclass
 class _Progress:
     """How far one worker came in a member's list; times in monotonic seconds."""
 
+    small: bool  # whether it sends the small versions
     after: int = 0
     begun_at: float = 0.0
     retries: int = 0  # rounds since the list had its turn
     silence: Backoff = field(default_factory=_backoff)  # after the member did not answer
-    pauses: dict[int, Backoff] = field(default_factory=lambda: defaultdict(_backoff))  # of refused versions, by number
+    pauses: dict[int, Backoff] = field(default_factory=dict)  # of refused versions, by number
+    has_recovered: bool = False  # a refused version was taken since the list was begun
     waiting: list[tuple[float, int]] = field(default_factory=list)  # heap: when they are offered again
     gate: asyncio.Lock = field(default_factory=asyncio.Lock)  # one at a time takes from the list
 
-    def take_due(self, now: float, most: int) -> list[int]:
+    @property
+    def per_round(self) -> int:
+        return COPIES_PER_CALL if self.small else 1
+
+    def restart_if_due(self, now: float) -> None:
+        """Begin the list anew. Refused versions keep their pauses, unless one was taken: the cause may be gone."""
+        if now - self.begun_at >= (LAST_PAUSE_SECONDS if self.has_recovered else LIST_SECONDS):
+            self.waiting = sorted(
+                (now if self.has_recovered else pause.until, number) for number, pause in self.pauses.items()
+            )
+            self.after, self.begun_at, self.has_recovered = 0, now, False
+
+    def put_off(self, number: int, now: float) -> None:
+        pause = self.pauses.setdefault(number, _backoff(len(self.pauses) // self.per_round))
+        pause.begin(now)
+        heapq.heappush(self.waiting, (pause.until, number))
+
+    def take_due(self, now: float) -> list[int]:
         """Numbers whose pause is over."""
         due: list[int] = []
-        while self.waiting and self.waiting[0][0] <= now and len(due) < most:
+        while self.waiting and self.waiting[0][0] <= now and len(due) < self.per_round:
             due.append(heapq.heappop(self.waiting)[1])
         return due
 
@@ -118,7 +138,7 @@ class ReplicaSender:
         for member in self.reasons.keys() - set(lacking):
             del self.reasons[member]
         for key in [(member, small) for member in lacking for small in (True, False)]:
-            progress = self._progress.setdefault(key, _Progress())
+            progress = self._progress.setdefault(key, _Progress(small=key[1]))
             if key not in self._busy and progress.silence.until <= now:
                 self._busy[key] = asyncio.get_running_loop().create_task(self._work(key, progress), name="copies")
 
@@ -130,11 +150,8 @@ class ReplicaSender:
         """Go on in a member's list to its end."""
         member, small = key
         try:
-            if self.catalog.clock.monotonic() - progress.begun_at >= LIST_SECONDS:
-                progress.after, progress.begun_at = 0, self.catalog.clock.monotonic()
-                progress.pauses.clear()
-                progress.waiting.clear()
-            rounds = [self._go_on(member, small, progress) for _ in range(ROUNDS_AT_ONCE if small else 1)]
+            progress.restart_if_due(self.catalog.clock.monotonic())
+            rounds = [self._go_on(member, progress) for _ in range(ROUNDS_AT_ONCE if small else 1)]
             # one that fails cancels no other: what that has taken from the list is not forgotten
             ends = await asyncio.gather(*rounds, return_exceptions=True)
             if failure := next((end for end in ends if end is not None), None):
@@ -160,13 +177,13 @@ class ReplicaSender:
                 for part in by_count(found, release.AT_ONCE):
                     await self.catalog.change(release.withdraw_unnamed, store.feed_id, part, member)
 
-    async def _go_on(self, member: str, small: bool, progress: _Progress) -> None:
+    async def _go_on(self, member: str, progress: _Progress) -> None:
         """One round after the other, until the list is at its end. Raises: Unreachable and others."""
         while True:
             async with progress.gate:
-                if small and await asyncio.to_thread(self._may_grow, member, progress):
+                if progress.small and await asyncio.to_thread(self._may_grow, member, progress):
                     await asyncio.sleep(GATHER_SECONDS)
-                found = await asyncio.to_thread(self._next, member, small, progress)
+                found = await asyncio.to_thread(self._next, member, progress)
             if not found:
                 return
             try:
@@ -185,34 +202,37 @@ class ReplicaSender:
         )
         return MANY_COPIES <= len(waiting) < COPIES_PER_CALL
 
-    def _next(self, member: str, small: bool, progress: _Progress) -> list[MissingCopy]:
+    def _next(self, member: str, progress: _Progress) -> list[MissingCopy]:
         """What is offered again, else what follows in the list; none at its end."""
-        most = COPIES_PER_CALL if small else 1
-        if progress.retries >= RETRIES_IN_A_ROW and (found := self._following(member, small, progress, most)):
+        if progress.retries >= RETRIES_IN_A_ROW and (found := self._following(member, progress)):
             return found
-        while due := progress.take_due(self.catalog.clock.monotonic(), most):
-            if found := missing_copies_numbered(self.catalog.writer, member, due):
+        while due := progress.take_due(self.catalog.clock.monotonic()):
+            found = missing_copies_numbered(self.catalog.writer, member, due)
+            for number in set(due) - {missing.number for missing in found}:
+                progress.pauses.pop(number, None)  # it arrived on another way, or is not wanted any more
+            if found:
                 progress.retries += 1
                 return found
-            for number in due:  # they arrived on another way, or are not wanted any more
-                progress.pauses.pop(number, None)
-        return self._following(member, small, progress, most)
+        return self._following(member, progress)
 
-    def _following(self, member: str, small: bool, progress: _Progress, most: int) -> list[MissingCopy]:
+    def _following(self, member: str, progress: _Progress) -> list[MissingCopy]:
+        """The next versions of the list that wait for no retry."""
         progress.retries = 0
-        least, greatest = (0, SMALL_BYTES) if small else (SMALL_BYTES + 1, None)
-        found, progress.after = holdings.missing_copies(
-            self.catalog.writer, member, progress.after, most, least, greatest
-        )
-        return found
+        least, greatest = (0, SMALL_BYTES) if progress.small else (SMALL_BYTES + 1, None)
+        while True:
+            found, progress.after = holdings.missing_copies(
+                self.catalog.writer, member, progress.after, progress.per_round, least, greatest
+            )
+            new = [missing for missing in found if missing.number not in progress.pauses]
+            if new or not found:
+                return new
 
     def _failed(self, member: str, reason: str, version_id: bytes = b"") -> None:
         self.reasons[member] = reason
         self.catalog.observer.warning("repair.failed", member=member, version=version_id.hex(), reason=reason)
 
     def _put_off(self, member: str, progress: _Progress, missing: MissingCopy, reason: str) -> None:
-        again_at = self.catalog.clock.monotonic() + progress.pauses[missing.number].next()
-        heapq.heappush(progress.waiting, (again_at, missing.number))
+        progress.put_off(missing.number, self.catalog.clock.monotonic())
         self._failed(member, reason, missing.version_id)
 
     def _readable(self, member: str, progress: _Progress, found: Sequence[MissingCopy]) -> Iterator[_Copy]:
@@ -262,10 +282,10 @@ class ReplicaSender:
                 return any([await self._deliver(member, progress, [copy]) for copy in copies])
             refused = {copies[0].missing.version_id: error.message}
         for copy in copies:
-            if copy.missing.version_id not in refused:
-                progress.pauses.pop(copy.missing.number, None)
-            else:
+            if copy.missing.version_id in refused:
                 self._put_off(member, progress, copy.missing, refused[copy.missing.version_id])
+            elif progress.pauses.pop(copy.missing.number, None):
+                progress.has_recovered = bool(progress.pauses)
         if not refused:
             self.reasons.pop(member, None)
         return len(refused) < len(copies)
