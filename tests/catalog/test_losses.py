@@ -6,6 +6,7 @@ import os
 
 from support.catalogs import (
     TestFederation,
+    a_layout,
     below_target,
     commit_path,
     copies_to_send,
@@ -213,3 +214,17 @@ def test_a_lost_disk_writes_little_however_much_was_on_it(federation: TestFedera
         "SELECT length(entry) FROM entries JOIN feeds ON id = feed WHERE feed_id = ? AND entries.seq > ?", feed, before
     )
     assert entry < 16 * holdings.BROKEN_NAMED * 2
+
+
+def test_the_owner_fetches_a_lost_version_that_its_writer_does_not_send(federation: TestFederation) -> None:
+    """No file names it. Hosts without the key cannot know that, and would show it as under way until its release."""
+    alice = federation.catalogs["alice"]
+    federation.add("bob")
+    store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 2, {})
+    layout = a_layout(5000, members=[BOB, ALICE])
+    alice.writer.append_store(store.feed_id, feed_pb2.StorePublic(layouts=[layout]))
+    holdings.hold(alice.writer, store.feed_id, [layout.version_id])
+    version = store.feed_id, layout.version_id
+    holdings.lose(alice.writer, [version])
+    assert alice.reader.holders(*version) == [BOB]
+    assert holdings.versions_lost(alice.writer) == [version]

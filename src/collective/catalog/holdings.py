@@ -239,13 +239,14 @@ def all_lost_here(writer: FeedWriter) -> set[tuple[bytes, bytes]]:
 
 def versions_lost(writer: FeedWriter, left_out: int = 0) -> list[tuple[bytes, bytes]]:
     """(store, version) that are to be here, are not whole, and are wanted from other holders; first those that one has.
-    They are what this home wrote, and in its own DataStores what the writer does not have, who would else send it.
+    They are what this home wrote, and in its own DataStores what the writer does not send: lost or unnamed there.
     `LOST_PER_ROUND` at most, without the first `left_out`."""
     return writer.database.rows(
         f"SELECT v.feed_id, v.version_id FROM {_LOST_HERE} CROSS JOIN datastores d ON d.feed_id = v.feed_id"
-        " WHERE (v.writer = ?1 OR d.owner = ?1 AND NOT EXISTS (SELECT 1 FROM copies w JOIN members m"
+        " CROSS JOIN feeds f ON f.feed_id = v.feed_id"
+        f" WHERE (v.writer = ?1 OR d.owner = ?1 AND NOT ({_LIVE} AND EXISTS (SELECT 1 FROM copies w JOIN members m"
         " ON m.domain = w.domain AND NOT m.removed WHERE w.feed_id = v.feed_id AND w.version_id = v.version_id"
-        " AND w.domain = v.writer AND w.held)) ORDER BY NOT EXISTS (SELECT 1 FROM copies c"
+        " AND w.domain = v.writer AND w.held))) ORDER BY NOT EXISTS (SELECT 1 FROM copies c"
         " JOIN members m ON m.domain = c.domain AND NOT m.removed WHERE c.feed_id = v.feed_id"
         " AND c.version_id = v.version_id AND c.held AND c.domain <> ?1), v.seq LIMIT ?2 OFFSET ?3",
         writer.own_domain,
