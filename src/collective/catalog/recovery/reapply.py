@@ -151,7 +151,7 @@ def _not_outdated(
     fresh = [operation for operation in operations if not writer.reader.is_applied(operation.id)]
     if all(_is_withdrawal(operation) or _subject(operation) is None for operation in fresh):
         return fresh
-    decided = _decided_since(writer, kind, entry)
+    decided = _decided_since(writer, kind, entry) - {None}
     return [operation for operation in fresh if _is_withdrawal(operation) or _subject(operation) not in decided]
 
 
