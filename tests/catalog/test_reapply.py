@@ -4,13 +4,15 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from contextlib import contextmanager
+from typing import Any
 
 import pytest
 from support.catalogs import TestFederation, put
 
 from collective.catalog import Catalog, datastores, maintenance
+from collective.catalog.recovery.return_entries import superseded_entries
 from collective.catalog.rights import revoke
-from collective.wire import feed_pb2
+from collective.wire import control_pb2, feed_pb2
 
 ALICE, BOB, CAROL = (f"{name}.media.collective" for name in ("alice", "bob", "carol"))
 
@@ -64,3 +66,43 @@ def test_files_under_a_returned_key_come_back(federation: TestFederation) -> Non
             key_name = alice.reader.datastores()[0].key_name
     assert alice.reader.tree.find(b"/media/returned")
     assert alice.reader.datastores()[0].key_name == key_name
+
+
+def configure(alice: Catalog, **settings: Any) -> None:
+    datastores.configure_datastore(alice.writer, control_pb2.CreateDataStoreRequest(path=b"/media", **settings))
+
+
+def test_returned_settings_count_unless_they_were_changed_since(federation: TestFederation, media: bytes) -> None:
+    configure(federation.catalogs["alice"], metadata={"removed": "later"})
+    with lost(federation) as alice:
+        configure(alice, replicas=1, limits={"append_only": True, "quota_bytes": 5})
+        configure(alice, limits={"keep_seconds": 10**9, "member_quotas": {BOB: 1}})
+    with meanwhile(federation) as alice:
+        configure(alice, replicas=3, limits={"quota_bytes": 7, "member_quotas": {CAROL: 2}})
+        configure(alice, metadata={"removed": ""}, limits={"quota_bytes": 0})
+    found = datastores.definition_of(federation.catalogs["bob"].writer, media)
+    assert (found.append_only, found.keep_seconds, found.member_quotas) == (True, 10**9, {BOB: 1, CAROL: 2})
+    assert (found.replicas, found.quota_bytes, found.metadata) == (3, 0, {})
+
+
+def test_a_returned_rename_keeps_its_grants(federation: TestFederation, media: bytes) -> None:
+    with lost(federation) as alice:
+        datastores.rename_datastore(alice.writer, b"/media", b"/films")
+    with meanwhile(federation) as alice:
+        configure(alice, replicas=3)
+    assert alice.reader.may_read(BOB, media, 0)
+    assert alice.reader.store(media).path == b"/films"
+
+
+def test_settings_that_return_out_of_order_end_as_the_last(federation: TestFederation, media: bytes) -> None:
+    with lost(federation) as alice:
+        configure(alice, limits={"quota_bytes": 5})
+        configure(alice, limits={"quota_bytes": 0})
+    with meanwhile(federation) as alice:
+        configure(alice, replicas=3)
+        federation.pull(alice, carol := federation.catalogs["carol"])
+        (returned,) = superseded_entries(carol.writer)
+        for entry in reversed(returned.entries):
+            alice.receiver.take_returned(entry)
+            maintenance.maintain(alice.writer, federation.clock.wall())
+    assert alice.reader.store(media).limits.quota_bytes == 0

@@ -9,13 +9,14 @@ Releases are never reapplied; a new epoch based before one cancels it.
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from copy import deepcopy
 from dataclasses import replace
-from functools import partial
+from functools import cache, partial
 from itertools import groupby
-from typing import TypeVar
+from typing import Any, TypeVar
 
+from google.protobuf.json_format import MessageToDict, ParseDict
 from google.protobuf.message import DecodeError
 
 from collective.catalog.commit.batch import Batch, writer_and_owner
@@ -64,12 +65,12 @@ def _replay_entry(writer: FeedWriter, kind: str, entry: ParsedEntry, now: float)
     """Sign an entry's operations again; False when it cannot be decrypted yet."""
     body = parse_body(kind, entry.public_part)
     if isinstance(body, feed_pb2.RootBody):
-        if root_operations := _not_outdated(writer, kind, entry, body.operations):
+        if root_operations := list(_not_outdated(writer, kind, entry, body.operations)):
             writer.append_root(root_operations)
         return True
     if isinstance(body, feed_pb2.MemberBody):
         unsaid = [operation for operation in body.operations if operation.WhichOneof("change") not in _SAID_ANEW]
-        if operations := _not_outdated(writer, kind, entry, unsaid):
+        if operations := list(_not_outdated(writer, kind, entry, unsaid)):
             writer.append_member(operations)
         return True
     return _replay_store(writer, entry, body, now)
@@ -142,20 +143,44 @@ def _is_leased(writer: FeedWriter, store: DataStore, lease: feed_pb2.NumberLease
 
 
 Operation = TypeVar("Operation", feed_pb2.RootOperation, feed_pb2.MemberOperation)
+Subject = tuple[str, bytes]
+Settings = dict[str, Any]  # the fields that are set in a DataStore definition
 
 
 def _not_outdated(
     writer: FeedWriter, kind: str, entry: ParsedEntry, operations: Iterable[Operation]
-) -> list[Operation]:
-    """Those that are not on the chain, and whose subject no later operation decided. Withdrawals always count."""
-    fresh = [operation for operation in operations if not writer.reader.is_applied(operation.id)]
-    if all(_is_withdrawal(operation) or _subject(operation) is None for operation in fresh):
-        return fresh
-    decided = _decided_since(writer, kind, entry) - {None}
-    return [operation for operation in fresh if _is_withdrawal(operation) or _subject(operation) not in decided]
+) -> Iterator[Operation]:
+    """Those that are not on the chain, and whose subject no later operation decided. Withdrawals always count, and a
+    DataStore definition takes on the settings that were changed since."""
+    decided = cache(partial(_decided_since, writer, kind, entry))
+    for operation in operations:
+        if writer.reader.is_applied(operation.id):
+            continue
+        subject = _subject(operation)
+        if subject is None or _is_withdrawal(operation) or subject not in decided():
+            yield operation
+        elif isinstance(operation, feed_pb2.MemberOperation) and (changes := decided()[subject]):
+            settings = MessageToDict(operation.datastore)
+            for before, after in changes:
+                _apply_difference(settings, before, after)
+            yield feed_pb2.MemberOperation(
+                id=operation.id, datastore=ParseDict(settings, feed_pb2.DataStoreDefinition())
+            )
 
 
-def _subject(operation: feed_pb2.RootOperation | feed_pb2.MemberOperation) -> tuple[str, bytes] | None:
+def _apply_difference(settings: Settings, before: Settings, after: Settings) -> None:
+    """A three-way merge in which `after` wins; of maps key by key."""
+    for key in before | after:
+        old, new = before.get(key), after.get(key)
+        if isinstance(old or new, dict):
+            _apply_difference(settings.setdefault(key, {}), old or {}, new or {})
+        elif new is None:
+            settings.pop(key, None)
+        elif new != old:
+            settings[key] = new
+
+
+def _subject(operation: feed_pb2.RootOperation | feed_pb2.MemberOperation) -> Subject | None:
     """What an operation decides, when the last one about it counts."""
     if isinstance(operation, feed_pb2.RootOperation):
         match operation.WhichOneof("change"):
@@ -184,32 +209,34 @@ def _is_withdrawal(operation: feed_pb2.RootOperation | feed_pb2.MemberOperation)
     return operation.HasField("grant_withdrawal") or operation.invite.withdrawn
 
 
-def _decided_since(writer: FeedWriter, kind: str, entry: ParsedEntry) -> set[tuple[str, bytes] | None]:
+def _decided_since(writer: FeedWriter, kind: str, entry: ParsedEntry) -> dict[Subject, list[tuple[Settings, Settings]]]:
     """The subjects of all operations that were signed after the chain left a superseded entry's epoch, except those
-    that are reapplied from entries before it."""
-    header = entry.header
-    earlier = {
-        operation.id.random
-        for (raw,) in writer.database.rows(
-            "SELECT entry FROM abandoned WHERE feed_id = ? AND (epoch_number, seq) <= (?, ?)",
-            header.feed_id,
-            header.epoch_number,
-            header.seq,
-        )
-        for operation in _operations(kind, raw)
-    }
-    rows = writer.database.rows(
-        "SELECT e.entry FROM entries e JOIN feeds f ON f.id = e.feed WHERE f.feed_id = ? AND e.seq >="
-        " (SELECT min(p.first_seq) FROM epochs p WHERE p.feed = f.id AND p.number > ?)",
-        header.feed_id,
-        header.epoch_number,
+    that are reapplied from entries before it.
+
+    A DataStore has its settings before and after each of them. It has none if one is reapplied from a later entry:
+    that definition replaces the entry's as a whole.
+    """
+    place = entry.header.feed_id, entry.header.epoch_number
+    query = "SELECT entry, (epoch_number, seq) <= (?2, ?3) FROM abandoned WHERE feed_id = ?1 ORDER BY 2"
+    rows = writer.database.rows(query, *place, entry.header.seq)
+    is_earlier = {one.id.random: earlier for raw, earlier in rows for one in _operations(kind, raw)}
+    query = (
+        "SELECT e.entry, e.seq >= (SELECT min(p.first_seq) FROM epochs p WHERE p.feed = f.id AND p.number > ?2)"
+        " FROM entries e JOIN feeds f ON f.id = e.feed WHERE f.feed_id = ?1 ORDER BY e.seq"
     )
-    return {
-        _subject(operation)
-        for (raw,) in rows
-        for operation in _operations(kind, raw)
-        if operation.id.random not in earlier
-    }
+    settings: dict[Subject, Settings] = {}
+    decided: dict[Subject, list[tuple[Settings, Settings]]] = {}
+    replaced = set()
+    with writer.database.each(query, *place) as chain:
+        for operation, is_since in ((one, since) for raw, since in chain for one in _operations(kind, raw)):
+            if (subject := _subject(operation)) is None:
+                continue
+            before, settings[subject] = settings.get(subject, {}), MessageToDict(operation).get("datastore", {})
+            if is_since and not is_earlier.get(operation.id.random):
+                decided.setdefault(subject, []).append((before, settings[subject]))
+                if not settings[subject] or operation.id.random in is_earlier:
+                    replaced.add(subject)
+    return decided | {subject: [] for subject in replaced}
 
 
 def _operations(kind: str, raw: bytes) -> Iterable[feed_pb2.RootOperation | feed_pb2.MemberOperation]:
