@@ -7,9 +7,10 @@ from contextlib import contextmanager
 from typing import Any
 
 import pytest
-from support.catalogs import TestFederation, put
+from support.catalogs import TestFederation, put, put_film
 
-from collective.catalog import Catalog, datastores, maintenance
+from collective.catalog import Catalog, datastores, holdings, maintenance
+from collective.catalog.recovery.missing_pages import end_search, pages_wanted
 from collective.catalog.recovery.return_entries import superseded_entries
 from collective.catalog.rights import revoke
 from collective.wire import control_pb2, feed_pb2
@@ -106,3 +107,13 @@ def test_settings_that_return_out_of_order_end_as_the_last(federation: TestFeder
             alice.receiver.take_returned(entry)
             maintenance.maintain(alice.writer, federation.clock.wall())
     assert alice.reader.store(media).limits.quota_bytes == 0
+
+
+def test_the_pages_of_returned_versions_are_fetched(federation: TestFederation, media: bytes) -> None:
+    with lost(federation) as alice:
+        version = put_film(alice, b"/media/film", [ALICE, CAROL])
+    with meanwhile(federation) as alice:
+        requests = pages_wanted(alice.reader)
+    end_search(alice.writer, requests)  # it began before carol returned
+    assert (media, version) in holdings.versions_stated_here(alice.writer, (b"", b""), 9, with_lost=True)
+    assert pages_wanted(alice.reader)

@@ -15,7 +15,7 @@ from support.memory import tmp_path as tmp_path
 
 from collective.catalog import Catalog, datastores, holdings
 from collective.catalog.hosted import hosted_here, note_arrived, room_to_state
-from collective.catalog.recovery.missing_pages import want_pages
+from collective.catalog.recovery.missing_pages import end_search, pages_wanted
 from collective.catalog.retention import overflow, pins, popular
 from collective.catalog.retention.needed_chunks import Unneeded, find_unneeded
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
@@ -327,7 +327,7 @@ async def test_what_had_no_list_is_compared_once_it_has(world: World) -> None:
     assert not care.has_compared()
     assert care.unchecked() == {world.store: 3}
     holdings.put_pages(world.alice.writer, dict(pages))  # type: ignore[arg-type]  # by the columns' types
-    want_pages(world.alice.writer, False)
+    end_search(world.alice.writer, pages_wanted(world.alice.reader))
     for now in (4.0, 5.0, 6.0):
         await care.tick(now)
     assert world.alice.reader.holders(world.store, world.versions[0]) == [BOB, CAROL]

@@ -7,14 +7,19 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.queries.reader import Reader
 
 
-def want_pages(writer: FeedWriter, wanted: bool = True) -> None:
-    """Note that pages may be missing, or that none is any more."""
-    writer.database.set_meta("pages_wanted", wanted)
+def want_pages(writer: FeedWriter) -> None:
+    """Request a search for missing pages."""
+    writer.database.execute("UPDATE meta SET value = value + 1 WHERE key = 'pages_wanted'")
 
 
-def pages_wanted(reader: Reader) -> bool:
-    """Whether pages may be missing."""
-    return bool(reader.database.meta("pages_wanted"))
+def end_search(writer: FeedWriter, requests: int) -> None:
+    """No page is missing, unless more requests came during the search."""
+    writer.database.execute("UPDATE meta SET value = value - ? WHERE key = 'pages_wanted'", requests)
+
+
+def pages_wanted(reader: Reader) -> int:
+    """How many requests for a search are open; 0 when no page is missing."""
+    return reader.database.meta("pages_wanted") or 0
 
 
 def missing_pages(reader: Reader, store_id: bytes, version_id: bytes) -> list[bytes]:

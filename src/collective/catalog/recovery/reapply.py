@@ -23,6 +23,7 @@ from collective.catalog.commit.batch import Batch, writer_and_owner
 from collective.catalog.entries.entry import ParsedEntry, decrypt_part, parse_body, parse_entry
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore
+from collective.catalog.recovery.missing_pages import want_pages
 from collective.catalog.tree.operations import MAX_NUMBER
 from collective.core.errors import Corrupt
 from collective.wire import feed_pb2, submit_pb2
@@ -94,7 +95,9 @@ def _replay_store(writer: FeedWriter, entry: ParsedEntry, public: feed_pb2.Store
     known = partial(writer.reader.has_version, store.feed_id)
     layouts = {layout.version_id: layout for layout in public.layouts if not known(layout.version_id)}
     placements = [p for p in public.placements if p.version_id in layouts]
-    if leases or layouts or placements:
+    if layouts:
+        want_pages(writer)
+    if leases or layouts:
         lacking = feed_pb2.StorePublic(layouts=layouts.values(), placements=placements)
         writer.append_store(store.feed_id, lacking, leases=leases)
     for domain, group in groupby(operations, lambda operation: operation.id.writer):

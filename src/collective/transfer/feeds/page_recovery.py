@@ -1,8 +1,8 @@
 """Fetches lists of chunks that a lost database had: the chunks are still on the disks, their lists at other holders.
 It asks for those that `page_backup` did not restore.
 
-This happens once after a new epoch opened, and again after a round that could not reach all members. A version whose
-list no member has is lost, and no longer stated as held.
+This happens after a new epoch opened or versions were returned, and again after a round that could not reach all
+members. A version whose list no member has is lost, and no longer stated as held.
 """
 
 from __future__ import annotations
@@ -33,7 +33,7 @@ class PageRecovery:
     async def tick(self, now: float, *, may_give_up: bool = True) -> None:
         """One look through all versions, when one is due; `now` in monotonic seconds. `may_give_up` is False while the
         backup of the pages has not been read: no version is stated as lost then."""
-        if now < self._not_before or not missing_pages.pages_wanted(self.catalog.reader):
+        if now < self._not_before or not (requests := missing_pages.pages_wanted(self.catalog.reader)):
             return
         self._not_before = now + PAUSE_SECONDS
         missing = fetched = 0
@@ -52,7 +52,7 @@ class PageRecovery:
         if lost:  # its bytes may lie here, and it is not known which they are
             await self.catalog.change(holdings.lose, lost)
         if not missing:
-            await self.catalog.change(missing_pages.want_pages, False)
+            await self.catalog.change(missing_pages.end_search, requests)
         self.catalog.observer.info("waking.pages", fetched=fetched, missing=missing, lost=len(lost))
 
     async def fetch(self, store_id: bytes, version_id: bytes, names: list[bytes]) -> bool | None:
