@@ -5,14 +5,17 @@ from __future__ import annotations
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
-from support.catalogs import TestFederation, put, put_film
+from support.catalogs import TestFederation, a_layout, put, put_film
 
 from collective.catalog import Catalog, datastores, holdings, maintenance
 from collective.catalog.recovery.missing_pages import end_search, pages_wanted
 from collective.catalog.recovery.return_entries import superseded_entries
+from collective.catalog.retention import release
 from collective.catalog.rights import revoke
+from collective.catalog.snapshots.create import fold, point_to
 from collective.wire import control_pb2, feed_pb2
 
 ALICE, BOB, CAROL = (f"{name}.media.collective" for name in ("alice", "bob", "carol"))
@@ -117,3 +120,23 @@ def test_the_pages_of_returned_versions_are_fetched(federation: TestFederation, 
     end_search(alice.writer, requests)  # it began before carol returned
     assert (media, version) in holdings.versions_stated_here(alice.writer, (b"", b""), 9, with_lost=True)
     assert pages_wanted(alice.reader)
+
+
+def test_a_returned_release_is_cancelled_without_a_warning(federation: TestFederation, media: bytes) -> None:
+    for content in (b"one", b"two"):
+        put(federation.catalogs["alice"], b"/media/file", content)
+    with lost(federation) as alice:
+        assert release.release_ended(alice.writer, media, release.Rule(release.ALL_OF_THEM), 0).contents
+    with meanwhile(federation) as alice:
+        alice.writer.observer = observer = Mock()
+    assert alice.database.has("SELECT 1 FROM history")
+    observer.warning.assert_not_called()
+
+
+def test_the_versions_of_a_returned_snapshot_are_released(federation: TestFederation, media: bytes) -> None:
+    layouts = [a_layout(9), a_layout(9)]
+    with lost(federation) as alice:
+        point_to(alice.writer, media, fold(alice.writer, media), *layouts)
+    with meanwhile(federation) as alice:
+        alice.database.execute("DELETE FROM unanswered")
+    assert release.release_unnamed(alice.writer, media, [one.version_id for one in layouts]).size_bytes == 18

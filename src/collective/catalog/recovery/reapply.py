@@ -90,7 +90,9 @@ def _replay_store(writer: FeedWriter, entry: ParsedEntry, public: feed_pb2.Store
             encrypted.ParseFromString(decrypt_part(entry, key))
         except (Corrupt, DecodeError):
             return True  # it never changed anything
-    operations = [operation for operation in encrypted.operations if not writer.reader.is_applied(operation.id)]
+    operations = [
+        op for op in encrypted.operations if not op.HasField("forget") and not writer.reader.is_applied(op.id)
+    ]
     leases = [lease for lease in encrypted.leases if not _is_leased(writer, store, lease)]
     known = partial(writer.reader.has_version, store.feed_id)
     layouts = {layout.version_id: layout for layout in public.layouts if not known(layout.version_id)}
