@@ -12,7 +12,7 @@ from support.memory import tmp_path as tmp_path
 
 from collective.catalog import Offer, datastores
 from collective.catalog.rights import revoke
-from collective.catalog.snapshots import create, offers
+from collective.catalog.snapshots import create, offers, truncate
 from collective.catalog.state.snapshot_blocks import blocks_here, keep_blocks
 from collective.core.errors import NotFound
 from collective.transfer.feeds.snapshots import SnapshotTaker
@@ -48,7 +48,7 @@ class Homes(SnapshotTaker):
         return base.seq
 
     async def _fetch(self, offer: Offer, peer: str, *, encrypted: bool) -> None:
-        place = offer.store_id, offer.base_seq
+        place = offer.store_id, offer.base.seq
         blocks = list(blocks_here(self.alice.database, *place, encrypted=encrypted))
         if not blocks or (encrypted and not self.alice.reader.may_read(BOB, offer.store_id, 0)):
             raise NotFound("no such version here for you")
@@ -116,3 +116,34 @@ def test_entries_stay_until_the_second_copy_of_a_snapshot_is_made(homes: Homes) 
     homes.snapshot(homes.create(b"/media"), ALICE, BOB)
     homes.federation.sync()
     assert offers.droppable(homes.bob.writer, 0) == []
+
+
+def restore_alice(homes: Homes, database: dict[str, bytes]) -> None:
+    """She goes on without bob."""
+    homes.alice = homes.federation.restart("alice", database, "bob")
+    homes.federation.exchange("alice")
+
+
+def save_alice(homes: Homes) -> dict[str, bytes]:
+    saved = homes.federation.saved_database("alice")
+    homes.alice = homes.federation.catalogs["alice"]
+    return saved
+
+
+async def take_new_snapshot(homes: Homes, store: bytes) -> None:
+    truncate.drop_entries(homes.alice.writer, store, homes.snapshot(store, ALICE))
+    assert await homes.take(ALICE, offers.offer_for(homes.alice.writer, store, homes.bob.reader.head(store).position()))
+    homes.federation.exchange("alice", "bob")
+
+
+async def test_a_follower_with_a_longer_superseded_chain_starts_from_the_snapshot(homes: Homes) -> None:
+    store = homes.create(b"/media")
+    homes.grant(b"/media")
+    old = save_alice(homes)
+    for number in range(5):
+        put(homes.alice, b"/media/%d" % number)
+    homes.federation.sync()
+    paths = set(tree_of(homes.alice))
+    restore_alice(homes, old)
+    await take_new_snapshot(homes, store)
+    assert set(tree_of(homes.alice)) == set(tree_of(homes.bob)) == paths

@@ -13,6 +13,13 @@ from collective.catalog.state.epochs import epochs_of, keep_abandoned
 from collective.catalog.state.snapshot_blocks import load_public, read_head, stored_blocks
 from collective.catalog.state.stores import add_feed, note_change, note_stamp, set_head
 from collective.core.errors import Conflict, Corrupt, NotFound
+from collective.wire import feed_pb2
+
+
+def can_start_from(writer: FeedWriter, store_id: bytes, base: feed_pb2.Position) -> bool:
+    """Whether the feed here ends before a snapshot's base; a longer chain of an older epoch does too."""
+    feed = writer.reader.feed(store_id)
+    return feed is None or (feed.dropped_seq < base.seq and not writer.reader.has_reached(store_id, base))
 
 
 def start_from(
@@ -38,14 +45,14 @@ def start_from(
 def _start(writer: FeedWriter, store_id: bytes, owner: str, base_seq: int, tree: int, opened_seq: int) -> None:
     connection = writer.database.connection()
     feed = writer.reader.feed(store_id)
-    if feed is not None and feed.head.seq >= base_seq:
-        raise Conflict("the feed is past that snapshot already")
     first = next(stored_blocks(connection, store_id, base_seq, encrypted=False), None)
     if first is None:
         raise NotFound("that snapshot is not here")
     head = read_head(first, store_id, encrypted=False)
     if head.base.seq != base_seq:
         raise Corrupt("a snapshot has another base than the entry that names it")
+    if not can_start_from(writer, store_id, head.base):
+        raise Conflict("the feed is past that snapshot already")
     before: list[ParsedEntry] = []
     if feed is None:
         number = add_feed(connection, store_id, "store", owner, tree)

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from collective.catalog.entries.entry import ParsedEntry, parse_entry, parse_store_public
 from collective.catalog.feeds.contacts import never_connected
 from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.snapshots.load import can_start_from
 from collective.catalog.state.epochs import meeting_seq
 from collective.catalog.state.stores import SNAPSHOT_COPIES
 from collective.core.errors import Corrupt
@@ -26,7 +27,7 @@ class Offer:
 
     store_id: bytes
     owner: str
-    base_seq: int
+    base: feed_pb2.Position
     public: feed_pb2.Layout
     encrypted: feed_pb2.Layout
     key_name: bytes
@@ -70,8 +71,7 @@ def offer_in(writer: FeedWriter, raw: bytes) -> Offer | None:
     if kind != "store":
         raise Corrupt("a snapshot was offered of a feed that has none")
     offer = next(_offers(entry, owner), None)
-    feed = writer.reader.feed(entry.header.feed_id)
-    return offer if offer is not None and (feed is None or feed.head.seq < offer.base_seq) else None
+    return offer if offer is not None and can_start_from(writer, offer.store_id, offer.base) else None
 
 
 def _offers(entry: ParsedEntry, owner: str) -> Iterator[Offer]:
@@ -81,7 +81,7 @@ def _offers(entry: ParsedEntry, owner: str) -> Iterator[Offer]:
     for pointer in public.snapshots:
         if pointer.public_version in layouts and pointer.sealed_version in layouts:
             parts = layouts[pointer.public_version], layouts[pointer.sealed_version]
-            yield Offer(entry.header.feed_id, owner, pointer.base.seq, *parts, entry.header.key_name)
+            yield Offer(entry.header.feed_id, owner, pointer.base, *parts, entry.header.key_name)
 
 
 def unopened_offers(writer: FeedWriter, now: float) -> list[Offer]:
@@ -102,7 +102,7 @@ def _is_readable(writer: FeedWriter, offer: Offer, now: float) -> bool:
 
 
 def _stored(raw: bytes, owner: str, base_seq: int) -> Offer | None:
-    return next((offer for offer in _offers(parse_entry(raw), owner) if offer.base_seq == base_seq), None)
+    return next((offer for offer in _offers(parse_entry(raw), owner) if offer.base.seq == base_seq), None)
 
 
 def droppable(writer: FeedWriter, now: float) -> list[Offer]:
@@ -144,7 +144,7 @@ def _all_past(writer: FeedWriter, offer: Offer, now: float) -> bool:
     store = writer.reader.store(offer.store_id)
     silent = never_connected(writer)  # they start from the snapshot
     return all(
-        writer.member_responses.heads.get((domain, offer.store_id), 0) >= offer.base_seq
+        writer.member_responses.heads.get((domain, offer.store_id), 0) >= offer.base.seq
         for domain in writer.reader.active_members().keys() - silent - {writer.own_domain}
         if writer.reader.may_follow(domain, store, now)
     )

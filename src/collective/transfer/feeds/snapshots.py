@@ -176,7 +176,7 @@ class SnapshotTaker:
             offer = offers.offer_in(self.catalog.writer, entry)
             if offer is None:
                 return False
-            place = offer.store_id, offer.owner, offer.base_seq
+            place = offer.store_id, offer.owner, offer.base.seq
             await self._fetch(offer, peer, encrypted=False)
             await self.catalog.change(open_wraps)  # the key may have come with the same pull
             with_encrypted = self.catalog.reader.store_key(offer.key_name) is not None
@@ -187,7 +187,7 @@ class SnapshotTaker:
             )
             self.catalog.notifier.notify()
             self.catalog.observer.info(
-                "snapshot.started_from", store=offer.store_id.hex(), base=offer.base_seq, peer=peer
+                "snapshot.started_from", store=offer.store_id.hex(), base=offer.base.seq, peer=peer
             )
             return True
 
@@ -216,14 +216,14 @@ class SnapshotTaker:
 
     async def _drop(self, offer: Offer) -> None:
         """Let a snapshot stand for the entries up to its base."""
-        feed, place = self.catalog.reader.feed(offer.store_id), (offer.store_id, offer.base_seq)
-        if feed is None or feed.dropped_seq >= offer.base_seq:
+        feed, place = self.catalog.reader.feed(offer.store_id), (offer.store_id, offer.base.seq)
+        if feed is None or feed.dropped_seq >= offer.base.seq:
             return
         for encrypted in (False, True) if feed.opened_seq else (False,):
             if next(snapshot_blocks.blocks_here(self.catalog.database, *place, encrypted=encrypted), None) is None:
                 await self._fetch(offer, offer.owner, encrypted=encrypted)
         await self.catalog.change(truncate.drop_entries, *place)
-        self.catalog.observer.info("snapshot.dropped", store=offer.store_id.hex(), up_to=offer.base_seq)
+        self.catalog.observer.info("snapshot.dropped", store=offer.store_id.hex(), up_to=offer.base.seq)
 
     async def _fetch(self, offer: Offer, peer: str, *, encrypted: bool) -> None:
         """One part from its holders into the database's blocks; every byte verified against the offer's layout."""
@@ -249,13 +249,13 @@ class SnapshotTaker:
             offer.store_id, layout.version_id, layout.size_bytes, tuple(layout.key_pages), offer.key_name
         )
         self.folder.mkdir(mode=0o700, exist_ok=True)
-        path = self.folder / f"{offer.store_id.hex()[:16]}-{offer.base_seq}-{int(encrypted)}.part"
+        path = self.folder / f"{offer.store_id.hex()[:16]}-{offer.base.seq}-{int(encrypted)}.part"
         source = VersionSource(fetcher, reference, key)
         try:
             await source.prepare()
             with path.open("wb", buffering=0) as file:
                 await write_version(source, file.fileno())
-            place = self.catalog.database, offer.store_id, offer.base_seq
+            place = self.catalog.database, offer.store_id, offer.base.seq
             await asyncio.to_thread(snapshot_blocks.keep_blocks, *place, read_blocks(path), encrypted=encrypted)
         finally:
             path.unlink(missing_ok=True)
