@@ -11,6 +11,7 @@ from support.catalogs import TestFederation, a_layout, put, tree_of
 from support.memory import tmp_path as tmp_path
 
 from collective.catalog import Offer, datastores
+from collective.catalog.recovery.new_epochs import open_epoch
 from collective.catalog.rights import revoke
 from collective.catalog.snapshots import create, offers, truncate
 from collective.catalog.state.snapshot_blocks import blocks_here, keep_blocks
@@ -147,3 +148,16 @@ async def test_a_follower_with_a_longer_superseded_chain_starts_from_the_snapsho
     restore_alice(homes, old)
     await take_new_snapshot(homes, store)
     assert set(tree_of(homes.alice)) == set(tree_of(homes.bob)) == paths
+
+
+async def test_superseded_entries_of_every_epoch_are_returned_after_a_snapshot(homes: Homes) -> None:
+    store = homes.create(b"/media")
+    old = save_alice(homes)
+    put(homes.alice, b"/media/returned")
+    open_epoch(homes.alice.writer, store)
+    homes.federation.sync()
+    restore_alice(homes, old)
+    for number in range(5):
+        put(homes.alice, b"/media/%d" % number)
+    await take_new_snapshot(homes, store)
+    assert b"/media/returned" in tree_of(homes.alice)

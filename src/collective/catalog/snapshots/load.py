@@ -2,11 +2,10 @@
 
 from __future__ import annotations
 
-import sqlite3
 from collections.abc import Iterator
 
-from collective.catalog.entries.chain_rules import Feed, FeedState
-from collective.catalog.entries.entry import ParsedEntry, parse_entry
+from collective.catalog.entries.chain_rules import FeedState
+from collective.catalog.entries.entry import parse_entry
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.state import shadow_tree
 from collective.catalog.state.epochs import epochs_of, keep_abandoned
@@ -53,21 +52,17 @@ def _start(writer: FeedWriter, store_id: bytes, owner: str, base_seq: int, tree:
         raise Corrupt("a snapshot has another base than the entry that names it")
     if not can_start_from(writer, store_id, head.base):
         raise Conflict("the feed is past that snapshot already")
-    before: list[ParsedEntry] = []
-    if feed is None:
-        number = add_feed(connection, store_id, "store", owner, tree)
-    else:
-        number = feed.id
-        before = _newest_epoch(connection, feed)
-        connection.execute("DELETE FROM entries WHERE feed = ?", (number,))
+    number = feed.id if feed else add_feed(connection, store_id, "store", owner, tree)
     set_head(connection, number, FeedState.at_base(head))
     connection.execute("UPDATE feeds SET dropped_seq = ? WHERE id = ?", (base_seq, number))
     load_public(writer.reader, connection, number, store_id, base_seq)
     shadow_tree.show(writer.database, number, tree, opened_seq)
     on_chain = {epoch.id: epoch.last_seq for epoch in epochs_of(writer.reader, store_id)}
-    for entry in before:
+    for (raw,) in connection.execute("SELECT entry FROM entries WHERE feed = ? ORDER BY seq", (number,)):
+        entry = parse_entry(raw)
         if entry.header.seq > on_chain.get(entry.header.epoch_id, 0):
             keep_abandoned(connection, entry)
+    connection.execute("DELETE FROM entries WHERE feed = ?", (number,))
     note_stamp(connection, head.base_lamport)
     note_change(connection)
 
@@ -91,12 +86,3 @@ def open_base(writer: FeedWriter, store_id: bytes) -> Iterator[None]:
             note_change(connection)
     finally:
         writer.database.unfinished_trees.discard(tree)
-
-
-def _newest_epoch(connection: sqlite3.Connection, feed: Feed) -> list[ParsedEntry]:
-    """The entries here of the head's epoch: the only ones that can be off another chain without that being known."""
-    rows = connection.execute(
-        "SELECT entry FROM entries WHERE feed = ? AND seq >= (SELECT max(first_seq) FROM epochs WHERE feed = ?)",
-        (feed.id, feed.id),
-    ).fetchall()
-    return [parse_entry(raw) for (raw,) in rows]
