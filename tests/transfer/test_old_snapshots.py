@@ -161,3 +161,15 @@ async def test_superseded_entries_of_every_epoch_are_returned_after_a_snapshot(h
         put(homes.alice, b"/media/%d" % number)
     await take_new_snapshot(homes, store)
     assert b"/media/returned" in tree_of(homes.alice)
+
+
+async def test_a_host_that_lost_read_starts_from_a_snapshot_whose_key_it_has(homes: Homes) -> None:
+    store = homes.create(b"/media")
+    homes.grant(b"/media")
+    put(homes.alice, b"/media/more")
+    truncate.drop_entries(homes.alice.writer, store, homes.snapshot(store, ALICE))
+    revoke(homes.alice.writer, b"/media", [], "bob@media.collective", now=0)
+    homes.federation.sync()
+    assert await homes.take(ALICE, offers.offer_for(homes.alice.writer, store, None))
+    homes.federation.sync()
+    assert homes.bob.reader.head(store) == homes.alice.reader.head(store)

@@ -93,11 +93,12 @@ def unopened_offers(writer: FeedWriter, now: float) -> list[Offer]:
         " JOIN entries e ON e.feed = f.id AND e.seq = s.seq WHERE f.opened_seq < f.dropped_seq GROUP BY f.id"
     )
     return [
-        offer for raw, owner, base in rows if (offer := _stored(raw, owner, base)) and _is_readable(writer, offer, now)
+        offer for raw, owner, base in rows if (offer := _stored(raw, owner, base)) and is_readable(writer, offer, now)
     ]
 
 
-def _is_readable(writer: FeedWriter, offer: Offer, now: float) -> bool:
+def is_readable(writer: FeedWriter, offer: Offer, now: float) -> bool:
+    """Whether this home can fetch and decrypt the encrypted version."""
     return writer.reader.store_key(offer.key_name) is not None and writer.reader.may_read_here(offer.store_id, now)
 
 
@@ -121,7 +122,7 @@ def droppable(writer: FeedWriter, now: float) -> list[Offer]:
         if store_id in found or store_id not in known or writer.is_unverified(store_id):
             continue
         offer = _stored(raw, owner, base)
-        if offer is None or (opened and not _is_readable(writer, offer, now)):
+        if offer is None or (opened and not is_readable(writer, offer, now)):
             continue  # a former reader could not rebuild its tree in a rollback
         if _is_held(writer, offer) and _all_past(writer, offer, now):
             found[store_id] = offer

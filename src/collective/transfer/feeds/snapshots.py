@@ -179,7 +179,7 @@ class SnapshotTaker:
             place = offer.store_id, offer.owner, offer.base.seq
             await self._fetch(offer, peer, encrypted=False)
             await self.catalog.change(open_wraps)  # the key may have come with the same pull
-            with_encrypted = self.catalog.reader.store_key(offer.key_name) is not None
+            with_encrypted = offers.is_readable(self.catalog.writer, offer, self.catalog.clock.wall())
             if with_encrypted:
                 await self._fetch(offer, peer, encrypted=True)
             await in_slices(
