@@ -173,3 +173,20 @@ async def test_a_host_that_lost_read_starts_from_a_snapshot_whose_key_it_has(hom
     assert await homes.take(ALICE, offers.offer_for(homes.alice.writer, store, None))
     homes.federation.sync()
     assert homes.bob.reader.head(store) == homes.alice.reader.head(store)
+
+
+async def test_blocks_of_a_superseded_snapshot_do_not_stand_for_another_at_its_seq(homes: Homes) -> None:
+    """bob had fetched the first one, and was stopped before he dropped entries."""
+    store = homes.create(b"/media")
+    old = save_alice(homes)
+    put(homes.alice, b"/media/returned")
+    base = homes.snapshot(store, ALICE)
+    homes.federation.sync()
+    await homes._fetch(*offers.droppable(homes.bob.writer, 0), ALICE, encrypted=False)
+    restore_alice(homes, old)
+    assert homes.snapshot(store, ALICE) == base
+    homes.federation.sync()
+    await homes.tick(0)
+    his, hers = (list(blocks_here(home.database, store, base, encrypted=False)) for home in (homes.bob, homes.alice))
+    assert homes.bob.reader.feed(store).dropped_seq == base
+    assert his == hers

@@ -220,7 +220,9 @@ class SnapshotTaker:
         if feed is None or feed.dropped_seq >= offer.base.seq:
             return
         for encrypted in (False, True) if feed.opened_seq else (False,):
-            if next(snapshot_blocks.blocks_here(self.catalog.database, *place, encrypted=encrypted), None) is None:
+            first = next(snapshot_blocks.blocks_here(self.catalog.database, *place, encrypted=encrypted), None)
+            # a superseded epoch may have had a snapshot at the same seq
+            if not first or snapshot_blocks.read_head(first, offer.store_id, encrypted=encrypted).base != offer.base:
                 await self._fetch(offer, offer.owner, encrypted=encrypted)
         await self.catalog.change(truncate.drop_entries, *place)
         self.catalog.observer.info("snapshot.dropped", store=offer.store_id.hex(), up_to=offer.base.seq)
