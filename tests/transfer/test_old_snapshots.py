@@ -11,6 +11,7 @@ from support.catalogs import TestFederation, a_layout, put, tree_of
 from support.memory import tmp_path as tmp_path
 
 from collective.catalog import Offer, datastores
+from collective.catalog.feeds.rollback_check import mend
 from collective.catalog.recovery.new_epochs import open_epoch
 from collective.catalog.rights import revoke
 from collective.catalog.snapshots import create, offers, truncate
@@ -190,3 +191,23 @@ async def test_blocks_of_a_superseded_snapshot_do_not_stand_for_another_at_its_s
     his, hers = (list(blocks_here(home.database, store, base, encrypted=False)) for home in (homes.bob, homes.alice))
     assert homes.bob.reader.feed(store).dropped_seq == base
     assert his == hers
+
+
+async def test_an_owner_whose_snapshot_is_lost_is_told_so_and_can_go_on(homes: Homes) -> None:
+    store = homes.create(b"/media")
+    homes.create(b"/other")
+    homes.grant(b"/media")
+    homes.snapshot(store, ALICE)
+    homes.federation.sync()
+    await homes.tick(0)
+    alice = homes.catalog = homes.alice = homes.federation.restart("alice", {})
+    homes.federation.sync()
+    with pytest.raises(NotFound):
+        await homes.take(BOB, offers.offer_for(homes.bob.writer, store, None))
+    assert "waiting for the snapshot of /media:" in mend(alice.writer)
+    assert f"--without {BOB}" in mend(alice.writer)
+    alice = homes.federation.restart("alice", None, "bob")
+    homes.federation.exchange("alice", "bob")
+    assert not alice.writer.unverified_feeds()
+    assert set(tree_of(alice)) == {b"/media", b"/other", b"/other/file"}
+    assert b"/media/file" in tree_of(homes.bob)

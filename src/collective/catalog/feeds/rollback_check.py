@@ -49,6 +49,7 @@ class Responses:
         self.heads: dict[tuple[str, bytes], int] = {}  # (member, feed) -> the highest seq they reported
         self.stopped: set[bytes] = set()  # feeds of which foreign entries came: not mended while this process runs
         self.lost: set[bytes] = set()  # feeds of which heads are kept and nothing is known anywhere
+        self.snapshots: dict[bytes, int] = {}  # feed -> the base seq of the snapshot that was offered last
         self.is_replaced = False  # as `REPLACED` says: no epoch is opened
 
     @property
@@ -222,7 +223,25 @@ def mend(writer: FeedWriter) -> str:
             " again with --without others"
         )
     waiting = awaited(writer)
+    without = " ".join(f"--without {domain}" for domain in waiting)
+    if paths := ", ".join(_lacking_snapshots(writer)):
+        return (
+            f"waiting for the snapshot of {paths}: start the homes and storage nodes that have copies. If all are lost,"
+            " restore the newest backup of this home's database"
+        ) + (
+            f"; or give up those files: have friends save what they can read, then start with {without}"
+            if waiting
+            else ""
+        )
     if not waiting:
         return "start the coordinator, or leave it running: it goes on by itself in a moment"
-    without = " ".join(f"--without {domain}" for domain in waiting)
     return f"waiting for {', '.join(waiting)}; to go on without, start the coordinator again with {without}"
+
+
+def _lacking_snapshots(writer: FeedWriter) -> Iterable[str]:
+    """The paths of own DataStores whose trees are to come from snapshots."""
+    for store in writer.reader.own_datastores():
+        feed = writer.reader.feed(store.feed_id)
+        opened, dropped = (feed.opened_seq, feed.dropped_seq) if feed else (0, 0)
+        if opened < max(dropped, writer.member_responses.snapshots.get(store.feed_id, 0)):
+            yield store.path.decode(errors="replace")

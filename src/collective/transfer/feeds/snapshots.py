@@ -176,6 +176,7 @@ class SnapshotTaker:
             offer = offers.offer_in(self.catalog.writer, entry)
             if offer is None:
                 return False
+            self.catalog.writer.member_responses.snapshots[offer.store_id] = offer.base.seq
             place = offer.store_id, offer.owner, offer.base.seq
             await self._fetch(offer, peer, encrypted=False)
             await self.catalog.change(open_wraps)  # the key may have come with the same pull
