@@ -16,7 +16,7 @@ from collective.catalog.recovery.new_epochs import open_epoch
 from collective.catalog.rights import revoke
 from collective.catalog.snapshots import create, offers, truncate
 from collective.catalog.state.snapshot_blocks import blocks_here, keep_blocks
-from collective.core.errors import NotFound
+from collective.core.errors import Conflict, NotFound
 from collective.transfer.feeds.snapshots import SnapshotTaker
 from collective.wire import feed_pb2
 
@@ -54,7 +54,7 @@ class Homes(SnapshotTaker):
         blocks = list(blocks_here(self.alice.database, *place, encrypted=encrypted))
         if not blocks or (encrypted and not self.alice.reader.may_read(BOB, offer.store_id, 0)):
             raise NotFound("no such version here for you")
-        keep_blocks(self.bob.database, *place, blocks, encrypted=encrypted)
+        keep_blocks(self.catalog.database, *place, blocks, encrypted=encrypted)
 
 
 @pytest.fixture
@@ -211,3 +211,21 @@ async def test_an_owner_whose_snapshot_is_lost_is_told_so_and_can_go_on(homes: H
     assert not alice.writer.unverified_feeds()
     assert set(tree_of(alice)) == {b"/media", b"/other", b"/other/file"}
     assert b"/media/file" in tree_of(homes.bob)
+
+
+async def test_an_unknown_snapshot_of_an_own_feed_stops_signing(homes: Homes) -> None:
+    """alice's disk was restored with its kept heads. An entry on top of the snapshot's base would fork the feed."""
+    store = homes.create(b"/media")
+    homes.grant(b"/media")
+    old = save_alice(homes)
+    put(homes.alice, b"/media/more")
+    homes.snapshot(store, ALICE)
+    homes.federation.sync()
+    await homes.tick(0)
+    (homes.federation.folder("alice") / "heads" / store.hex()).unlink()
+    alice = homes.catalog = homes.federation.restart("alice", old)
+    homes.alice = homes.bob  # the snapshot is fetched from his database
+    assert not alice.writer.unverified_feeds()
+    with pytest.raises(Conflict, match="nothing more is signed"):
+        await homes.take(BOB, offers.offer_for(homes.bob.writer, store, None))
+    assert alice.writer.is_unverified(store)

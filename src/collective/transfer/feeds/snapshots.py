@@ -167,11 +167,13 @@ class SnapshotTaker:
     async def take(self, peer: str, entry: bytes) -> bool:
         """Start a feed from the snapshot that a peer offers; False when the feed here needs it no more.
 
-        Raises: Corrupt, NotFound, Unreachable.
+        Raises: Unreachable, and as `FeedReceiver.receive`.
         """
         offer = offers.offer_in(self.catalog.writer, entry)
         if offer is None:
             return False
+        if offer.owner == self.catalog.own_domain and not self.catalog.writer.is_unverified(offer.store_id):
+            await self.catalog.write(partial(self.catalog.receiver.receive, entry))  # it is unknown, so signing stops
         async with self._gates.setdefault(offer.store_id, asyncio.Lock()):
             offer = offers.offer_in(self.catalog.writer, entry)
             if offer is None:
