@@ -295,3 +295,20 @@ def test_a_stolen_home_goes_on_under_another_name(federation: Federation, tmp_pa
         assert chunks_of(bob) == before
     finally:
         new.stop()
+
+
+def test_the_lists_of_the_last_files_are_backed_up_at_a_stop(federation: Federation, tmp_path: Path) -> None:
+    """The disk refuses the backup until just before the stop, so no regular round writes it."""
+    alice = federation.found("alice", storage_path=tmp_path / "disk")
+    alice.start()
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    backup = tmp_path / "disk" / "pages-alice.media.collective"
+    wait_for(backup.exists, "the lists' backup")
+    backup.unlink()
+    backup.mkdir()
+    (tmp_path / "film").write_bytes(os.urandom(100_000))
+    alice.ok("put", tmp_path / "film", "/media/film")
+    wait_for(lambda: "pages.backup_failed" in (alice.path / "coordinator.log").read_text(), "the backup to fail")
+    backup.rmdir()
+    assert alice.stop() == 0
+    assert len([*read_pages(backup)]) == 2

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import math
 from collections.abc import Callable, Coroutine, Mapping
 from contextlib import suppress
 from functools import partial
@@ -14,7 +15,7 @@ from collective.core.errors import Misconfigured
 from collective.core.full_seconds import IDLE_SECONDS, sleep_about
 from collective.core.observe import Observer
 from collective.daemon.child_processes import NodeChild, keep_recovering_journals
-from collective.daemon.coordinator.background import at_changes, periodically
+from collective.daemon.coordinator.background import at_changes, guarded, periodically
 from collective.daemon.coordinator.config_changes import start_warnings
 from collective.daemon.coordinator.context import CoordinatorSettings, open_context
 from collective.daemon.coordinator.health_watch import HealthWatch
@@ -92,6 +93,8 @@ async def run_coordinator(
             await parts.storage.stop()
             await grpc_server.stop(STOP_GRACE_SECONDS)
             await server.stop()
+            if stop.is_set():  # the pages of the last changes, also during a pause after a failure
+                await guarded(observer, "page backup", partial(parts.snapshots.page_backup.tick, math.inf))
             await parts.close()
             home.socket.unlink(missing_ok=True)
 
