@@ -140,3 +140,12 @@ def test_the_versions_of_a_returned_snapshot_are_released(federation: TestFedera
     with meanwhile(federation) as alice:
         alice.database.execute("DELETE FROM unanswered")
     assert release.release_unnamed(alice.writer, media, [one.version_id for one in layouts]).size_bytes == 18
+
+
+def test_the_search_for_pages_ends_while_an_unknown_feed_is_awaited(federation: TestFederation) -> None:
+    with lost(federation) as alice:
+        datastores.create_datastore(alice.writer, b"/photos", 0, 0, {})
+    with meanwhile(federation) as alice:
+        end_search(alice.writer, pages_wanted(alice.reader))
+        maintenance.maintain(alice.writer, federation.clock.wall())
+        assert not pages_wanted(alice.reader)

@@ -29,7 +29,8 @@ def open_epochs(writer: FeedWriter) -> bool:
         stopped = writer.member_responses.stopped
         opening = [feed for feed in unverified if feed not in stopped and not writer.is_forked(feed)]
         connection.executemany("DELETE FROM doubts WHERE feed_id = ?", [(feed,) for feed in (ALL_FEEDS, *opening)])
-        want_pages(writer)
+        if opening:
+            want_pages(writer)
         if writer.own_member_feed() in opening:
             note_returned_rights(writer)
         for feed_id in opening:
