@@ -228,14 +228,8 @@ class FeedWriter:
 
     def own_heads(self) -> dict[bytes, feed_pb2.Position]:
         """Feed id -> head, of the verified feeds that this home writes."""
-        unverified_feeds = self.unverified_feeds()
-        if rollback_check.ALL_FEEDS in unverified_feeds:
-            return {}
-        return {
-            feed: head
-            for feed, head in self.reader.heads().items()
-            if feed not in unverified_feeds and self.is_own(feed)
-        }
+        heads = self.reader.heads()
+        return {feed: head for feed, head in heads.items() if self.is_own(feed) and not self.is_unverified(feed)}
 
     def entries_beyond(
         self, feed_id: bytes, theirs: feed_pb2.Position | None, *, max_bytes: int = 1 << 20, max_entries: int = 1024

@@ -24,8 +24,7 @@ def open_epochs(writer: FeedWriter) -> bool:
     if any(_lacks_tree(writer, feed_id) for feed_id in own):
         return False  # a change would be judged by a tree that is not all there
     with writer.database.change() as connection:
-        unverified_feeds = writer.unverified_feeds()
-        unverified = own if ALL_FEEDS in unverified_feeds else [feed for feed in own if feed in unverified_feeds]
+        unverified = filter(writer.is_unverified, own)
         stopped = writer.member_responses.stopped
         opening = [feed for feed in unverified if feed not in stopped and not writer.is_forked(feed)]
         connection.executemany("DELETE FROM doubts WHERE feed_id = ?", [(feed,) for feed in (ALL_FEEDS, *opening)])

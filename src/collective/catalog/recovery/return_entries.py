@@ -49,7 +49,7 @@ def superseded_entries(writer: FeedWriter) -> list[SupersededEntries]:
         )
         totals = accumulate(len(raw) for _, raw in rows)
         count = max(1, sum(total <= MAX_BATCH_BYTES for total in totals))
-        hashes, entries = tuple(row[0] for row in rows[:count]), tuple(row[1] for row in rows[:count])
+        hashes, entries = zip(*rows[:count], strict=True)
         found.append(SupersededEntries(owner, feed_id, epoch, hashes, entries))
     return found
 

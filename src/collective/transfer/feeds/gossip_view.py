@@ -117,7 +117,6 @@ class MemberKeys:
         self.view = View()
         self._root = root
         self._federation = federation_domain
-        self._keys: dict[tuple[bytes, bytes], Ed25519PublicKey] = {}
         self._brought: dict[str, tuple[bytes, bytes]] = {}
 
     def verify(self, domain: str, data: bytes, signature: bytes, certificates: Sequence[bytes]) -> None:
@@ -142,15 +141,10 @@ class MemberKeys:
                 signing, authority = self._brought[domain]
         if authority is None or signing is None:
             raise Refused(f"the signing key of {domain} has not arrived yet")
-        known = self._keys.get((signing, authority))
-        if known is None:
-            known = signing_public_key(signing, authority, domain)
-            if len(self._keys) > 4 * len(self.view.member_list) + 64:
-                self._keys.clear()
-            self._keys[signing, authority] = known
+        key = signing_public_key(signing, authority, domain)
         if domain not in self.view.signing and len(self._brought) < len(self.view.member_list) + 64:
             self._brought[domain] = signing, authority
-        return known
+        return key
 
     def _check_authority(self, domain: str, der: bytes) -> None:
         """A member whose admission has not arrived here shows its CA: the root signed it, for that member."""

@@ -15,6 +15,7 @@ from collective.catalog import Catalog, SupersededEntries
 from collective.catalog.feeds import rollback_check
 from collective.catalog.recovery import return_entries
 from collective.catalog.recovery.late_answers import note_late_answer, unanswered
+from collective.catalog.recovery.return_entries import MAX_BATCH_ENTRIES
 from collective.core.errors import CollectiveError, Conflict, Refused
 from collective.net.calls import HAND_BACK
 from collective.net.methods import Caller
@@ -22,7 +23,6 @@ from collective.transfer.feeds.sync import EntryTaker, Pulled
 from collective.transfer.peers.client import PeerCalls
 from collective.wire import control_pb2
 
-MAX_ENTRIES_PER_CALL = 256
 CALL_TIMEOUT_SECONDS = 15.0
 ASK_AGAIN_SECONDS = 3.0  # after a member that could not be asked, or did not send everything
 PAUSE_SECONDS = 5.0  # after a call that failed: the owner is away, or in the middle of waking up
@@ -90,8 +90,8 @@ class RollbackRecovery:
 
     async def hand_back(self, caller: Caller, request: control_pb2.HandBackRequest) -> control_pb2.HandBackReply:
         """Keep entries of own feeds that came back; every one is verified as ours. Durable when it answers."""
-        if len(request.entries) > MAX_ENTRIES_PER_CALL:
-            raise Refused(f"{len(request.entries)} entries in one call", f"hand back up to {MAX_ENTRIES_PER_CALL}")
+        if len(request.entries) > MAX_BATCH_ENTRIES:
+            raise Refused(f"{len(request.entries)} entries in one call", f"hand back up to {MAX_BATCH_ENTRIES}")
 
         def keep() -> None:
             for entry in request.entries:

@@ -175,8 +175,7 @@ class SnapshotTaker:
         if offer.owner == self.catalog.own_domain and not self.catalog.writer.is_unverified(offer.store_id):
             await self.catalog.write(partial(self.catalog.receiver.receive, entry))  # it is unknown, so signing stops
         async with self._gates.setdefault(offer.store_id, asyncio.Lock()):
-            offer = offers.offer_in(self.catalog.writer, entry)
-            if offer is None:
+            if not load.can_start_from(self.catalog.writer, offer.store_id, offer.base):
                 return False
             self.catalog.writer.member_responses.snapshots[offer.store_id] = offer.base.seq
             place = offer.store_id, offer.owner, offer.base.seq
