@@ -8,7 +8,7 @@ import threading
 from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from support.nodes import CLOCK, Parts, RunningNode
@@ -410,3 +410,18 @@ async def test_a_node_that_got_a_chunk_since_its_last_status_is_not_removed(home
         await withdrawal.withdraw_empty(f"node-01@{OWN}")
     await withdrawal.withdraw_empty(f"node-02@{OWN}")
     assert [node.address.local_part for node in home.nodes.all()] == ["node-01"]
+
+
+async def test_a_withheld_object_does_not_look_like_an_absent_recipient(
+    home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """After Unreachable the sender repeats a whole batch of copies; after other errors it sends each by itself."""
+    (id_,) = await fill(home.first, 1)
+    monkeypatch.setattr(Disk, "reading", Mock(side_effect=Unreachable("InvalidObjectState", "restore it").local()))
+    first, second = home.nodes.all()
+    signed, _ = home.first.office.upload(OWN, b"", 2000)
+    request = lane_pb2.PushRequest(
+        node_address=str(second.address), lane_addresses=second.data_addresses, signed_ticket=signed, chunk_ids=[id_]
+    )
+    with pytest.raises(Misconfigured, match="InvalidObjectState\n  restore it"):
+        await home.nodes.push(first, request)

@@ -21,7 +21,7 @@ from collective.core.address import parse_address
 from collective.core.bounded_map import BoundedMap
 from collective.core.buffers import fresh_buffer
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError, Corrupt, Full, Refused, Unreachable
+from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, Refused, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 from collective.core.observe import Observer
 from collective.core.sizes import KIB
@@ -349,7 +349,10 @@ class NodeService:
         read = []
         for id_, size in chunks:
             memory = memoryview(fresh_buffer(room_for(size)))
-            read.append(self.store.read_segments(id_, 0, -(-size // ENCRYPTED_SEGMENT_BYTES), memory))
+            try:
+                read.append(self.store.read_segments(id_, 0, -(-size // ENCRYPTED_SEGMENT_BYTES), memory))
+            except Unreachable as error:  # of the object store: the caller would think that the recipient is away
+                raise Misconfigured(error.message, error.hint).local() from error
         return read[0] if len(read) == 1 else b"".join(read)
 
     async def status(self, caller: DataCaller, request: lane_pb2.NodeStatusRequest) -> lane_pb2.NodeStatusReply:
