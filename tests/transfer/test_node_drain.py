@@ -27,6 +27,7 @@ from collective.transfer.nodes import service
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.free_space import JournalDisk, nodes_room, space_of
 from collective.transfer.replicas import node_drain
+from collective.transfer.replicas.chunk_repair import ChunkRepair
 from collective.transfer.replicas.node_drain import ROUND_SECONDS, NodeDrain
 from collective.transfer.replicas.node_withdrawal import NodeWithdrawal
 from collective.wire import control_pb2, feed_pb2, lane_pb2
@@ -425,3 +426,19 @@ async def test_a_withheld_object_does_not_look_like_an_absent_recipient(
     )
     with pytest.raises(Misconfigured, match="InvalidObjectState\n  restore it"):
         await home.nodes.push(first, request)
+
+
+async def test_a_file_is_repaired_onto_nodes_that_have_room_only_together(home: Home) -> None:
+    chunks = [encrypt_chunk(bytes([number]) * 32, bytes(1000)) for number in range(4)]
+
+    async def bring(version: object, pages: object, lacking: object, store: Any) -> AsyncIterator[int]:
+        for chunk in chunks:
+            await store(chunk.id, chunk.encrypted)
+            yield len(chunk.encrypted)
+
+    stores = home.first.store, home.second.store
+    for store in stores:
+        store._capacity_bytes = 2500
+    repair = ChunkRepair(Mock(own_domain=OWN), home.nodes, home.first.office, Mock(bring=bring))
+    await repair._pull((b"store", b"version"), [(chunk.id, len(chunk.encrypted)) for chunk in chunks], [])
+    assert [store.status().chunk_count for store in stores] == [2, 2]

@@ -17,7 +17,6 @@ import contextlib
 from collections import Counter, defaultdict, deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
-from functools import partial
 
 from collective.catalog import Catalog, holdings
 from collective.catalog.queries.copy_totals import copy_totals
@@ -26,7 +25,7 @@ from collective.catalog.retention.conditions import chains
 from collective.catalog.retention.surplus_copies import Version
 from collective.chunks.index import ChunkIndex
 from collective.core.backoff import Backoff
-from collective.core.errors import CollectiveError, Corrupt, Refused
+from collective.core.errors import CollectiveError, Corrupt, Full, Refused
 from collective.transfer.nodes.absent_nodes import absent_nodes
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages, known_chunks, list_chunks
@@ -254,11 +253,19 @@ class ChunkRepair:
         self.catalog.observer.info("refetch.whole", version=version[1].hex(), chunks=len(lacking))
 
     async def _pull(self, version: Version, lacking: Chunks, pages: list[bytes]) -> None:
-        """Bring chunks from other homes to an own node. The simulation has its own way."""
+        """Bring chunks from other homes to own nodes, filling one after the other. The simulation has its own way."""
         size_bytes = sum(size for _, size in lacking)
-        node = await self.nodes.for_writing(version[1], size_bytes)
+        nodes = await self.nodes.all_for_writing(version[1], size_bytes)
         signed, _ = self.tickets.upload(self.catalog.own_domain, version[0], size_bytes)
-        async for _ in self.elsewhere.bring(version, pages, lacking, partial(self.nodes.store_chunk, node, signed)):
+
+        async def store(id_: bytes, encrypted: memoryview) -> None:
+            while len(nodes) > 1:
+                with contextlib.suppress(Full):
+                    return await self.nodes.store_chunk(nodes[0], signed, id_, encrypted)
+                del nodes[0]
+            return await self.nodes.store_chunk(nodes[0], signed, id_, encrypted)
+
+        async for _ in self.elsewhere.bring(version, pages, lacking, store):
             pass
 
     async def _state_whole(self, versions: Iterable[Version]) -> None:
