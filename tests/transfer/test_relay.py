@@ -272,3 +272,19 @@ async def test_a_node_gives_its_own_coordinator_without_a_ticket_and_nobody_else
             with pytest.raises(Refused):
                 await Connection(raw).ask(lane_pb2.LANE_READ, ask)
         await raw.close()
+
+
+@pytest.mark.parametrize("lane_is_open", [True, False])
+async def test_a_reader_has_a_damaged_chunk_checked_through_the_relay(world: RelayWorld, lane_is_open: bool) -> None:
+    world.lane_is_open = lane_is_open
+    await world.put(world.behind, os.urandom(CHUNK))
+    (path,) = world.behind.folder.glob("chunks/*/*")
+    with path.open("r+b") as file:
+        file.write(bytes(100))
+    fetcher = world.fetcher()
+    source = await fetcher.open(world.reference())
+    with pytest.raises(Corrupt):
+        await source.fill(0, 0, 1, memoryview(bytearray(SEGMENT_BYTES)))
+    await source.close()
+    await fetcher.close()
+    assert world.behind.store.status().quarantined_count == 1

@@ -162,6 +162,7 @@ class StreamRoute:
             first_segment=wanted.request.first_segment,
             segment_count=wanted.request.segment_count,
             with_hashes=wanted.request.with_hashes,
+            check=wanted.request.check,
         )
         began = self.now()
         got = await self.ask(request, into)

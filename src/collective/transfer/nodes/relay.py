@@ -91,6 +91,7 @@ class RelayService:
                     first_segment=request.first_segment + start,
                     segment_count=min(PART_SEGMENTS, count - start),
                     with_hashes=request.with_hashes and not start,
+                    check=request.check and not start,
                 )
                 hashes, encrypted = await self._copy_from_nodes(part, size)
                 yield control_pb2.ReadSegmentsReply(hashes=hashes, sealed=encrypted)
