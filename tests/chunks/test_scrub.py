@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
+import shutil
 from collections.abc import Callable
 from pathlib import Path
 from unittest.mock import Mock
@@ -167,3 +168,22 @@ async def test_a_broken_chunk_that_the_disk_does_not_let_go_is_a_finding_and_the
     assert [finding.chunk_id for finding in findings] == [chunks[0].id]
     assert check.call_count == 3
     assert store.has(chunks[0].id)
+
+
+async def test_a_broken_chunk_is_missing_also_when_its_reason_finds_no_room(
+    store: ChunkStore, make_chunk: MakeChunk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (chunk,) = await filled(store, make_chunk, 1)
+    path_of(store, chunk).write_bytes(b"short")
+    monkeypatch.setattr("os.fsync", Mock(side_effect=OSError(errno.ENOSPC, "No space left on device")))
+    store.set_aside_broken([chunk.id])
+    assert not store.has(chunk.id)
+    assert store.missing(b"", 10) == [chunk.id]
+
+
+async def test_the_quarantine_may_be_emptied_by_removing_its_folder(store: ChunkStore, make_chunk: MakeChunk) -> None:
+    for chunk in await filled(store, make_chunk, 2):
+        store.quarantine(chunk.id, "broken")
+        assert store.status().quarantined_count == 1
+        shutil.rmtree(store.directory / "quarantine")
+        assert store.status().quarantined_count == 0

@@ -42,13 +42,13 @@ class OtherDisk(Misconfigured):
 
 
 @contextlib.contextmanager
-def _unless_read_only() -> Iterator[None]:
+def _unless_read_only(*other_errors: int) -> Iterator[None]:
     """A read-only disk keeps its files. A chunk that is deleted or set aside there counts as absent until the next
     opening, so that the disk can be emptied and holds up no deletion on others."""
     try:
         yield
     except OSError as error:
-        if error.errno != errno.EROFS:
+        if error.errno not in (errno.EROFS, *other_errors):
             raise
 
 
@@ -213,22 +213,24 @@ class Disk:
         return partial(going.unlink, missing_ok=True)
 
     def set_aside(self, id_: bytes, size_bytes: int, reason: str) -> bool:
-        """Move a chunk file to the quarantine, its reason beside it; False when it was not moved.
+        """Move a chunk file to the quarantine, its reason beside it if there is room; False when it was not moved.
 
         Raises: Misconfigured, OSError; the chunk is where it was, or only its reason could not be written.
         """
         self.ensure_ours()
+        (self.directory / MARKER).stat()  # a disk that is not mounted has lost nothing
         path = self.chunk_path(id_, size_bytes)
         kept = self._quarantine / path.name
         while kept.exists():  # set aside before and fetched again since: keep both
             kept = self._quarantine / f"{path.name}-{secrets.token_hex(4)}"
         moved = False
         with contextlib.suppress(FileNotFoundError), _unless_read_only():
+            self._quarantine.mkdir(mode=0o700, exist_ok=True)
             path.rename(kept)
             moved = True
         self._files.forget(id_)
         line = json.dumps({"chunk": kept.name, "reason": reason}).encode() + b"\n"
-        with _unless_read_only(), (self._quarantine / REASONS).open("a+b") as log:
+        with _unless_read_only(errno.ENOSPC, errno.EDQUOT), (self._quarantine / REASONS).open("a+b") as log:
             size = log.seek(0, os.SEEK_END)
             log.seek(max(0, size - 1))
             torn = log.read(1) not in (b"", b"\n")  # by a power loss: what comes now has a line of its own
@@ -253,7 +255,7 @@ class Disk:
 
     def set_aside_count(self) -> int:
         """Chunk files in the quarantine. Raises: OSError."""
-        return sum(1 for path in self._quarantine.iterdir() if path.name != REASONS)
+        return sum(1 for path in self._quarantine.glob("*") if path.name != REASONS)
 
 
 def is_served(directory: Path) -> bool:
