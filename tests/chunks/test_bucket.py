@@ -429,3 +429,27 @@ async def test_failing_writes_do_not_hide_that_reads_fail_too(world: World, make
         store.look()
         assert "cannot be written to" in store.status().last_disk_error
     await store.close()
+
+
+async def test_no_upload_relies_on_an_object_that_a_look_has_just_found_broken(
+    world: World, make_chunk: MakeChunk
+) -> None:
+    """The look goes on for seconds, with listings and retries."""
+    store = world.open()
+    chunk = make_chunk(1, 1000)
+    await store.put(chunk.id, chunk.encrypted)
+    (name,) = world.names()
+    world.objects.put(name, bytes(world.objects.head(name)["size"]), use_multipart=False)
+    with pytest.raises(Unreachable):
+        store.check(chunk.id)
+    world.clock.advance(ABSENT_SECONDS)
+    answers = set()
+
+    def ask(*unused: object) -> None:
+        store.set_aside_broken([chunk.id])
+        answers.add(store.has(chunk.id))
+
+    with patch.object(Bucket, "_compare", ask):
+        store.look()
+    await store.close()
+    assert answers == {False}

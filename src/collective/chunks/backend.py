@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, field
 from pathlib import Path
 from typing import NamedTuple, Protocol
 
@@ -14,6 +13,9 @@ from collective.core.errors import CollectiveError, Misconfigured
 FOLDERS = 256  # by the first byte of a chunk's id
 GONE = "it is gone"  # why a chunk is set aside of which nothing is left
 NOT_WRITTEN, NOT_DELETED = "cannot be written to", "does not delete"  # said of an object store, before the cause
+
+OnFound = Callable[[bytes, int], None]  # takes a chunk's id and encrypted size
+OnLost = Callable[[bytes, str], None]  # takes a chunk's id, and why it is gone or broken
 
 
 def refuses_only_changes(message: str) -> bool:
@@ -32,16 +34,6 @@ class NewChunk(NamedTuple):
 
 class ReadOnlyDisk(Misconfigured):
     """The disk takes nothing; what it has can be read."""
-
-
-@dataclass(frozen=True)
-class Changes:
-    """What others changed: chunks (id, encrypted size) that are there too, and chunks (id, reason) that are gone or
-    broken. `errors`: what failed meanwhile."""
-
-    found: list[tuple[bytes, int]]
-    lost: list[tuple[bytes, str]]
-    errors: list[CollectiveError] = field(default_factory=list)
 
 
 class StoredChunk(Protocol):
@@ -115,8 +107,8 @@ class Backend(Protocol):
         """Raises: Misconfigured where another disk, or another node's bucket, took the place of what was opened;
         Unreachable."""
 
-    def changes(self) -> Changes:
-        """Look for some seconds at what is stored, where others can change it."""
+    def look(self, found: OnFound, lost: OnLost) -> list[CollectiveError]:
+        """Look for some seconds at what is stored, where others can change it; returns what failed meanwhile."""
 
     def close(self) -> None:
         """Finish pending writes and let another process open it."""

@@ -23,7 +23,7 @@ from functools import cache, partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
-from collective.chunks.backend import FOLDERS, GONE, Changes, NewChunk
+from collective.chunks.backend import FOLDERS, GONE, NewChunk, OnFound, OnLost
 from collective.chunks.chunk_file import BrokenFileError, check_segments, trailer_bytes, trailer_of, verified_hashes
 from collective.chunks.heads import FeedHeads
 from collective.chunks.object_client import NoObject, ObjectClient
@@ -41,7 +41,7 @@ if TYPE_CHECKING:
 LISTINGS_AT_ONCE = 8  # of a new index
 ABSENT_SECONDS = 600.0  # between the two times that an object is missing or broken
 ROUND_SECONDS = 86_400.0  # between two comparisons of the index with the bucket
-LOOK_SECONDS = 3.0  # that one call of `changes` spends on each of its tasks, about
+LOOK_SECONDS = 3.0  # that one call of `look` spends on each of its tasks, about
 NO_LIMIT_BYTES = 1 << 62  # an object store does not say what is free: the pledge alone counts
 LISTS_KEPT = 1024  # hash lists in memory: 4 MiB
 JOINED_BYTES = 64 * KIB  # ranges that lie closer are fetched as one
@@ -323,7 +323,7 @@ class Bucket:
 
         def free() -> None:
             for name in names:
-                with contextlib.suppress(Unreachable):  # `changes` tries again, and reports it
+                with contextlib.suppress(Unreachable):  # `look` tries again, and reports it
                     self._delete(name)
 
         return free
@@ -343,22 +343,22 @@ class Bucket:
         sizes = self._client.sizes(ObjectName.folder(folder))
         return {name: size for path, size in sizes.items() if (name := ObjectName.parse(path)) is not None}
 
-    def changes(self) -> Changes:
+    def look(self, found: OnFound, lost: OnLost) -> list[CollectiveError]:
         """Go on with each background task for its share of the time; one that fails holds up no other.
 
         Raises: Misconfigured (this machine's disk).
         """
-        seen = Changes([], [])
+        errors: list[CollectiveError] = []
         retries = _retry(self._leaving, self._delete), _retry(self._unread, self._read_again)
-        for steps in (self._resume_writing(), self._judge_suspects(seen), self._compare_all(seen), *retries):
+        for steps in (self._resume_writing(), self._judge_suspects(lost), self._compare_all(found), *retries):
             until = self._clock.monotonic() + LOOK_SECONDS
             try:
                 for _ in steps:
                     if self._clock.monotonic() >= until:
                         break
             except (Unreachable, Full) as error:
-                seen.errors.append(error.bare())
-        return seen
+                errors.append(error.bare())
+        return errors
 
     def _resume_writing(self) -> Iterator[None]:
         began = self._clock.monotonic()
@@ -377,12 +377,12 @@ class Bucket:
         if self._index.find(name.id) == name:
             self._client.get_ranges(str(name), [(0, 1)])
 
-    def _judge_suspects(self, seen: Changes) -> Iterator[None]:
+    def _judge_suspects(self, lost: OnLost) -> Iterator[None]:
         now, listing = self._clock.monotonic(), cache(self._list)
         for name in sorted(name for name, since in self._suspects.copy().items() if now - since >= ABSENT_SECONDS):
             self._suspects[name] = now  # if the store fails on this one, the others come first
             if self._index.find(name.id) == name and (fault := self._judge(name, listing)):
-                seen.lost.append((name.id, fault))
+                lost(name.id, fault)  # while it is a suspect: an upload relies on any other object of the right size
             del self._suspects[name]
             yield
 
@@ -411,7 +411,7 @@ class Bucket:
             return str(error)
         return ""
 
-    def _compare_all(self, seen: Changes) -> Iterator[None]:
+    def _compare_all(self, found: OnFound) -> Iterator[None]:
         """Compare the index with the bucket, at the start and once a day."""
         now = self._clock.monotonic()
         if self._next_folder == FOLDERS and now - self._round_began >= ROUND_SECONDS:
@@ -423,14 +423,14 @@ class Bucket:
                 if self._is_stored(name):
                     del self._suspects[name]
             else:
-                self._compare(self._next_folder, seen)
+                self._compare(self._next_folder, found)
                 self._next_folder += 1
             yield
 
     def _is_stored(self, name: ObjectName) -> bool:
         return self._client.size_of(str(name)) == _object_bytes(name)
 
-    def _compare(self, folder: int, seen: Changes) -> None:
+    def _compare(self, folder: int, found: OnFound) -> None:
         """Look for chunks that a listing shows besides those in the index, and for those that it does not show."""
         with self._gate:
             sizes = self._list(folder)
@@ -444,7 +444,7 @@ class Bucket:
                 if self._is_stored(name):  # a listing may show what was deleted
                     self._index.add(name)
                     here.add(name.id)
-                    seen.found.append((name.id, name.size_bytes))
+                    found(name.id, name.size_bytes)
         self._unlisted = {name for name, why in known.items() if not why and sizes.get(name) != _object_bytes(name)}
 
 

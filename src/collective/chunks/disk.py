@@ -21,13 +21,13 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 
-from collective.chunks.backend import FOLDERS, Changes, NewChunk, ReadOnlyDisk
+from collective.chunks.backend import FOLDERS, NewChunk, OnFound, OnLost, ReadOnlyDisk
 from collective.chunks.chunk_file import Descriptors, OpenFile, write_chunk
 from collective.chunks.file_sync import sync_everything, syncs_as_one
 from collective.chunks.group_commit import GroupCommitter, WrittenFile
 from collective.chunks.heads import FeedHeads
 from collective.core.disk_errors import disk_error, lacks_inodes
-from collective.core.errors import Misconfigured
+from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.layout import CHUNK_ID_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
 from collective.core.whole_files import text_or_empty
 
@@ -155,9 +155,9 @@ class Disk:
         """Only reading shows one."""
         return ""
 
-    def changes(self) -> Changes:
+    def look(self, found: OnFound, lost: OnLost) -> list[CollectiveError]:
         """Nobody else changes a disk's chunks."""
-        return Changes([], [])
+        return []
 
     # ------------------------------------------------------------ chunk files
 

@@ -18,15 +18,7 @@ from pathlib import Path
 
 from typing_extensions import Buffer
 
-from collective.chunks.backend import (
-    FOLDERS,
-    Backend,
-    Changes,
-    NewChunk,
-    ReadOnlyDisk,
-    StoredChunk,
-    refuses_only_changes,
-)
+from collective.chunks.backend import FOLDERS, Backend, NewChunk, ReadOnlyDisk, StoredChunk, refuses_only_changes
 from collective.chunks.chunk_file import BrokenFileError, trailer_bytes
 from collective.chunks.disk import Disk
 from collective.chunks.encryption import chunk_id, hash_segments, range_of
@@ -338,20 +330,19 @@ class ChunkStore:
         """
         try:
             self._backend.ensure_ours()
-            changes = self._backend.changes()
+            errors = self._backend.look(self._found, self.quarantine)
         except Unreachable as error:  # what is here may be readable all the same
-            changes = Changes([], [], [error])
+            errors = [error]
         with self._lock:
-            if changes.errors:  # that chunks cannot be read matters most
-                self._note(min(changes.errors, key=lambda error: refuses_only_changes(error.message)))
+            if errors:  # that chunks cannot be read matters most
+                self._note(min(errors, key=lambda error: refuses_only_changes(error.message)))
             elif isinstance(self._last_disk_error, Unreachable):  # until now
                 self._disk_errors, self._last_disk_error = 0, None
-            for id_, size_bytes in changes.found:
-                self._index.add(id_, size_bytes)
-                self._missing.discard(id_)
-        for id_, reason in changes.lost:
-            with contextlib.suppress(Full):  # seen again when it is read
-                self.quarantine(id_, reason)
+
+    def _found(self, id_: bytes, size_bytes: int) -> None:
+        with self._lock:
+            self._index.add(id_, size_bytes)
+            self._missing.discard(id_)
 
     def quarantine(self, id_: bytes, reason: str) -> None:
         """Set a chunk aside with its reason: from then on it counts as absent. An unknown chunk is ignored.
