@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterator
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock
@@ -272,6 +273,29 @@ async def test_a_chunk_is_unrepaired_until_any_node_has_it(world: World) -> None
     for now in (100.0, 101.0):
         await care.tick(now)
     assert disk.unrepaired == set()
+
+
+async def test_a_chunk_that_was_repaired_onto_another_node_is_looked_at_again_only_after_a_new_loss(
+    world: World,
+) -> None:
+    """It has moved on to a third node by then, and one more file lists it."""
+    disk: Any = world.disks[ALICE]
+    (id_,), (second,) = world.chunks_of(world.versions[0]), disk.all()
+    first = replace(second, address="node-00", missing=frozenset({id_}))
+    disk.all = lambda: [first, second]
+    care = repair(world)
+    await care.tick(1.0)
+    (later,) = put_versions(world.alice, world.store, 1, [ALICE], chunks=[ChunkReference(id_, 5000)])
+    disk.holding = AsyncMock(wraps=disk.holding)
+    await care.tick(100.0)
+    calls = disk.holding.call_count
+    del disk.chunks[id_]
+    disk.all = lambda: [first, second, replace(first, address="node-03")]
+    await care.tick(101.0)
+    assert (calls, holdings.all_lost_here(world.alice.writer)) == (
+        0,
+        {(world.store, one) for one in (world.versions[0], later)},
+    )
 
 
 async def test_a_loss_that_the_sender_finds_is_stated_before_the_next_comparison(world: World) -> None:

@@ -24,6 +24,7 @@ from collective.catalog.recovery import missing_pages
 from collective.catalog.retention.conditions import chains
 from collective.catalog.retention.surplus_copies import Version
 from collective.chunks.index import ChunkIndex
+from collective.core.address import FederatedAddress
 from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Corrupt, Full, Refused
 from collective.transfer.nodes.absent_nodes import absent_nodes
@@ -36,7 +37,7 @@ from collective.transfer.replicas.forwarding import Elsewhere
 COMPARED_AT_ONCE = 256
 COMPARE_SECONDS = 86_400.0
 TOGETHER_SECONDS = 2.0  # the files fetched within it share a journal entry
-LOSSES_SECONDS = 60.0  # between two looks at the same missing chunks: a node reports for ever what another has again
+LOSSES_SECONDS = 60.0  # between two looks at the same missing chunks
 COMPARE_SLICE_SECONDS = 1.0  # then broken chunks have their turn
 
 
@@ -52,6 +53,7 @@ class ChunkRepair:
     reasons: dict[bytes, str] = field(default_factory=dict)  # version -> why it could not be made whole yet
     _reported: set[Version] = field(default_factory=set)  # by `check_soon`
     _affected: dict[bytes, set[Version]] = field(default_factory=dict)  # missing chunk -> versions that list it
+    _repaired: dict[FederatedAddress, set[bytes]] = field(default_factory=dict)  # missing there, and on another node
     _pauses: dict[bytes, Backoff] = field(default_factory=lambda: defaultdict(lambda: Backoff(1.0, 60.0)))  # by version
     _losses: object = None  # the missing chunks of each node, and the change counter, at the last look …
     _losses_due: float = 0.0  # … which holds until then, in monotonic seconds
@@ -154,9 +156,12 @@ class ChunkRepair:
         return all(node.status for node in nodes) and not absent_nodes(self.catalog.reader, nodes)
 
     async def _state_losses(self) -> None:
-        missing = frozenset[bytes]().union(*(node.missing for node in self.nodes.all()))
+        missing: set[bytes] = set()
+        for node in self.nodes.all():  # it reports for ever what another has again
+            self._repaired.setdefault(node.address, set()).intersection_update(node.missing)
+            missing |= node.missing - self._repaired[node.address]
         self._affected = {id_: versions for id_, versions in self._affected.items() if id_ in missing}
-        if unknown := set(missing - self._affected.keys()):
+        if unknown := missing - self._affected.keys():
             self._affected |= await asyncio.to_thread(holdings.versions_with_chunks, self.catalog.writer, unknown)
         suspects: set[Version] = set().union(*self._affected.values())
         reported, self._reported = self._reported, set()
@@ -232,9 +237,12 @@ class ChunkRepair:
         return any(self.catalog.reader.page(name) is None for name in self.catalog.reader.layout(*version).pages[:1])
 
     async def _lacking(self, version: Version) -> list[tuple[bytes, int]]:
-        """(id, encrypted size) of the version's chunks that none of our nodes has."""
+        """(id, encrypted size) of the version's chunks that none of our nodes has. Notes those that were repaired."""
         chunks = chunks_of_pages(self._pages(version))
         there = await self.nodes.holding(version[0], chunks)
+        for node in self.nodes.all():
+            elsewhere = (id_ for id_, holder in there.items() if id_ in node.missing and holder is not node)
+            self._repaired.setdefault(node.address, set()).update(elsewhere)
         return [chunk for chunk in chunks if chunk[0] not in there]
 
     async def make_whole(self, version: Version) -> None:
