@@ -489,6 +489,20 @@ async def test_files_leave_a_full_home_and_are_fetched_back_when_another_is_lost
     assert holdings.versions_lost(world.alice.writer) == [(world.store, gone)]
 
 
+async def test_no_file_leaves_unasked_while_a_node_is_away(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As after each start of a home whose first disk is full and whose second one is empty."""
+    allow_overflow(world, monkeypatch)
+    card = world.alice.reader.own_member_record()
+    card.nodes.add(address=f"node-02@{ALICE}")
+    world.alice.writer.publish(card)
+    leaving = overflowing(world, lambda *wanted: [ALICE], None, lambda: EVERYBODY)
+    await leaving.tick(0.0)
+    assert not leaving.leaving
+    leaving.need_room(1000)
+    await leaving.tick(1.0)
+    assert len(leaving.leaving) == 1
+
+
 async def test_a_file_that_left_stays_away_when_another_home_loses_its_copy(world: World) -> None:
     """A broken disk there, not a lost home: the owner's home has the copy to send, from the home that still has it."""
     world.ask_for(2)

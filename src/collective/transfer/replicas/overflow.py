@@ -20,6 +20,7 @@ from collective.catalog.proofs import place_anew
 from collective.catalog.retention import overflow
 from collective.catalog.retention.surplus_copies import Version, holds
 from collective.catalog.retention.unneeded_chunks import leaving
+from collective.transfer.nodes.absent_nodes import absent_nodes
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.free_space import nodes_room
 from collective.transfer.replicas.placement import members_without_room
@@ -95,7 +96,10 @@ class Overflow:
         reserve = total // FREE_PART
         if now >= self._wanted[1] or free >= self._wanted[0]:
             self._wanted = 0, 0.0
-        return max(reserve, min(self._wanted[0], total - reserve)) - free
+        lacking = min(self._wanted[0], total - reserve) - free
+        if free < reserve and not absent_nodes(self.catalog.reader, self.nodes.all()):  # an absent one may have room
+            return max(lacking, reserve - free)
+        return lacking
 
     def _coming_bytes(self, stores: Sequence[DataStore]) -> int:
         """What will be free without further files."""
