@@ -6,6 +6,7 @@ from collections.abc import Collection, Iterable, Sequence
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 from support.catalogs import TestFederation, put_versions
 from support.memory import tmp_path as tmp_path
@@ -13,7 +14,7 @@ from support.memory import tmp_path as tmp_path
 from collective.catalog.datastores import create_datastore
 from collective.catalog.retention.overflow import note_opened
 from collective.catalog.retention.pins import pin
-from collective.core.layout import encrypted_size, ids_in_page
+from collective.core.layout import ChunkReference, encrypted_size, ids_in_page
 from collective.transfer.replicas.node_tiers import NodeTiers
 from collective.wire import feed_pb2
 
@@ -92,3 +93,18 @@ async def test_a_fast_node_full_of_what_stays_is_not_searched_each_minute(tmp_pa
         await tiers.tick()
     assert nodes.listings == 2
     federation.close()
+
+
+async def test_a_chunk_that_cannot_move_does_not_end_all_searches(tmp_path: Path) -> None:
+    federation = TestFederation(tmp_path)
+    alice, chunk = federation.add("alice"), ChunkReference(b"c" * 32, SIZE)
+    store = create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 1, {}).feed_id
+    put_versions(alice, store, 1, [alice.own_domain], size_bytes=SIZE, chunks=[chunk])
+    nodes, drain = Nodes([b"c" * 32]), AsyncMock()
+    drain.move.return_value = set()
+    tiers = NodeTiers(alice, cast(Any, nodes), drain)
+    for _ in range(62):
+        await tiers.tick()
+    federation.close()
+    drain.move.assert_called()
+    assert nodes.listings == 2

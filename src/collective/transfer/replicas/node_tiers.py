@@ -20,7 +20,7 @@ from collective.transfer.replicas.node_drain import CHUNKS_AT_ONCE, NodeDrain
 from collective.transfer.time_slices import by_count
 
 FREE_PART, WANTED_PART = 10, 5  # with less than one part in ten of a fast node free, a fifth is made free
-REST_ROUNDS = 60  # after a search that found too little: each reads all lists of chunks
+REST_ROUNDS = 60  # after a search that found too little, or chunks that stay: each reads all lists of chunks
 
 
 @dataclass
@@ -32,6 +32,7 @@ class NodeTiers:
     drain: NodeDrain
     _leaving: dict[str, dict[bytes, int]] = field(default_factory=dict)  # node -> its chunks that others are to have
     _rests: dict[str, int] = field(default_factory=dict)  # node -> rounds until its files are searched again
+    _exhausted: dict[str, bool] = field(default_factory=dict)  # node -> whether its last search found too little
 
     async def tick(self) -> None:
         """A round: copies are made in one, and the chunks deleted in the next. Raises: Full, Unreachable."""
@@ -42,14 +43,13 @@ class NodeTiers:
                 continue
             name = str(node.address)
             leaving, rest = self._leaving.setdefault(name, {}), self._rests.pop(name, 0)
-            if rest:
+            if rest and (leaving or self._exhausted[name]):
                 self._rests[name] = rest - 1
-            elif not leaving and node.status.free_bytes * FREE_PART < node.status.capacity_bytes:
+            elif node.status.free_bytes * FREE_PART < node.status.capacity_bytes:
                 there = await list_chunks(self.nodes, [node])
                 wanted_bytes = node.status.capacity_bytes // WANTED_PART - node.status.free_bytes
                 leaving.update(await asyncio.to_thread(self._longest_unopened, there, wanted_bytes))
-                if sum(leaving.values()) < wanted_bytes:
-                    self._rests[name] = REST_ROUNDS
+                self._rests[name], self._exhausted[name] = REST_ROUNDS, sum(leaving.values()) < wanted_bytes
             await self._move(node, slow, leaving)
 
     async def _move(self, node: NodeRecord, slow: Sequence[NodeRecord], leaving: dict[bytes, int]) -> None:
