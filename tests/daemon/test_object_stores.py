@@ -33,3 +33,12 @@ def test_a_malformed_setting_is_named(tmp_path: Path) -> None:
     assert s3_settings(variables | {"AWS_ENDPOINT_URL": "http://[::1]:8333\r"})["endpoint"] == "http://[::1]:8333"
     with pytest.raises(Misconfigured, match="endpoint is malformed"):
         s3_settings(variables | {"AWS_ENDPOINT_URL": "127.0.0.1:8333"})
+
+
+@pytest.mark.parametrize("text", ["aws_secret_access_key=hunter2\n", "[default]\naws_secret_access_key hunter2\n"])
+def test_a_malformed_file_is_not_quoted(tmp_path: Path, text: str) -> None:
+    """The message goes to the log and to `status`."""
+    (file := tmp_path / "credentials").write_text(text)
+    with pytest.raises(Misconfigured, match="credentials cannot be read") as raised:
+        s3_settings({"AWS_SHARED_CREDENTIALS_FILE": str(file), "AWS_CONFIG_FILE": str(tmp_path / "none")})
+    assert "hunter2" not in str(raised.value)

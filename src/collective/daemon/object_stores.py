@@ -96,7 +96,8 @@ def s3_settings(environment: Mapping[str, str]) -> dict[str, str]:
         try:
             kept.read(os.path.expanduser(file), encoding="utf-8")
         except (configparser.Error, OSError, ValueError) as error:
-            raise Misconfigured(f"{file} cannot be read: {error}", "write it as `aws configure` does") from error
+            cause = str(error).partition("\n")[0]  # the other lines quote the file, with its secrets
+            raise Misconfigured(f"{file} cannot be read: {cause}", "write it as `aws configure` does") from None
         for name in (profile, title):
             section |= dict(kept[name]) if kept.has_section(name) else {}
     # a session token is valid only with the key that it was issued for
