@@ -91,8 +91,8 @@ class Backend(Protocol):
     def fault_of(self, id_: bytes) -> str:
         """Why a chunk is gone or broken, as far as that shows without scrubbing; else "". Raises: Unreachable."""
 
-    def set_aside(self, id_: bytes, size_bytes: int, reason: str) -> bool:
-        """Move a broken chunk to the quarantine; False when it is missing, or the disk is read-only."""
+    def set_aside(self, id_: bytes, size_bytes: int, reason: str) -> None:
+        """Move a broken chunk to the quarantine, unless it is missing or the disk is read-only."""
 
     def set_aside_ids(self) -> set[bytes]:
         """The ids of all chunks that were ever set aside, also those that were gone."""

@@ -304,17 +304,16 @@ class Bucket:
             return ""
         return self._judge(name, self._list)
 
-    def set_aside(self, id_: bytes, size_bytes: int, reason: str) -> bool:
+    def set_aside(self, id_: bytes, size_bytes: int, reason: str) -> None:
         self._index.set_aside(id_, reason)
         self._forget(id_)
-        return reason != GONE
 
     def set_aside_ids(self) -> set[bytes]:
-        return {id_ for id_, _ in self._index.all_set_aside()}
+        return self._index.set_aside_ids()
 
     def set_aside_count(self) -> int:
         """Without those that are here again: nobody empties a quarantine in a bucket."""
-        return sum(reason != GONE and self._index.find(id_) is None for id_, reason in self._index.all_set_aside())
+        return self._index.broken_count()
 
     def take_out(self, id_: bytes, size_bytes: int) -> Callable[[], None]:
         names = self._index.names(id_)

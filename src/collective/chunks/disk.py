@@ -212,8 +212,8 @@ class Disk:
         self._files.forget(id_)
         return partial(going.unlink, missing_ok=True)
 
-    def set_aside(self, id_: bytes, size_bytes: int, reason: str) -> bool:
-        """Move a chunk file to the quarantine, its reason beside it if there is room; False when it was not moved.
+    def set_aside(self, id_: bytes, size_bytes: int, reason: str) -> None:
+        """Move a chunk file to the quarantine, its reason beside it if there is room.
 
         Raises: Misconfigured, OSError; the chunk is where it was, or only its reason could not be written.
         """
@@ -223,11 +223,9 @@ class Disk:
         kept = self._quarantine / path.name
         while kept.exists():  # set aside before and fetched again since: keep both
             kept = self._quarantine / f"{path.name}-{secrets.token_hex(4)}"
-        moved = False
         with contextlib.suppress(FileNotFoundError), _unless_read_only():
             self._quarantine.mkdir(mode=0o700, exist_ok=True)
             path.rename(kept)
-            moved = True
         self._files.forget(id_)
         line = json.dumps({"chunk": kept.name, "reason": reason}).encode() + b"\n"
         with _unless_read_only(errno.ENOSPC, errno.EDQUOT), (self._quarantine / REASONS).open("a+b") as log:
@@ -237,7 +235,6 @@ class Disk:
             log.write(b"\n" + line if torn else line)
             log.flush()
             os.fsync(log.fileno())
-        return moved
 
     def set_aside_ids(self) -> set[bytes]:
         """The ids of all chunks that were ever set aside here, also those whose file was gone. Raises: OSError."""
@@ -254,8 +251,9 @@ class Disk:
         return {id_ for id_ in ids if len(id_) == CHUNK_ID_BYTES}
 
     def set_aside_count(self) -> int:
-        """Chunk files in the quarantine. Raises: OSError."""
-        return sum(1 for path in self._quarantine.glob("*") if path.name != REASONS)
+        with contextlib.suppress(OSError):  # the disk's owner may have removed the folder
+            return sum(name != REASONS for name in os.listdir(self._quarantine))
+        return 0
 
 
 def is_served(directory: Path) -> bool:

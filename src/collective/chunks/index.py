@@ -5,10 +5,12 @@ Measured with a million: 1.2 s to load, 3 us to look up, 6 us to add.
 
 from __future__ import annotations
 
+import struct
 from collections.abc import Iterable, Iterator
 
+CHUNK_ROW = struct.Struct(">32sI")  # a record: id and encrypted size
 _ID_BYTES = 32
-_RECORD_BYTES = 36
+_RECORD_BYTES = CHUNK_ROW.size
 
 
 class ChunkIndex:
@@ -57,7 +59,7 @@ class ChunkIndex:
     def after(self, id_: bytes) -> tuple[bytes, int] | None:
         """The chunk that follows an id (b"" for the first), in id order; for walks that go on where they stopped."""
         row = self.rows_after(id_, 1)
-        return (row[:_ID_BYTES], int.from_bytes(row[_ID_BYTES:], "big")) if row else None
+        return CHUNK_ROW.unpack(row) if row else None
 
     def rows_after(self, id_: bytes, limit: int) -> bytes:
         """The records past an id, b"" for the first, as they are kept: at most so many, and none at the end alone."""

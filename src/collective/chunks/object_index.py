@@ -11,6 +11,7 @@ from collections.abc import Iterable
 from pathlib import Path
 from typing import Any, NamedTuple, Self
 
+from collective.chunks.backend import GONE
 from collective.core.errors import Full, Misconfigured
 from collective.core.layout import CHUNK_ID_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
 
@@ -141,6 +142,11 @@ class ObjectIndex:
         """From now on the chunk is not here; its object stays."""
         self._run("UPDATE objects SET reason = ? WHERE id = ? AND reason = ''", (reason, id_))
 
-    def all_set_aside(self) -> list[tuple[bytes, str]]:
-        """(chunk, reason) of each."""
-        return self._run("SELECT id, reason FROM objects WHERE reason <> ''")
+    def set_aside_ids(self) -> set[bytes]:
+        return {id_ for (id_,) in self._run("SELECT id FROM objects WHERE reason <> ''")}
+
+    def broken_count(self) -> int:
+        """Objects that were set aside and are not gone, of chunks that have no other object."""
+        whole = "SELECT 1 FROM objects WHERE id = broken.id AND reason = ''"
+        count = f"SELECT count(*) FROM objects broken WHERE reason <> '' AND reason <> ? AND NOT EXISTS ({whole})"
+        return int(self._run(count, (GONE,))[0][0])

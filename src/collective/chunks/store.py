@@ -22,7 +22,7 @@ from collective.chunks.backend import FOLDERS, Backend, NewChunk, ReadOnlyDisk, 
 from collective.chunks.chunk_file import BrokenFileError, trailer_bytes
 from collective.chunks.disk import Disk
 from collective.chunks.encryption import chunk_id, hash_segments, range_of
-from collective.chunks.index import ChunkIndex
+from collective.chunks.index import CHUNK_ROW, ChunkIndex
 from collective.core.disk_errors import disk_error, lacks_inodes
 from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, NotFound, Unreachable
 from collective.core.layout import CHUNK_ID_BYTES, ENCRYPTED_SEGMENT_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
@@ -47,14 +47,16 @@ class ChunkStore:
         self._index = ChunkIndex()
         self._arriving: dict[bytes, Future[None]] = {}
         self._arriving_bytes = 0
-        self._quarantined_count = backend.set_aside_count()
         self._writers = ThreadPoolExecutor(WRITERS, thread_name_prefix="chunk-writer")
         self._closed = False
         for folder in range(FOLDERS):
             self._index.load(folder, backend.load(folder))
         self._disk_errors = 0
         self._last_disk_error: CollectiveError | None = None
-        self._missing = {id_ for id_ in backend.set_aside_ids() if self._index.size_of(id_) is None}
+        self._missing = ChunkIndex()  # sorted, since each status lists them in pages; without sizes
+        for id_ in backend.set_aside_ids():
+            if not self.has(id_):
+                self._missing.add(id_, 0)
 
     @classmethod
     def open(
@@ -153,7 +155,7 @@ class ChunkStore:
             self._arriving_bytes -= size_bytes
             if error is None:
                 self._index.add(id_, size_bytes)
-                self._missing.discard(id_)
+                self._missing.remove(id_)
         if error is None:
             arriving.set_result(None)
         else:
@@ -342,7 +344,7 @@ class ChunkStore:
     def _found(self, id_: bytes, size_bytes: int) -> None:
         with self._lock:
             self._index.add(id_, size_bytes)
-            self._missing.discard(id_)
+            self._missing.remove(id_)
 
     def quarantine(self, id_: bytes, reason: str) -> None:
         """Set a chunk aside with its reason: from then on it counts as absent. An unknown chunk is ignored.
@@ -354,12 +356,11 @@ class ChunkStore:
             if size is None:
                 return
             try:
-                moved = self._backend.set_aside(id_, size, reason)
+                self._backend.set_aside(id_, size, reason)
             except OSError as error:
                 raise disk_error(error, "a broken chunk cannot be set aside") from error
             self._index.remove(id_)
-            self._missing.add(id_)
-            self._quarantined_count += moved
+            self._missing.add(id_, 0)
 
     def delete(self, ids: Iterable[bytes]) -> int:
         """Remove chunks for good; the encrypted bytes of those that were here. Raises: Misconfigured, Unreachable."""
@@ -385,7 +386,7 @@ class ChunkStore:
     def missing(self, after: bytes, limit: int) -> list[bytes]:
         """Ids of chunks that were set aside, also before a restart, and have not come back; in order, past `after`."""
         with self._lock:
-            return sorted(id_ for id_ in self._missing if id_ > after)[:limit]
+            return [id_ for id_, _ in CHUNK_ROW.iter_unpack(self._missing.rows_after(after, limit))]
 
     def status(self) -> lane_pb2.NodeStatusReply:
         """The store's part of its node's status. Raises: Misconfigured (the disk does not answer)."""
@@ -393,9 +394,8 @@ class ChunkStore:
             free_on_disk, refusal = self._backend.free_bytes(), None
         except (Unreachable, ReadOnlyDisk) as error:  # not full: that would have the home delete to make room
             free_on_disk, refusal = 0, error.bare()
+        quarantined_count = self._backend.set_aside_count()
         with self._lock:
-            with contextlib.suppress(OSError):  # the disk's owner may have emptied it
-                self._quarantined_count = self._backend.set_aside_count()
             trouble = self._last_disk_error or refusal
             used, disk_room = self._index.total_bytes, max(0, free_on_disk - self._reserve_bytes)
             return lane_pb2.NodeStatusReply(
@@ -403,7 +403,7 @@ class ChunkStore:
                 used_bytes=used,
                 free_bytes=self._free_bytes(free_on_disk),
                 chunk_count=len(self._index),
-                quarantined_count=self._quarantined_count,
+                quarantined_count=quarantined_count,
                 reserve_bytes=self._reserve_bytes,
                 disk_room_bytes=disk_room,
                 disk_errors=self._disk_errors,

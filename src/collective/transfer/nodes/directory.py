@@ -11,7 +11,6 @@ import contextlib
 import errno
 import itertools
 import math
-import struct
 from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from typing import TypeVar
@@ -19,6 +18,7 @@ from typing import TypeVar
 from google.protobuf.message import Message
 
 from collective.chunks import CandidateNode, rank_nodes
+from collective.chunks.index import CHUNK_ROW
 from collective.core.address import FederatedAddress, parse_address
 from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Full, Refused, Unreachable
@@ -35,7 +35,6 @@ CALL_TIMEOUT_SECONDS = 10.0
 HAS_PER_CALL = 512
 PUSH_TIMEOUT_SECONDS = 900.0  # up to 512 chunks of 8 MiB over a thin line
 CHUNKS_PER_CALL = 8192
-CHUNK_ROW = struct.Struct(">32sI")
 DISK_TIMEOUT_SECONDS = 120.0  # a slow disk takes a while to read, write or delete many large files
 STATUS_SECONDS = 1.0  # what a node said of its free space is good for so long
 
