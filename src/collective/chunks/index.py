@@ -74,14 +74,14 @@ class ChunkIndex:
         return bytes(found)
 
     def __iter__(self) -> Iterator[tuple[bytes, int]]:
-        found = self.after(b"")
-        while found is not None:
-            yield found
-            found = self.after(found[0])
+        for rows in self._folders:
+            yield from CHUNK_ROW.iter_unpack(bytes(rows))  # a copy: the caller may remove chunks meanwhile
 
     def _find(self, id_: bytes) -> tuple[bytearray, int]:
         """The folder's records and the byte where the id stands or belongs."""
         rows = self._folders[id_[0]]
+        if rows[-_RECORD_BYTES:] < id_:  # a node's listing arrives in order
+            return rows, len(rows)
         low, high = 0, len(rows) // _RECORD_BYTES
         while low < high:
             middle = (low + high) // 2
