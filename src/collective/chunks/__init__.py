@@ -32,9 +32,9 @@ from collective.chunks.placement import (
     rank_hosts,
     rank_nodes,
 )
-from collective.chunks.scrub import Finding, Scrubber
+from collective.chunks.scrub import Scrubber
 from collective.chunks.store import ChunkStore
-from collective.core.layout import Run, runs_of
+from collective.core.layout import runs_of
 
 __all__ = [
     "HASH_BYTES",
@@ -43,10 +43,8 @@ __all__ = [
     "ChunkStore",
     "DiskReader",
     "EncryptedChunk",
-    "Finding",
     "OtherDisk",
     "PlacementInput",
-    "Run",
     "Scrubber",
     "SegmentCipher",
     "chunk_id",

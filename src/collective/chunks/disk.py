@@ -161,13 +161,17 @@ class Disk:
 
     # ------------------------------------------------------------ chunk files
 
-    def chunk_path(self, id_: bytes, size_bytes: int) -> Path:
-        return Path(chunk_file(self.directory, id_, size_bytes))
-
     def load(self, folder: int) -> Iterator[tuple[bytes, int]]:
         """(id, encrypted size) of every chunk in one of the 256 folders, by names alone. Raises: OSError."""
-        with os.scandir(self._chunks / f"{folder:02x}") as entries:
-            yield from _parsed(folder, (entry.name for entry in entries))
+        for name in os.listdir(self._chunks / f"{folder:02x}"):  # whatever else lies there is not ours
+            id_hex, _, size_text = name.partition("-")
+            try:
+                id_, size_bytes = bytes.fromhex(id_hex), int(size_text)
+            except ValueError:
+                continue
+            canonical = name == f"{id_.hex()}-{size_bytes}" and len(id_) == CHUNK_ID_BYTES and id_[0] == folder
+            if canonical and 0 < size_bytes <= MAX_ENCRYPTED_CHUNK_BYTES:
+                yield id_, size_bytes
 
     def write(self, chunks: Iterable[NewChunk]) -> None:
         """Write temporary files, and leave them to the committer together."""
@@ -206,7 +210,7 @@ class Disk:
         going = self.temporary / f"deleted-{id_.hex()}-{secrets.token_hex(4)}"
         try:
             with contextlib.suppress(FileNotFoundError), _unless_read_only():
-                self.chunk_path(id_, size_bytes).rename(going)
+                Path(chunk_file(self.directory, id_, size_bytes)).rename(going)
         except OSError as error:
             raise disk_error(error, "a chunk cannot be deleted") from error
         self._files.forget(id_)
@@ -219,7 +223,7 @@ class Disk:
         """
         self.ensure_ours()
         (self.directory / MARKER).stat()  # a disk that is not mounted has lost nothing
-        path = self.chunk_path(id_, size_bytes)
+        path = Path(chunk_file(self.directory, id_, size_bytes))
         kept = self._quarantine / path.name
         while kept.exists():  # set aside before and fetched again since: keep both
             kept = self._quarantine / f"{path.name}-{secrets.token_hex(4)}"
@@ -296,16 +300,3 @@ def _take_marker(directory: Path, expected: str | None) -> tuple[int, str]:
         os.close(descriptor)
         raise
     return descriptor, marker
-
-
-def _parsed(folder: int, names: Iterable[str]) -> Iterator[tuple[bytes, int]]:
-    """Chunks by their file names; whatever else lies there is not ours."""
-    for name in names:
-        id_hex, _, size_text = name.partition("-")
-        try:
-            id_, size_bytes = bytes.fromhex(id_hex), int(size_text)
-        except ValueError:
-            continue
-        canonical = name == f"{id_.hex()}-{size_bytes}" and len(id_) == CHUNK_ID_BYTES and id_[0] == folder
-        if canonical and 0 < size_bytes <= MAX_ENCRYPTED_CHUNK_BYTES:
-            yield id_, size_bytes

@@ -18,17 +18,15 @@ class ChunkIndex:
 
     def __init__(self) -> None:
         self._folders = [bytearray() for _ in range(256)]
-        self._count = 0
         self.total_bytes = 0
 
     def __len__(self) -> int:
-        return self._count
+        return sum(map(len, self._folders)) // _RECORD_BYTES
 
     def load(self, folder: int, chunks: Iterable[tuple[bytes, int]]) -> None:
         """Fill one empty folder at once."""
         rows = sorted(id_ + size.to_bytes(4, "big") for id_, size in chunks)
         self._folders[folder] = bytearray().join(rows)
-        self._count += len(rows)
         self.total_bytes += sum(int.from_bytes(row[_ID_BYTES:], "big") for row in rows)
 
     def size_of(self, id_: bytes) -> int | None:
@@ -44,7 +42,6 @@ class ChunkIndex:
         rows, at = self._find(id_)
         if rows[at : at + _ID_BYTES] != id_:
             rows[at:at] = id_ + size_bytes.to_bytes(4, "big")
-            self._count += 1
             self.total_bytes += size_bytes
 
     def remove(self, id_: bytes) -> None:
@@ -53,7 +50,6 @@ class ChunkIndex:
         row = rows[at : at + _RECORD_BYTES]
         if row[:_ID_BYTES] == id_:
             del rows[at : at + _RECORD_BYTES]
-            self._count -= 1
             self.total_bytes -= int.from_bytes(row[_ID_BYTES:], "big")
 
     def after(self, id_: bytes) -> tuple[bytes, int] | None:
