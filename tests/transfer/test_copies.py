@@ -642,3 +642,16 @@ async def test_a_full_host_gets_few_offers_and_all_copies_soon_after_it_has_room
     await calls_in(2)
     world.federation.sync()
     assert copies_to_send(alice) == []
+
+
+async def test_a_node_that_stores_nothing_is_not_blamed_on_the_holders(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    film, (alice, bob, _) = a_film(world, [ALICE, BOB]), world.federation.catalogs.values()
+    holdings.hold(bob.writer, film[0], [film[1]])
+    world.federation.sync()
+    monkeypatch.setattr(Holder, "read", AsyncMock(side_effect=lambda *wanted, hashes: (0, len(wanted[-1]))))
+    pages = list(alice.reader.pages_of(alice.reader.layout(*film)))
+    store = AsyncMock(side_effect=Unreachable("node-01 does not answer"))
+    with pytest.raises(Unreachable, match=r"^node-01"):
+        await anext(world.maker().elsewhere.bring(film, pages, chunks_of_pages(pages), store))

@@ -329,7 +329,7 @@ async def test_an_owner_with_a_new_disk_gives_up_no_copy(world: World) -> None:
 
 async def test_files_that_nobody_can_send_hold_up_no_others(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each lost file gets its turn, however many that wait for an absent home stand before it."""
-    monkeypatch.setattr(holdings, "LOST_PER_ROUND", 1)
+    monkeypatch.setattr(holdings, "LOST_PER_QUERY", 1)
     holdings.lose(world.alice.writer, [(world.store, version) for version in world.versions])
     world.disks[ALICE].chunks.clear()
     care = repair(world)
@@ -708,3 +708,17 @@ async def test_a_file_that_no_home_has_room_for_keeps_no_other_from_leaving(
     await leaving.tick(0.0)
     assert list(leaving.leaving) == [fitting]
     assert not leaving.stuck
+
+
+async def test_a_lost_library_is_retried_by_samples_until_a_holder_is_back(world: World) -> None:
+    versions = put_versions(world.alice, world.store, 1500, [ALICE, BOB])
+    holdings.lose(world.alice.writer, [(world.store, version) for version in versions])
+    care = repair(world)
+    care._pull = pull = AsyncMock(side_effect=Unreachable("no holder answers"))
+    for now in range(200):
+        await care.tick(now)
+    assert 1500 < pull.call_count < 1650
+    pull.side_effect = None
+    for now in range(200, 270):
+        await care.tick(now)
+    assert holdings.versions_lost(world.alice.writer) == []

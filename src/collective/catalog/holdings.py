@@ -15,7 +15,7 @@ from collective.wire import feed_pb2
 EXCEPTIONS_INLINE = 64  # in the form for readers that know no names
 NAMES_PER_STATEMENT = 16_384  # 300 KiB of an entry
 BROKEN_NAMED = 256  # in that form, of what this home wrote: each statement repeats them
-LOST_PER_ROUND = 256
+LOST_PER_QUERY = 16_384  # each query sorts them all
 ANY_NUMBER = 1 << 30  # of copies
 FIRST_HOSTS = 2  # at least, that state at once how far they have a feed
 
@@ -240,7 +240,7 @@ def all_lost_here(writer: FeedWriter) -> set[tuple[bytes, bytes]]:
 def versions_lost(writer: FeedWriter, left_out: int = 0) -> list[tuple[bytes, bytes]]:
     """(store, version) that are to be here, are not whole, and are wanted from other holders; first those that one has.
     They are what this home wrote, and in its own DataStores what the writer does not send: lost or unnamed there.
-    `LOST_PER_ROUND` at most, without the first `left_out`."""
+    `LOST_PER_QUERY` at most, without the first `left_out`. Not for event loops."""
     return writer.database.rows(
         f"SELECT v.feed_id, v.version_id FROM {_LOST_HERE} CROSS JOIN datastores d ON d.feed_id = v.feed_id"
         " CROSS JOIN feeds f ON f.feed_id = v.feed_id"
@@ -250,7 +250,7 @@ def versions_lost(writer: FeedWriter, left_out: int = 0) -> list[tuple[bytes, by
         " JOIN members m ON m.domain = c.domain AND NOT m.removed WHERE c.feed_id = v.feed_id"
         " AND c.version_id = v.version_id AND c.held AND c.domain <> ?1), v.seq LIMIT ?2 OFFSET ?3",
         writer.own_domain,
-        LOST_PER_ROUND,
+        LOST_PER_QUERY,
         left_out,
     )
 
@@ -398,6 +398,12 @@ def is_wanted_at(writer: FeedWriter, version: tuple[bytes, bytes], domain: str) 
     """Whether a version (store, version) is placed on a member, and not released."""
     query = "SELECT 1 FROM copies WHERE feed_id = ? AND version_id = ? AND domain = ? AND NOT released"
     return writer.database.has(query, *version, domain)
+
+
+def is_missing_here(writer: FeedWriter, version: tuple[bytes, bytes]) -> bool:
+    """Whether this home is to hold a version (store, version), and does not."""
+    own = writer.own_domain
+    return is_wanted_at(writer, version, own) and own not in writer.reader.holders(*version)
 
 
 def holds_copies(writer: FeedWriter, store_id: bytes, domain: str) -> bool:

@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections import Counter, defaultdict, deque
+from collections import Counter, deque
 from collections.abc import Iterable
 from dataclasses import dataclass, field
 
@@ -26,6 +26,7 @@ from collective.catalog.retention.surplus_copies import Version
 from collective.chunks.index import ChunkIndex
 from collective.core.address import FederatedAddress
 from collective.core.backoff import Backoff
+from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, Corrupt, Full, Refused
 from collective.transfer.nodes.absent_nodes import absent_nodes
 from collective.transfer.nodes.chunk_guard import ChunkGuard
@@ -39,6 +40,27 @@ COMPARE_SECONDS = 86_400.0
 TOGETHER_SECONDS = 2.0  # the files fetched within it share a journal entry
 LOSSES_SECONDS = 60.0  # between two looks at the same missing chunks
 COMPARE_SLICE_SECONDS = 1.0  # then broken chunks have their turn
+REST_PER_FAILURE_SECONDS, LONGEST_REST_SECONDS = 0.2, 6 * 3600.0  # between two passes; a failure costs 1 to 2 ms
+LOGGED_FAILURES, KEPT_FAILURES = 10, 256  # of a pass
+
+
+@dataclass
+class _Pass:
+    """One attempt at each lost version. The more of them fail, the later the next pass begins, unless a sample of the
+    failures succeeds before: a home may wait for weeks with a whole library lost."""
+
+    waiting: deque[Version] = field(default_factory=deque)
+    is_listed: bool = False  # no version follows those that wait
+    has_new_losses: bool = False  # since its beginning: they wait for no rest
+    failures: int = 0
+    samples: list[Version] = field(default_factory=list)  # the 1st, 2nd, 4th, 8th … failure
+    next_at: float = 0.0  # monotonic seconds
+
+    def note_failure(self, version: Version, now: float) -> None:
+        self.next_at = now + min(LONGEST_REST_SECONDS, self.failures * REST_PER_FAILURE_SECONDS)
+        self.failures += 1
+        if self.failures.bit_count() == 1:
+            self.samples.append(version)
 
 
 @dataclass
@@ -50,14 +72,15 @@ class ChunkRepair:
     tickets: TicketIssuer
     elsewhere: Elsewhere
     guard: ChunkGuard = field(default_factory=ChunkGuard)
-    reasons: dict[bytes, str] = field(default_factory=dict)  # version -> why it could not be made whole yet
+    reasons: dict[bytes, str] = field(default_factory=lambda: BoundedMap(KEPT_FAILURES))  # version -> its failure
     _reported: set[Version] = field(default_factory=set)  # by `check_soon`
     _affected: dict[bytes, set[Version]] = field(default_factory=dict)  # missing chunk -> versions that list it
     _repaired: dict[FederatedAddress, set[bytes]] = field(default_factory=dict)  # missing there, and on another node
-    _pauses: dict[bytes, Backoff] = field(default_factory=lambda: defaultdict(lambda: Backoff(1.0, 60.0)))  # by version
+    _pauses: dict[bytes, Backoff] = field(default_factory=lambda: BoundedMap(KEPT_FAILURES))  # by version
     _losses: object = None  # the missing chunks of each node, and the change counter, at the last look …
     _losses_due: float = 0.0  # … which holds until then, in monotonic seconds
-    _left_out: int = 0  # lost versions that were tried in vain, while others wait behind them
+    _pass: _Pass = field(default_factory=_Pass)
+    _none_lost_at: int = -1  # the catalogue's change counter
     _compared: Version = (b"", b"")  # up to there in this round of comparing
     _compare_at: float = 0.0  # monotonic seconds
     _chains: object = None  # the epochs that it was compared at: a new one may bring back what was given up
@@ -85,38 +108,58 @@ class ChunkRepair:
             await self._compare_some(now)
             if self.catalog.clock.monotonic() - began >= COMPARE_SLICE_SECONDS:
                 break
-        lost = holdings.versions_lost(self.catalog.writer, self._left_out)
-        waiting = deque(lost)
-        while waiting:
-            await self._make_some_whole(waiting, now)
-        if len(lost) < holdings.LOST_PER_ROUND:
-            self._left_out = 0  # all were looked at: from the beginning
+        await self._repair_some(now)
 
-    async def _make_some_whole(self, waiting: deque[Version], now: float) -> None:
-        """Take versions and fetch them, one after the other. What came within a moment is stated together: a home that
-        lost a disk with a hundred thousand photos would else write as many entries."""
+    async def _repair_some(self, now: float) -> None:
+        """Go on in the pass over the lost versions; after it, retry its samples until the next pass is due."""
+        counter, current = self.catalog.reader.change_counter(), self._pass
+        if counter == self._none_lost_at:
+            return
+        if current.is_listed and not current.waiting:
+            rests = now < current.next_at and not current.has_new_losses
+            if rests and not await self._make_some_whole(_Pass(deque(current.samples)), now):
+                return
+            self._pass = current = _Pass()
+        if not current.waiting:
+            lost = await asyncio.to_thread(holdings.versions_lost, self.catalog.writer, current.failures)
+            current.waiting.extend(lost)
+            current.is_listed = len(lost) < holdings.LOST_PER_QUERY
+            if not lost and not current.failures:
+                self._none_lost_at = counter
+        await self._make_some_whole(current, now)
+
+    async def _make_some_whole(self, current: _Pass, now: float) -> bool:
+        """Fetch versions for a moment; whether any is whole now. They are stated together: a home that lost a disk
+        with a hundred thousand photos would else write as many entries."""
         began, whole = self.catalog.clock.monotonic(), list[Version]()
         async with contextlib.AsyncExitStack() as needing:
-            while waiting and (not whole or self.catalog.clock.monotonic() - began < TOGETHER_SECONDS):
-                version = waiting.popleft()
-                if self._pauses[version[1]].until <= now and await self._is_fetched(version, now, needing):
-                    whole.append(version)
-                else:
-                    self._left_out += 1
+            while current.waiting and self.catalog.clock.monotonic() - began < TOGETHER_SECONDS:
+                version = current.waiting.popleft()
+                if version[1] in self._pauses and now < self._pauses[version[1]].until:
+                    current.note_failure(version, now)
+                elif holdings.is_missing_here(self.catalog.writer, version):  # the list may be days old
+                    try:
+                        await self._fetch(version, needing)
+                        whole.append(version)
+                    except CollectiveError as error:
+                        self._failed(current, version, error.message, now)
             await self._state_whole(whole)
+        for _, version_id in whole:
+            self.reasons.pop(version_id, None)
+            self._pauses.pop(version_id, None)
+        return bool(whole)
 
-    async def _is_fetched(self, version: Version, now: float, needing: contextlib.AsyncExitStack) -> bool:
-        try:
-            await self._fetch(version, needing)
-        except CollectiveError as error:
-            if self.reasons.get(version[1]) != error.message:  # else the log would say it every minute for a month
-                self.catalog.observer.warning("refetch.failed", version=version[1].hex(), reason=error.message)
-            self.reasons[version[1]] = error.message
-            self._pauses[version[1]].begin(now)
-            return False
-        self.reasons.pop(version[1], None)
-        self._pauses.pop(version[1], None)
-        return True
+    def _failed(self, current: _Pass, version: Version, reason: str, now: float) -> None:
+        current.note_failure(version, now)
+        if self.reasons.get(version[1]) != reason and current.failures <= LOGGED_FAILURES:
+            self.catalog.observer.warning("refetch.failed", version=version[1].hex(), reason=reason)
+        self.reasons[version[1]] = reason
+        self._pauses[version[1]] = pause = self._pauses.get(version[1]) or Backoff(1.0, 60.0)
+        pause.begin(now)
+
+    async def _lose(self, versions: list[Version]) -> None:
+        await self.catalog.change(holdings.lose, versions)
+        self._pass.has_new_losses = True
 
     def check_soon(self, version: Version) -> None:
         """Chunks of it were not found. The last comparison has missed that if its change was still queued."""
@@ -173,7 +216,7 @@ class ChunkRepair:
             if self.catalog.own_domain in self.catalog.reader.holders(*version) and await self._lacking(version)
         ]
         if lost:
-            await self.catalog.change(holdings.lose, lost)
+            await self._lose(lost)
             self.catalog.observer.error("refetch.lost", versions=len(lost), chunks=len(missing))
         waiting = await asyncio.to_thread(holdings.all_lost_here, self.catalog.writer) if suspects else set()
         self.nodes.unrepaired = {id_ for id_, versions in self._affected.items() if versions & waiting}
@@ -198,13 +241,11 @@ class ChunkRepair:
         lost = [version for version, listed in absent.items() if any(id_ not in there[version[0]] for id_, _ in listed)]
         lacks_lists = bool(without_list)
         # released once, and a later epoch took that back; or, looked at when all others were, lost and not had back yet
-        wants_lists = lacks_lists or (
-            not versions and any(map(self._has_no_list, holdings.versions_lost(self.catalog.writer)))
-        )
+        wants_lists = lacks_lists or (not versions and await asyncio.to_thread(self._lost_one_has_no_list))
         if wants_lists and not missing_pages.pages_wanted(self.catalog.reader):
             await self.catalog.change(missing_pages.want_pages)
         if lost:
-            await self.catalog.change(holdings.lose, lost)
+            await self._lose(lost)
             self.catalog.observer.error("refetch.lost", versions=len(lost))
         if beginning != self._beginnings:
             return  # a node was withdrawn meanwhile, and may be among those that answered
@@ -232,6 +273,9 @@ class ChunkRepair:
             if any(listing.size_of(id_) != size for id_, size in listed):
                 absent[version] = listed
         return absent, set(filter(self._has_no_list, versions))
+
+    def _lost_one_has_no_list(self) -> bool:
+        return any(map(self._has_no_list, holdings.versions_lost(self.catalog.writer)))
 
     def _has_no_list(self, version: Version) -> bool:
         return any(self.catalog.reader.page(name) is None for name in self.catalog.reader.layout(*version).pages[:1])

@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from collective.catalog import Catalog
 from collective.catalog.retention.surplus_copies import Version
 from collective.core.address import FederatedAddress
-from collective.core.errors import CollectiveError, Corrupt, Full, NotFound, Unreachable
+from collective.core.errors import CollectiveError, Corrupt, NotFound, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, MAX_ENCRYPTED_CHUNK_BYTES, ids_in_page
 from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataHandler
@@ -70,24 +70,26 @@ class Elsewhere:
         store: Callable[[bytes, memoryview], Awaitable[object]],
     ) -> AsyncIterator[int]:
         """Hand (id, encrypted bytes) of each of these chunks to `store`, by the version's public pages; yields each
-        size. Raises: Unreachable with each holder's reason, Full (from `store`)."""
+        size. Raises: Unreachable with each holder's reason, what `store` raises."""
         sources = [
             _Source(Holder(domain, *version, self.provider, self.connections, self.catalog.clock))
             for domain in self.holders(version, partial_too=True)
         ]
         page_of = {id_: index for index, page in enumerate(pages) for id_ in ids_in_page(page)}
-        buffer = memoryview(bytearray(MAX_ENCRYPTED_CHUNK_BYTES))
+        largest_bytes = max((size for _, size in chunks), default=0)
+        buffer = memoryview(bytearray(min(largest_bytes, MAX_ENCRYPTED_CHUNK_BYTES)))
         for id_, size in chunks:
             reasons, index = [], page_of[id_]
             for source in sources.copy():
-                holder = source.holder
+                holder, was_read = source.holder, False
                 try:
                     await source.read(id_, index, pages[index], buffer[:size])
+                    was_read = True
                     await store(id_, buffer[:size])
                     break
-                except Full:  # where it was to go
-                    raise
                 except CollectiveError as error:
+                    if was_read and not isinstance(error, Corrupt):  # not the holder's fault
+                        raise
                     sources.remove(source)
                     sources.append(_Source(holder))  # asked last: an absent one would cost each chunk a timeout
                     reasons.append(f"{holder.domain}: {error.message}")

@@ -47,6 +47,7 @@ FIRST_PAUSE_SECONDS = 0.5
 LAST_PAUSE_SECONDS = 60.0  # and as much more for each round of refused versions that wait already …
 LONGEST_PAUSE_SECONDS = 3600.0  # … up to this: a full host may refuse a whole library for weeks
 RETRIES_IN_A_ROW = 3  # rounds of what is offered again; then the list has a turn, however much is due
+LOGGED_REFUSALS = 10
 WITHDRAW_SECONDS = 30.0  # between two entries that take unwanted versions off a member
 LIST_SECONDS = 600.0  # after which a list is begun anew: what was passed over may be readable here by then
 
@@ -82,6 +83,7 @@ class _Progress:
     small: bool  # whether it sends the small versions
     after: int = 0
     begun_at: float = 0.0
+    logged_at: float = 0.0
     retries: int = 0  # rounds since the list had its turn
     silence: Backoff = field(default_factory=_backoff)  # after the member did not answer
     pauses: dict[int, Backoff] = field(default_factory=dict)  # of refused versions, by number
@@ -232,8 +234,13 @@ class ReplicaSender:
         self.catalog.observer.warning("repair.failed", member=member, version=version_id.hex(), reason=reason)
 
     def _put_off(self, member: str, progress: _Progress, missing: MissingCopy, reason: str) -> None:
-        progress.put_off(missing.number, self.catalog.clock.monotonic())
-        self._failed(member, reason, missing.version_id)
+        """Of many refused versions, one in a minute is logged."""
+        now = self.catalog.clock.monotonic()
+        progress.put_off(missing.number, now)
+        self.reasons[member] = reason
+        if len(progress.pauses) <= LOGGED_REFUSALS or now - progress.logged_at >= LAST_PAUSE_SECONDS:
+            progress.logged_at = now
+            self._failed(member, reason, missing.version_id)
 
     def _readable(self, member: str, progress: _Progress, found: Sequence[MissingCopy]) -> Iterator[_Copy]:
         """Those whose pages are here."""
