@@ -114,6 +114,10 @@ def test_a_damaged_file_that_was_put_anew_is_read_and_its_change_discarded(alice
     number = number_in_status(alice)
     assert "/media/log" in alice.ok("pending", "--discard", number, "--dry-run").out
     assert alice.ok("pending", "--discard", "--all", "--json").json["discarded"] == 0
+    for more in ((), ("--dry-run",)):
+        left = alice.ok("pending", "--discard", "--all", *more)
+        assert f"pending --discard {number}" in left.err
+        assert "Nothing is held up" not in left.out
     assert [row["number"] for row in alice.ok("pending", "--json").json["pending"]] == [int(number)]
     assert alice.ok("pending", "--discard", number, "--json").json["discarded"] == 1
     assert not alice.ok("pending", "--json").json["pending"]

@@ -115,6 +115,12 @@ def pending(discarded: tuple[str, ...], every: bool, more: tuple[str, ...], dry_
         print_result({"discarded": count}, [f"Discarded {count}."])
         return
     changes = _pending_changes(home)
+    unsent_journals = read_unsent(home.mounts)
+    if every and (left := [str(number) for journal in unsent_journals for number in sorted(discardable(journal))]):
+        note(
+            "--all leaves unsent changes of mounts, which may still be sent;"
+            f" to give them up: collective pending --discard {' '.join(left)}"
+        )
     if every and not dry_run:
         count = 0
         while numbers := _refused(changes):  # the list is cut where it is long
@@ -122,7 +128,6 @@ def pending(discarded: tuple[str, ...], every: bool, more: tuple[str, ...], dry_
             changes = _pending_changes(home)
         print_result({"discarded": count}, [f"Discarded {count}."])
         return
-    unsent_journals = read_unsent(home.mounts)
     journals = [journal for journal in unsent_journals if journal.reason]
     if discarded:
         numbers = numbers or _refused(changes)
@@ -141,9 +146,8 @@ def pending(discarded: tuple[str, ...], every: bool, more: tuple[str, ...], dry_
         say_lines(unsent_lines(journal))
     if not changes and not journals:
         under_way = sum(journal.changes for journal in unsent_journals)
-        say(
-            "Nothing is held up." + (f" {format_count(under_way, 'change')} of mounts on the way." if under_way else "")
-        )
+        on_the_way = f" {format_count(under_way, 'change')} of mounts on the way." if under_way else ""
+        say("Nothing would be discarded." if discarded else f"Nothing is held up.{on_the_way}")
 
 
 def _versions_of(home: HomeFolder, path: bytes, owner: str) -> list[control_pb2.FileVersion]:
