@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
@@ -74,3 +75,23 @@ def test_the_root_holder_is_told_what_only_it_can_do(federation: Federation) -> 
     assert "no coordinator is running" in refused.err
     alice.start()
     assert "no member can be admitted" in alice.run("federation", "leave").out
+
+
+def test_the_local_proxies_of_a_removed_member_are_closed(federation: Federation) -> None:
+    alice = federation.found(storage="")
+    federation.join("bob")
+    federation.join("carol")
+    alice.start()
+    wait_for((alice.path / "peers.json").exists, "the peer directory")
+    saved = json.loads((alice.path / "peers.json").read_text())
+
+    def listening(name: str) -> int:
+        (proxy,) = (end for end in saved[f"{name}.media.collective"] if end["type"] == "line")
+        sockets = Path("/proc/net/tcp").read_text()
+        ports = (int(proxy[key].rpartition(":")[2]) for key in ("grpc", "lane"))
+        return sum(f"0100007F:{port:04X} 00000000:0000 0A" in sockets for port in ports)
+
+    assert listening("bob") == 2
+    alice.ok("federation", "remove", "bob@media.collective", "--now")
+    wait_for(lambda: not listening("bob"), "bob's proxies to be closed")
+    assert listening("carol") == 2

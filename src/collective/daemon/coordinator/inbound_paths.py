@@ -76,6 +76,7 @@ class InboundPaths:
     async def _keep_book(self) -> None:
         """Save the peer directory, so that other processes of this home also find members that have just joined."""
         self.context.book.keep()
+        self.context.paths.connector.close_proxies(self.context.catalog.reader.removed_members())
 
     def _data_ports(self) -> dict[str, list[str]]:
         """The data ports of the connected members, as they reported them."""

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container
 
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Unreachable
@@ -45,7 +45,7 @@ class Connector:
 
     def __init__(self) -> None:
         self._openers: dict[str, Opener] = {}
-        self._ports: dict[tuple[str, str], tuple[str, socket.socket]] = {}
+        self._ports: dict[tuple[FederatedAddress, str], tuple[str, asyncio.Task[None]]] = {}
         self._tasks = Tasks()
 
     def add(self, kind: str, opener: Opener) -> None:
@@ -66,21 +66,25 @@ class Connector:
         """The address that gRPC dials to reach the component over this path."""
         if not indirect_kind(place):
             return place
-        key = (str(peer), place)
+        key = (peer, place)
         if key not in self._ports:
             listener = socket.create_server(("127.0.0.1", 0), backlog=BACKLOG)
             listener.setblocking(False)
-            self._ports[key] = f"127.0.0.1:{listener.getsockname()[1]}", listener
-            self._tasks.start(
+            accepting = self._tasks.start(
                 accept_from(listener, lambda arrived, _: self._tasks.start(self._join(arrived, peer, place)))
             )
+            accepting.add_done_callback(lambda _: listener.close())
+            self._ports[key] = f"127.0.0.1:{listener.getsockname()[1]}", accepting
         return self._ports[key][0]
+
+    def close_proxies(self, domains: Container[str]) -> None:
+        """Stop listening for connections to these members."""
+        for key in [key for key in self._ports if key[0].domain in domains]:
+            self._ports.pop(key)[1].cancel()
 
     async def close(self) -> None:
         """End the joined connections, and stop listening."""
         await self._tasks.cancel()
-        for _, listener in self._ports.values():
-            listener.close()
         self._ports.clear()
 
     async def _join(self, arrived: socket.socket, peer: FederatedAddress, place: str) -> None:
