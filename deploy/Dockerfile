@@ -9,7 +9,8 @@ COPY . /source
 RUN /opt/collective/bin/pip install --no-cache-dir --no-deps /source
 
 FROM debian:12-slim
-RUN apt-get update && apt-get install -y --no-install-recommends fuse3 python3 && rm -rf /var/lib/apt/lists/*
+RUN apt-get update && apt-get install -y --no-install-recommends ca-certificates fuse3 python3 \
+      && rm -rf /var/lib/apt/lists/*
 COPY --from=build /opt/collective /opt/collective
 ENV PATH=/opt/collective/bin:/usr/sbin:/usr/bin:/sbin:/bin COLLECTIVE_HOME=/configs STORAGE_PATH=/storage
 VOLUME ["/configs", "/storage"]

@@ -59,3 +59,9 @@ def test_the_recipe_starts_a_coordinator() -> None:
     accept(json.loads(line[1]))
     for source in re.findall(r"^COPY ([^-\s]\S*)", recipe, flags=re.M):
         assert (DEPLOY.parent / source).exists()
+
+
+def test_the_image_has_certificate_authorities() -> None:
+    """Alerts and object stores need them. Debian's image has none, and its python3 only recommends them."""
+    last_stage = (DEPLOY / "Dockerfile").read_text().rpartition("\nFROM ")[2]
+    assert "ca-certificates" in last_stage.split()
