@@ -5,6 +5,8 @@ from __future__ import annotations
 import subprocess
 import sys
 
+import pytest
+
 PROGRAM = """
 import resource
 from collective.daemon.runtime import run
@@ -22,3 +24,26 @@ def test_a_process_opens_as_many_files_as_the_system_allows() -> None:
     """Shells and systemd begin with far fewer."""
     done = subprocess.run([sys.executable, "-c", PROGRAM], capture_output=True, text=True, timeout=30, check=True)
     assert done.stdout == "80\n"
+
+
+HUNG_UP = """
+import asyncio, signal
+from collective.daemon.runtime import run, until_stopped
+
+async def main():
+    later = asyncio.Event()
+    asyncio.get_running_loop().add_signal_handler(signal.SIGUSR1, later.set)
+    with until_stopped() as stop:
+        signal.raise_signal(signal.SIGHUP)
+        signal.raise_signal(signal.SIGUSR1)
+        await later.wait()
+        return stop.is_set()
+
+print(run(main()))
+"""
+
+
+@pytest.mark.parametrize(("prefix", "stops"), [(["env", "--default-signal=HUP"], True), (["nohup"], False)])
+def test_a_closed_terminal_stops_a_process_except_under_nohup(prefix: list[str], stops: bool) -> None:
+    command = [*prefix, sys.executable, "-c", HUNG_UP]
+    assert subprocess.run(command, capture_output=True, text=True, timeout=30, check=True).stdout == f"{stops}\n"

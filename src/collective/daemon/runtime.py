@@ -149,10 +149,12 @@ def first_error(error: BaseException) -> BaseException:
 
 @contextlib.contextmanager
 def until_stopped() -> Iterator[asyncio.Event]:
-    """An event that SIGTERM, SIGINT and SIGHUP set, for as long as the context lasts."""
+    """An event that SIGTERM, SIGINT and SIGHUP (except under `nohup`) set, for as long as the context lasts."""
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
-    signals = (signal.SIGTERM, signal.SIGINT, signal.SIGHUP)
+    signals = [signal.SIGTERM, signal.SIGINT]
+    if signal.getsignal(signal.SIGHUP) is not signal.SIG_IGN:
+        signals.append(signal.SIGHUP)
 
     def stopping() -> None:
         notify_service_manager("STOPPING=1")
