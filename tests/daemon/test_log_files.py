@@ -131,3 +131,21 @@ def test_a_log_that_was_emptied_in_place_is_followed_on(tmp_path: Path) -> None:
     for text in ("a long first line", "137"):
         log.write_text(f"{text}\n")
         assert [logged.text for logged in tail.new()] == [text]
+
+
+def test_a_log_that_is_stderr_is_cut_too(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """As that of the coordinator's node, and of a mount in the background. Their last error is still found."""
+    monkeypatch.setattr(log_files, "MOST_BYTES", 2000)
+    monkeypatch.setattr(log_files, "LAST_BYTES", 100)
+    log = tmp_path / "node.log"
+    log.write_text("\n" * 1999)
+    with log.open("a") as stderr:
+        observer, tail, followed = LogObserver(stderr, kept=log), LogTail(log, "node"), []
+        assert not list(tail.new())
+        for number in range(100):
+            observer.info("nodes.silent", number=number)
+            followed += [logged.fields["number"] for logged in tail.new()]
+        print("collective: no disk", file=stderr)
+    assert followed == list(range(100))
+    assert sum(path.stat().st_size for path in tmp_path.iterdir()) < 2 * 2100
+    assert last_error(log, 1999) == ("no disk", "")

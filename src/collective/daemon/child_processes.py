@@ -56,7 +56,6 @@ class NodeChild:
             await asyncio.sleep(pause.next())
 
     async def _run_one(self) -> None:
-        cut_log(self._log_path)
         since = self._log_path.stat().st_size if self._log_path.exists() else 0
         process = await start_process(self._arguments, self._log_path, stdin=asyncio.subprocess.PIPE)
         self.pid, self._began = process.pid, self._clock.monotonic()

@@ -18,7 +18,7 @@ from typing import IO, Any
 PROCESSES = ("coordinator", "node", "mount")
 LEVELS = ("debug", "info", "warning", "error")
 MOST_BYTES = 8 << 20  # of one log; as much again is kept of what was before
-LAST_BYTES = 1 << 20  # a process that ends at its start says little
+LAST_BYTES = 1 << 20  # of a log, searched for the error that a process ended with
 ERROR_MARK = "collective: "  # begins what a process prints when it ends with an error
 # Earlier versions logged no severity; their events' names end with what happened.
 _OLD_ERROR = re.compile(r"(unexpected|broken|lost|fork|failed)$")
@@ -26,39 +26,29 @@ _OLD_WARNING = re.compile(r"(ended|late|silent|refused|held|warning|unavailable|
 
 
 class LogFile:
-    """Takes what a process also writes to stderr, unless that is this very file. Thread-safe."""
+    """Takes what a process also writes to stderr. Where that is this very file, it only rotates it. Thread-safe."""
 
     def __init__(self, path: Path, stderr: IO[str]) -> None:
         self._path = path
-        self._descriptor = -1
+        self._descriptor, self._is_stderr = -1, False
         self._lock = threading.RLock()  # the garbage collector may log in the middle of a line
         with contextlib.suppress(OSError, ValueError):
-            status = os.fstat(stderr.fileno())
-            if path.exists() and os.path.samestat(status, path.stat()):
-                return
-        self._open()
+            self._is_stderr = os.path.samestat(os.fstat(stderr.fileno()), path.stat())
+        with contextlib.suppress(OSError):
+            self._descriptor = stderr.fileno() if self._is_stderr else self._open()
 
     def write(self, line: str) -> None:
         """A full disk loses lines and nothing else."""
         with self._lock, contextlib.suppress(OSError):
-            if self._descriptor >= 0 and os.fstat(self._descriptor).st_size > MOST_BYTES:
-                self._turn()
-            if self._descriptor >= 0:
+            if os.fstat(self._descriptor).st_size > MOST_BYTES:
+                cut_log(self._path)  # unless another process of the same log just did
+                with open(self._open(), "ab") as fresh:
+                    os.dup2(fresh.fileno(), self._descriptor, inheritable=self._is_stderr)
+            if not self._is_stderr:
                 os.write(self._descriptor, line.encode(errors="replace") + b"\n")
 
-    def _open(self) -> None:
-        with contextlib.suppress(OSError):
-            self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
-
-    def _turn(self) -> None:
-        """Begin a new file, unless another process of the same log just did."""
-        full, self._descriptor = self._descriptor, -1
-        try:
-            if os.path.samestat(os.fstat(full), self._path.stat()):
-                self._path.replace(self._path.with_suffix(".log.1"))
-        finally:
-            os.close(full)  # once: its number may belong to a database a moment later
-            self._open()
+    def _open(self) -> int:
+        return os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
 
 
 @dataclass(frozen=True)
@@ -154,7 +144,8 @@ def last_error(path: Path, since_bytes: int) -> tuple[str, str]:
     """Why a process ended that began to log at `since_bytes`: its message and remedy, "" for none."""
     try:
         with path.open("rb") as file:
-            file.seek(since_bytes)
+            size = file.seek(0, os.SEEK_END)  # less than `since_bytes` when the log was rotated
+            file.seek(max(since_bytes if since_bytes <= size else 0, size - LAST_BYTES))
             lines = file.read(LAST_BYTES).decode(errors="replace").splitlines()
     except OSError:
         return "", ""
@@ -166,7 +157,7 @@ def last_error(path: Path, since_bytes: int) -> tuple[str, str]:
 
 
 def cut_log(path: Path) -> None:
-    """Put a log aside that grew large, before a process begins to write into it."""
+    """Put a log aside that grew large."""
     with contextlib.suppress(OSError):
         if path.stat().st_size > MOST_BYTES:
             path.replace(path.with_suffix(".log.1"))

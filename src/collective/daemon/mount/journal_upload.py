@@ -51,7 +51,7 @@ async def recover_journals(home: Home, clock: Clock) -> None:
 
     A mount that starts meanwhile ends this process, and goes on with what is left. Raises: Full, Unreachable (disk).
     """
-    observer = LogObserver(sys.stderr)
+    observer = LogObserver(sys.stderr, kept=home.path / "mount.log")
     folder = _journals(home, JournalSettings(), observer)
     journal = await folder.open_left()
     if journal is None:
