@@ -50,7 +50,12 @@ class NodeChild:
         """Restart the node with pauses that double while it keeps ending soon. Ends only by cancellation."""
         pause = Backoff(0.5, 5.0)  # readers and writers of this home wait for it
         while True:
-            await self._run_one()
+            self._began = self._clock.monotonic()
+            try:
+                await self._run_one()
+            except OSError as error:  # no memory, no descriptors
+                self._last_error = f"its process cannot be started: {error}", ""
+                self._observer.error("node.not_started", reason=str(error))
             if self._clock.monotonic() - self._began > STEADY_SECONDS:
                 pause.reset()
             await asyncio.sleep(pause.next())
@@ -58,7 +63,7 @@ class NodeChild:
     async def _run_one(self) -> None:
         since = self._log_path.stat().st_size if self._log_path.exists() else 0
         process = await start_process(self._arguments, self._log_path, stdin=asyncio.subprocess.PIPE)
-        self.pid, self._began = process.pid, self._clock.monotonic()
+        self.pid = process.pid
         self._observer.info("node.started", pid=process.pid)
         code = await _exit_code(process)
         self.pid = None

@@ -1,0 +1,27 @@
+"""The processes that a coordinator starts."""
+
+from __future__ import annotations
+
+import asyncio
+import errno
+from pathlib import Path
+
+import pytest
+
+from collective.core.observe import SILENT
+from collective.daemon.child_processes import NodeChild
+from collective.daemon.runtime import SystemClock
+
+
+async def test_a_node_that_cannot_be_started_is_tried_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The machine is out of memory, which may be why the last one ended. The coordinator goes on, and says so."""
+    failures = iter([OSError(errno.ENOMEM, "Cannot allocate memory"), asyncio.CancelledError()])
+
+    async def fail(*words: str, **streams: object) -> None:
+        raise next(failures)
+
+    monkeypatch.setattr(asyncio, "create_subprocess_exec", fail)
+    child = NodeChild([], tmp_path / "node.log", SystemClock(), SILENT)
+    with pytest.raises(asyncio.CancelledError):
+        await child.run()
+    assert "Cannot allocate memory" in child.error[0]
