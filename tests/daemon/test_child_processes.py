@@ -9,8 +9,8 @@ from pathlib import Path
 import pytest
 
 from collective.core.observe import SILENT
-from collective.daemon.child_processes import NodeChild
-from collective.daemon.runtime import SystemClock
+from collective.daemon.child_processes import NodeChild, start_process
+from collective.daemon.runtime import SystemClock, output_of
 
 
 async def test_a_node_that_cannot_be_started_is_tried_again(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -25,3 +25,14 @@ async def test_a_node_that_cannot_be_started_is_tried_again(tmp_path: Path, monk
     with pytest.raises(asyncio.CancelledError):
         await child.run()
     assert "Cannot allocate memory" in child.error[0]
+
+
+async def test_children_import_nothing_from_the_working_directory(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """It may hold anybody's scripts, also a friend's in a mount."""
+    (tmp_path / "click.py").write_text("raise SystemExit(7)\n")
+    monkeypatch.setenv("PYTHONPATH", str(Path(__file__).parents[2] / "src"))
+    monkeypatch.chdir(tmp_path)
+    assert await (await start_process(["--version"], tmp_path / "log")).wait() == 0
+    assert b"version" in await output_of("collective.cli.main", ["--version"], b"", 30)

@@ -149,9 +149,15 @@ def _run_command(program: str = "") -> NoReturn:
 _real_popen = subprocess.Popen
 
 
+def _arguments_of(words: Sequence[str]) -> Sequence[str]:
+    """What follows this program in a command line; nothing for another program. Earlier releases pass no -P."""
+    plain = [word for word in words if word != "-P"]
+    return plain[3:] if tuple(plain[:3]) == PROGRAM else ()
+
+
 def _popen(words: Sequence[str], **settings: Any) -> subprocess.Popen[Any]:
     """`subprocess.Popen` in a process without threads: this program is forked there and then."""
-    if tuple(words[:3]) != PROGRAM:
+    if not _arguments_of(words):
         return _real_popen(words, **settings)
 
     def run() -> None:
@@ -159,7 +165,7 @@ def _popen(words: Sequence[str], **settings: Any) -> subprocess.Popen[Any]:
         for after, before in zip([2, *kept], [*kept, 1024], strict=True):
             os.closerange(after + 1, before)
         signal.signal(signal.SIGPIPE, signal.SIG_IGN)
-        _take_arguments(words[3:])
+        _take_arguments(_arguments_of(words))
         _run_command()
 
     return _real_popen(words, preexec_fn=run, **settings)
@@ -206,11 +212,11 @@ def _fork_children() -> None:
     real = asyncio.create_subprocess_exec
 
     async def create(*words: str, stdin: int, stdout: Any, stderr: Any, **more: Any) -> Any:
-        if words[:3] != PROGRAM or not {"node", "heir"} & set(words) or more:
+        if not {"node", "heir"} & set(_arguments_of(words)) or more:
             return await real(*words, stdin=stdin, stdout=stdout, stderr=stderr, **more)
         reading, writing = os.pipe() if stdin == subprocess.PIPE else (os.open(os.devnull, os.O_RDONLY), -1)
         question = {
-            "arguments": words[3:],
+            "arguments": _arguments_of(words),
             "environment": dict(os.environ),
             "directory": os.getcwd(),
             "own_session": False,

@@ -6,7 +6,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import os
-import sys
 from collections.abc import Sequence
 from pathlib import Path
 
@@ -16,6 +15,7 @@ from collective.core.full_seconds import up_to
 from collective.core.observe import Observer
 from collective.core.processes import continue_line, is_suspended
 from collective.daemon.log_files import cut_log, last_error
+from collective.daemon.runtime import PROGRAM
 from collective.transfer.writes.lease_service import LeaseService
 
 STEADY_SECONDS = 10.0  # a child that ran this long failed for a new reason: the pause begins anew
@@ -125,13 +125,7 @@ async def start_process(
     cut_log(log_path)
     with log_path.open("ab") as log:
         return await asyncio.create_subprocess_exec(
-            sys.executable,
-            "-m",
-            "collective.cli.main",
-            *arguments,
-            stdin=stdin,
-            stdout=log if stdout is None else stdout,
-            stderr=log,
+            *PROGRAM, *arguments, stdin=stdin, stdout=log if stdout is None else stdout, stderr=log
         )
 
 

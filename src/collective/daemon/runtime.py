@@ -25,6 +25,8 @@ from collective.daemon.log_files import LogFile, Logged
 from collective.daemon.service_manager import notify_service_manager, watched
 from collective.net.event_loop import EventLoop
 
+RUN_MODULE = (sys.executable, "-P", "-m")  # -P: import nothing from the working directory
+PROGRAM = (*RUN_MODULE, "collective.cli.main")
 _M_TRIM_THRESHOLD, _M_MMAP_THRESHOLD = -1, -3
 _PR_SET_PDEATHSIG = 1
 SIGNAL_GRACE_SECONDS = 20.0  # a coordinator waits less for its mounts
@@ -123,7 +125,7 @@ async def output_of(module: str, arguments: Sequence[str], given: bytes, timeout
     """What a module prints when it runs in a process of its own, `given` on its stdin. The process does not outlive
     the call. Raises: TimeoutError, OSError (it cannot be started)."""
     process = await asyncio.create_subprocess_exec(
-        sys.executable, "-m", module, *arguments, stdin=PIPE, stdout=PIPE, stderr=DEVNULL
+        *RUN_MODULE, module, *arguments, stdin=PIPE, stdout=PIPE, stderr=DEVNULL
     )
     try:
         async with asyncio.timeout(timeout_seconds):

@@ -10,7 +10,6 @@ import shlex
 import signal
 import socket
 import subprocess
-import sys
 import time
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -20,8 +19,8 @@ from typing import Any
 from collective.cli.report_text import ask_report
 from collective.core.errors import CollectiveError, Unreachable
 from collective.daemon.home_folder import HomeFolder
+from collective.daemon.runtime import PROGRAM
 
-COMMAND = (sys.executable, "-m", "collective.cli.main")
 START_SECONDS = 120.0  # on a machine that is busy with other things
 STOP_SECONDS = 8.0
 POLL_SECONDS = 0.1
@@ -134,7 +133,7 @@ class DemoHome:
         return f"{self.name}@media.collective"
 
     def words(self, *words: str) -> list[str]:
-        return [*COMMAND, "--home", str(self.path), *words]
+        return [*PROGRAM, "--home", str(self.path), *words]
 
     def tell(self, *words: str) -> None:
         inside = f"{self.path.parent}/"

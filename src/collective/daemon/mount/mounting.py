@@ -7,7 +7,6 @@ import os
 import select
 import signal
 import subprocess
-import sys
 from collections.abc import Iterable
 from contextlib import suppress
 from itertools import takewhile
@@ -18,6 +17,7 @@ from collective.core.errors import Misconfigured, NotFound, Unreachable
 from collective.core.processes import continue_line, is_suspended, process_start
 from collective.core.system_calls import pidfd_open
 from collective.daemon.home_folder import HomeFolder
+from collective.daemon.runtime import PROGRAM
 from collective.daemon.unsent_changes import UnsentJournal, read_unsent
 from collective.mount import MountSettings, clean_stale, find_mount, real_directory
 from collective.mount import unmount as unmount_directory
@@ -58,7 +58,7 @@ def mount_in_background(home: HomeFolder, settings: MountSettings) -> None:
         _check_continued(_processes_of(home, settings.mountpoint)[-1:], settings.mountpoint)
     reading, writing = os.pipe()
     arguments = [
-        *(sys.executable, "-m", "collective.cli.main", "--home", str(home.path), "mount", str(settings.mountpoint)),
+        *(*PROGRAM, "--home", str(home.path), "mount", str(settings.mountpoint)),
         *("--foreground", "--ready-descriptor", str(writing)),
         *_arguments(settings),
     ]
