@@ -177,3 +177,17 @@ def test_a_home_at_rest(federation: Federation, tmp_path: Path) -> None:
 
     wait_for(looked_again, "two seconds")
     assert set(looks) == {written}
+
+
+def test_a_coordinator_that_waits_for_its_disk_stops_at_once(federation: Federation, tmp_path: Path) -> None:
+    alice, blocked = federation.found(), tmp_path / "no folder"
+    blocked.touch()
+    places = ("--listen", "127.0.0.1:0", "--http", "none", "--storage-path", blocked)
+    command = alice.command("coordinator", "--storage", "1GB", *places)
+    with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.DEVNULL) as coordinator:
+        try:
+            wait_for((alice.path / "node.log").exists, "the node to be started")
+        finally:
+            coordinator.terminate()
+        assert b"ready" not in coordinator.communicate(timeout=60)[0]
+    assert coordinator.returncode == 0

@@ -114,28 +114,31 @@ async def _serve(
         def begin(jobs: Jobs) -> None:
             tasks.extend(group.create_task(work(), name=name) for name, work in jobs.items())
 
+        async def start() -> None:
+            if settings.storage_bytes:
+                begin({"node": _own_node(parts, settings, here).run})
+                if await context.nodes.wait_registered(NODE_START_SECONDS):
+                    await context.nodes.refresh()
+                else:  # a slow disk, a clock that is not set yet: it goes on trying, and the rest works meanwhile
+                    log = context.nodes.starting_log
+                    context.observer.warning("node.late", seconds=NODE_START_SECONDS, log=log)
+            maintenance = parts.maintenance()
+            await maintenance.begin()
+            begin(_network_jobs(parts, settings, here))
+            begin(_library_jobs(parts, maintenance))
+            if context.nodes.all() or not settings.storage_bytes:
+                context.home.note_start(unit_start_line() or settings.start_line)
+            ready(f"ready: {context.own.address} on {_listening(settings, here).address}")
+
         begin(
             {
                 "certificates": partial(context.certificates.run, parts.gossip.states, context.book),
                 "http": partial(parts.http.run, settings.http, context.config.coordinator.http_names, sources),
                 "home": partial(_watch_home, context.home, context.catalog),
                 "heirs": partial(keep_recovering_journals, context.home.path, leases, context.clock, context.observer),
+                "start": start,  # a task, so that the wait for the node delays no stop
             }
         )
-        if settings.storage_bytes:
-            begin({"node": _own_node(parts, settings, here).run})
-            if await context.nodes.wait_registered(NODE_START_SECONDS):
-                await context.nodes.refresh()
-            else:  # a slow disk, a clock that is not set yet: it goes on trying, and the rest works meanwhile
-                log = context.nodes.starting_log
-                context.observer.warning("node.late", seconds=NODE_START_SECONDS, log=log)
-        maintenance = parts.maintenance()
-        await maintenance.begin()
-        begin(_network_jobs(parts, settings, here))
-        begin(_library_jobs(parts, maintenance))
-        if context.nodes.all() or not settings.storage_bytes:
-            context.home.note_start(unit_start_line() or settings.start_line)
-        ready(f"ready: {context.own.address} on {_listening(settings, here).address}")
         await stop.wait()
         await leases.close()  # mounts hand in what they have while the node still runs
         for task in tasks:
