@@ -191,3 +191,18 @@ def test_a_coordinator_that_waits_for_its_disk_stops_at_once(federation: Federat
             coordinator.terminate()
         assert b"ready" not in coordinator.communicate(timeout=60)[0]
     assert coordinator.returncode == 0
+
+
+def test_commands_know_the_disk_of_a_stopped_coordinator(federation: Federation, tmp_path: Path) -> None:
+    """Its options and its service's environment are not theirs. The heads on that disk reveal a restored home."""
+    disk = tmp_path / "disk"
+    disk.mkdir()
+    alice = federation.found(storage_path=disk)
+    alice.start()
+    alice.stop()
+    before = set(disk.glob("heads/*"))
+    alice.ok("datastore", "create", "/media")
+    assert set(disk.glob("heads/*")) > before
+    checks = [check for check in alice.run("doctor", "--json").json["checks"] if check["subject"] == "disk"]
+    assert checks[-1]["message"].startswith(str(disk))
+    assert checks[-1]["state"] != "error"

@@ -51,7 +51,7 @@ def _look(home: Home) -> list[Check]:
     except CollectiveError as error:
         stopped = Check("coordinator", "error", error.message, error.hint)
         began_once = any(home.path.glob("*.disk"))  # what its node remembers of its disk
-        return [stopped, *check_machine(home, [home.storage_path()] if began_once else [], clock.wall())]
+        return [stopped, *check_machine(home, [home.last_storage_path()] if began_once else [], clock.wall())]
     disks = [node["storage_path"] for node in document["nodes"] if node["answers"] and _is_here(node)]
     return [
         Check("coordinator", "ok", f"{document['address']} is running"),

@@ -19,7 +19,7 @@ from collective.core.disk_errors import disk_error
 from collective.core.errors import Misconfigured
 from collective.core.observe import SILENT, Observer
 from collective.core.whole_files import replace_file, text_or_empty
-from collective.daemon.home_folder import CARRIED_NODE, LAST_FILE, HomeFolder, is_folder, storage_place
+from collective.daemon.home_folder import CARRIED_NODE, LAST_FILE, HomeFolder, bucket_of, is_folder, storage_place
 from collective.health.history import HealthHistory
 from collective.identity import Credentials, ensure_private_directory
 from collective.net.paths.choice import PathRules
@@ -83,6 +83,15 @@ class Home(HomeFolder):
         """Where the coordinator's own node keeps its chunks: a folder or a bucket."""
         return storage_place(named or self.config().coordinator.storage_path, self.path / "storage")
 
+    def last_storage_path(self) -> str:
+        """The same for commands, which see neither the options nor the environment of the coordinator."""
+        from collective.daemon.own_disks import is_mounted, noted_disk
+
+        configured = self.storage_path()
+        if bucket_of(configured)[0] or is_mounted(self, CARRIED_NODE, Path(configured)):
+            return configured
+        return noted_disk(self, CARRIED_NODE) or configured
+
     @contextlib.contextmanager
     def being_made(self, *, recovering: bool = False) -> Iterator[Home]:
         """A home inside this one that takes its place when the block ends well; until then there is none.
@@ -128,7 +137,7 @@ class Home(HomeFolder):
         there. A home that remembers no disk may be on a new machine, and needs the heads on the one it gets."""
         from collective.daemon.own_disks import is_mounted  # not needed by commands that only read
 
-        storage, remembered = self.storage_path(storage_path), self.path / f"{CARRIED_NODE}.disk"
+        storage, remembered = storage_path or self.last_storage_path(), self.path / f"{CARRIED_NODE}.disk"
         folders = [self.heads, Path(storage, "heads")] if is_folder(storage) else [self.heads]
         return folders, lambda: not remembered.exists() or is_mounted(self, CARRIED_NODE, Path(storage))
 
