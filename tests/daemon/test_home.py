@@ -270,3 +270,20 @@ def test_who_has_the_home_is_named(tmp_path: Path) -> None:
             coordinator.listen()
             with pytest.raises(Conflict, match="is running already"), home.locked(0.0):
                 pass
+
+
+def test_settings_written_before_the_home_was_made_are_kept(tmp_path: Path) -> None:
+    """As for the first start of a container. Who the member is, the new home says."""
+    home = Home(tmp_path)
+    settings = {
+        "federation": {"member_domain": "example.media.collective"},
+        "coordinator": {"storage_path": str(tmp_path / "disk"), "pledge": 0, "rereplicate_after": None},
+        "alerts": {"webhooks": [{"type": "ntfy", "url": "https://ntfy.example/topic"}]},
+    }
+    home.config_path.write_text(json.dumps(settings))
+    before = home.config()
+    variables = {"FEDERATION_DOMAIN": "media.collective", "MEMBER_DOMAIN": "alice.media.collective"}
+    member = found_by_environment(home, SystemClock(), home.storage_path(), variables)
+    after = home.config()
+    assert after.coordinator == before.coordinator.model_copy(update={"address": f"coord@{member}"})
+    assert (after.alerts, after.federation.member_domain) == (before.alerts, member)

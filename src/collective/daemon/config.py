@@ -22,7 +22,7 @@ from collective.core.errors import CollectiveError
 from collective.core.rate_schedule import parse_schedule
 from collective.core.whole_files import replace_file
 from collective.daemon.config_notify import AlertsSection, MediaServerConfig
-from collective.daemon.config_source import Variable, read_settings
+from collective.daemon.config_source import Variable, merged_over, read_settings
 from collective.daemon.config_values import (
     ComponentAddress,
     CoordinatorDataAddress,
@@ -408,9 +408,11 @@ def new_config(
     )
 
 
-def save_config(path: Path, config: CoordinatorConfig | NodeConfig) -> None:
-    """Write the settings that differ from the defaults, whole or not at all."""
-    text = json.dumps(config.model_dump(exclude_defaults=True, mode="json"), indent=2, ensure_ascii=False)
+def save_config(path: Path, config: CoordinatorConfig | NodeConfig, *, over: Path | None = None) -> None:
+    """Write the settings that differ from the defaults, whole or not at all. `over`: a file whose other settings are
+    kept, if it exists. Raises: Misconfigured when that is no JSON."""
+    sections = config.model_dump(exclude_defaults=True, mode="json")
+    text = json.dumps(merged_over(over, sections) if over else sections, indent=2, ensure_ascii=False)
     replace_file(path, text.encode() + b"\n")
 
 

@@ -84,6 +84,14 @@ def read_settings(
         raise Misconfigured(f"{path}: line {text.line_of(place)}: {key}: {message}", hint) from error
 
 
+def merged_over(path: Path, sections: Mapping[str, Any]) -> dict[str, Any]:
+    """What a file says, unchecked, with the keys of these sections in place of its own. Raises: Misconfigured."""
+    document: dict[str, Any] = _without_null(_read(path).value)
+    for name, keys in sections.items():
+        document[name] = document[name] | keys if isinstance(document.get(name), dict) else keys
+    return document
+
+
 def _read(path: Path) -> JsonText:
     try:
         with path.open("rb") as file:

@@ -11,7 +11,7 @@ from collective.chunks.disk import MARKER
 from collective.core.address import named_member, validate_domain
 from collective.core.clock import Clock
 from collective.core.errors import Misconfigured
-from collective.daemon.config import new_config
+from collective.daemon.config import new_config, save_config
 from collective.daemon.home import Home
 from collective.daemon.home_folder import bucket_of
 from collective.wire import admission_pb2, feed_pb2
@@ -42,7 +42,8 @@ def found_home(
             root_directory,
             tuple(datastores),
         )
-        made_home.save_config(new_config(federation_domain, member_domain, endpoints, open_ports=open_ports))
+        config = new_config(federation_domain, member_domain, endpoints, open_ports=open_ports)
+        save_config(made_home.config_path, config, over=home.path / "config.json")
 
 
 def admitted_home(
@@ -64,9 +65,10 @@ def admitted_home(
         peers = {bundle.issuer_domain: list(bundle.issuer_endpoints)}
         for domain, places in (met or {}).items():
             peers.setdefault(domain, []).extend(places)
-        made_home.save_config(
-            new_config(bundle.federation_domain, bundle.member_domain, endpoints, list(peers), open_ports=open_ports)
+        config = new_config(
+            bundle.federation_domain, bundle.member_domain, endpoints, list(peers), open_ports=open_ports
         )
+        save_config(made_home.config_path, config, over=home.path / "config.json")
         made_home.save_peers(peers)
     return bundle
 

@@ -73,12 +73,6 @@ class Home(HomeFolder):
             return False
         return any(key in text for key in keys)
 
-    def save_config(self, config: CoordinatorConfig) -> None:
-        from collective.daemon.config import save_config
-
-        ensure_private_directory(self.path)
-        save_config(self.config_path, config)
-
     def storage_path(self, named: str = "") -> str:
         """Where the coordinator's own node keeps its chunks: a folder or a bucket."""
         return storage_place(named or self.config().coordinator.storage_path, self.path / "storage")

@@ -16,7 +16,7 @@ from collective.admission.join_by_code import Offer, request_to_recover
 from collective.admission.key_backup import furnish_again, open_backup
 from collective.core.clock import Clock
 from collective.core.errors import Corrupt, Refused
-from collective.daemon.config import new_config
+from collective.daemon.config import new_config, save_config
 from collective.daemon.home import Home
 from collective.daemon.joining import find_offer, place_as_endpoint, send_request
 from collective.identity.invite_code import InviteKeys
@@ -61,9 +61,10 @@ async def recover_home(
     with home.being_made(recovering=True) as made_home:
         furnish_again(made_home.identity, backup, (offer.root, offer.current_root), member_ca, clock.wall())
         if not keeps_config:
-            made_home.save_config(
-                new_config(offer.terms.federation_domain, terms.member_domain, endpoints, [offer.server], open_ports)
+            config = new_config(
+                offer.terms.federation_domain, terms.member_domain, endpoints, [offer.server], open_ports
             )
+            save_config(made_home.config_path, config, over=home.path / "config.json")
         made_home.save_peers({offer.server: [*recovery.endpoints, place_as_endpoint(place)]})
         made_home.note_lost_machine(backup.machine_keys)
         made_home.note_words_checked(clock.wall())
