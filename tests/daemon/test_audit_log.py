@@ -196,3 +196,14 @@ async def test_an_interrupted_command_has_a_line(tmp_path: Path) -> None:
     command = asyncio.create_task(handlers["RemoveMember"](Caller(None), request))
     await asyncio.wait([command])
     assert [(one["member"], one["outcome"]) for one in entries(tmp_path)] == [("bob", "interrupted, perhaps done")]
+
+
+def test_full_files_stay_in_order_when_the_clock_is_set_back(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Else the chain seems forged, and the newest file is deleted first."""
+    monkeypatch.setattr(audit_log, "FILE_BYTES", 1)
+    clock = ManualClock()
+    log = AuditLog(tmp_path, clock)
+    for wall in (3000.0, 1000.0, 2000.0):
+        monkeypatch.setattr(clock, "wall", lambda wall=wall: wall)
+        log.note("file.opened")
+    assert verify_audit(read_audit(tmp_path)) == (3, "")

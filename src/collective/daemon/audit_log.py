@@ -144,7 +144,8 @@ class AuditLog:
     def _rotate(self) -> None:
         with suppress(OSError):  # the next line tries again
             self.sync()  # no later one reaches this file
-            self._path.rename(self.folder / f"audit-{int(self.clock.wall() * 1000)}.jsonl")
+            last = max(map(_number, _old_files(self.folder)), default=0)  # the clock may have been set back
+            self._path.rename(self.folder / f"audit-{max(last + 1, int(self.clock.wall() * 1000))}.jsonl")
             for old in _old_files(self.folder)[:-FILES_KEPT]:
                 old.unlink()
 
@@ -316,4 +317,8 @@ def verify_audit(lines: Iterable[bytes]) -> tuple[int, str]:
 
 
 def _old_files(folder: Path) -> list[Path]:
-    return sorted(folder.glob("audit-*.jsonl"), key=lambda path: int(path.stem.partition("-")[2]))
+    return sorted(folder.glob("audit-*.jsonl"), key=_number)
+
+
+def _number(old_file: Path) -> int:
+    return int(old_file.stem.partition("-")[2])
