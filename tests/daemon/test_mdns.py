@@ -180,7 +180,7 @@ def test_container_networks_do_not_hide_the_homes_own(monkeypatch: pytest.Monkey
 
     bridges = [adapter(f"br-{number}", f"172.{number}.0.1") for number in range(17, 37)]
     monkeypatch.setattr("ifaddr.get_adapters", lambda: [*bridges, adapter("uplink7", "192.168.1.10")])
-    monkeypatch.setattr("collective.daemon.mdns._uplinks", lambda: {"uplink7"})
+    monkeypatch.setattr("collective.daemon.mdns.uplink_names", lambda: {"uplink7"})
     found = own_interfaces("0.0.0.0")
     assert str(found[0]) == "192.168.1.10/24"
     assert len(found) == MAX_ADDRESSES

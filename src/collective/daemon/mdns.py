@@ -37,7 +37,7 @@ from zeroconf.asyncio import AsyncServiceBrowser, AsyncServiceInfo, AsyncZerocon
 from collective.core.errors import Unreachable
 from collective.core.full_seconds import sleep_about
 from collective.core.observe import Observer
-from collective.daemon.own_addresses import Address, NetworkNews
+from collective.daemon.own_addresses import Address, NetworkNews, uplink_names
 from collective.net.endpoints import join_host_port
 
 SERVICE = "_collective._tcp.local."
@@ -249,7 +249,7 @@ def own_interfaces(host: str) -> list[Interface]:
     The home's own network first, then other cables and radios, then bridges of containers and the like, of which there
     may be more than fit. Raises: OSError, for a name that does not resolve.
     """
-    uplinks = _uplinks()
+    uplinks = uplink_names()
     ranks: dict[Interface, int] = {}
     for adapter in ifaddr.get_adapters():
         hardware = Path("/sys/class/net", adapter.nice_name, "device").exists()
@@ -264,19 +264,6 @@ def own_interfaces(host: str) -> list[Interface]:
     return sorted(ranks, key=lambda interface: (ranks[interface], interface.version, interface.ip.packed))[
         :MAX_ADDRESSES
     ]
-
-
-def _uplinks() -> set[str]:
-    """Network interfaces through which a default route leads."""
-    found = set()
-    for table, name, destination, default in (
-        ("route", 0, 1, "0" * 8),
-        ("ipv6_route", 9, 0, "0" * 32),
-    ):
-        with contextlib.suppress(OSError):  # no such address family
-            rows = [line.split() for line in Path("/proc/self/net", table).read_text().splitlines()]
-            found |= {row[name] for row in rows if row[destination] == default}
-    return found - {"lo"}
 
 
 def _interface(address: ifaddr.IP) -> Interface:

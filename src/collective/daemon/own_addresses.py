@@ -34,7 +34,7 @@ def own_addresses(host: str) -> list[tuple[str, str]]:
     found = [
         (_type_of(address, adapter.nice_name), address)
         for adapter in ifaddr.get_adapters()
-        if not _is_inner_bridge(adapter.nice_name)
+        if not (INTERFACES / adapter.nice_name / "bridge").exists() or adapter.nice_name in uplink_names()
         for address in (ipaddress.ip_address(ip.ip if isinstance(ip.ip, str) else ip.ip[0]) for ip in adapter.ips)
         if not (address.is_loopback or address.is_link_local)
     ]
@@ -68,11 +68,17 @@ def _type_of(address: Address, adapter: str) -> str:
     return "lan" if address.is_private else "direct"
 
 
-def _is_inner_bridge(adapter: str) -> bool:
-    if not (INTERFACES / adapter / "bridge").exists():
-        return False
-    routes = (line.split() for line in Path("/proc/self/net/route").read_text().splitlines())
-    return not any(route[0] == adapter and route[1] == "0" * 8 for route in routes)
+def uplink_names() -> set[str]:
+    """Network interfaces through which a default route leads. Raises: OSError."""
+    found = set()
+    for table, name, destination, default in (
+        ("route", 0, 1, "0" * 8),
+        ("ipv6_route", 9, 0, "0" * 32),
+    ):
+        with suppress(FileNotFoundError):  # no such address family
+            rows = [line.split() for line in Path("/proc/self/net", table).read_text().splitlines()]
+            found |= {row[name] for row in rows if row[destination] == default}
+    return found - {"lo"}
 
 
 class NetworkNews:

@@ -91,10 +91,6 @@ async def run_mounter(home: Home, settings: MountSettings, clock: Clock, ready_d
             os.write(ready_descriptor, (line + "\n").encode())
             os.close(ready_descriptor)
 
-    def report_failure(error: CollectiveError) -> None:
-        if not record.exists():
-            notify_parent(json.dumps({"message": error.message, "hint": error.hint}))
-
     home.check()
     home.mounts.mkdir(mode=0o700, exist_ok=True)
     record = home.mounts / f"{os.getpid()}.json"
@@ -107,13 +103,9 @@ async def run_mounter(home: Home, settings: MountSettings, clock: Clock, ready_d
         async with AsyncExitStack() as stack:
             parts = await _open(home, settings, clock, observer, stack)
             await _serve(parts, record, stack, lambda: notify_parent("ready"))
-    except BaseExceptionGroup as group_error:
-        first = first_error(group_error)
-        if isinstance(first, CollectiveError):
-            report_failure(first)
-        raise first from None
-    except CollectiveError as error:
-        report_failure(error)
+    except Exception as error:
+        if isinstance(first := first_error(error), CollectiveError) and not record.exists():
+            notify_parent(json.dumps({"message": first.message, "hint": first.hint}))
         raise
     finally:
         record.unlink(missing_ok=True)
