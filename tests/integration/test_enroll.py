@@ -287,3 +287,13 @@ def test_the_coordinators_own_node_is_taken_out(alice: Home) -> None:
     alice.stop()
     alice.start("--storage", "1GB")
     wait_for(lambda: alice.status()["nodes"], "the node")
+
+
+def test_enrolling_keeps_the_settings_of_a_node(alice: Home, tmp_path: Path) -> None:
+    file = tmp_path / "node-02" / "node.json"
+    file.parent.mkdir(mode=0o700)
+    file.write_text('{"node": {"storage_path": "/mnt/disk2", "lane": "127.0.0.1:8004"}}')
+    enrolled(alice, tmp_path, "node-02")
+    node = json.loads(file.read_text())["node"]
+    assert (node["storage_path"], node["lane"]) == ("/mnt/disk2", "127.0.0.1:8004")
+    assert node["address"] == "node-02@alice.media.collective"

@@ -32,7 +32,7 @@ from collective.core.errors import CollectiveError, Corrupt, Misconfigured, NotF
 from collective.core.observe import SILENT
 from collective.core.tasks import end_all
 from collective.core.whole_files import replace_file
-from collective.daemon.config import NodeConfig, NodeSection, save_config
+from collective.daemon.config import NodeConfig, NodeSection, load_node_config, save_config
 from collective.daemon.coordinator.context import open_context
 from collective.daemon.coordinator.wiring import CoordinatorServices
 from collective.daemon.founding import admitted_home
@@ -194,6 +194,8 @@ async def enrol(home: Home, keys: InviteKeys, places: Sequence[str], clock: Cloc
     if home.is_made:
         raise Misconfigured(f"{home.path} is the home of a member", "choose another one with --home")
     home.check_keys_not_lost()
+    node_file = home.path / "node.json"
+    lane = load_node_config(node_file, {}).node.lane or NODE_DATA_ADDRESS
     offer, place = await find_offer(keys, places, clock)
     ensure_private_directory(home.path)
     join = request_to_enrol(home.identity, keys, offer)
@@ -221,10 +223,8 @@ async def enrol(home: Home, keys: InviteKeys, places: Sequence[str], clock: Cloc
     save_certificate(home.identity / "member-ca.crt", authority)
     home.save_peers({identity.member_domain: enrolment.coordinator})
     if identity.kind is ComponentKind.NODE:
-        section = NodeSection(
-            address=str(identity.address), coordinator=f"coord@{identity.member_domain}", lane=NODE_DATA_ADDRESS
-        )
-        save_config(home.path / "node.json", NodeConfig(node=section))
+        section = NodeSection(address=str(identity.address), coordinator=f"coord@{identity.member_domain}", lane=lane)
+        save_config(node_file, NodeConfig(node=section), over=node_file)
     else:
         replace_file(home.path / "client", f"{identity.address.local_part}\n".encode())
     save_certificate(home.identity / f"{identity.address.local_part}.crt", certificate)  # last: now it is enrolled
