@@ -8,6 +8,7 @@ import socket
 import sqlite3
 import subprocess
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
 
 import pytest
@@ -258,3 +259,24 @@ def test_sha_of_what_was_put(alice: Home, tmp_path: Path) -> None:
         alice.ok("get", "/media/file", tmp_path / "back")
         assert hashlib.sha256((tmp_path / "back").read_bytes()).digest() == hashlib.sha256(content).digest()
         (tmp_path / "back").unlink()
+
+
+def test_the_library_is_mounted_read_only_on_a_full_disk(small_disk: Path, tmp_path: Path) -> None:
+    """The one below the home. The status lists the mount as soon as there is room."""
+    library = tmp_path / "library"
+    library.mkdir()
+    (tmp_path / "film").write_text("film")
+    with closing(Federation(small_disk)) as federation:
+        alice = federation.found()
+        alice.ok("datastore", "create", "/media")
+        alice.start()
+        alice.ok("put", tmp_path / "film", "/media/film")
+        with pytest.raises(OSError, match="No space"):
+            (small_disk / "filler").write_bytes(bytes(64 << 20))
+        alice.ok("mount", library, "--read-only")
+        try:
+            assert (library / "media" / "film").read_text() == "film"
+            (small_disk / "filler").unlink()
+            wait_for(lambda: alice.status()["mounts"], "the mount to be listed")
+        finally:
+            alice.ok("umount", library)

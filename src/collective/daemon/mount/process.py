@@ -87,7 +87,9 @@ async def run_mounter(home: Home, settings: MountSettings, clock: Clock, ready_d
     is_awaited = ready_descriptor >= 0  # by a user at a terminal
 
     def notify_parent(line: str) -> None:
+        nonlocal is_awaited
         if is_awaited:
+            is_awaited = False
             os.write(ready_descriptor, (line + "\n").encode())
             os.close(ready_descriptor)
 
@@ -104,7 +106,7 @@ async def run_mounter(home: Home, settings: MountSettings, clock: Clock, ready_d
             parts = await _open(home, settings, clock, observer, stack)
             await _serve(parts, record, stack, lambda: notify_parent("ready"))
     except Exception as error:
-        if isinstance(first := first_error(error), CollectiveError) and not record.exists():
+        if isinstance(first := first_error(error), CollectiveError):
             notify_parent(json.dumps({"message": first.message, "hint": first.hint}))
         raise
     finally:
@@ -150,13 +152,15 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
         notify_service_manager("READY=1", f"ready: the library is at {parts.settings.mountpoint}")
 
     def on_ready() -> None:
-        _write_record(record, _figures(parts, {}, {}))
+        with suppress(OSError):  # a full disk: it is written later
+            _write_record(record, _figures(parts, {}, {}))
+        background.append(group.create_task(kept_up(partial(_write_statistics, parts, record), parts.observer)))
         background.append(group.create_task(report_ready()))
 
     media_servers = _media_servers(parts)
     library = _library(parts, media_servers, stack)
     group = await stack.enter_async_context(asyncio.TaskGroup())
-    background = [group.create_task(kept_up(one, parts.observer)) for one in _background(parts, record, media_servers)]
+    background = [group.create_task(kept_up(one, parts.observer)) for one in _background(parts, media_servers)]
     if parts.committer is not None and parts.writer is not None:
         background.append(group.create_task(parts.committer.run(parts.writer)))
     with until_stopped() as stop:
@@ -196,13 +200,12 @@ def _media_servers(parts: _Parts) -> MediaServers:
     return MediaServers(servers, settings, lambda: Reader.open(home.database, own_domain), parts.observer)
 
 
-def _background(parts: _Parts, record: Path, media_servers: MediaServers) -> list[Work]:
+def _background(parts: _Parts, media_servers: MediaServers) -> list[Work]:
     side = parts.side
     work: list[Work] = [
         parts.watch.run,
         partial(stay_connected, side),
         partial(watch_addresses, side.paths.network_changed),
-        partial(_write_statistics, parts, record),
         partial(stay_renewed, side.credentials, side.trust, parts.home.identity, parts.clock, parts.observer),
     ]
     return [*work, media_servers.run] if media_servers.servers else work
@@ -293,7 +296,7 @@ async def _write_statistics(parts: _Parts, record: Path) -> None:
         holds = parts.watch.report()
         now_held = holds.over_bound, max(holds.recent_seconds, BOUND_SECONDS)
         with suppress(OSError):  # on a full disk it stays as it was
-            if (not is_unchanged or now_held != held) and record.exists():
+            if not is_unchanged or now_held != held:
                 _write_record(record, figures)
                 written, held = figures, now_held
 
