@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import errno
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 
@@ -36,3 +37,15 @@ async def test_children_import_nothing_from_the_working_directory(
     monkeypatch.chdir(tmp_path)
     assert await (await start_process(["--version"], tmp_path / "log")).wait() == 0
     assert b"version" in await output_of("collective.cli.main", ["--version"], b"", 30)
+
+
+async def test_a_node_that_keeps_failing_is_started_quickly_for_a_minute(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(NodeChild, "_run_one", AsyncMock(side_effect=[None] * 20 + [asyncio.CancelledError()]))
+    monkeypatch.setattr(asyncio, "sleep", sleep := AsyncMock())
+    with pytest.raises(asyncio.CancelledError):
+        await NodeChild([], tmp_path / "node.log", SystemClock(), SILENT).run()
+    pauses = [call.args[0] for call in sleep.call_args_list]
+    assert 60 <= sum(pause for pause in pauses if pause <= 5) < 70
+    assert pauses[-1] == 30

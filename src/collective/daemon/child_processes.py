@@ -19,6 +19,7 @@ from collective.daemon.runtime import PROGRAM
 from collective.transfer.writes.lease_service import LeaseService
 
 STEADY_SECONDS = 10.0  # a child that ran this long failed for a new reason: the pause begins anew
+QUICK_RESTARTS, SLOW_RESTART_SECONDS = 15, 30.0  # a disk may be missing for weeks, and a start is expensive
 STOP_SECONDS = 10.0
 RECOVERY_SECONDS = 5.0  # a recovery process has begun by then, or will not
 LOOK_SECONDS = 4.0  # between two looks at the journals of mounts that were never connected …
@@ -48,7 +49,7 @@ class NodeChild:
 
     async def run(self) -> None:
         """Restart the node with pauses that double while it keeps ending soon. Ends only by cancellation."""
-        pause = Backoff(0.5, 5.0)  # readers and writers of this home wait for it
+        pause, failures = Backoff(0.5, 5.0), 0  # readers and writers of this home wait for it
         while True:
             self._began = self._clock.monotonic()
             try:
@@ -58,7 +59,9 @@ class NodeChild:
                 self._observer.error("node.not_started", reason=str(error))
             if self._clock.monotonic() - self._began > STEADY_SECONDS:
                 pause.reset()
-            await asyncio.sleep(pause.next())
+                failures = 0
+            failures += 1
+            await asyncio.sleep(pause.next() if failures <= QUICK_RESTARTS else SLOW_RESTART_SECONDS)
 
     async def _run_one(self) -> None:
         since = self._log_path.stat().st_size if self._log_path.exists() else 0
@@ -75,22 +78,22 @@ class NodeChild:
 async def keep_recovering_journals(home: Path, leases: LeaseService, clock: Clock, observer: Observer) -> None:
     """Look at the journals of this home's mounts, and start a recovery process while one has no process. Ends only by
     cancellation."""
-    not_before = 0.0
+    not_before, pause = 0.0, Backoff(0.5, SLOW_RESTART_SECONDS)
     async with asyncio.TaskGroup() as group:
         while True:
             leases.look()
             if not leases.orphaned_journals.orphaned:
                 not_before = 0.0
-            elif (now := clock.monotonic()) >= not_before:
+            elif (now := clock.monotonic()) >= max(not_before, pause.until):
                 not_before = now + RECOVERY_SECONDS
-                group.create_task(_run_recovery(home, observer))
+                group.create_task(_run_recovery(home, pause, clock, observer))
             if leases.orphaned_journals.open:
                 await asyncio.sleep(OPEN_LOOK_SECONDS)
             else:
                 await leases.until_journal_open(up_to(LOOK_SECONDS))
 
 
-async def _run_recovery(home: Path, observer: Observer) -> None:
+async def _run_recovery(home: Path, pause: Backoff, clock: Clock, observer: Observer) -> None:
     log_path = home / "mount.log"
     try:
         process = await start_process(("--home", str(home), "heir", "--parent", str(os.getpid())), log_path)
@@ -99,6 +102,10 @@ async def _run_recovery(home: Path, observer: Observer) -> None:
         return
     observer.info("heir.started", pid=process.pid)
     code = await _exit_code(process)
+    if code > 0:  # it failed, and was not killed
+        pause.begin(clock.monotonic())
+    else:
+        pause.reset()
     observer.event("heir.ended", "warning" if code else "info", exit_code=code, log=str(log_path))
 
 
