@@ -17,6 +17,7 @@ from support.catalogs import (
     plan_path,
     put,
     state_of,
+    steps,
     tree_of,
 )
 
@@ -29,7 +30,7 @@ from collective.catalog.rights import revoke
 from collective.catalog.snapshots.create import fold
 from collective.catalog.snapshots.load import open_base, start_from
 from collective.catalog.state.snapshot_blocks import blocks_here, keep_blocks
-from collective.core.errors import NotFound, Refused, Unreachable
+from collective.core.errors import Full, NotFound, Refused, Unreachable
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
 BOB = "bob.media.collective"
@@ -416,3 +417,32 @@ def test_a_change_that_came_back_in_a_snapshot_is_not_queued_any_more(away: Away
     list(open_base(bob.writer, store))
     assert (away.read(b"/media/hers/film"), away.read(b"/media/waits")) == (b"later", b"1")
     assert not outbox.awaits_entry(bob.writer, store)
+
+
+def queue_files(away: Away, count: int) -> list[int]:
+    staged = [submit_pb2.StagedOperation() for _ in range(count)]
+    for one, inode in zip(
+        staged, inode_numbers.take_numbers(away.bob.writer, away.store.feed_id, count) or (), strict=True
+    ):
+        create = feed_pb2.Create(parent=1, name=b"%d" % inode, inode=inode, mode=0o100644)
+        one.operation.CopyFrom(feed_pb2.TreeOperation(id=operation_id(BOB), create=create))
+    return outbox.enqueue(away.bob.writer, away.store.feed_id, staged, now=away.now())
+
+
+def test_queueing_does_not_read_the_queue(away: Away) -> None:
+    def cost() -> int:
+        with away.bob.database.change():
+            return steps(away.bob, lambda: (queue_files(away, 1), outbox.stores_with_work(away.bob.writer)))
+
+    short = cost()
+    queue_files(away, 900)
+    assert cost() < 2 * short
+
+
+def test_the_limit_of_the_queue_counts_only_what_is_in_it(away: Away, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(outbox, "MAX_QUEUED_PER_STORE", 3)
+    _, second, _ = queue_files(away, 3)
+    away.bob.database.execute("DELETE FROM staged WHERE number = ?", second)
+    queue_files(away, 1)
+    with pytest.raises(Full, match="3 changes wait"):
+        queue_files(away, 1)

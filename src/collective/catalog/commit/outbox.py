@@ -33,6 +33,8 @@ MAX_QUEUED_PER_STORE = 1_000_000  # changes that may wait for one owner; by then
 ALREADY_APPLIED = 0  # instead of a number
 WAITING, DONE, REFUSED = "waiting", "done", "refused"
 _KEEPS_CONTENT = frozenset({"create", "link", "set_content"})
+# an upper bound that reads two rows; a count reads all
+_QUEUED_AT_MOST = "SELECT coalesce((SELECT max(number) FROM staged) - (SELECT min(number) FROM staged) + 1, 0)"
 
 
 @dataclass(frozen=True)
@@ -67,7 +69,9 @@ def enqueue(
     """
     with writer.database.change() as connection:
         store = writer.reader.store(store_id)
-        (count,) = connection.execute("SELECT count(*) FROM staged WHERE feed_id = ?", (store_id,)).fetchone()
+        (count,) = connection.execute(_QUEUED_AT_MOST).fetchone()
+        if count + len(staged) > MAX_QUEUED_PER_STORE:
+            (count,) = connection.execute("SELECT count(*) FROM staged WHERE feed_id = ?", (store_id,)).fetchone()
         if count + len(staged) > MAX_QUEUED_PER_STORE:
             raise Full(f"{count} changes wait for {store.owner} already", "see what is pending: collective pending")
         numbers = [_enqueue_one(writer, store_id, one, int(now * 1000)) for one in staged]
@@ -138,7 +142,10 @@ def _note_queued(writer: FeedWriter) -> None:
 
 def stores_with_work(writer: FeedWriter) -> list[bytes]:
     """The DataStores with changes that wait to be sent."""
-    return writer.database.column("SELECT DISTINCT feed_id FROM staged WHERE state = ?", WAITING)
+    return writer.database.column(
+        "SELECT feed_id FROM datastores d WHERE EXISTS (SELECT 1 FROM staged WHERE feed_id = d.feed_id AND state = ?)",
+        WAITING,
+    )
 
 
 def queued_versions(writer: FeedWriter) -> list[tuple[bytes, bytes]]:
