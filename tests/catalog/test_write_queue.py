@@ -7,6 +7,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from support.catalogs import (
@@ -31,6 +32,7 @@ from collective.catalog.snapshots.create import fold
 from collective.catalog.snapshots.load import open_base, start_from
 from collective.catalog.state.snapshot_blocks import blocks_here, keep_blocks
 from collective.core.errors import Full, NotFound, Refused, Unreachable
+from collective.transfer.writes.outbox_sender import OutboxSender
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
 BOB = "bob.media.collective"
@@ -446,3 +448,24 @@ def test_the_limit_of_the_queue_counts_only_what_is_in_it(away: Away, monkeypatc
     queue_files(away, 1)
     with pytest.raises(Full, match="3 changes wait"):
         queue_files(away, 1)
+
+
+@pytest.mark.parametrize("places", [[0], [50], [99], [0, 1, 30, 70, 99]])
+def test_a_change_may_leave_the_queue_at_any_place(away: Away, places: list[int]) -> None:
+    numbers = queue_files(away, 100)
+    before, going = tree_of(away.bob), [numbers[place] for place in places]
+    outbox.note_outcomes(away.bob.writer, going, [submit_pb2.OperationOutcome(outcome=submit_pb2.REFUSED)] * len(going))
+    refused = {row.path for row in outbox.pending(away.bob.writer) if row.state == "refused"}
+    assert outbox.discard(away.bob.writer, going) == len(refused) == len(places)
+    assert tree_of(away.bob).keys() == before.keys() - refused
+
+
+async def test_each_round_looks_at_one_page_of_refusals(away: Away, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Those that stay hold up no others."""
+    monkeypatch.setattr(outbox, "REFUSED_PER_PAGE", 2)
+    numbers = queue_files(away, 5)
+    away.bob.database.execute("UPDATE staged SET state = 'refused', shown = number <= ?", numbers[1])
+    sender = OutboxSender(away.bob, Mock(), lambda owner: 0)
+    for left in (5, 3, 2, 2):
+        await sender.tick()
+        assert len(outbox.pending(away.bob.writer)) == left

@@ -30,9 +30,11 @@ from collective.core.sizes import MIB
 from collective.wire import feed_pb2, submit_pb2
 
 MAX_QUEUED_PER_STORE = 1_000_000  # changes that may wait for one owner; by then a user should look
+REFUSED_PER_PAGE = 256  # that one round of the sender compares with the tree: a few milliseconds
 ALREADY_APPLIED = 0  # instead of a number
 WAITING, DONE, REFUSED = "waiting", "done", "refused"
 _KEEPS_CONTENT = frozenset({"create", "link", "set_content"})
+_REFUSED_AFTER = f"FROM staged WHERE feed_id = ? AND state = '{REFUSED}' AND number > ? ORDER BY number"
 # an upper bound that reads two rows; a count reads all
 _QUEUED_AT_MOST = "SELECT coalesce((SELECT max(number) FROM staged) - (SELECT min(number) FROM staged) + 1, 0)"
 
@@ -292,12 +294,18 @@ def changed_path(tree: Paths, store: DataStore, operation: feed_pb2.TreeOperatio
     return tree.path_of(store, changed_inode(operation))
 
 
-def needless_changes(writer: FeedWriter, store: DataStore) -> list[int]:
-    """Refused changes that leave nothing to decide: modes, dates, names and removals of files that are gone."""
-    rows = writer.database.rows(
-        "SELECT number, operation FROM staged WHERE feed_id = ? AND state = ? AND shown = 0", store.feed_id, REFUSED
-    )
-    return [number for number, raw in rows if store.readable and _is_of_a_gone_file(writer, store, raw)]
+def needless_changes(writer: FeedWriter, store: DataStore, after: int = 0) -> list[int]:
+    """Refused changes that leave nothing to decide: modes, dates, names and removals of files that are gone. Reads one
+    page of refused changes, past the number `after`."""
+    query = f"SELECT number, shown, operation {_REFUSED_AFTER} LIMIT ?"
+    rows = writer.database.rows(query, store.feed_id, after, REFUSED_PER_PAGE) if store.readable else []
+    return [number for number, shown, raw in rows if not shown and _is_of_a_gone_file(writer, store, raw)]
+
+
+def next_refused_page(writer: FeedWriter, store: DataStore, after: int) -> int:
+    """The `after` of the next page of refused changes; 0 when this is the last."""
+    query = f"SELECT number {_REFUSED_AFTER} LIMIT 1 OFFSET ?"
+    return writer.database.value(query, store.feed_id, after, REFUSED_PER_PAGE - 1) or 0
 
 
 def _is_of_a_gone_file(writer: FeedWriter, store: DataStore, raw: bytes) -> bool:

@@ -107,13 +107,18 @@ class OutboxSender:
     _queues: dict[bytes, _Queue] = field(default_factory=lambda: defaultdict(_Queue))
     _noting: Tasks = field(default_factory=Tasks)
     _lives: dict[str, int] = field(default_factory=dict)  # owner -> what `reachable` returned last
+    _refused_after: dict[bytes, int] = field(
+        default_factory=dict
+    )  # DataStore -> where its next page of refusals begins
 
     async def tick(self) -> None:
         """Continue what an earlier run left, and changes for members that are reachable again."""
         stores = self.catalog.reader.datastores()
         met = {owner: life for owner in {store.owner for store in stores} if (life := self.reachable(owner))}
         for store in stores:
-            if needless := needless_changes(self.catalog.writer, store):
+            after = self._refused_after.get(store.feed_id, 0)
+            self._refused_after[store.feed_id] = outbox.next_refused_page(self.catalog.writer, store, after)
+            if needless := needless_changes(self.catalog.writer, store, after):
                 await self.catalog.write(partial(outbox.discard, self.catalog.writer, needless))
             if store.owner in met and met[store.owner] != self._lives.get(store.owner):
                 await self.catalog.write(partial(outbox.send_again, self.catalog.writer, store.feed_id))
