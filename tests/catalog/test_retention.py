@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from itertools import pairwise
 
 import pytest
 from support.catalogs import TestFederation, commit_path, operation_id, put, put_versions, state_of, steps
@@ -281,3 +282,58 @@ def test_emptying_the_trash_keeps_versions_that_were_replaced_by_a_rename(
     assert empty() == (0, 0)
     remove(alice, b"/media/plan")
     assert empty() == ((1, 1) if by_path else (2, 2))
+
+
+def add_history(catalog: Catalog, store_id: bytes, count: int, how: str) -> int:
+    """Earlier contents of "many files", of "one file", or of files with "one name"; the last inode."""
+    first, *others = inode_numbers.take_numbers(catalog.writer, store_id, count + 1) or ()
+    content, change = feed_pb2.Content(size_bytes=1, inline=b"x"), feed_pb2.TreeOperation
+
+    def create(inode: int, name: int) -> feed_pb2.TreeOperation:
+        return change(create=feed_pb2.Create(parent=1, name=b"%d" % name, inode=inode, mode=0o100644, content=content))
+
+    changes = [create(first, first)]
+    for before, inode in pairwise([first, *others]):
+        if how == "one name":
+            changes += [
+                change(unlink=feed_pb2.Unlink(parent=1, name=b"%d" % first, inode=before)),
+                create(inode, first),
+            ]
+        else:
+            write = feed_pb2.SetContent(inode=first if how == "one file" else inode, content=content)
+            changes += [create(inode, inode), change(set_content=write)]
+    for one in changes:
+        one.id.CopyFrom(operation_id(catalog.own_domain))
+        one.actor = ACTOR
+    catalog.writer.append_store(store_id, operations=changes)
+    return others[-1]
+
+
+@pytest.mark.parametrize("how", ["many files", "one file", "one name"])
+def test_keeping_the_newest_versions_costs_the_same_for_each_content(
+    federation: TestFederation, store: bytes, how: str, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(release, "AT_ONCE", 10)
+    alice = federation.catalogs["alice"]
+
+    def cost(count: int) -> int:
+        give_up(alice, store, Rule(release.ALL_OF_THEM))
+        add_history(alice, store, count, how)
+        with alice.database.change():
+            return steps(alice, lambda: give_up(alice, store, Rule(release.ALL_OF_THEM, newest=2)))
+
+    few = cost(50)
+    assert cost(500) < 12 * few
+    assert alice.database.value("SELECT count(*) FROM history") == (500 if how == "many files" else 2)
+
+
+def test_giving_up_one_file_does_not_read_the_history_of_others(federation: TestFederation, store: bytes) -> None:
+    alice = federation.catalogs["alice"]
+
+    def cost(count: int) -> int:
+        inode = add_history(alice, store, count, "many files")
+        with alice.database.change():
+            return steps(alice, lambda: release.release_inodes(alice.writer, store, [inode], removed_only=False))
+
+    few = cost(1)
+    assert cost(500) < 2 * few

@@ -10,6 +10,7 @@ being written, or of a change that was refused) are named by nothing from the be
 from __future__ import annotations
 
 import json
+from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
@@ -20,7 +21,13 @@ from collective.catalog.queries.past_tree import inodes_at
 from collective.catalog.retention.conditions import rollback_waits_for
 from collective.catalog.retention.running_time import DAY_SECONDS
 from collective.catalog.state.epochs import seq_of_age
-from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ, COUNTED_BY, count_files, is_removed_folder
+from collective.catalog.tree.inode_tables import (
+    CHANGES_PER_SEQ,
+    COUNTED_BY,
+    ENDED_UP_TO,
+    count_files,
+    is_removed_folder,
+)
 from collective.wire import feed_pb2
 
 AT_ONCE = 256  # contents in one entry and one turn of the writer thread: 20 ms here, and at every follower
@@ -115,10 +122,14 @@ def _is_among_newest(writer: FeedWriter, tree: int, inode: int, change: int, new
     )
     if not places:
         return False  # nothing stands there
+    later = (
+        "CROSS JOIN history h USING (store, inode) WHERE store = ?1 AND parent = ?3 AND name = ?4"
+        " AND +replaced_change > ?2"
+    )
     row = writer.database.row(
-        "SELECT count(*) FROM (SELECT 1 FROM history h WHERE h.store = ?1 AND h.replaced_change > ?2 AND h.inode IN"
-        " (SELECT inode FROM links WHERE store = ?1 AND parent = ?3 AND name = ?4"
-        " UNION SELECT inode FROM gone WHERE store = ?1 AND parent = ?3 AND name = ?4) LIMIT ?5)",
+        # the newest inodes first: `gone` also has all whose contents were given up
+        f"SELECT count(*) FROM (SELECT DISTINCT * FROM (SELECT inode, h.change FROM links {later} UNION ALL"
+        f" SELECT * FROM (SELECT inode, h.change FROM gone {later} ORDER BY inode DESC LIMIT ?5)) LIMIT ?5)",
         tree,
         change,
         *places[0],
@@ -130,9 +141,9 @@ def _is_among_newest(writer: FeedWriter, tree: int, inode: int, change: int, new
 def inodes_below(writer: FeedWriter, store: DataStore, path: bytes) -> Iterator[list[int]]:
     """Whatever stands or stood at a path of a DataStore (b"": its top) and below, in portions. Not for event loops."""
     seen = inodes_at(writer.reader, store, filter(None, path.split(b"/")))
-    waiting = sorted(seen)
+    waiting = deque(sorted(seen))
     while waiting:
-        part, waiting = waiting[:AT_ONCE], waiting[AT_ONCE:]
+        part = [waiting.popleft() for _ in range(min(AT_ONCE, len(waiting)))]
         yield part
         for parent in part:
             for table in ("links", "gone"):
@@ -195,7 +206,7 @@ def release_inodes(
         rows = writer.database.rows(
             "SELECT inode, max(replaced_change) FROM history h WHERE store = ?1"
             " AND inode IN (SELECT value FROM json_each(?2))"
-            f" AND replaced_change < ?4 AND (NOT ?3 OR {_IN_TRASH} AND {_REMOVED_BY} < ?4) GROUP BY inode",
+            f" AND +replaced_change < ?4 AND (NOT ?3 OR {_IN_TRASH} AND {_REMOVED_BY} < ?4) GROUP BY inode",
             store.store_number,
             json.dumps(inodes),
             removed_only,
@@ -213,7 +224,7 @@ def give_up(writer: FeedWriter, store: DataStore, going: Iterable[Ended]) -> Giv
     versions: dict[bytes, None] = {}
     for inode, change in last.items():
         for version, content in writer.database.rows(
-            "SELECT version_id, content FROM history WHERE store = ? AND inode = ? AND replaced_change <= ?",
+            f"SELECT version_id, content FROM history WHERE {ENDED_UP_TO}",
             store.store_number,
             inode,
             change,

@@ -27,6 +27,9 @@ CHANGES_PER_SEQ = 1024
 _RESTORABLE = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK)
 # Groups rows `h` of `history` for `count_files`; a row with bytes is no folder's.
 COUNTED_BY = "CASE WHEN NOT h.size_bytes THEN h.content END"
+# Rows of `history` of a tree (?1) and inode (?2) that ended by a change (?3). They began before it, which bounds the
+# search in the primary key; + keeps SQLite from reading what ended in all other files.
+ENDED_UP_TO = "store = ?1 AND inode = ?2 AND change <= ?3 AND +replaced_change <= ?3"
 
 
 def is_removed_folder(content: bytes | None) -> bool:
@@ -269,7 +272,7 @@ class InodeTables:
             self._defer("INSERT OR REPLACE INTO xattrs VALUES (?, ?, ?, ?)", number, name, value)
 
     def forget(self, number: int, up_to_change: int) -> None:
-        statement = "DELETE FROM history WHERE store = ? AND inode = ? AND replaced_change <= ?"
+        statement = f"DELETE FROM history WHERE {ENDED_UP_TO}"
         self._defer(statement, bounded(number), min(up_to_change, (1 << 63) - 1))
 
 
