@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable
+from dataclasses import replace
 from itertools import pairwise
 
 import pytest
@@ -12,6 +13,7 @@ from support.catalogs import TestFederation, commit_path, operation_id, put, put
 from collective.catalog import Catalog, datastores
 from collective.catalog.commit import inode_numbers, outbox
 from collective.catalog.commit.batch import commit_operations
+from collective.catalog.queries.space_used import UsageBook
 from collective.catalog.recovery.late_answers import note_unanswered
 from collective.catalog.requests import versions
 from collective.catalog.requests.removed import list_removed
@@ -337,3 +339,17 @@ def test_giving_up_one_file_does_not_read_the_history_of_others(federation: Test
 
     few = cost(1)
     assert cost(500) < 2 * few
+
+
+def test_member_quotas_read_only_the_history_of_each_edited_file(federation: TestFederation, store: bytes) -> None:
+    alice = federation.catalogs["alice"]
+    plain = alice.reader.store(store)
+    limited = replace(plain, limits=control_pb2.DataStoreLimits(member_quotas={"bob.media.collective": 1}))
+
+    def cost(more: int) -> int:
+        add_history(alice, store, more, "many files")
+        alice.database.execute("UPDATE inodes SET content_actor = 'client@bob.media.collective'")
+        return steps(alice, lambda: UsageBook().of(alice.reader, limited))
+
+    few = cost(30)
+    assert cost(270) < 12 * few

@@ -88,7 +88,7 @@ def _grown_by_others(reader: Reader, store: DataStore) -> list[tuple[Any, ...]]:
     for creator, actor, size, before in reader.database.rows(
         "SELECT i.creator, i.content_actor, i.size_bytes, coalesce((SELECT h.size_bytes FROM history h"
         " WHERE h.store = i.store AND h.inode = i.number AND h.actor LIKE '%@' || i.creator"
-        " ORDER BY h.replaced_change DESC LIMIT 1), (SELECT o.size_bytes FROM overwritten_sizes o"
+        " ORDER BY h.change DESC LIMIT 1), (SELECT o.size_bytes FROM overwritten_sizes o"
         " WHERE o.feed_id = ? AND o.inode = i.number))"
         " FROM inodes i WHERE i.store = ? AND (i.mode & ?) = ? AND i.content_actor LIKE '%@%'"
         " AND i.content_actor NOT LIKE '%@' || i.creator",
