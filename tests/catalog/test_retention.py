@@ -8,7 +8,7 @@ from dataclasses import replace
 from itertools import pairwise
 
 import pytest
-from support.catalogs import TestFederation, commit_path, operation_id, put, put_versions, state_of, steps
+from support.catalogs import TestFederation, commit_path, operation_id, plan_path, put, put_versions, state_of, steps
 
 from collective.catalog import Catalog, datastores
 from collective.catalog.commit import inode_numbers, outbox
@@ -353,3 +353,19 @@ def test_member_quotas_read_only_the_history_of_each_edited_file(federation: Tes
 
     few = cost(30)
     assert cost(270) < 12 * few
+
+
+def test_restoring_a_folder_does_not_read_the_trash_of_others(federation: TestFederation, store: bytes) -> None:
+    alice = federation.catalogs["alice"]
+    put(alice, b"/media/photos/album/one")
+    remove(alice, b"/media/photos/album")
+    elsewhere = [(alice.reader.store(store).store_number, inode) for inode in range(10_000, 15_000)]
+
+    def cost() -> int:
+        request = control_pb2.RestoreRemoved(path=b"/media/photos/album")
+        with alice.database.change():
+            return steps(alice, lambda: plan_path(alice.writer, operation_id(alice.own_domain), request, ACTOR))
+
+    alone = cost()
+    alice.database.execute_many("INSERT INTO gone VALUES (?, ?, 9999, x'61', 1)", elsewhere)
+    assert cost() < 2 * alone

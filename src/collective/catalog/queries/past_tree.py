@@ -102,7 +102,8 @@ class PastTree:
         last = self._last_change(store)
         found = self._standing(store, folder, last)
         rows = self._reader.database.rows(
-            "SELECT name, inode FROM gone WHERE store = ? AND parent = ? AND change > ? ORDER BY change DESC",
+            "SELECT name, inode FROM gone INDEXED BY gone_by_name WHERE store = ? AND parent = ? AND change > ?"
+            " ORDER BY change DESC",
             store.store_number,
             folder,
             last,
@@ -212,7 +213,7 @@ def inodes_named(reader: Reader, store: DataStore, parents: Iterable[int], name:
     """For each folder what has the name, then up to `most` (-1: all) that were removed under it, the newest first."""
     found: list[int] = []
     for parent in parents:
-        for table, order in (("links", ""), ("gone", "ORDER BY change DESC")):
+        for table, order in (("links", ""), ("gone INDEXED BY gone_by_name", "ORDER BY change DESC")):
             query = f"SELECT inode FROM {table} WHERE store = ? AND parent = ? AND name = ? {order} LIMIT ?"
             found += reader.database.column(query, store.store_number, parent, name, most)
     return found

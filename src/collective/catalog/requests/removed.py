@@ -41,6 +41,9 @@ _KEPT = (
     " AND NOT EXISTS (SELECT 1 FROM versions v WHERE v.version_id = h.version_id AND v.feed_id = ?2 AND v.released)"
 )
 
+# With a plain `g.parent = ?` SQLite reads all that was removed from the tree.
+_IN_FOLDER = "g.inode IN (SELECT inode FROM gone WHERE store = ?1 AND parent = {})"
+
 # (name, inode, when, by whom, content, size, the inode that has the name now)
 _GoneRow = tuple[bytes, int, int, str, bytes | None, int, int | None]
 
@@ -110,7 +113,7 @@ def _missing(writer: FeedWriter, store: DataStore) -> Iterator[tuple[bytes, _Gon
                 yield folder, item
                 continue
             inside = b"/".join(filter(None, [folder, name]))
-            rows = _gone_rows(writer, store, "g.parent = ?4", "?5", gone, standing)
+            rows = _gone_rows(writer, store, _IN_FOLDER.format("?4"), "?5", gone, standing)
             waiting += [(inside, tuple(more)) for _, *more in reversed(rows)]
 
 
@@ -313,7 +316,7 @@ def _removals(writer: FeedWriter, store: DataStore, start: int) -> Iterator[list
     folders = [start]
     while folders:
         folder = folders.pop()
-        found = removed("g.parent = ?3", folder)
+        found = removed(_IN_FOLDER.format("?3"), folder)
         yield [removal for _, removal in found]
         folders += [inode for inode, _ in found if inode]
         subfolders = f"SELECT i.number {CHILDREN} AND (i.mode & 61440) = 16384"

@@ -114,7 +114,7 @@ def _removed_names(
 def _folders_in(plan: Planner, number: int) -> set[int]:
     """The numbers of a folder and of all below it."""
     below = plan.writer.database.column(
-        "WITH RECURSIVE below(n) AS (VALUES(?2) UNION SELECT l.inode FROM links l JOIN below ON l.parent = n"
+        "WITH RECURSIVE below(n) AS (VALUES(?2) UNION SELECT l.inode FROM below CROSS JOIN links l ON l.parent = n"
         " JOIN inodes i ON i.store = l.store AND i.number = l.inode WHERE l.store = ?1 AND (i.mode & 61440) = 16384)"
         " SELECT n FROM below",
         plan.store.store_number,
