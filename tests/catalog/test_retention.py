@@ -5,6 +5,7 @@ from __future__ import annotations
 import os
 from collections.abc import Callable
 from dataclasses import replace
+from functools import partial
 from itertools import pairwise
 
 import pytest
@@ -21,6 +22,7 @@ from collective.catalog.retention import release
 from collective.catalog.retention.needed_chunks import Unneeded, find_unneeded
 from collective.catalog.retention.release import GivenUp, Rule
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
+from collective.catalog.retention.unneeded_chunks import due
 from collective.catalog.tree import operations
 from collective.chunks.index import ChunkIndex
 from collective.wire import control_pb2, feed_pb2, submit_pb2
@@ -369,3 +371,12 @@ def test_restoring_a_folder_does_not_read_the_trash_of_others(federation: TestFe
     alone = cost()
     alice.database.execute_many("INSERT INTO gone VALUES (?, ?, 9999, x'61', 1)", elsewhere)
     assert cost() < 2 * alone
+
+
+def test_chunks_that_are_due_are_found_without_reading_those_that_wait(federation: TestFederation) -> None:
+    alice = federation.catalogs["alice"]
+    rows = [(b"%32d" % number, number == 0) for number in range(1000)]
+    alice.database.execute_many("INSERT INTO unneeded_chunks VALUES (?, 0, 1, ?, 0)", rows)
+    look = partial(due, alice.writer, 0.0, 64, is_full=True)
+    assert look() == [rows[0][0]]
+    assert steps(alice, look) < len(rows)

@@ -60,9 +60,11 @@ def note_found(
     writer.database.execute("DELETE FROM unneeded_chunks WHERE deleted AND since <= ?", now - UNLISTED_SECONDS)
 
 
+# two ranges of the index by time, so that chunks which still wait are not read
 _MAY_GO = (
-    "NOT deleted AND (was_listed AND since <= ?1 OR NOT was_listed AND since <= ?2"
-    " AND NOT EXISTS (SELECT 1 FROM long_uploads u WHERE u.running_seconds <= since AND u.expires_ms > ?3))"
+    "SELECT chunk_id FROM unneeded_chunks WHERE deleted = 0 AND was_listed = 0"
+    " AND since <= min(?2, coalesce((SELECT min(running_seconds) - 1 FROM long_uploads WHERE expires_ms > ?3), ?2))"
+    " UNION ALL SELECT chunk_id FROM unneeded_chunks WHERE deleted = 0 AND was_listed = 1 AND since <= ?1"
 )
 
 
@@ -70,7 +72,7 @@ def due(writer: FeedWriter, now_wall: float, limit: int, *, is_full: bool) -> li
     """The next chunks that may go now. `is_full`: those that a released version listed do not wait."""
     now = running_seconds(writer)
     return writer.database.column(
-        f"SELECT chunk_id FROM unneeded_chunks WHERE {_MAY_GO} LIMIT ?4",
+        f"{_MAY_GO} LIMIT ?4",
         now if is_full else now - LISTED_SECONDS,
         now - UNLISTED_SECONDS,
         int(now_wall * 1000),
