@@ -143,7 +143,7 @@ def test_only_who_could_delete_lets_others_forget(world: World, adopter: str) ->
     """carol could only read: what she deletes in hers stays where it is."""
     world.remove_alice()
     world.adopt(world.federation.catalogs[adopter])
-    release_replaced(world.erin.writer)
+    list(release_replaced(world.erin.writer))
     ((released,),) = world.erin.database.rows(
         "SELECT total(released) FROM versions WHERE feed_id = ?", world.old.feed_id
     )
@@ -210,7 +210,7 @@ def test_pins_and_popular_files_go_to_the_adopted_datastore(world: World) -> Non
         popular.note_read(carol.writer, {world.films[0]: day * 86_400}, {carol.reader.datastores()[0].store_number})
     world.remove_alice()
     new = world.adopt(world.bob)
-    release_replaced(carol.writer)
+    list(release_replaced(carol.writer))
     assert [(one.store.feed_id, one.path) for one in pins.pinned(carol.writer)] == [(new.feed_id, b"/media/films")]
     stores = {store.store_number for store in carol.reader.datastores()}
     for day in (102, 103):
@@ -295,3 +295,11 @@ def test_the_newer_files_keep_the_path_when_the_adopter_is_removed_too(world: Wo
     world.federation.sync()
     assert world.carol.reader.tree.find(b"/media/new")
     assert world.carol.reader.tree.find(b"/media/films/list", ALICE)
+
+
+def test_replaced_versions_are_released_in_slices(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("collective.catalog.adopted_datastores.VERSIONS_AT_ONCE", 2)
+    world.remove_alice()
+    world.adopt(world.bob)
+    query = "SELECT total(released) FROM versions"
+    assert [world.erin.database.value(query) for _ in release_replaced(world.erin.writer)] == [2, 3]

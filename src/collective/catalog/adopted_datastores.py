@@ -33,6 +33,7 @@ from collective.core.sizes import KIB
 from collective.wire import feed_pb2
 
 NAMES_AT_ONCE = 256  # some 10 ms, during which nothing else changes the catalogue
+VERSIONS_AT_ONCE = 1024  # released in about as long
 MAX_PASSES = 8  # over the tree, against a program that goes on removing empty folders
 MAX_PART_BYTES = 300 * KIB  # of an entry's 1 MiB
 
@@ -69,9 +70,10 @@ def adoptable_from(writer: FeedWriter, owner: str) -> list[DataStore]:
     ]
 
 
-def release_replaced(writer: FeedWriter) -> None:
+def release_replaced(writer: FeedWriter) -> Iterator[None]:
     """Let what was adopted be deleted when the member that adopted it deletes it: the versions of before do not keep
-    it, where that member might have deleted them then. Pins and times of reading go to the DataStore that is shown."""
+    it, where that member might have deleted them then. Pins and times of reading go to the DataStore that is shown.
+    A change at each step."""
     for heir in writer.reader.datastores():
         if not heir.adopted_whole:
             continue
@@ -82,12 +84,15 @@ def release_replaced(writer: FeedWriter) -> None:
         if old.is_hidden and heir.readable and writer.reader.could_adopt(heir.owner, old):
             writer.database.move_marks(old.store_number, heir.store_number)  # inodes keep their numbers
         if writer.reader.could_adopt(heir.owner, old, feed_pb2.DELETE):
-            writer.database.execute(
-                "UPDATE versions SET released = 1 WHERE feed_id = ? AND NOT released"
-                " AND version_id IN (SELECT version_id FROM versions WHERE feed_id = ?)",
-                old.feed_id,
-                heir.feed_id,
-            )
+            page = "SELECT version_id FROM versions WHERE feed_id = ? AND version_id > ? ORDER BY version_id LIMIT ?"
+            after = b""
+            while versions := writer.database.column(page, heir.feed_id, after, VERSIONS_AT_ONCE):
+                writer.database.execute_many(
+                    "UPDATE versions SET released = 1 WHERE feed_id = ? AND version_id = ? AND NOT released",
+                    [(old.feed_id, version) for version in versions],
+                )
+                after = versions[-1]
+                yield
 
 
 def _begun(writer: FeedWriter, old: DataStore) -> DataStore | None:

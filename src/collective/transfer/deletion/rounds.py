@@ -228,7 +228,7 @@ class Deletion:
             if reasons := self.waits_for():
                 raise Conflict("; ".join(reasons), "it goes on by itself")
             await self._note_long_uploads()
-            await self.catalog.change(release_replaced)
+            await in_slices(self.catalog.write, release_replaced(self.catalog.writer))
             lacking_bytes = lacking_room(*nodes_room(self.nodes.all())) if self.is_full() else 0
             unpopular = await self.catalog.change(forget_longest_unread, lacking_bytes)
             counted = counted_here(self.catalog.writer)
