@@ -363,3 +363,22 @@ async def test_a_list_of_chunks_that_the_owner_lacks_is_fetched_from_the_holder(
             await world.asks.rounds(DAY_SECONDS)
             assert not failed_members(world.alice.writer)
     assert world.holders(layout.version_id) == ([ALICE, BOB] if is_its_list else [ALICE])
+
+
+async def test_versions_that_no_home_takes_leave_time_for_other_work(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("collective.transfer.replicas.placement.PLACED_AT_ONCE", 2)
+    put_versions(world.alice, world.store, 5, [ALICE])
+    tried = 0
+
+    def choose_slowly(*about: object) -> list[str]:
+        nonlocal tried
+        tried += 1
+        world.federation.clock.advance(1)
+        return [ALICE]
+
+    again = PlacementRetry(world.alice, choose_slowly)
+    for now, expected in [(0, 2), (4, 4), (8, 5), (70, 5), (300, 7)]:
+        assert not await again.tick(now)
+        assert tried == expected

@@ -26,6 +26,8 @@ PLACED_AT_ONCE = 256  # in one entry and one turn of the writer thread
 LOOK_SECONDS = 60.0  # between two searches for versions off their target, while no definition and no member changes …
 LEAST_SECONDS = 1.0  # … and after a change
 SURPLUS_SECONDS = 3600.0  # the same for copies beyond those asked for: they wait for members that may be away for long
+SLICE_SECONDS = 0.5  # of one round that places nothing: the home's other upkeep waits meanwhile
+PAUSE_FACTOR = 50  # a search that placed nothing is repeated after so many times its duration, within the hour
 FETCHED_AT_MOST = 8192  # versions of a DataStore that come back here: a statement names all that are not there yet
 HOSTS_AT_MOST = 9  # that follow a store feed without its key: among ten homes copies go wherever there is room
 
@@ -144,6 +146,8 @@ class PlacementRetry:
     _full: Set[str] = frozenset()  # members that take nothing now
     _defined: tuple[object, ...] = ()  # the counter of definitions and members, who was gone, full and silent …
     _looked: float = -LOOK_SECONDS  # … at the last look
+    _futile_seconds: float = 0.0  # spent in the last search on versions that stayed where they were
+    _has_placed: bool = False  # in that search
     _with_surplus: bool = True
     _surplus_looked: float = -SURPLUS_SECONDS
 
@@ -152,7 +156,8 @@ class PlacementRetry:
         gone, self._full = frozenset(self.gone()), members_without_room(self.catalog.reader)
         defined = self.catalog.reader.counters().joined, gone, self._full, frozenset(self.silent)
         if not self._left:
-            pause = LEAST_SECONDS if defined != self._defined else LOOK_SECONDS
+            rest = 0.0 if self._has_placed else min(PAUSE_FACTOR * self._futile_seconds, SURPLUS_SECONDS)
+            pause = LEAST_SECONDS if defined != self._defined else max(LOOK_SECONDS, rest)
             if now - self._looked < pause:
                 return False
             is_due = defined != self._defined or now - self._surplus_looked >= SURPLUS_SECONDS
@@ -160,9 +165,11 @@ class PlacementRetry:
             if is_due:
                 self._surplus_looked = now if self._with_surplus else -math.inf
             self._defined, self._looked = defined, now
+            self._futile_seconds, self._has_placed = 0.0, False
             self._left.extend(store.feed_id for store in self.catalog.reader.own_datastores())
-        while self._left:
-            store_id = self._left[0]
+        most_seconds = self._futile_seconds + SLICE_SECONDS
+        while self._left and self._futile_seconds < most_seconds:
+            store_id, began = self._left[0], self.catalog.clock.monotonic()
             full = self._full | self._replaceable(store_id)
             look = partial(versions_off_target, with_surplus=self._with_surplus, gone=gone, full=full)
             short = await asyncio.to_thread(look, self.catalog.writer, store_id, self._after, PLACED_AT_ONCE)
@@ -171,8 +178,12 @@ class PlacementRetry:
                 self._after = b""
             else:
                 self._after = short[-1][0]
-            if len(short) > 0 and await self.catalog.write(partial(self._place, store_id, short)):
+            if not short:
+                continue
+            if await self.catalog.write(partial(self._place, store_id, short)):
+                self._has_placed = True
                 return True
+            self._futile_seconds += self.catalog.clock.monotonic() - began
         return False
 
     def _replaceable(self, store_id: bytes) -> Set[str]:
