@@ -382,3 +382,17 @@ async def test_versions_that_no_home_takes_leave_time_for_other_work(
     for now, expected in [(0, 2), (4, 4), (8, 5), (70, 5), (300, 7)]:
         assert not await again.tick(now)
         assert tried == expected
+
+
+async def test_a_long_search_that_finds_nothing_to_ask_is_not_repeated_at_once(world: World) -> None:
+    await world.asks.rounds(1)
+    world.bob_states(1)
+
+    def search_slowly(*about: object) -> list[object]:
+        world.federation.clock.advance(1)
+        return []
+
+    with patch("collective.catalog.proofs.unproven_copies", side_effect=search_slowly) as search:
+        for searches in (1, 1, 1, 2):
+            await world.asks.rounds(4)
+            assert search.call_count == searches

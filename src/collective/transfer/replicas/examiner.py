@@ -55,6 +55,8 @@ WATCHED = 16  # first copies of a DataStore that a member shows while others are
 FIRST_PAUSE_SECONDS = 1.0
 LAST_PAUSE_SECONDS = 600.0
 REST_SECONDS = 1.0  # between daily questions: they disturb nobody
+SLOW_SEARCH_SECONDS = 0.2  # spent on reading unproven copies of which none was due; then the next search waits …
+SEARCH_PAUSE_FACTOR = 10  # … so many times as long
 HASHES_BYTES = MAX_ENCRYPTED_CHUNK_BYTES // ENCRYPTED_SEGMENT_BYTES * HASH_BYTES
 
 
@@ -94,6 +96,7 @@ class Examiner:
     _known: int = -1  # the counter of members, when they were looked at
     _pauses: dict[tuple[str, Version], _Pause] = field(default_factory=dict)  # new copies that were not shown yet
     _silences: dict[str, _Pause] = field(default_factory=dict)  # members that gave no answer
+    _search_at: dict[str, float] = field(default_factory=dict)  # member -> when its unproven copies may be read again
     _unaided: Counter[tuple[str, bytes]] = field(default_factory=Counter)  # shown by (member, DataStore) itself
     _examinations: dict[str, Examination] = field(default_factory=dict)
     _busy: dict[tuple[str, str], asyncio.Task[None]] = field(default_factory=dict)
@@ -109,7 +112,7 @@ class Examiner:
         for domain in examined.keys() & present:
             if domain in self._silences and self._silences[domain].until > now:
                 continue
-            if domain in unproven:
+            if domain in unproven and now >= self._search_at.get(domain, now):
                 self._begin(domain, "new", self._prove_new)
             if domain in self._examinations or questions_due(examined[domain].asked_until, self.catalog.clock.wall()):
                 self._begin(domain, "daily", self._examine)
@@ -170,10 +173,16 @@ class Examiner:
     async def _prove_new(self, domain: str) -> None:
         """Go once through the copies that a member states and has not shown."""
         after: Version = (b"", b"")
+        futile_seconds = 0.0
         while True:
+            began = self.catalog.clock.monotonic()
             found = await asyncio.to_thread(proofs.unproven_copies, self.catalog.writer, domain, after, PROVEN_AT_ONCE)
             now = self.catalog.clock.monotonic()
             due = [one for one in found if self._pause(domain, one.version).until <= now]
+            if not due:
+                futile_seconds += now - began
+            if futile_seconds >= SLOW_SEARCH_SECONDS:
+                self._search_at[domain] = now + SEARCH_PAUSE_FACTOR * futile_seconds
             questions = [Question(one.version, self._place(domain, one)) for one in due]
             answers = await self._ask_new(domain, questions, {one.version for one in due if one.missed_at is not None})
             await self._note_new(domain, answers)
