@@ -5,7 +5,9 @@ from __future__ import annotations
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock, Mock
 
+import pytest
 from support.catalogs import TestFederation, put_versions
 from support.memory import tmp_path as tmp_path
 
@@ -13,6 +15,7 @@ from collective.catalog import datastores, holdings
 from collective.catalog.retention.pins import pin
 from collective.catalog.retention.popular import popular_files
 from collective.core.errors import Unreachable
+from collective.transfer.replicas import kept_copies
 from collective.transfer.replicas.chunk_repair import ChunkRepair
 from collective.transfer.replicas.kept_copies import PAUSE_SECONDS, KeptCopies, PopularCopies
 from collective.wire import feed_pb2, lane_pb2
@@ -106,4 +109,29 @@ async def test_a_film_seen_on_two_days_is_fetched_while_a_fifth_is_free(tmp_path
     wanted[0] = False
     await copies.tick()
     assert not popular_files(bob.writer)
+    federation.close()
+
+
+async def test_many_pinned_files_that_cannot_be_had_are_throttled_and_logged_once(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    federation = TestFederation(tmp_path)
+    alice = federation.add("alice")
+    store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 1, {}).feed_id
+    versions = put_versions(alice, store, 100, [alice.own_domain])
+    pin(alice.writer, alice.reader.tree.resolve(b"/media"))
+
+    def search_slowly(*about: object) -> list[tuple[bytes, int]]:
+        federation.clock.advance(1)
+        return [(version, 5000) for version in versions]
+
+    search, fetch = Mock(side_effect=search_slowly), AsyncMock(side_effect=Unreachable("bob is away"))
+    monkeypatch.setattr(kept_copies, "missing_versions", search)
+    monkeypatch.setattr(kept_copies, "RETRIES_PER_SECOND", 1)
+    alice.observer = log = Mock()
+    kept, start = KeptCopies(alice, Mock(make_whole=fetch), AsyncMock()), federation.clock.monotonic()
+    for seconds, searches, fetches in [(0, 1, 100), (8, 1, 100), (71.5, 2, 170)]:
+        await kept.tick(start + seconds)
+        assert (search.call_count, fetch.call_count) == (searches, fetches)
+    assert log.event.call_count == 1
     federation.close()

@@ -16,11 +16,14 @@ from collective.catalog.recovery.missing_pages import missing_pages
 from collective.catalog.retention import popular
 from collective.catalog.retention.pins import missing_versions, pinned
 from collective.core.errors import CollectiveError, Unreachable
+from collective.core.rare_events import RareEvents
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.free_space import nodes_room
 from collective.transfer.replicas.chunk_repair import ChunkRepair
 
-PAUSE_SECONDS = 60.0  # after a content could not be had
+PAUSE_SECONDS = 60.0  # after a content could not be had …
+RETRIES_PER_SECOND = 100  # … or longer, where so many failed that they would be tried more often than this
+SEARCH_PAUSE_FACTOR = 20  # a search reads all that is pinned: the next waits so many times as long, unless pins change
 
 
 @dataclass
@@ -33,22 +36,32 @@ class KeptCopies:
     reasons: dict[bytes, str] = field(default_factory=dict)  # version -> why it is not here yet
     _not_before: dict[bytes, float] = field(default_factory=dict)
     _whole: object = None  # the library's state and the pins at which nothing lacked
+    _searched: object = None  # the pins of the last search
+    _search_at: float = 0.0
+
+    def __post_init__(self) -> None:
+        self._failures = RareEvents(self.catalog.observer, self.catalog.clock)
 
     async def tick(self, now: float) -> None:
         """Fetch what lacks, one content after the other; `now` in monotonic seconds."""
         if self.catalog.writer.own_feed_is_unverified():
             return  # nothing can be stated now
         counter, pins = self.catalog.reader.change_counter(), await asyncio.to_thread(pinned, self.catalog.writer)
-        state = counter, [(one.store.feed_id, one.number) for one in pins]
-        if state == self._whole:
+        inodes = [(one.store.feed_id, one.number) for one in pins]
+        state = counter, inodes
+        if state == self._whole or (inodes == self._searched and now < self._search_at):
             return
+        self._searched, self._search_at = inodes, now
         lacking = 0
         for one in pins:
+            began = self.catalog.clock.monotonic()
             versions = await asyncio.to_thread(missing_versions, self.catalog.writer, one)
+            self._search_at += SEARCH_PAUSE_FACTOR * (self.catalog.clock.monotonic() - began)
             lacking += len(versions)
             for version_id, _ in versions:
                 if now >= self._not_before.get(version_id, 0.0):
                     await self.fetch(one.store.feed_id, version_id)
+                    await asyncio.sleep(0)  # a fetch may fail without waiting for anything
         if not lacking:
             self._whole = state
             self.reasons.clear()
@@ -63,9 +76,10 @@ class KeptCopies:
             await self.repair.make_whole((store_id, version_id))
         except CollectiveError as error:
             if self.reasons.get(version_id) != error.message:
-                self.catalog.observer.warning("pin.failed", version=version_id.hex(), reason=error.message)
+                self._failures.warning("pin.failed", version=version_id.hex(), reason=error.message)
             self.reasons[version_id] = error.message
-            self._not_before[version_id] = self.catalog.clock.monotonic() + PAUSE_SECONDS
+            pause = max(PAUSE_SECONDS, len(self.reasons) / RETRIES_PER_SECOND)
+            self._not_before[version_id] = self.catalog.clock.monotonic() + pause
         else:
             self.reasons.pop(version_id, None)
 
