@@ -7,7 +7,7 @@ import threading
 from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass
 from pathlib import Path
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from support.catalogs import (
@@ -469,3 +469,17 @@ async def test_each_round_looks_at_one_page_of_refusals(away: Away, monkeypatch:
     for left in (5, 3, 2, 2):
         await sender.tick()
         assert len(outbox.pending(away.bob.writer)) == left
+
+
+async def test_an_absent_owner_is_not_logged_at_each_retry(away: Away, monkeypatch: pytest.MonkeyPatch) -> None:
+    queue_files(away, 1)
+    reply = submit_pb2.SubmitReply(outcomes=[submit_pb2.OperationOutcome(outcome=submit_pb2.APPLIED)])
+    calls = Mock(call=AsyncMock(side_effect=[*[Unreachable("alice is away")] * 5, reply]))
+    away.bob.observer = log = Mock()
+    monkeypatch.setattr(OutboxSender, "_pause", AsyncMock())
+    sender = OutboxSender(away.bob, calls, lambda owner: 0)
+    await sender.tick()
+    await away.bob.notifier.wait_past(away.bob.reader.change_counter(), 10)
+    await sender.close()
+    assert calls.call.call_count == 6
+    assert [call.args[0] for call in log.mock_calls].count("forward.waiting") == 1

@@ -30,6 +30,7 @@ from collective.catalog.feeds import rollback_check
 from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Full, Misconfigured, Refused, Unreachable
 from collective.core.halving import in_halves
+from collective.core.rare_events import RareEvents
 from collective.core.tasks import Tasks, end_all
 from collective.net.calls import SUBMIT
 from collective.transfer.peers.client import PeerCalls
@@ -231,7 +232,7 @@ class OutboxSender:
 
     async def _forward(self, store_id: bytes, queue: _Queue) -> None:
         """Send until nothing waits."""
-        pause = Backoff(0.2, 5.0)
+        pause, failures = Backoff(0.2, 5.0), RareEvents(self.catalog.observer, self.catalog.clock)
         while True:
             try:
                 while await self._forward_once(store_id, queue):
@@ -239,7 +240,7 @@ class OutboxSender:
                 return
             except CollectiveError as error:
                 queue.answered = False
-                self.catalog.observer.warning("forward.waiting", store=store_id.hex()[:12], reason=error.message)
+                failures.warning("forward.waiting", store=store_id.hex()[:12], reason=error.message)
             except Exception as error:
                 # what waits must not be stuck for ever because of one surprise; it is reported loudly and tried again
                 queue.answered = False
