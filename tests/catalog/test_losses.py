@@ -14,6 +14,7 @@ from support.catalogs import (
     put_versions,
     rebuild,
     state_of,
+    steps,
 )
 
 from collective.catalog import Catalog, HeldHere, datastores, holdings
@@ -22,6 +23,7 @@ from collective.catalog.commit.batch import commit_operations
 from collective.catalog.queries.copy_totals import totals_at
 from collective.chunks import compute_layout_hash, page_name
 from collective.core.layout import ChunkReference, encode_page
+from collective.health.component_findings import lost_file_findings
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
 ALICE, BOB = "alice.media.collective", "bob.media.collective"
@@ -228,3 +230,33 @@ def test_the_owner_fetches_a_lost_version_that_its_writer_does_not_send(federati
     holdings.lose(alice.writer, [version])
     assert alice.reader.holders(*version) == [BOB]
     assert holdings.versions_lost(alice.writer) == [version]
+
+
+def test_all_lost_files_are_counted_and_those_without_a_copy_named(federation: TestFederation) -> None:
+    alice, bob = federation.catalogs["alice"], federation.add("bob")
+    store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 2, {}).feed_id
+    versions = put_versions(alice, store, 600, [ALICE, BOB])
+    federation.sync()
+    holdings.hold(bob.writer, store, versions[:290])
+    federation.sync()
+    holdings.lose(alice.writer, [(store, version) for version in versions])
+    commit_path(alice, operation_id(), control_pb2.RemovePath(path=b"/media/" + versions[-1].hex().encode()), "")
+    repaired, gone = map(str, lost_file_findings(alice.writer, {}))
+    assert "other copies: 290 files" in repaired
+    assert "309 files cannot be read" in gone
+    assert "known: /media/" in gone
+
+
+def test_a_portion_of_missing_copies_is_found_without_reading_the_others(federation: TestFederation) -> None:
+    alice = federation.catalogs["alice"]
+    federation.add("bob")
+    store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 2, {}).feed_id
+
+    def ask() -> None:
+        assert len(holdings.versions_off_target(alice.writer, store, b"", 5, with_surplus=False, full={BOB})) == 5
+        assert holdings.missing_copies_numbered(alice.writer, BOB, [1, 2, 3])
+
+    put_versions(alice, store, 20, [ALICE, BOB])
+    few = steps(alice, ask)
+    put_versions(alice, store, 1000, [ALICE, BOB])
+    assert steps(alice, ask) < 2 * few

@@ -45,7 +45,8 @@ _KEPT_HERE = (
 _LOST_HERE = (
     "(SELECT m.feed_id, m.version_id FROM datastores o CROSS JOIN missing_copies m ON m.domain = ?1"
     " AND m.feed_id = o.feed_id WHERE o.owner = ?1 UNION ALL SELECT g.feed_id, g.version_id FROM datastores o"
-    " CROSS JOIN stated_copies g ON g.domain = ?1 AND g.feed_id = o.feed_id AND g.held = 0 WHERE o.owner <> ?1) l"
+    " CROSS JOIN stated_copies g INDEXED BY stated_copies_lost"
+    " ON g.domain = ?1 AND g.feed_id = o.feed_id AND g.held = 0 WHERE o.owner <> ?1) l"
     " CROSS JOIN stated_copies s ON s.feed_id = l.feed_id AND s.domain = ?1 AND s.version_id = l.version_id"
     " AND s.held = 0 CROSS JOIN versions v ON v.feed_id = l.feed_id AND v.version_id = l.version_id AND NOT v.released"
     " CROSS JOIN placements p ON p.feed_id = l.feed_id AND p.version_id = l.version_id AND p.domain = ?1"
@@ -237,22 +238,39 @@ def all_lost_here(writer: FeedWriter) -> set[tuple[bytes, bytes]]:
     return set(writer.database.rows(f"SELECT v.feed_id, v.version_id FROM {_LOST_HERE}", writer.own_domain))
 
 
+_HELD_BY_OTHERS = (
+    "SELECT 1 FROM copies c JOIN members m ON m.domain = c.domain AND NOT m.removed WHERE c.feed_id = v.feed_id"
+    " AND c.version_id = v.version_id AND c.held AND c.domain <> ?1"
+)
+_TO_FETCH = (
+    f"FROM {_LOST_HERE} CROSS JOIN datastores d ON d.feed_id = v.feed_id CROSS JOIN feeds f ON f.feed_id = v.feed_id"
+    f" WHERE (v.writer = ?1 OR d.owner = ?1 AND NOT ({_LIVE} AND EXISTS ({_HELD_BY_OTHERS} AND c.domain = v.writer)))"
+)
+
+
 def versions_lost(writer: FeedWriter, left_out: int = 0) -> list[tuple[bytes, bytes]]:
     """(store, version) that are to be here, are not whole, and are wanted from other holders; first those that one has.
     They are what this home wrote, and in its own DataStores what the writer does not send: lost or unnamed there.
     `LOST_PER_QUERY` at most, without the first `left_out`. Not for event loops."""
     return writer.database.rows(
-        f"SELECT v.feed_id, v.version_id FROM {_LOST_HERE} CROSS JOIN datastores d ON d.feed_id = v.feed_id"
-        " CROSS JOIN feeds f ON f.feed_id = v.feed_id"
-        f" WHERE (v.writer = ?1 OR d.owner = ?1 AND NOT ({_LIVE} AND EXISTS (SELECT 1 FROM copies w JOIN members m"
-        " ON m.domain = w.domain AND NOT m.removed WHERE w.feed_id = v.feed_id AND w.version_id = v.version_id"
-        " AND w.domain = v.writer AND w.held))) ORDER BY NOT EXISTS (SELECT 1 FROM copies c"
-        " JOIN members m ON m.domain = c.domain AND NOT m.removed WHERE c.feed_id = v.feed_id"
-        " AND c.version_id = v.version_id AND c.held AND c.domain <> ?1), v.seq LIMIT ?2 OFFSET ?3",
+        f"SELECT v.feed_id, v.version_id {_TO_FETCH} ORDER BY NOT EXISTS ({_HELD_BY_OTHERS}), v.seq LIMIT ?2 OFFSET ?3",
         writer.own_domain,
         LOST_PER_QUERY,
         left_out,
     )
+
+
+def count_lost(writer: FeedWriter, examples: int) -> tuple[int, int, list[tuple[bytes, bytes]]]:
+    """Of all `versions_lost`: how many another home holds, how many others are a file's present content, and examples
+    of those. Not for event loops."""
+    database, own = writer.database, writer.own_domain
+    ((lost, held),) = database.rows(f"SELECT count(*), total(EXISTS ({_HELD_BY_OTHERS})) {_TO_FETCH}", own)
+    query = (
+        f"SELECT count(*) OVER (), v.feed_id, v.version_id {_TO_FETCH} AND NOT EXISTS ({_HELD_BY_OTHERS}) AND EXISTS"
+        " (SELECT 1 FROM inodes i WHERE i.version_id = v.version_id AND i.store = f.tree) ORDER BY v.seq LIMIT ?2"
+    )
+    rows = database.rows(query, own, examples) if lost > held else []
+    return int(held), rows[0][0] if rows else 0, [row[1:] for row in rows]
 
 
 def members_lacking_copies(writer: FeedWriter) -> list[str]:
@@ -265,7 +283,7 @@ def members_lacking_copies(writer: FeedWriter) -> list[str]:
 
 
 _TO_SEND = (
-    "SELECT m.number, v.feed_id, v.version_id FROM missing_copies m"
+    "SELECT m.number, v.feed_id, v.version_id FROM missing_copies m INDEXED BY missing_copies_in_order"
     " CROSS JOIN versions v USING (feed_id, version_id) CROSS JOIN datastores d USING (feed_id)"
     f" CROSS JOIN feeds f USING (feed_id) WHERE m.domain = ?2 AND ({STATED_HERE} OR d.owner = ?1 AND NOT {PLACED_HERE}"
     " AND EXISTS (SELECT 1 FROM copies c WHERE c.feed_id = v.feed_id AND c.version_id = v.version_id"
@@ -354,9 +372,10 @@ def versions_off_target(
         # computed and sorted whole for each portion. Only what is off the target is looked at more closely.
         "SELECT p.version_id, (SELECT size_bytes FROM versions WHERE feed_id = ?1 AND version_id = p.version_id),"
         " count(m.domain) AS placed FROM placements p LEFT JOIN members m ON m.domain = p.domain AND NOT m.removed"
-        " AND m.domain NOT IN (SELECT value FROM json_each(?7)) AND (p.domain, p.version_id) NOT IN (SELECT x.domain,"
-        " x.version_id FROM json_each(?8) CROSS JOIN missing_copies x ON x.domain = value AND x.feed_id = ?1 UNION ALL"
-        " SELECT domain, version_id FROM unproven_copies WHERE feed_id = ?1 AND missed_at IS NOT NULL)"
+        " AND m.domain NOT IN (SELECT value FROM json_each(?7)) AND NOT (p.domain IN (SELECT value FROM json_each(?8))"
+        " AND EXISTS (SELECT 1 FROM copies c WHERE c.feed_id = ?1 AND c.version_id = p.version_id"
+        " AND c.domain = p.domain AND NOT c.held)) AND NOT EXISTS (SELECT 1 FROM unproven_copies u"
+        " WHERE u.domain = p.domain AND u.feed_id = ?1 AND u.version_id = p.version_id AND u.missed_at IS NOT NULL)"
         f" WHERE p.feed_id = ?1 AND p.version_id > ?2 GROUP BY p.version_id HAVING ({too_few} OR placed > ?5)"
         f" AND ({too_few} OR placed > 1 + (SELECT writer <> ?6 FROM versions WHERE feed_id = ?1"
         " AND version_id = p.version_id)) AND EXISTS (SELECT 1 FROM versions v CROSS JOIN feeds f"
@@ -402,8 +421,8 @@ def is_wanted_at(writer: FeedWriter, version: tuple[bytes, bytes], domain: str) 
 
 def is_missing_here(writer: FeedWriter, version: tuple[bytes, bytes]) -> bool:
     """Whether this home is to hold a version (store, version), and does not."""
-    own = writer.own_domain
-    return is_wanted_at(writer, version, own) and own not in writer.reader.holders(*version)
+    query = "SELECT 1 FROM copies WHERE feed_id = ? AND version_id = ? AND domain = ? AND NOT released AND NOT held"
+    return writer.database.has(query, *version, writer.own_domain)
 
 
 def holds_copies(writer: FeedWriter, store_id: bytes, domain: str) -> bool:

@@ -340,25 +340,18 @@ def page_backup_findings(failure: CollectiveError | None) -> Iterable[Finding]:
 
 def lost_file_findings(writer: FeedWriter, reasons: Mapping[bytes, str]) -> Iterable[Finding]:
     """Files with broken chunks. `reasons`: why one could not be fetched again, by version."""
-    whole: list[str] = []  # why each is not whole yet
-    gone: list[str] = []
-    for store_id, version_id in holdings.versions_lost(writer):
-        if writer.reader.holders(store_id, version_id):
-            whole.append(reasons.get(version_id, ""))
-            continue
-        path = writer.reader.tree.committed().path_of_version(store_id, version_id)
-        if path != writer.reader.store(store_id).path:  # else it was removed or replaced: nothing reads it
-            gone.append(path.decode(errors="replace"))
-    if whole:
-        why = "; ".join(sorted(set(whole) - {""}))
+    held, gone, examples = holdings.count_lost(writer, NAMED_AT_MOST)
+    if held:
+        why = "; ".join(sorted(set(reasons.values()))[:NAMED_AT_MOST])
         yield Finding(
-            "warning", f"being made whole from other copies: {format_count(len(whole), 'file')}", why, "files-repaired"
+            "warning", f"being made whole from other copies: {format_count(held, 'file')}", why, "files-repaired"
         )
     if gone:
-        named = ", ".join(gone[:NAMED_AT_MOST]) + (", …" if len(gone) > NAMED_AT_MOST else "")
+        paths = [writer.reader.tree.committed().path_of_version(*version) for version in examples]
+        named = b", ".join(paths).decode(errors="replace") + (", …" if gone > NAMED_AT_MOST else "")
         yield Finding(
             "error",
-            f"{format_count(len(gone), 'file')} cannot be read whole: chunks are broken or lost and no other copy is"
+            f"{format_count(gone, 'file')} cannot be read whole: chunks are broken or lost and no other copy is"
             f" known: {named}",
             "put them again from where they came, or remove them; what is left of them is still readable",
             "files-lost",

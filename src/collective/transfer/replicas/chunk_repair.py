@@ -126,6 +126,7 @@ class ChunkRepair:
             current.is_listed = len(lost) < holdings.LOST_PER_QUERY
             if not lost and not current.failures:
                 self._none_lost_at = counter
+                self.reasons.clear()
         await self._make_some_whole(current, now)
 
     async def _make_some_whole(self, current: _Pass, now: float) -> bool:
@@ -210,16 +211,16 @@ class ChunkRepair:
         reported, self._reported = self._reported, set()
         if reported and self._all_nodes_answer():
             suspects |= reported
-        lost = [
-            version
-            for version in sorted(suspects)
-            if self.catalog.own_domain in self.catalog.reader.holders(*version) and await self._lacking(version)
-        ]
+        held = await asyncio.to_thread(self._held_among, suspects) if suspects else []
+        lost = [version for version in held if await self._lacking(version)]
         if lost:
             await self._lose(lost)
             self.catalog.observer.error("refetch.lost", versions=len(lost), chunks=len(missing))
         waiting = await asyncio.to_thread(holdings.all_lost_here, self.catalog.writer) if suspects else set()
         self.nodes.unrepaired = {id_ for id_, versions in self._affected.items() if versions & waiting}
+
+    def _held_among(self, versions: Iterable[Version]) -> list[Version]:
+        return sorted(one for one in versions if self.catalog.own_domain in self.catalog.reader.holders(*one))
 
     async def _compare_some(self, now: float) -> None:
         """A portion of what this home says it holds; what is not on its nodes is stated as lost."""

@@ -108,9 +108,7 @@ class OutboxSender:
     _queues: dict[bytes, _Queue] = field(default_factory=lambda: defaultdict(_Queue))
     _noting: Tasks = field(default_factory=Tasks)
     _lives: dict[str, int] = field(default_factory=dict)  # owner -> what `reachable` returned last
-    _refused_after: dict[bytes, int] = field(
-        default_factory=dict
-    )  # DataStore -> where its next page of refusals begins
+    _refused_after: dict[bytes, int] = field(default_factory=dict)  # DataStore -> its next page of refusals
 
     async def tick(self) -> None:
         """Continue what an earlier run left, and changes for members that are reachable again."""
