@@ -877,3 +877,30 @@ async def test_an_empty_journal_takes_data_after_others_filled_most_of_its_disk(
     monkeypatch.setattr(JournalSettings, "disk", lambda *_: (8 * MIB, 0))
     await journal.append_write(INO, 0, b"more", 78)
     assert journal.size_bytes < MIB
+
+
+@pytest.mark.parametrize("has_records", [False, True])
+async def test_a_journal_opens_on_a_full_disk_and_takes_records_once_there_is_room(
+    place: Place, monkeypatch: pytest.MonkeyPatch, has_records: bool
+) -> None:
+    earlier = await place.open()
+    seqs = [await earlier.append_write(INO, 0, b"unsent", 1)] if has_records else []
+    await place.close(earlier)
+
+    def full(*arguments: object) -> int:
+        raise OSError(28, "No space left on device")
+
+    with monkeypatch.context() as patched:
+        patched.setattr(os, "pwritev", full)
+        await place.close(await place.open(OTHER_BOOT))
+        journal = await place.open(OTHER_BOOT)
+        assert all(journal.read(seq, 0, 6) == b"unsent" for seq in seqs)
+        with pytest.raises(Full):
+            journal.append_operation(STORE, operation(b"refused"))
+        with pytest.raises(Full):
+            await journal.append_write(INO, 0, bytes(MIB), 2)
+        await journal.sync()
+        assert not await journal.compact()
+    seqs.append(journal.append_operation(STORE, operation(b"taken")))
+    again = await place.open(path=place.copy("killed"))
+    assert [record.seq for record in again.recovered] == seqs

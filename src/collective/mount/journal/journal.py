@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import TypeVar
 
@@ -59,13 +59,13 @@ class Journal:
     def __init__(
         self, folder: Path, settings: JournalSettings, found: Recovery, boot_id: bytes, observer: Observer
     ) -> None:
-        """Use `JournalFolder.open`. Raises: Full, Unreachable."""
+        """Use `JournalFolder.open`. Raises: Unreachable."""
         self._folder = folder
         self._settings = settings
         self._observer = observer
         self._segments: dict[int, Segment] = {segment.number: segment for segment in found.segments}
         self._live = LiveRecords(self._segments)
-        self._next_seq = found.next_seq
+        self._next_seq = found.next_seq + 1  # after the boot record
         self.space = JournalRoom(folder, settings, sum(segment.end for segment in found.segments))
         self.pauses = Pauses()
         """Of work on what the journal holds; over at the next record."""
@@ -83,8 +83,12 @@ class Journal:
             self._live.put(record.seq, found.segment_of[record.seq], *data)
         self.recovered: tuple[Record, ...] = tuple(found.records)
         """What an earlier process left, in order of seq."""
-        self._active = self._new_segment(found.next_segment)
-        self._append(Kind.BOOT, 0, boot_id)
+        self._first_segment = found.next_segment
+        self._boot_record = records.pack_record(Kind.BOOT, 0, found.next_seq, boot_id)
+        try:
+            self._prepare()
+        except Full as error:
+            observer.warning("journal.full", reason=f"{error.message}; files can only be read until there is room")
         self._drop_settled()
 
     # ------------------------------------------------------------ what happened
@@ -273,9 +277,9 @@ class Journal:
     async def compact(self) -> bool:
         """Free the oldest segment by writing its live records again, where that is worth it; whether it was freed. To
         be repeated. Raises: Full, Unreachable, Corrupt (the disk); nothing is lost then."""
-        number, oldest = min(self._segments.items())
-        if self._compacting or oldest is self._active or not self.space.mostly_over(self._live.size_bytes):
+        if self._compacting or len(self._segments) <= 1 or not self.space.mostly_over(self._live.size_bytes):
             return False
+        number, oldest = min(self._segments.items())
         if not (seqs := self._live.keeping(number)):
             return False
         places = {segment: segment.end for segment in self._live.segments_of(seqs)}
@@ -321,6 +325,12 @@ class Journal:
             self._sync.settled.clear()
 
     # ------------------------------------------------------------ parts
+
+    @cached_property
+    def _active(self) -> Segment:
+        """The segment that takes new records. On a full disk each use tries to create the first one. Raises: Full,
+        Unreachable."""
+        return self._new_segment(self._first_segment, *self._boot_record)
 
     def _append(self, kind: Kind, flags: int, *parts: Buffer) -> int:
         self._prepare()
@@ -401,15 +411,15 @@ class Journal:
         self.space.grown(size_bytes)
 
     def _drop_settled(self) -> None:
-        for number, segment in sorted(self._segments.items()):
-            if segment.live or segment.pins or segment is self._active:
+        for number, segment in sorted(self._segments.items())[:-1]:  # the newest stays
+            if segment.live or segment.pins:
                 break
             self._sync.settled.append(self._segments.pop(number))
             self.space.set_down(segment.end)
             self._freed.set()
 
-    def _new_segment(self, number: int) -> Segment:
-        segment = Segment.create(self._folder, number)
+    def _new_segment(self, number: int, *first: Buffer) -> Segment:
+        segment = Segment.create(self._folder, number, *first)
         self._segments[number] = segment
         self._sync.new_files = True
         self.space.grown(segment.end)

@@ -57,8 +57,8 @@ class Segment:
     pins: int = 0
 
     @classmethod
-    def create(cls, folder: Path, number: int) -> Segment:
-        """Raises: Full, Unreachable."""
+    def create(cls, folder: Path, number: int, *first: Buffer) -> Segment:
+        """A new one, with the parts of its `first` record. Raises: Full, Unreachable."""
         path = folder / f"{number:08}{SUFFIX}"
         try:
             descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
@@ -66,7 +66,7 @@ class Segment:
             raise disk_failure(error, "the mount's journal cannot grow") from error
         segment = cls(number, path, descriptor, 0)
         try:
-            segment.append([_SEGMENT_HEAD.pack(MAGIC, FORM, number)])
+            segment.append([_SEGMENT_HEAD.pack(MAGIC, FORM, number), *first])
         except CollectiveError:
             segment.remove()
             raise
