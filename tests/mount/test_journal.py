@@ -904,3 +904,17 @@ async def test_a_journal_opens_on_a_full_disk_and_takes_records_once_there_is_ro
     seqs.append(journal.append_operation(STORE, operation(b"taken")))
     again = await place.open(path=place.copy("killed"))
     assert [record.seq for record in again.recovered] == seqs
+
+
+async def test_torn_data_is_found_after_the_segment_with_the_boot_record_was_deleted(place: Place) -> None:
+    journal = await place.open()
+    end_segment(journal)
+    journal.settle([journal.append_operation(STORE, operation(b"sent"))])
+    whole = await journal.append_write(INO, 0, b"W" * MIB, 1)
+    await journal.sync()
+    await journal.append_write(INO, 0, b"T" * MIB, 2)
+    copy = place.copy("power cut")
+    (segment,) = copy.glob("*/*.segment")
+    segment.write_bytes(segment.read_bytes().replace(b"T" * MIB, b"T" * KIB + bytes(MIB - 2 * KIB) + b"T" * KIB))
+    again = await place.open(OTHER_BOOT, path=copy)
+    assert [record.seq for record in again.recovered] == [whole]

@@ -2,8 +2,8 @@
 
 Segments are read in order. The first record that is not whole ends the prefix: what follows it was never acknowledged
 as durable (after a crash of the machine) or is an unfinished write (after the death of the process). The rest is cut
-off; segments behind a cut are set aside, not deleted. Blobs are checked only when the machine was restarted since: the
-page cache loses no part of a write.
+off; segments behind a cut are set aside, not deleted. Blobs are checked only when the machine may have been restarted
+since: the page cache loses no part of a write.
 """
 
 from __future__ import annotations
@@ -70,7 +70,7 @@ def recover(folder: Path, boot_id: bytes, observer: Observer) -> Recovery:
             _set_aside(paths[index + 1 :], "it follows a record that is not whole", observer)
             break
     steps = _without_dropped_data(found, steps)
-    if boots - {boot_id}:
+    if boots != {boot_id}:  # also without any: a boot record is deleted with its segment
         steps = _without_torn_blobs(found, steps, observer)
     _keep_live(found, steps)
     if (folder / SYNC_FAILED).exists():
