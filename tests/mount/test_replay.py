@@ -440,6 +440,33 @@ async def test_a_full_node_is_told_and_forgotten_when_it_has_room(
         assert mount.replay.problem(world.ino(numbers[4])) is None
 
 
+async def test_failed_uploads_wait_their_turn_unless_a_program_asks(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Without the queue's own probes only the synced file is retried, and its success releases all others."""
+    monkeypatch.setattr(file_flushes, "FIRST_PAUSE_SECONDS", 0.0)
+    monkeypatch.setattr("collective.mount.writeback.retry_queues.RetryQueues._probe", lambda *arguments: None)
+    steps: list[str] = []
+
+    async def note(step: str) -> None:
+        steps.append(step)
+
+    async with mounted(world, world.committer(note)) as mount, asyncio.timeout(30):
+        mount.committer.upload_failure = Full("the node is full")
+        inos = [world.ino(await mount.put(b"%d" % index, b"x" * 10_000)) for index in range(50)]
+        await until(lambda: len(mount.replay.failing()) == 50)
+        assert isinstance(mount.replay.problem(inos[-1]), Full)
+        for _ in range(3):
+            with pytest.raises(Full):
+                await mount.replay.flush(world.store_id, inos[-1])
+        assert steps.count("upload") == 53
+        mount.committer.upload_failure = None
+        await mount.replay.flush(world.store_id, inos[-1])
+        await mount.replay.wait()
+        assert steps.count("upload") == 103
+    assert list(world.listing().values()) == [b"x" * 10_000] * 50
+
+
 # ---------------------------------------------------------------- no room
 
 

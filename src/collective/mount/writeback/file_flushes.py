@@ -31,6 +31,7 @@ from collective.mount.library_interface import OpenSource
 from collective.mount.writeback.dirty_files import DirtyFile, DirtyTable, Frozen, base_of, base_size
 from collective.mount.writeback.flush import Flush
 from collective.mount.writeback.flush_reader import DamagedBase, FrozenBytes, Pace, Parts, read_journal
+from collective.mount.writeback.retry_queues import RetryQueues, cause_of
 from collective.mount.writeback.send_queue import Queued, StoreQueue
 from collective.wire import feed_pb2, submit_pb2
 
@@ -79,6 +80,7 @@ class Contents:
         self._tasks: asyncio.TaskGroup | None = None
         self._gates = {most_bytes: asyncio.Semaphore(count) for most_bytes, count in UPLOADS_AT_ONCE.items()}
         self._small_reads = Batcher[Parts, None](self._read_together, GATHER_SECONDS)
+        self._retries = RetryQueues(FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS)
         self._overdue: dict[int, list[int]] = {}
         self.arrived: list[Arrived] = []
         """In the batch that is being settled."""
@@ -105,6 +107,8 @@ class Contents:
             return
         if growing and file.ino in self._under_way:
             return  # one at a time is what the writer can be slowed down to
+        if file.ino in self._under_way and (turn := self._under_way[file.ino].turn) is not None:
+            turn.set()  # a program may wait for the result
         has_changed = not file.is_marked
         file.mark()
         asked = self._asked.get(file.ino)
@@ -286,19 +290,26 @@ class Contents:
         frozen = flush.frozen
         assert frozen is not None
         pause = 0.0
+        cause = None
         while flush.item.staged is None:
+            earlier, cause = cause, None
             try:
                 async with next(gate for most_bytes, gate in self._gates.items() if frozen.size_bytes <= most_bytes):
                     self._ready(flush, await self._upload(flush, frozen))
             except CollectiveError as error:
-                if frozen.ino not in self.waiting:  # said once, not at every attempt
+                cause = cause_of(frozen.store_id, error)
+                if frozen.ino not in self.waiting and cause not in self._retries:  # not for each attempt or file
                     self._observer.warning("replay.upload_waits", reason=error.message, size_bytes=frozen.size_bytes)
                 self._cannot_store(flush, error.bare())
                 if isinstance(error, DamagedBase):
                     self._set_aside(flush)
                     return
+            if earlier is not None and cause != earlier:
+                self._retries.release(earlier)
+            if cause is not None:
                 pause = min(max(FIRST_PAUSE_SECONDS, pause * 2), LAST_PAUSE_SECONDS)
-                await asyncio.sleep(pause)
+                flush.turn = asyncio.Event()
+                await self._retries.wait(cause, flush.turn, pause)
         self._forget_failure(flush.file)
 
     def _set_aside(self, flush: Flush) -> None:

@@ -34,6 +34,7 @@ class Flush:
     content: feed_pb2.Content | None = None
     seqs: list[int] = field(default_factory=list)
     task: asyncio.Task[None] | None = None
+    turn: asyncio.Event | None = None  # set when its failed upload may be retried
     dropped: bool = False
     is_late: bool = False  # a recall has waited for its upload in vain: the next ones do not
     replaced_by: Flush | None = None
