@@ -8,9 +8,21 @@ import os
 import shutil
 import stat
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
-from replay_world import ALICE, MODE, ROOT, World, answered_on_a_full_disk, changes, held_uploads, mounted, until
+from replay_world import (
+    ALICE,
+    MODE,
+    ROOT,
+    World,
+    answered_on_a_full_disk,
+    changes,
+    held_uploads,
+    mounted,
+    submitted,
+    until,
+)
 
 from collective.catalog.commit.batch import commit_operations
 from collective.core.errors import Conflict, Full, Refused, Unreachable
@@ -465,6 +477,24 @@ async def test_failed_uploads_wait_their_turn_unless_a_program_asks(
         await mount.replay.wait()
         assert steps.count("upload") == 103
     assert list(world.listing().values()) == [b"x" * 10_000] * 50
+
+
+async def test_recalls_share_one_scan_of_the_waiting_uploads(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A name that was made after the scan is still sent before the lease is given up."""
+    monkeypatch.setattr(file_flushes, "SCANNED_PER_SECOND", 0.01)
+    async with mounted(world) as mount:
+        mount.committer.upload_failure = Full("the node is full")
+        mount.rename(await mount.put(b"part", b"x" * 10_000), b"part", b"film")
+        await until(mount.replay.failing)
+        await submitted(mount.replay)
+        schedule = mount.replay._queue(world.store_id).schedule
+        with patch.object(schedule, "first_independent", wraps=schedule.first_independent) as scan:
+            await asyncio.gather(*(mount.replay.settle(world.store_id, ROOT) for _ in range(100)))
+        assert scan.call_count == 1
+        folder = mount.create(b"folder", mode=stat.S_IFDIR | 0o755)
+        mount.create(b"later", folder)
+        await mount.replay.settle(world.store_id, folder)
+        assert world.read(b"later", folder) == b""
 
 
 # ---------------------------------------------------------------- no room

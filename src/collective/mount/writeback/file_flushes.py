@@ -14,7 +14,9 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import defaultdict
 from collections.abc import Callable
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from collective.catalog.tree.namespace import NUMBER_MASK
@@ -41,6 +43,7 @@ UPLOADS_AT_ONCE = {SMALL_BYTES: 64, MIB: 8, math.inf: 2}
 GATHER_SECONDS = 0.05  # between two batches of small contents
 FIRST_PAUSE_SECONDS = 0.1
 LAST_PAUSE_SECONDS = 5.0
+SCANNED_PER_SECOND = 10_000  # uploads, by `is_stalled`: each waiting recall asks after each failed upload
 
 
 class Arrived(NamedTuple):
@@ -49,6 +52,15 @@ class Arrived(NamedTuple):
     file: DirtyFile
     content: feed_pb2.Content
     time_ns: int
+
+
+@dataclass
+class _Stall:
+    """What the last scan of a queue's uploads found: all before the ticket `end` is stalled."""
+
+    end: int = 0
+    valid_until: float = -math.inf
+    late_upto: int = 0  # the next scan marks the uploads up to this ticket as late
 
 
 class Contents:
@@ -81,6 +93,7 @@ class Contents:
         self._gates = {most_bytes: asyncio.Semaphore(count) for most_bytes, count in UPLOADS_AT_ONCE.items()}
         self._small_reads = Batcher[Parts, None](self._read_together, GATHER_SECONDS)
         self._retries = RetryQueues(FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS)
+        self._stalls = defaultdict[StoreQueue, _Stall](_Stall)
         self._overdue: dict[int, list[int]] = {}
         self.arrived: list[Arrived] = []
         """In the batch that is being settled."""
@@ -150,16 +163,25 @@ class Contents:
 
     def is_stalled(self, queue: StoreQueue, upto: int, *, is_late: bool) -> bool:
         """Whether all that is queued up to the ticket `upto` waits for uploads that found no room, or that are late.
-        `is_late`: those under way up to there are, from now on."""
+        `is_late`: those under way up to there are, from now on. With many uploads the answer may be a little old."""
+        stall, now = self._stalls[queue], asyncio.get_running_loop().time()
+        if is_late:
+            stall.late_upto = max(stall.late_upto, upto)
+        if now >= stall.valid_until:
+            valid_until = now + round(len(self._under_way) / SCANNED_PER_SECOND, 2)
+            stall = self._stalls[queue] = _Stall(self._first_not_stalled(queue, stall.late_upto), valid_until)
+        return upto < stall.end
+
+    def _first_not_stalled(self, queue: StoreQueue, late_upto: int) -> int:
         tickets: list[int] = []
         for ino, flush in self._under_way.items():
             if flush.queue is not queue or not flush.is_awaited:
                 continue
             places = [item.ticket for one in self.flushes_of(ino) for item in (one.item, *one.emptied)]
-            flush.is_late = flush.is_late or (is_late and min(places) <= upto)
+            flush.is_late = flush.is_late or min(places) <= late_upto
             if flush.is_late or isinstance(self.waiting.get(ino), Full):
                 tickets += places
-        return bool(tickets) and queue.schedule.only_waits_for(tickets, upto)
+        return queue.schedule.first_independent(tickets)
 
     def is_under_way(self, ino: int) -> bool:
         """Whether a content of the file is being sent, or about to be."""

@@ -237,14 +237,14 @@ class Schedule:
         """What is queued that puts or takes names in a directory (its inode number)."""
         return sorted(self._using(~directory))
 
-    def only_waits_for(self, tickets: Iterable[int], upto: int) -> bool:
-        """Whether every unfinished operation up to the ticket `upto` is one of these or depends on one."""
+    def first_independent(self, tickets: Iterable[int]) -> int:
+        """The first unfinished operation that is none of these and depends on none; else the next ticket."""
         blocked = set(tickets)
         for ticket, entry in self._entries.items():
             if ticket not in blocked:
-                return ticket > upto
+                return ticket
             blocked.update(entry.followers)
-        return True
+        return self.last + 1
 
     def _release(self, ticket: int) -> None:
         entry = self._entries[ticket]
