@@ -11,10 +11,12 @@ from pathlib import Path
 
 import pytest
 from click.testing import CliRunner
+from support.clocks import ManualClock
 
 from collective.cli.logs import logs
 from collective.daemon import log_files
 from collective.daemon.log_files import LogFile, LogTail, last_error
+from collective.daemon.mount.journal_upload import open_log
 from collective.daemon.runtime import LogObserver
 
 
@@ -149,3 +151,14 @@ def test_a_log_that_is_stderr_is_cut_too(tmp_path: Path, monkeypatch: pytest.Mon
     assert followed == list(range(100))
     assert sum(path.stat().st_size for path in tmp_path.iterdir()) < 2 * 2100
     assert last_error(log, 1999) == ("no disk", "")
+
+
+@pytest.mark.parametrize("event", ["mount.read_failed", "replay.not_as_asked", "replay.waits"])
+def test_a_mount_logs_what_many_files_meet_once_a_minute(tmp_path: Path, event: str) -> None:
+    clock = ManualClock()
+    log = open_log(tmp_path, clock)
+    for number in range(121):
+        log.warning(event, content=number, reason="an outage")
+        clock.advance(1)
+    lines = (tmp_path / "mount.log").read_text().splitlines()
+    assert [json.loads(line).get("times") for line in lines] == [None, 60, 60]

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from collective.core.clock import Clock
 from collective.core.observe import Observer
+from collective.core.rare_events import RareEvents
 from collective.daemon.home import Home
 from collective.daemon.library_client import ReadSide, open_read_side
 from collective.daemon.mount.coordinator_client import CoordinatorClient
@@ -27,6 +28,22 @@ from collective.mount.writer import Writer
 
 TELL_SECONDS = 1.0  # how old what is reported of a journal may be
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
+REPEATED_EVENTS = (  # during an outage, with each retry or for each file
+    "fetch.holder_left",
+    "journal.full",
+    "mount.fetch_failed",
+    "mount.read_failed",
+    "replay.content_not_given_up",
+    "replay.journal_failed",
+    "replay.not_as_asked",
+    "replay.upload_waits",
+    "replay.waits",
+)
+
+
+def open_log(home_path: Path, clock: Clock) -> Observer:
+    """The log of a mount or a recovery process. It has each reason of the REPEATED_EVENTS once a minute."""
+    return RareEvents(LogObserver(sys.stderr, kept=home_path / "mount.log"), clock, only=REPEATED_EVENTS)
 
 
 @contextlib.asynccontextmanager
@@ -51,7 +68,7 @@ async def recover_journals(home: Home, clock: Clock) -> None:
 
     A mount that starts meanwhile ends this process, and goes on with what is left. Raises: Full, Unreachable (disk).
     """
-    observer = LogObserver(sys.stderr, kept=home.path / "mount.log")
+    observer = open_log(home.path, clock)
     folder = _journals(home, JournalSettings(), observer)
     journal = await folder.open_left()
     if journal is None:

@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import sys
 from collections.abc import AsyncIterator, Callable, Coroutine
 from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, field
@@ -24,7 +23,6 @@ from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.full_seconds import Pauses
 from collective.core.observe import Observer
 from collective.core.processes import process_start
-from collective.core.rare_events import RareEvents
 from collective.core.whole_files import replace_file
 from collective.daemon.certificates import stay_renewed
 from collective.daemon.disk_cache import open_disk_cache
@@ -32,10 +30,10 @@ from collective.daemon.event_loop_monitor import LoopWatch
 from collective.daemon.home import Home
 from collective.daemon.library_client import ReadSide, dial_own_coordinator, open_read_side, stay_connected
 from collective.daemon.mount.coordinator_client import CoordinatorClient
-from collective.daemon.mount.journal_upload import open_writer
+from collective.daemon.mount.journal_upload import open_log, open_writer
 from collective.daemon.mount.media_servers import MediaServers
 from collective.daemon.own_addresses import watch_addresses
-from collective.daemon.runtime import LogObserver, first_error, until_stopped
+from collective.daemon.runtime import first_error, until_stopped
 from collective.daemon.service_manager import notify_service_manager
 from collective.health.event_loop_lag import BOUND_SECONDS, holds_document
 from collective.mount import MountSettings, check_cache_folder, mark_unmounted
@@ -58,7 +56,6 @@ EVENT_TIMEOUT_SECONDS = 30.0
 AGAIN_SECONDS = 1.0
 MOST_TOLD = 1024  # versions that were read, 18 bytes each in the head of a call
 
-WITH_EACH_RETRY = frozenset({"fetch.holder_left", "mount.fetch_failed"})  # events, while a read waits for a home
 Work = Callable[[], Coroutine[object, object, None]]
 
 
@@ -83,7 +80,7 @@ async def run_mounter(home: Home, settings: MountSettings, clock: Clock, ready_d
 
     `ready_descriptor`: a pipe that gets one line when the mount is there, or the reason why not.
     """
-    observer = RareEvents(LogObserver(sys.stderr, kept=home.path / "mount.log"), clock, only=WITH_EACH_RETRY)
+    observer = open_log(home.path, clock)
     is_awaited = ready_descriptor >= 0  # by a user at a terminal
 
     def notify_parent(line: str) -> None:
