@@ -78,9 +78,11 @@ class TestFederation:
     def __post_init__(self) -> None:
         self.authority = RootAuthority.create(FEDERATION, self.clock.wall())
 
-    def add(self, name: str, domain: str = "", *, ca_key: Ed25519PrivateKey | None = None) -> Catalog:
+    def add(
+        self, name: str, domain: str = "", *, ca_key: Ed25519PrivateKey | None = None, sync: bool = True
+    ) -> Catalog:
         """A member: admitted, its signing key and member record in its feed, known to all. `domain`: one of its own;
-        `ca_key`: that of a member who was there before."""
+        `ca_key`: that of a member who was there before. Without `sync` no other home pulls anything."""
         domain = domain or f"{name}.{FEDERATION}"
         now = self.clock.wall()
         ca_key, request = MemberAuthority.create_request(domain, ca_key)
@@ -116,7 +118,8 @@ class TestFederation:
                 ),
             ]
         )
-        self.sync()
+        if sync:
+            self.sync()
         return catalog
 
     def folder(self, name: str) -> Path:

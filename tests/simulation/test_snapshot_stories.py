@@ -1,0 +1,222 @@
+"""Seeded stories of snapshots, log truncation and restored databases: all members converge, and no file is lost that
+one of them still had.
+
+Catalogues, pulls, recovery and the followers' side of snapshots are real. Calls are direct, and the chunks of snapshots
+are never lost.
+"""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from pathlib import Path
+from random import Random
+from typing import Any
+from unittest.mock import AsyncMock, Mock
+
+from simulation.chance import seeded
+from support.catalogs import FEDERATION, TestFederation, a_layout, put, state_of, tree_of
+
+from collective.catalog import Catalog, Offer, datastores, maintenance
+from collective.catalog.entries.entry import decrypt_part, parse_entry
+from collective.catalog.rights import revoke
+from collective.catalog.snapshots import create
+from collective.catalog.state.snapshot_blocks import blocks_here, keep_blocks
+from collective.core.errors import Misconfigured, NotFound, Unreachable
+from collective.transfer.feeds.rollback_recovery import RollbackRecovery, SupersededSender
+from collective.transfer.feeds.snapshots import SnapshotTaker
+from collective.transfer.feeds.sync import EntryServer, EntryTaker
+from collective.wire import control_pb2, feed_pb2
+
+STEPS = 100
+ROUNDS_TO_SETTLE = 20
+NAMES = ("alice", "bob", "carol", "dave", "erin")  # alice owns the DataStore, bob hosts it
+
+
+def domain_of(name: str) -> str:
+    return f"{name}.{FEDERATION}"
+
+
+class Home(SnapshotTaker):
+    """A coordinator's feed services, and their calls to other homes."""
+
+    def __init__(self, story: Story, catalog: Catalog) -> None:
+        super().__init__(catalog, Mock(), Mock(), Mock(), Mock(), Mock(), Path())
+        self.story = story
+        catalog.writer.choose_hosts = lambda feed, replicas, others: [one for one in others if one == domain_of("bob")]
+        calls = Mock(call=self._hand_back, call_by_data=self._follow)
+        calls.book.domains = lambda: [one for one in map(domain_of, story.homes) if one != catalog.own_domain]
+        self.entries = EntryTaker(catalog, calls, AsyncMock(), self.take)
+        self.recovery = RollbackRecovery(catalog, self.entries, calls)
+        self.sender = SupersededSender(catalog, calls)
+
+    async def work(self) -> None:
+        """One round of each background job."""
+        self.story.now += 10
+        await self.recovery.tick(self.story.now)
+        maintenance.maintain(self.catalog.writer, self.catalog.clock.wall())
+        list(maintenance.open_waiting(self.catalog.writer))
+        self._publish_lost_record()
+        await self.sender.tick(self.story.now)
+        await self.tick(self.catalog.clock.wall())
+
+    def _publish_lost_record(self) -> None:
+        writer = self.catalog.writer
+        if not writer.own_feed_is_unverified() and not writer.database.has(
+            "SELECT 1 FROM cards WHERE domain = ?", writer.own_domain
+        ):
+            writer.publish(feed_pb2.Card(wrapping_key=writer.own.wrapping_key.public_key().public_bytes_raw()))
+
+    def _reach(self, domain: str) -> Home:
+        if {domain, self.catalog.own_domain} & set(map(domain_of, self.story.absent)):
+            raise Unreachable("one of the two is absent")
+        return self.story.homes[domain.partition(".")[0]]
+
+    async def _follow(self, domain: str, _: Any, request: Any, timeout_seconds: float) -> control_pb2.FollowReply:
+        return await anext(EntryServer(self._reach(domain).catalog).follow(self.catalog.own_domain, request))
+
+    async def _hand_back(self, domain: str, _: Any, request: Any, timeout_seconds: float) -> None:
+        await self._reach(domain).recovery.hand_back(Mock(), request)
+
+    async def _fetch(self, offer: Offer, peer: str, *, encrypted: bool) -> None:
+        blocks = self.story.blocks[(offer.encrypted if encrypted else offer.public).version_id]
+        keep_blocks(self.catalog.database, offer.store_id, offer.base.seq, blocks, encrypted=encrypted)
+
+
+class Story:
+    """Each step takes the name of a random member."""
+
+    def __init__(self, federation: TestFederation, random: Random) -> None:
+        self.federation = federation
+        self.random = random
+        self.now = 0.0
+        self.homes = {name: Home(self, federation.add(name)) for name in NAMES[:3]}
+        self.absent: set[str] = set()
+        self.backups: dict[str, list[dict[str, bytes]]] = {name: [{}] for name in NAMES}
+        self.blocks: dict[bytes, list[bytes]] = {}  # of snapshots, by version
+        self.keys: dict[bytes, bytes] = {}  # all that the DataStore ever had, by name
+        self.files: set[bytes] = set()  # the contents that must survive
+        self.store = datastores.create_datastore(self.alice.writer, b"/media", 0, 1, {}).feed_id
+        federation.sync()
+
+    @property
+    def alice(self) -> Catalog:
+        return self.homes["alice"].catalog
+
+    async def run(self) -> None:
+        weights = {self.write: 8, self.pull: 10, self.work: 8, self.meet: 4, self.snapshot: 4, self.grant: 3}
+        weights |= {self.revoke: 2, self.join: 1, self.leave_or_return: 4, self.back_up: 3, self.restore: 3}
+        for step in self.random.choices(list(weights), list(weights.values()), k=STEPS):
+            name = self.random.choice(["alice", *self.homes])
+            print(step.__name__, name)
+            await step(name)
+
+    async def settle(self) -> None:
+        """All return, and meet until two rounds have changed nothing."""
+        self.absent.clear()
+        counters: list[int] = []
+        while len(counters) < 3 or counters[-1] != counters[-3]:
+            assert len(counters) < ROUNDS_TO_SETTLE
+            await self.meet("alice")
+            counters.append(sum(home.catalog.reader.change_counter() for home in self.homes.values()))
+
+    async def write(self, name: str) -> None:
+        if not self.alice.writer.unverified_feeds():
+            content = self.random.randbytes(4).hex().encode()
+            put(self.alice, b"/media/%s/%s" % (name.encode(), content), content)
+            self.files.add(content)
+            self.keys.update(self.alice.database.rows("SELECT name, key FROM keys"))
+
+    async def pull(self, name: str) -> None:
+        with suppress(Unreachable):
+            await self.homes[name].entries.pull(domain_of(self.random.choice(sorted(self.homes.keys() - {name}))))
+
+    async def work(self, name: str) -> None:
+        await self.homes[name].work()
+
+    async def meet(self, _: str) -> None:
+        """All who are present pull from each other."""
+        present = sorted(self.homes.keys() - self.absent)
+        for name in present:
+            for other in present:
+                if other != name:
+                    await self.homes[name].entries.pull(domain_of(other))
+            await self.work(name)
+
+    async def snapshot(self, _: str) -> None:
+        if not self.alice.writer.unverified_feeds() and create.due_for_snapshot(self.alice.writer, 2):
+            base = create.fold(self.alice.writer, self.store)
+            layouts = [a_layout(members=[domain_of("alice")]) for _ in range(2)]
+            for encrypted, layout in zip((False, True), layouts, strict=True):
+                blocks = blocks_here(self.alice.database, self.store, base.seq, encrypted=encrypted)
+                self.blocks[layout.version_id] = list(blocks)
+            create.point_to(self.alice.writer, self.store, base, *layouts)
+
+    async def grant(self, name: str) -> None:
+        if name != "alice" and not self.alice.writer.unverified_feeds():
+            datastores.grant(self.alice.writer, b"/media", [feed_pb2.READ], f"{name}@{FEDERATION}")
+
+    async def revoke(self, name: str) -> None:
+        if name != "alice":
+            with suppress(NotFound, Misconfigured):
+                revoke(self.alice.writer, b"/media", [], f"{name}@{FEDERATION}", now=0)
+
+    async def join(self, _: str) -> None:
+        if len(self.homes) < len(NAMES) and not self.alice.writer.unverified_feeds():
+            name = NAMES[len(self.homes)]
+            self.homes[name] = Home(self, self.federation.add(name, sync=False))
+            await self.grant(name)
+
+    async def leave_or_return(self, name: str) -> None:
+        if name != "alice":
+            self.absent ^= {name}
+
+    async def back_up(self, name: str) -> None:
+        self.backups[name].append(self.federation.saved_database(name))
+        self.homes[name] = Home(self, self.federation.catalogs[name])
+
+    async def restore(self, name: str) -> None:
+        """One home at a time. It goes on without those who are absent, unless they have truncated the feed."""
+        if any(home.catalog.writer.unverified_feeds() for home in self.homes.values()):
+            return
+        without = [one for one in self.absent if not self._dropped_seq(one)]
+        self.homes[name] = Home(self, self.federation.restart(name, self.random.choice(self.backups[name]), *without))
+        self.files &= {content for home in self.homes.values() for content in self._contents_at(home.catalog)}
+
+    def _dropped_seq(self, name: str) -> int:
+        feed = self.homes[name].catalog.reader.feed(self.store)
+        return feed.dropped_seq if feed else 0
+
+    def _contents_at(self, catalog: Catalog) -> set[bytes]:
+        """Those in a home's entries, superseded or not, and in the snapshots that they point to."""
+        plain = []
+        for raw in catalog.database.column("SELECT entry FROM entries UNION SELECT entry FROM abandoned"):
+            entry = parse_entry(raw)
+            if key := self.keys.get(entry.header.key_name):
+                plain.append(decrypt_part(entry, key))
+        for version in catalog.database.column("SELECT sealed_version FROM snapshots"):
+            plain += self.blocks[version]
+        return {content for content in self.files if any(content in part for part in plain)}
+
+    def check(self) -> None:
+        tree, state, reader = tree_of(self.alice), state_of(self.alice), self.alice.reader
+        for name, home in self.homes.items():
+            catalog, now = home.catalog, self.federation.clock.wall()
+            assert not catalog.writer.unverified_feeds(), name
+            assert not catalog.writer.forked_feeds(), name
+            followed = reader.feeds_for(catalog.own_domain, now)
+            for feed in followed:
+                assert catalog.reader.head(feed) == reader.head(feed), (name, reader.feed(feed).kind)
+            theirs = state_of(catalog)
+            for table in ("members", "grants", *(("versions", "snapshots") if self.store in followed else ())):
+                assert theirs[table] == state[table], (name, table)
+            if reader.may_read(catalog.own_domain, self.store, now):
+                assert tree_of(catalog) == tree, name
+        assert not {content for content in self.files if not any(content in path for path in tree)}, "lost"
+
+
+async def test_a_story_ends_well(room: Path, seed: int) -> None:
+    with seeded(seed), closing(TestFederation(room)) as federation:
+        story = Story(federation, Random(seed))
+        await story.run()
+        await story.settle()
+        story.check()
