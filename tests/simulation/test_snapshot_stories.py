@@ -7,12 +7,14 @@ are never lost.
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from contextlib import closing, suppress
 from pathlib import Path
 from random import Random
 from typing import Any
 from unittest.mock import AsyncMock, Mock
 
+import pytest
 from simulation.chance import seeded
 from support.catalogs import FEDERATION, TestFederation, a_layout, put, state_of, tree_of
 
@@ -220,3 +222,22 @@ async def test_a_story_ends_well(room: Path, seed: int) -> None:
         await story.run()
         await story.settle()
         story.check()
+
+
+@pytest.fixture
+def story(room: Path) -> Iterator[Story]:
+    with closing(TestFederation(room)) as federation:
+        yield Story(federation, Random(0))
+
+
+async def play(story: Story, steps: str) -> None:
+    """Steps with their members, alice by default; then the story must end well."""
+    for step in steps.split(", "):
+        method, _, name = step.partition(" ")
+        await getattr(story, method)(name or "alice")
+    await story.settle()
+    story.check()
+
+
+async def test_recovery_ends_although_a_former_reader_offers_a_snapshot(story: Story) -> None:
+    await play(story, "grant carol, write, snapshot, meet, meet, revoke carol, meet, restore")

@@ -15,6 +15,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from dataclasses import dataclass, field
 
 from collective.catalog import Catalog, Gap, GoesBack, position_in
+from collective.catalog.entries.entry import parse_entry, parse_store_public
 from collective.catalog.feeds import contacts
 from collective.catalog.recovery.late_answers import keeps_nothing_of
 from collective.catalog.snapshots import offers
@@ -101,6 +102,7 @@ class EntryTaker:
     after_receive: Callable[[], Awaitable[None]]
     take_snapshot: Callable[[str, bytes], Awaitable[bool]]  # (peer, entry that points to it)
     _entries_only: set[str] = field(default_factory=set)  # peers from or through whom a snapshot could not be had
+    _bases: dict[str, dict[bytes, feed_pb2.Position]] = field(default_factory=dict)  # of snapshots, by peer and feed
 
     async def take(self, domain: str, feed: bytes, entries: Sequence[bytes]) -> int:
         """Apply entries of one feed in order; how many were new. Raises: what the catalogue raises at the first bad."""
@@ -154,6 +156,9 @@ class EntryTaker:
         if feeds is not None and not wanted:
             return Pulled(progress=False, complete=True)
         heads = [feed_pb2.FeedHead(feed_id=feed, head=here.get(feed, nothing)) for feed in wanted]
+        if feeds is None:  # a former follower is not told our head, and would offer its snapshot without end
+            bases = self._bases.get(domain, {})
+            heads += [feed_pb2.FeedHead(feed_id=feed, head=bases[feed]) for feed in bases.keys() - theirs]
         request = control_pb2.FollowRequest(
             heads=heads, entries_only=domain in self._entries_only, all_feeds=feeds is None
         )
@@ -220,6 +225,9 @@ class EntryTaker:
             self._entries_only.add(domain)
             return False
         self._entries_only.discard(domain)
+        entry = parse_entry(message.snapshot_entry)
+        for pointer in parse_store_public(entry.public_part).snapshots:
+            self._bases.setdefault(domain, {})[entry.header.feed_id] = pointer.base
         return started
 
 
