@@ -20,6 +20,7 @@ from support.catalogs import FEDERATION, TestFederation, a_layout, put, state_of
 
 from collective.catalog import Catalog, Offer, datastores, maintenance
 from collective.catalog.entries.entry import decrypt_part, parse_entry
+from collective.catalog.retention.conditions import deletion_waits_for
 from collective.catalog.rights import revoke
 from collective.catalog.snapshots import create
 from collective.catalog.state.snapshot_blocks import blocks_here, keep_blocks
@@ -205,6 +206,7 @@ class Story:
             catalog, now = home.catalog, self.federation.clock.wall()
             assert not catalog.writer.unverified_feeds(), name
             assert not catalog.writer.forked_feeds(), name
+            assert not deletion_waits_for(catalog.writer), name
             followed = reader.feeds_for(catalog.own_domain, now)
             for feed in followed:
                 assert catalog.reader.head(feed) == reader.head(feed), (name, reader.feed(feed).kind)
@@ -241,3 +243,7 @@ async def play(story: Story, steps: str) -> None:
 
 async def test_recovery_ends_although_a_former_reader_offers_a_snapshot(story: Story) -> None:
     await play(story, "grant carol, write, snapshot, meet, meet, revoke carol, meet, restore")
+
+
+async def test_the_late_answer_of_a_former_reader_counts(story: Story) -> None:
+    await play(story, "grant carol, write, meet, revoke carol, meet, leave_or_return carol, restore, meet, meet")

@@ -36,8 +36,11 @@ def note_late_answer(writer: FeedWriter, domain: str) -> None:
 def keeps_nothing_of(writer: FeedWriter, domain: str, heads: Mapping[bytes, feed_pb2.Position]) -> bool:
     """Whether all that is here of a member's feeds is on their chains as the member sent them, and nothing is on its
     way back to it."""
+    followed = writer.reader.feeds_for(writer.own_domain, writer.clock.wall())
     for feed_id, epoch in writer.database.rows("SELECT feed_id, epoch_number FROM feeds WHERE owner = ?", domain):
         theirs = heads.get(feed_id)
+        if theirs is None and feed_id not in followed:
+            continue  # a former follower is told no head, and has sent all that it has
         if theirs is None or theirs.epoch_number > epoch:
             return False
     return not writer.database.has(
