@@ -149,3 +149,22 @@ def test_the_search_for_pages_ends_while_an_unknown_feed_is_awaited(federation: 
         end_search(alice.writer, pages_wanted(alice.reader))
         maintenance.maintain(alice.writer, federation.clock.wall())
         assert not pages_wanted(alice.reader)
+
+
+def test_returned_certificates_deputies_and_notices_replace_no_newer_ones(federation: TestFederation) -> None:
+    for number, period in enumerate((lost, meanwhile)):
+        deputy = feed_pb2.Deputy(member_domain=BOB, wrapped_key=b"%d" % number)
+        notice = feed_pb2.RecoveryNotice(member_domain=BOB, wall_milliseconds=number)
+        with period(federation) as alice:
+            alice.writer.publish_root(feed_pb2.SuccessorRoot(certificate=b"%d" % number), deputy)
+            alice.writer.publish(notice)
+    root, notices = alice.reader.root_state(), alice.database.column("SELECT notice FROM recovery_notices")
+    assert (root.certificate, root.deputies, notices) == (b"1", {BOB: deputy}, [notice.SerializeToString()])
+
+
+def test_a_removed_member_does_not_return_as_a_deputy(federation: TestFederation) -> None:
+    with lost(federation) as alice:
+        alice.writer.publish_root(feed_pb2.Deputy(member_domain=BOB), feed_pb2.Deputy(member_domain=CAROL))
+    with meanwhile(federation) as alice:
+        alice.writer.publish_root(feed_pb2.RemoveMember(member_domain=BOB))
+    assert set(alice.reader.root_state().deputies) == {CAROL}

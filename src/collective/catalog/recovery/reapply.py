@@ -66,7 +66,9 @@ def _replay_entry(writer: FeedWriter, kind: str, entry: ParsedEntry, now: float)
     """Sign an entry's operations again; False when it cannot be decrypted yet."""
     body = parse_body(kind, entry.public_part)
     if isinstance(body, feed_pb2.RootBody):
-        if root_operations := list(_not_outdated(writer, kind, entry, body.operations)):
+        removed = writer.reader.removed_members()
+        valid = [operation for operation in body.operations if operation.deputy.member_domain not in removed]
+        if root_operations := list(_not_outdated(writer, kind, entry, valid)):
             writer.append_root(root_operations)
         return True
     if isinstance(body, feed_pb2.MemberBody):
@@ -193,6 +195,10 @@ def _subject(operation: feed_pb2.RootOperation | feed_pb2.MemberOperation) -> Su
                 return "member", operation.admit_member.member_domain.encode()
             case "remove_member":
                 return "member", operation.remove_member.member_domain.encode()
+            case "deputy":
+                return "deputy", operation.deputy.member_domain.encode()
+            case "successor_root":
+                return "successor_root", b""
         return None
     match operation.WhichOneof("change"):
         case "datastore":
@@ -205,6 +211,8 @@ def _subject(operation: feed_pb2.RootOperation | feed_pb2.MemberOperation) -> Su
             return "invite", operation.invite.id
         case "key_backup":
             return "key_backup", b""
+        case "recovery_notice":
+            return "recovery_notice", operation.recovery_notice.member_domain.encode()
     return None
 
 
