@@ -8,9 +8,10 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from support.catalogs import TestFederation, a_layout, put, put_film
+from support.catalogs import TestFederation, a_layout, commit_path, operation_id, put, put_film, tree_of
 
 from collective.catalog import Catalog, datastores, holdings, maintenance
+from collective.catalog.deleted_datastores import delete_datastore
 from collective.catalog.recovery.missing_pages import end_search, pages_wanted
 from collective.catalog.recovery.return_entries import superseded_entries
 from collective.catalog.retention import release
@@ -168,3 +169,18 @@ def test_a_removed_member_does_not_return_as_a_deputy(federation: TestFederation
     with meanwhile(federation) as alice:
         alice.writer.publish_root(feed_pb2.RemoveMember(member_domain=BOB))
     assert set(alice.reader.root_state().deputies) == {CAROL}
+
+
+def test_a_returned_deletion_takes_nothing_that_was_made_since(federation: TestFederation, media: bytes) -> None:
+    put(federation.catalogs["alice"], b"/media/old")
+    with lost(federation) as alice:
+        commit_path(alice, operation_id(), control_pb2.RemovePath(path=b"/media/old"), "test")
+        delete_datastore(alice.writer, b"/media")
+    with meanwhile(federation) as alice:
+        put(alice, b"/media/new")
+        configure(alice, replicas=3)
+        alice.writer.observer = observer = Mock()
+    assert set(tree_of(alice)) == set(tree_of(federation.catalogs["bob"])) == {b"/media", b"/media/new"}
+    assert alice.reader.store(media).replicas == 3
+    assert alice.reader.may_read(BOB, media, 0)
+    assert observer.warning.call_args_list[0].kwargs["change"] == "deletion"

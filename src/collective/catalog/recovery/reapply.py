@@ -24,6 +24,7 @@ from collective.catalog.entries.entry import ParsedEntry, decrypt_part, parse_bo
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore
 from collective.catalog.recovery.missing_pages import want_pages
+from collective.catalog.recovery.returned_datastores import without_losses
 from collective.catalog.tree.operations import MAX_NUMBER
 from collective.core.errors import Corrupt
 from collective.wire import feed_pb2, submit_pb2
@@ -74,7 +75,7 @@ def _replay_entry(writer: FeedWriter, kind: str, entry: ParsedEntry, now: float)
     if isinstance(body, feed_pb2.MemberBody):
         unsaid = [operation for operation in body.operations if operation.WhichOneof("change") not in _SAID_ANEW]
         if operations := list(_not_outdated(writer, kind, entry, unsaid)):
-            writer.append_member(operations)
+            writer.append_member(list(without_losses(writer, operations)))
         return True
     return _replay_store(writer, entry, body, now)
 
