@@ -184,3 +184,14 @@ def test_a_returned_deletion_takes_nothing_that_was_made_since(federation: TestF
     assert alice.reader.store(media).replicas == 3
     assert alice.reader.may_read(BOB, media, 0)
     assert observer.warning.call_args_list[0].kwargs["change"] == "deletion"
+
+
+def test_a_returned_removal_leaves_a_file_that_was_written_since(federation: TestFederation) -> None:
+    put(federation.catalogs["alice"], b"/media/folder/changed")
+    with lost(federation) as alice:
+        put(alice, b"/media/folder/unchanged")
+        commit_path(alice, operation_id(), control_pb2.RemovePath(path=b"/media/folder", recursive=True), "test")
+    federation.clock.advance(60)
+    with meanwhile(federation) as alice:
+        put(alice, b"/media/folder/changed", b"new")
+    assert set(tree_of(alice)) == {b"/media", b"/media/folder", b"/media/folder/changed"}

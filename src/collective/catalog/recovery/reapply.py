@@ -126,6 +126,10 @@ class _Again(Batch):
     """Changes that were committed before: they are judged like queued ones, but their rights were checked already."""
 
     def not_allowed(self, operation: feed_pb2.TreeOperation) -> str:
+        if operation.HasField("unlink") and not operation.expectations:  # the owner's commands name no content
+            node = self._view.node(operation.unlink.inode)
+            if node is not None and not node.is_directory and node.ctime_ns > operation.time_nanoseconds > 0:
+                return "the file was changed meanwhile"
         return ""
 
     def not_numbered(self, operation: feed_pb2.TreeOperation) -> str:
