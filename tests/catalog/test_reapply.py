@@ -195,3 +195,17 @@ def test_a_returned_removal_leaves_a_file_that_was_written_since(federation: Tes
     with meanwhile(federation) as alice:
         put(alice, b"/media/folder/changed", b"new")
     assert set(tree_of(alice)) == {b"/media", b"/media/folder", b"/media/folder/changed"}
+
+
+@pytest.mark.parametrize(
+    "shorter", [{"limits": {"keep_seconds": 1}}, {"limits": {"keep_versions": 1}}, {"strategy": feed_pb2.MEDIA}]
+)
+def test_returned_settings_shorten_no_retention(federation: TestFederation, media: bytes, shorter: Any) -> None:
+    configure(federation.catalogs["alice"], strategy=feed_pb2.BACKUP, limits={"keep_versions": 5})
+    with lost(federation) as alice:
+        configure(alice, replicas=3, **shorter)
+    with meanwhile(federation) as alice:
+        limits = alice.reader.store(media).limits
+        alice.writer.observer = observer = Mock()
+    assert (alice.reader.store(media).limits, alice.reader.store(media).replicas) == (limits, 3)
+    assert observer.warning.call_args.kwargs["change"] == "retention"

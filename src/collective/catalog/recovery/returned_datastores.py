@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
 from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.limits import limits_of
 from collective.catalog.models import DataStore
 from collective.wire import feed_pb2
 
@@ -24,6 +25,8 @@ def without_losses(
     for definition in (one.datastore for one in operations if one.HasField("datastore")):
         store = stores.get(definition.feed_id)
         paths[definition.feed_id] = definition.path = _path_for(writer, definition, store)
+        if store is not None:
+            _keep_retention(writer, definition, store)
     for operation in operations:
         grant = operation.grant
         if paths.get(grant.feed_id, grant.path) == grant.path:
@@ -38,6 +41,14 @@ def _path_for(writer: FeedWriter, definition: feed_pb2.DataStoreDefinition, stor
         _report(writer, store.path, "deletion", "the DataStore may be in use; delete it again if it is not")
         return store.path
     return path
+
+
+def _keep_retention(writer: FeedWriter, definition: feed_pb2.DataStoreDefinition, store: DataStore) -> None:
+    for limit in ("keep_seconds", "keep_versions"):
+        returned, present = getattr(limits_of(definition), limit), getattr(store.limits, limit)
+        if returned < present:
+            setattr(definition, limit, present)
+            _report(writer, store.path, "retention", f"{limit} stays {present}; {returned} could purge old versions")
 
 
 def _report(writer: FeedWriter, path: bytes, change: str, reason: str) -> None:
