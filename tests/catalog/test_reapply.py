@@ -209,3 +209,21 @@ def test_returned_settings_shorten_no_retention(federation: TestFederation, medi
         alice.writer.observer = observer = Mock()
     assert (alice.reader.store(media).limits, alice.reader.store(media).replicas) == (limits, 3)
     assert observer.warning.call_args.kwargs["change"] == "retention"
+
+
+@pytest.mark.parametrize("is_new", [False, True])
+@pytest.mark.parametrize("path", [b"/private", b"/private/folder", b"/private/folder/file/below"])
+def test_a_returned_path_hides_nothing(federation: TestFederation, path: bytes, is_new: bool) -> None:
+    with lost(federation) as alice:
+        if is_new:
+            datastores.create_datastore(alice.writer, path, 0, 0, {})
+            datastores.grant(alice.writer, path, [feed_pb2.READ], "bob@media.collective")
+        else:
+            datastores.rename_datastore(alice.writer, b"/media", path)
+        put(alice, path + b"/returned")
+    with meanwhile(federation) as alice:
+        private = datastores.create_datastore(alice.writer, b"/private", 0, 0, {})
+        put(alice, b"/private/folder/file")
+    assert tree_of(alice)[b"/private/folder/file"][2] == len(b"content")
+    assert any(one.endswith(b"/returned") for one in tree_of(alice))
+    assert not federation.catalogs["bob"].reader.store(private.feed_id).readable

@@ -9,9 +9,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
+from collective.catalog.datastores import check_free
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.limits import limits_of
 from collective.catalog.models import DataStore
+from collective.catalog.tree.namespace import marked
+from collective.core.errors import Conflict
 from collective.wire import feed_pb2
 
 
@@ -37,10 +40,25 @@ def without_losses(
 
 def _path_for(writer: FeedWriter, definition: feed_pb2.DataStoreDefinition, store: DataStore | None) -> bytes:
     path = definition.path
+    if store is not None and store.path == path:
+        return path
     if store is not None and not store.is_deleted and replace(store, path=path).is_deleted:
         _report(writer, store.path, "deletion", "the DataStore may be in use; delete it again if it is not")
         return store.path
-    return path
+    if _is_free(writer, path):
+        return path
+    top, slash, rest = path[1:].partition(b"/")
+    kept = store.path if store else marked(b"/" + top, b"-" + definition.feed_id[:4].hex().encode()) + slash + rest
+    _report(writer, path, "path", f"it is taken; the DataStore is at {kept.decode(errors='replace')}")
+    return kept
+
+
+def _is_free(writer: FeedWriter, path: bytes) -> bool:
+    try:
+        check_free(writer, path, may_move=True)
+    except Conflict:
+        return False
+    return all(store.path != path for store in writer.reader.own_datastores())
 
 
 def _keep_retention(writer: FeedWriter, definition: feed_pb2.DataStoreDefinition, store: DataStore) -> None:
