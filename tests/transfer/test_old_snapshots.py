@@ -17,7 +17,7 @@ from collective.catalog.rights import revoke
 from collective.catalog.snapshots import create, offers, truncate
 from collective.catalog.state.snapshot_blocks import blocks_here, keep_blocks
 from collective.core.errors import Conflict, NotFound
-from collective.transfer.feeds.snapshots import SnapshotTaker
+from collective.transfer.feeds.snapshots import Snapshots, SnapshotTaker
 from collective.wire import feed_pb2
 
 ALICE, BOB = "alice.media.collective", "bob.media.collective"
@@ -229,3 +229,10 @@ async def test_an_unknown_snapshot_of_an_own_feed_stops_signing(homes: Homes) ->
     with pytest.raises(Conflict, match="nothing more is signed"):
         await homes.take(BOB, offers.offer_for(homes.bob.writer, store, None))
     assert alice.writer.is_unverified(store)
+
+
+def test_files_of_interrupted_snapshots_are_deleted_at_the_start(tmp_path: Path) -> None:
+    for name in ("1f3a-7-1", "1f3a-7-1.part"):
+        (tmp_path / name).write_bytes(b"names in plaintext")
+    Snapshots(Mock(folder=tmp_path), Mock(folder=tmp_path), Mock(), Mock())
+    assert not list(tmp_path.iterdir())

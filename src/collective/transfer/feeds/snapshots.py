@@ -326,6 +326,11 @@ class Snapshots:
     pages: PageRecovery
     page_backup: PageBackup
 
+    def __post_init__(self) -> None:
+        """Delete the temporary files that a crash left: they are not encrypted."""
+        for path in {*self.maker.folder.glob("*-*-[01]"), *self.taker.folder.glob("*.part")}:
+            path.unlink()
+
     async def tick(self, now: float) -> None:
         """A round of each, `now` in monotonic seconds. Raises: CollectiveError (made again in the next)."""
         await self.page_backup.tick(now)
