@@ -108,8 +108,9 @@ class Story:
     async def run(self) -> None:
         weights = {self.write: 8, self.pull: 10, self.work: 8, self.meet: 4, self.snapshot: 4, self.grant: 3}
         weights |= {self.revoke: 2, self.join: 1, self.leave_or_return: 4, self.back_up: 3, self.restore: 3}
-        for step in self.random.choices(list(weights), list(weights.values()), k=STEPS):
-            name = self.random.choice(["alice", *self.homes])
+        varied = [weight * self.random.choice((1, 1, 4)) for weight in weights.values()]
+        for step in self.random.choices(list(weights), varied, k=STEPS):
+            name = self.random.choice(["alice", "alice", *self.homes])
             print(step.__name__, name)
             await step(name)
 
@@ -178,12 +179,14 @@ class Story:
         self.homes[name] = Home(self, self.federation.catalogs[name])
 
     async def restore(self, name: str) -> None:
-        """One home at a time. It goes on without those who are absent, unless they have truncated the feed."""
-        if any(home.catalog.writer.unverified_feeds() for home in self.homes.values()):
+        """The home goes on without those who are absent, unless they have truncated the feed."""
+        if any(home.catalog.writer.unverified_feeds() for other, home in self.homes.items() if other != name):
             return
         without = [one for one in self.absent if not self._dropped_seq(one)]
         self.homes[name] = Home(self, self.federation.restart(name, self.random.choice(self.backups[name]), *without))
         self.files &= {content for home in self.homes.values() for content in self._contents_at(home.catalog)}
+        for _ in range(self.random.randrange(4)):
+            await self.work(name)
 
     def _dropped_seq(self, name: str) -> int:
         feed = self.homes[name].catalog.reader.feed(self.store)
