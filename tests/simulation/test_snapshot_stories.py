@@ -250,3 +250,8 @@ async def test_recovery_ends_although_a_former_reader_offers_a_snapshot(story: S
 
 async def test_the_late_answer_of_a_former_reader_counts(story: Story) -> None:
     await play(story, "grant carol, write, meet, revoke carol, meet, leave_or_return carol, restore, meet, meet")
+
+
+async def test_recovery_ends_although_a_member_has_a_feed_whose_admission_was_rolled_back(story: Story) -> None:
+    """The admission is signed anew only after the recovery."""
+    await play(story, "join, leave_or_return dave, restore, meet, meet, meet, leave_or_return dave, restore")

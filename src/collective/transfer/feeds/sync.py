@@ -80,7 +80,10 @@ class EntryServer:
         )
 
     def _may_follow(self, member_domain: str) -> set[bytes]:
-        return self._catalog.reader.feeds_for(member_domain, self._catalog.clock.wall())
+        """Except the feeds of members whose admission was rolled back: the asker could not verify them."""
+        query = "SELECT feed_id FROM feeds WHERE kind = 'member' EXCEPT SELECT feed_id FROM members"
+        feeds = self._catalog.reader.feeds_for(member_domain, self._catalog.clock.wall())
+        return feeds.difference(self._catalog.database.column(query))
 
 
 @dataclass(frozen=True)
