@@ -22,7 +22,7 @@ from collective.catalog import Catalog, Offer, datastores, maintenance
 from collective.catalog.entries.entry import decrypt_part, parse_entry
 from collective.catalog.retention.conditions import deletion_waits_for
 from collective.catalog.rights import revoke
-from collective.catalog.snapshots import create
+from collective.catalog.snapshots import create, offers
 from collective.catalog.state.snapshot_blocks import blocks_here, keep_blocks
 from collective.core.errors import Misconfigured, NotFound, Unreachable
 from collective.transfer.feeds.rollback_recovery import RollbackRecovery, SupersededSender
@@ -179,18 +179,22 @@ class Story:
         self.homes[name] = Home(self, self.federation.catalogs[name])
 
     async def restore(self, name: str) -> None:
-        """The home goes on without those who are absent, unless they have truncated the feed."""
+        """The home goes on without those who are absent, unless they truncate the feed."""
         if any(home.catalog.writer.unverified_feeds() for other, home in self.homes.items() if other != name):
             return
-        without = [one for one in self.absent if not self._dropped_seq(one)]
+        listing = sum(domain_of(name) in home.catalog.reader.active_members() for home in self.homes.values())
+        if name != "alice" and listing < 3:
+            return  # its admission could be lost everywhere
+        without = [one for one in self.absent if not self._truncates(self.homes[one].catalog)]
         self.homes[name] = Home(self, self.federation.restart(name, self.random.choice(self.backups[name]), *without))
         self.files &= {content for home in self.homes.values() for content in self._contents_at(home.catalog)}
         for _ in range(self.random.randrange(4)):
             await self.work(name)
 
-    def _dropped_seq(self, name: str) -> int:
-        feed = self.homes[name].catalog.reader.feed(self.store)
-        return feed.dropped_seq if feed else 0
+    def _truncates(self, catalog: Catalog) -> bool:
+        """Such a home refuses an epoch that is based before its snapshot."""
+        feed = catalog.reader.feed(self.store)
+        return feed is not None and bool(feed.dropped_seq or offers.droppable(catalog.writer, catalog.clock.wall()))
 
     def _contents_at(self, catalog: Catalog) -> set[bytes]:
         """Those in a home's entries, superseded or not, and in the snapshots that they point to."""
