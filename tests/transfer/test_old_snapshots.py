@@ -236,3 +236,12 @@ def test_files_of_interrupted_snapshots_are_deleted_at_the_start(tmp_path: Path)
         (tmp_path / name).write_bytes(b"names in plaintext")
     Snapshots(Mock(folder=tmp_path), Mock(folder=tmp_path), Mock(), Mock())
     assert not list(tmp_path.iterdir())
+
+
+async def test_a_home_can_offer_the_snapshot_that_it_just_started_from(homes: Homes) -> None:
+    """The owner may lose its database before the next pull."""
+    store = homes.create(b"/media")
+    truncate.drop_entries(homes.alice.writer, store, homes.snapshot(store, ALICE))
+    offer = offers.offer_for(homes.alice.writer, store, None)
+    assert await homes.take(ALICE, offer)
+    assert offers.offer_for(homes.bob.writer, store, None) == offer

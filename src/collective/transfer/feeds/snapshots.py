@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import struct
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import partial
 from pathlib import Path
@@ -17,6 +18,7 @@ from pathlib import Path
 from collective.catalog import (
     Catalog,
     ChooseMembers,
+    Gap,
     Offer,
     Reader,
     VersionReference,
@@ -187,6 +189,8 @@ class SnapshotTaker:
             await in_slices(
                 self.catalog.write, load.start_from(self.catalog.writer, *place, with_encrypted=with_encrypted)
             )
+            with suppress(Gap):  # without that entry this home cannot offer the snapshot, not even to its owner
+                await self.catalog.write(partial(self.catalog.receiver.receive, entry))
             self.catalog.notifier.notify()
             self.catalog.observer.info(
                 "snapshot.started_from", store=offer.store_id.hex(), base=offer.base.seq, peer=peer
