@@ -15,6 +15,7 @@ from support.nodes import CHUNK, SECRET, STORE_ID, STORE_KEY, Parts, RunningNode
 from collective.cli import versions
 from collective.cli.main import collective
 from collective.core.errors import Unreachable
+from collective.core.layout import encrypted_size
 from collective.daemon.commands import put
 from collective.daemon.commands.control import new_commit
 from collective.daemon.commands.local_tree import read_tree
@@ -114,3 +115,31 @@ def test_a_restore_that_is_done_does_not_fail(monkeypatch: pytest.MonkeyPatch) -
     monkeypatch.setattr(versions, "call", Mock(side_effect=Unreachable("the connection was closed")))
     result = CliRunner().invoke(collective, ["restore", "/media/film"])
     assert (result.exit_code, result.stdout) == (0, "Restored /media/film\n")
+
+
+async def test_small_files_of_a_mount_never_exceed_their_ticket(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The node counts encrypted bytes. A program's fsync would fail for lack of room."""
+    monkeypatch.setattr("collective.daemon.mount.uploads.PLAN_BYTES", 30_000)
+    parts, noise = Parts(), random.Random(0)
+    node = RunningNode(parts, "alice", tmp_path / "node")
+    await node.start()
+
+    async def begin(store_id: bytes, size_bytes: int) -> control_pb2.BeginUploadReply:
+        reply = voided_twice(node, 0)
+        reply.signed_ticket, _ = node.office.upload(node.domain, STORE_ID, encrypted_size(size_bytes))
+        return reply
+
+    async def read(offset: int, out: memoryview) -> None:
+        out[:] = noise.randbytes(len(out))
+
+    side = Mock(dial=partial(parts.dial_as, parts.credentials("alice", "client", ComponentKind.CLIENT)))
+    uploader = Uploader(side, begin, Mock(monotonic=float))
+    try:
+        for size in (10_000, 10_000, 10_000, 30_000, 40_000):
+            stored = await uploader.upload(PlainContent(STORE_ID, size, read, [(0, size)], None))
+            assert stored.content.size_bytes == size
+    finally:
+        await uploader.close()
+        await node.stop()

@@ -13,6 +13,7 @@ from dataclasses import dataclass
 
 from collective.core.clock import Clock
 from collective.core.errors import Refused
+from collective.core.layout import encrypted_size
 from collective.core.sizes import MIB
 from collective.daemon.library_client import ReadSide
 from collective.mount.coordinator_interface import EncryptedContent, PlainContent
@@ -82,10 +83,10 @@ class Uploader:
         """A plan with time and bytes for this upload; a failed upload gives its plan up."""
         async with self._gates.setdefault(store_id, asyncio.Lock()):
             plan = self._plans.get(store_id)
-            if plan is None or plan.until < self._clock.monotonic() or plan.left_bytes < size_bytes:
+            if plan is None or plan.until < self._clock.monotonic() or plan.left_bytes < encrypted_size(size_bytes):
                 await self._retire(store_id)
                 plan = self._plans[store_id] = await self._ask(store_id, size_bytes)
-            plan.left_bytes -= size_bytes
+            plan.left_bytes -= encrypted_size(size_bytes)  # as the node counts
             plan.users += 1
         try:
             yield plan
