@@ -22,6 +22,7 @@ from contextlib import asynccontextmanager, suppress
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.observe import Observer
+from collective.core.rare_events import RareEvents
 from collective.core.tasks import Tasks
 from collective.net.calls import CLAIM, LEASE_DIRECTORY, RECALL, RENEW
 from collective.net.data.requests import Asker
@@ -59,7 +60,7 @@ class LeaseService:
         journals: Callable[[], Mapping[int, bool]],
     ) -> None:
         self._clock = clock
-        self._observer = observer
+        self._observer = RareEvents(observer, clock, only={"leases.recall_failed"})  # a mount may hold thousands
         self._mark = mark
         self._marked = out_before
         self._space = space
