@@ -27,7 +27,7 @@ from replay_world import (
 from collective.catalog.commit.batch import commit_operations
 from collective.core.errors import Conflict, Full, Refused, Unreachable
 from collective.core.sizes import MIB
-from collective.mount.coordinator_interface import Author
+from collective.mount.coordinator_interface import Author, EncryptedContent, PlainContent
 from collective.mount.journal.records import FlushRecord
 from collective.mount.writeback import file_flushes, pipeline
 from collective.mount.writeback.unsent import describe
@@ -477,6 +477,29 @@ async def test_failed_uploads_wait_their_turn_unless_a_program_asks(
         await mount.replay.wait()
         assert steps.count("upload") == 103
     assert list(world.listing().values()) == [b"x" * 10_000] * 50
+
+
+async def test_a_file_that_fits_does_not_wait_behind_larger_ones(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """One probe of each queue finds it."""
+    monkeypatch.setattr(file_flushes, "FIRST_PAUSE_SECONDS", 0.0)
+    monkeypatch.setattr("collective.mount.writeback.retry_queues.RetryQueues._probe", lambda *arguments: None)
+    async with mounted(world) as mount:
+        upload, free_bytes = mount.committer.upload, 0
+
+        async def upload_if_it_fits(content: PlainContent) -> EncryptedContent:
+            if content.size_bytes > free_bytes:
+                raise Full("the node is full")
+            return await upload(content)
+
+        monkeypatch.setattr(mount.committer, "upload", upload_if_it_fits)
+        for index in range(20):
+            await mount.put(b"%d" % index, b"x" * 100_000)
+        await mount.put(b"small", b"x" * 10_000)
+        await until(lambda: len(mount.replay.failing()) == 21)
+        free_bytes, retries = 50_000, mount.replay._contents._retries
+        for cause in retries._queues:
+            retries.release(cause, 1)
+        await until(lambda: world.listing().get(b"small") == b"x" * 10_000)
 
 
 async def test_recalls_share_one_scan_of_the_waiting_uploads(world: World, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -12,8 +12,11 @@ from collective.mount.writeback.retry_queues import Cause, RetryQueues, cause_of
 
 def test_each_cause_has_one_retry_after_each_pause_and_files_take_turns() -> None:
     queues = RetryQueues(5.0, 5.0)
-    causes = [cause_of(b"store", Full(f"{size / 10} kB wanted")) for size in range(1000)]
-    causes += [cause_of(b"store", Unreachable("no holder answers")), cause_of(b"other", Full("1 kB wanted"))]
+    causes = [cause_of(b"store", Full(f"{size / 10} kB wanted"), 1024 + size) for size in range(1000)]
+    causes += [
+        cause_of(b"store", Unreachable("no holder answers"), 1024),
+        cause_of(b"other", Full("1 kB wanted"), 1024),
+    ]
     retried: list[int] = []
 
     async def keep_failing(number: int, cause: Cause) -> None:

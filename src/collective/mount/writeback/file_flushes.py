@@ -319,7 +319,7 @@ class Contents:
                 async with next(gate for most_bytes, gate in self._gates.items() if frozen.size_bytes <= most_bytes):
                     self._ready(flush, await self._upload(flush, frozen))
             except CollectiveError as error:
-                cause = cause_of(frozen.store_id, error)
+                cause = cause_of(frozen.store_id, error, frozen.size_bytes)
                 if frozen.ino not in self.waiting and cause not in self._retries:  # not for each attempt or file
                     self._observer.warning("replay.upload_waits", reason=error.message, size_bytes=frozen.size_bytes)
                 self._cannot_store(flush, error.bare())

@@ -11,16 +11,17 @@ import re
 from collections import OrderedDict
 
 from collective.core.backoff import Backoff
-from collective.core.errors import CollectiveError
+from collective.core.errors import CollectiveError, Full
 
 FOLLOWERS = 4  # 10,000 uploads are under way after seven rounds
 
-Cause = tuple[bytes, str]
+Cause = tuple[bytes, str, int]
 
 
-def cause_of(store_id: bytes, error: CollectiveError) -> Cause:
-    """The DataStore, and the message without its figures, which differ from file to file."""
-    return store_id, re.sub(r"[\d.]+", "", error.message)
+def cause_of(store_id: bytes, error: CollectiveError, size_bytes: int) -> Cause:
+    """The DataStore, and the message without its figures, which differ from file to file. Where room lacks, also the
+    size to a factor of two: a file that does not fit says nothing about smaller ones."""
+    return store_id, re.sub(r"[\d.]+", "", error.message), size_bytes.bit_length() if isinstance(error, Full) else 0
 
 
 class RetryQueues:
