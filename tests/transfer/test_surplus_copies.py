@@ -722,3 +722,26 @@ async def test_a_lost_library_is_retried_by_samples_until_a_holder_is_back(world
     for now in range(200, 270):
         await care.tick(now)
     assert holdings.versions_lost(world.alice.writer) == []
+
+
+async def test_a_holder_that_is_back_ends_the_rest_although_another_stays_away(world: World) -> None:
+    """Its files come late in the pass."""
+    at_bob = put_versions(world.alice, world.store, 1100, [ALICE, BOB])
+    at_carol = put_versions(world.alice, world.store, 400, [ALICE, CAROL])
+    world.federation.sync()
+    holdings.hold(world.bob.writer, world.store, at_bob)
+    holdings.hold(world.carol.writer, world.store, at_carol)
+    world.federation.sync()
+    holdings.lose(world.alice.writer, [(world.store, version) for version in at_bob + at_carol])
+    care, away = repair(world), {*at_bob, *at_carol}
+
+    def pull(version: tuple[bytes, bytes], *unused: object) -> None:
+        if version[1] in away:
+            raise Unreachable("no holder answers")
+
+    care._pull = AsyncMock(side_effect=pull)
+    await care.tick(0)
+    away -= set(at_carol)
+    for now in range(1, 70):
+        await care.tick(now)
+    assert len(holdings.versions_lost(world.alice.writer)) == len(at_bob)

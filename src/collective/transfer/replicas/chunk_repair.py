@@ -53,13 +53,17 @@ class _Pass:
     is_listed: bool = False  # no version follows those that wait
     has_new_losses: bool = False  # since its beginning: they wait for no rest
     failures: int = 0
-    samples: list[Version] = field(default_factory=list)  # the 1st, 2nd, 4th, 8th … failure
+    samples: list[Version] = field(default_factory=list)  # each holder's first failure; the 1st, 2nd, 4th … of all
+    sampled_holders: set[str] = field(default_factory=set)
     next_at: float = 0.0  # monotonic seconds
 
-    def note_failure(self, version: Version, now: float) -> None:
+    def note_failure(self, version: Version, holders: list[str], now: float) -> None:
         self.next_at = now + min(LONGEST_REST_SECONDS, self.failures * REST_PER_FAILURE_SECONDS)
         self.failures += 1
-        if self.failures.bit_count() == 1:
+        if not self.sampled_holders.issuperset(holders):
+            self.sampled_holders.update(holders)
+            self.samples.insert(0, version)  # the others may each wait for a timeout
+        elif self.failures.bit_count() == 1:
             self.samples.append(version)
 
 
@@ -137,7 +141,7 @@ class ChunkRepair:
             while current.waiting and self.catalog.clock.monotonic() - began < TOGETHER_SECONDS:
                 version = current.waiting.popleft()
                 if version[1] in self._pauses and now < self._pauses[version[1]].until:
-                    current.note_failure(version, now)
+                    current.note_failure(version, self.catalog.reader.holders(*version), now)
                 elif holdings.is_missing_here(self.catalog.writer, version):  # the list may be days old
                     try:
                         await self._fetch(version, needing)
@@ -151,7 +155,7 @@ class ChunkRepair:
         return bool(whole)
 
     def _failed(self, current: _Pass, version: Version, reason: str, now: float) -> None:
-        current.note_failure(version, now)
+        current.note_failure(version, self.catalog.reader.holders(*version), now)
         if self.reasons.get(version[1]) != reason and current.failures <= LOGGED_FAILURES:
             self.catalog.observer.warning("refetch.failed", version=version[1].hex(), reason=reason)
         self.reasons[version[1]] = reason
