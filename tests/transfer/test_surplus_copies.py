@@ -24,6 +24,7 @@ from collective.catalog.retention.unneeded_chunks import note_done
 from collective.chunks.index import ChunkIndex
 from collective.core.errors import Unreachable
 from collective.core.layout import ChunkReference, ids_in_page
+from collective.health.component_findings import lost_file_findings
 from collective.transfer.deletion.rounds import Deletion
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.replicas import placement
@@ -335,7 +336,7 @@ async def test_files_that_nobody_can_send_hold_up_no_others(world: World, monkey
     care = repair(world)
     for now in (1.0, 1.1, 1.2):
         await care.tick(now)
-    assert care.reasons.keys() == set(world.versions)
+    assert care.reasons.keys() == {(world.store, version) for version in world.versions}
 
 
 async def test_what_had_no_list_is_compared_once_it_has(world: World) -> None:
@@ -745,3 +746,20 @@ async def test_a_holder_that_is_back_ends_the_rest_although_another_stays_away(w
     for now in range(1, 70):
         await care.tick(now)
     assert len(holdings.versions_lost(world.alice.writer)) == len(at_bob)
+
+
+async def test_the_report_gives_only_reasons_of_files_that_are_being_repaired(world: World) -> None:
+    """Not of a file without another copy, nor of one that is whole again."""
+    (single,), (waiting, whole, _) = put_versions(world.alice, world.store, 1, [ALICE]), world.versions
+    reasons = {single: "no other copy", waiting: "bob is away", whole: "the storage is full"}
+    holdings.lose(world.alice.writer, [(world.store, version) for version in reasons])
+    care = repair(world)
+
+    def fetch(version: tuple[bytes, bytes], *unused: object) -> None:
+        raise Unreachable(reasons[version[1]])
+
+    care._fetch = AsyncMock(side_effect=fetch)
+    await care.tick(0)
+    holdings.hold(world.alice.writer, world.store, [whole])
+    repaired, _ = lost_file_findings(world.alice.writer, care.reasons)
+    assert [reason for reason in reasons.values() if reason in str(repaired)] == ["bob is away"]

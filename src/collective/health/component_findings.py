@@ -338,11 +338,16 @@ def page_backup_findings(failure: CollectiveError | None) -> Iterable[Finding]:
         yield Finding("warning", what, f"{failure.hint}; it is tried again within ten minutes", "page-backup-failed")
 
 
-def lost_file_findings(writer: FeedWriter, reasons: Mapping[bytes, str]) -> Iterable[Finding]:
-    """Files with broken chunks. `reasons`: why one could not be fetched again, by version."""
+def lost_file_findings(writer: FeedWriter, reasons: Mapping[tuple[bytes, bytes], str]) -> Iterable[Finding]:
+    """Files with broken chunks. `reasons`: why one could not be fetched again, by (store, version)."""
     held, gone, examples = holdings.count_lost(writer, NAMED_AT_MOST)
     if held:
-        why = "; ".join(sorted(set(reasons.values()))[:NAMED_AT_MOST])
+        current = {
+            reason
+            for version, reason in list(reasons.items())  # a copy: the repair goes on meanwhile
+            if holdings.is_missing_here(writer, version) and writer.reader.holders(*version)
+        }
+        why = "; ".join(sorted(current)[:NAMED_AT_MOST])
         yield Finding(
             "warning", f"being made whole from other copies: {format_count(held, 'file')}", why, "files-repaired"
         )

@@ -76,7 +76,7 @@ class ChunkRepair:
     tickets: TicketIssuer
     elsewhere: Elsewhere
     guard: ChunkGuard = field(default_factory=ChunkGuard)
-    reasons: dict[bytes, str] = field(default_factory=lambda: BoundedMap(KEPT_FAILURES))  # version -> its failure
+    reasons: dict[Version, str] = field(default_factory=lambda: BoundedMap(KEPT_FAILURES))  # why each failed last
     _reported: set[Version] = field(default_factory=set)  # by `check_soon`
     _affected: dict[bytes, set[Version]] = field(default_factory=dict)  # missing chunk -> versions that list it
     _repaired: dict[FederatedAddress, set[bytes]] = field(default_factory=dict)  # missing there, and on another node
@@ -149,16 +149,16 @@ class ChunkRepair:
                     except CollectiveError as error:
                         self._failed(current, version, error.message, now)
             await self._state_whole(whole)
-        for _, version_id in whole:
-            self.reasons.pop(version_id, None)
-            self._pauses.pop(version_id, None)
+        for version in whole:
+            self.reasons.pop(version, None)
+            self._pauses.pop(version[1], None)
         return bool(whole)
 
     def _failed(self, current: _Pass, version: Version, reason: str, now: float) -> None:
         current.note_failure(version, self.catalog.reader.holders(*version), now)
-        if self.reasons.get(version[1]) != reason and current.failures <= LOGGED_FAILURES:
+        if self.reasons.get(version) != reason and current.failures <= LOGGED_FAILURES:
             self.catalog.observer.warning("refetch.failed", version=version[1].hex(), reason=reason)
-        self.reasons[version[1]] = reason
+        self.reasons[version] = reason
         self._pauses[version[1]] = pause = self._pauses.get(version[1]) or Backoff(1.0, 60.0)
         pause.begin(now)
 
