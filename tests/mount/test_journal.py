@@ -918,3 +918,17 @@ async def test_torn_data_is_found_after_the_segment_with_the_boot_record_was_del
     segment.write_bytes(segment.read_bytes().replace(b"T" * MIB, b"T" * KIB + bytes(MIB - 2 * KIB) + b"T" * KIB))
     again = await place.open(OTHER_BOOT, path=copy)
     assert [record.seq for record in again.recovered] == [whole]
+
+
+async def test_segments_are_deleted_in_order_while_a_cancelled_sync_holds_the_oldest(place: Place) -> None:
+    """The record that settles its operation lies in the next one."""
+    journal = await place.open()
+    oldest, sent = journal._active, journal.append_operation(STORE, operation(b"sent"))
+    end_segment(journal)
+    journal.settle([sent, journal.append_operation(STORE, operation(b"sent too"))])
+    end_segment(journal)
+    journal.settle([journal.append_operation(STORE, operation(b"sent last"))])
+    oldest.pins += 1
+    await journal.sync()
+    oldest.pins -= 1
+    assert (await place.open(path=place.copy("killed"))).recovered == ()

@@ -18,6 +18,7 @@ import contextlib
 import os
 import threading
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from itertools import takewhile
 from pathlib import Path
 
 from collective.core.errors import CollectiveError, Full
@@ -67,8 +68,8 @@ class SegmentSync:
             ]
             if waiting:
                 await self._sync(waiting)
-            # not what another sync was quicker with, nor what one that was given up has in its hands still
-            gone = [segment for segment in settled if segment in self.settled and not segment.pins]
+            # In order, since later segments settle the records of earlier ones. A cancelled sync may still pin one.
+            gone = list(takewhile(lambda segment: segment in settled and not segment.pins, self.settled))
             for segment in gone:
                 self.settled.remove(segment)
                 segment.remove()
@@ -102,10 +103,9 @@ class SegmentSync:
     def give_up_oldest(self) -> Segment:
         """Delete the first settled segment's file at once: the disk is full, and its room is what saying so needs.
         Raises: Full, when a sync under way needs it."""
-        segment = next((one for one in self.settled if not one.pins), None)
-        if segment is None:
+        if not self.settled or self.settled[0].pins:
             raise Full("the disk of the mount's journal is full", "make room on the disk of the home")
-        self.settled.remove(segment)
+        segment = self.settled.pop(0)
         segment.remove()
         return segment
 
