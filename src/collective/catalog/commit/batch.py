@@ -28,6 +28,7 @@ from collective.catalog.commit.preconditions import (
     find_reservation,
     numbers_of,
 )
+from collective.catalog.commit.refused_creates import needed_inode, refused_with_create
 from collective.catalog.commit.store_rules import StoreRules
 from collective.catalog.entries.entry import operation_hash
 from collective.catalog.feeds.writer import FeedWriter
@@ -196,12 +197,17 @@ class Batch:
         self._applied: set[bytes] = set()  # those that an entry has already
         self._layouts: dict[bytes, feed_pb2.Layout] = {}  # by version: in an entry, or of a change taken
         self._released: set[bytes] = set()
+        self._not_created: set[int] = set()  # inodes of refused creates
         self._had_conflicts = False
 
     def commit(self, staged: Sequence[submit_pb2.StagedOperation]) -> tuple[list[Outcome], feed_pb2.Position | None]:
         """As `commit_operations`, inside a change. To be called once."""
         self._look_up([one.operation for one in staged])
-        outcomes = [self._take(one) for one in staged]
+        outcomes = []
+        for one in staged:
+            outcomes.append(self._take(one))
+            if outcomes[-1].outcome == submit_pb2.REFUSED and one.operation.create.inode:
+                self._not_created.add(one.operation.create.inode)
         return outcomes, self._append()
 
     def _look_up(self, operations: Sequence[feed_pb2.TreeOperation]) -> None:
@@ -259,6 +265,8 @@ class Batch:
                 continue
             if self._compare_and_set:
                 return Outcome(outcome=submit_pb2.MISSED, reason=obstacle.reason, errno=obstacle.errno)
+            if needed_inode(operation) in self._not_created:
+                return refused_with_create()
             again = self._resolver.resolve(operation, obstacle) if attempt < MAX_REPAIRS else None
             if again is None:
                 return _refused(obstacle.reason, obstacle.errno)

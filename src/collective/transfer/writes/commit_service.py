@@ -18,6 +18,7 @@ from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import islice
 
 from collective.catalog import Catalog, ChooseMembers, DataStore
@@ -120,10 +121,12 @@ class CommitService:
             self._with_chunks(store_id, sound) as chunk_ids,
             self._changing(session, store_id, sound, compare_and_set=compare_and_set),
         ):
-            if here:
-                reply = await self._commit(store_id, sound, self.catalog.own_domain, compare_and_set=compare_and_set)
-                if not compare_and_set:
-                    await self._keep_refused(store_id, sound, reply)
+            if here and compare_and_set:
+                reply = await self._commit(store_id, sound, self.catalog.own_domain, compare_and_set=True)
+            elif here:
+                commit = partial(self._commit, store_id, actor_domain=self.catalog.own_domain, compare_and_set=False)
+                reply = await self.outbox_sender.send_independent(store_id, sound, commit)
+                await self._keep_refused(store_id, sound, reply)
             else:
                 try:
                     reply = await self.outbox_sender.send_compare_and_set(store, sound, shown=shown)

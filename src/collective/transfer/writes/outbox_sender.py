@@ -26,6 +26,7 @@ from functools import partial
 from collective.catalog import Catalog, DataStore, holdings
 from collective.catalog.commit import outbox
 from collective.catalog.commit.outbox import QueuedRow, needless_changes
+from collective.catalog.commit.refused_creates import RefusedCreates
 from collective.catalog.feeds import rollback_check
 from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Full, Misconfigured, Refused, Unreachable
@@ -59,6 +60,7 @@ class _Queue:
     answered: bool = True  # the owner did, last time it was asked
     task: asyncio.Task[None] | None = None
     waiters: dict[bytes, asyncio.Future[Answer]] = field(default_factory=dict)
+    refused_creates: RefusedCreates = field(default_factory=RefusedCreates)
 
 
 @dataclass(frozen=True)
@@ -267,9 +269,18 @@ class OutboxSender:
                 await self._write_down(store, part, reply, queue)
             return True
 
+    async def send_independent(
+        self, store_id: bytes, operations: Sequence[Staged], send: Callable[[Sequence[Staged]], Awaitable[Reply]]
+    ) -> Reply:
+        """Refuse the operations that depend on a refused create, and `send` the others; one outcome each."""
+        refused = self._queues[store_id].refused_creates.dependents(self.catalog.database, store_id, operations)
+        others = [staged for index, staged in enumerate(operations) if index not in refused]
+        return with_refusals(await send(others) if others else Reply(), refused)
+
     async def _send_rows(self, store: DataStore, rows: Sequence[QueuedRow]) -> Reply | CollectiveError:
+        send = partial(self._send, store, compare_and_set=False)
         try:
-            return await self._send(store, [row.staged for row in rows], compare_and_set=False)
+            return await self.send_independent(store.feed_id, [row.staged for row in rows], send)
         except (Unreachable, Full, Misconfigured):
             raise  # the owner is away, or cannot write just now
         except Refused as error:
@@ -303,6 +314,7 @@ class OutboxSender:
     async def _write_down(self, store: DataStore, rows: Sequence[QueuedRow], reply: Reply, queue: _Queue) -> None:
         """Store the owner's outcomes, and give them to the callers that wait."""
         await self.catalog.change(outbox.note_outcomes, [row.number for row in rows], reply.outcomes)
+        queue.refused_creates.read_again_from(rows[0].number)
         position = reply.position if reply.position.seq else None
         for row, outcome in zip(rows, reply.outcomes, strict=True):
             staged = row.staged

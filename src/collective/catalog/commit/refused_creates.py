@@ -1,0 +1,70 @@
+"""Changes to a file or folder whose create was refused are refused with it, and so stay with it at their writer.
+
+The owner does not know that inode: it would keep a content without its name, and a file without its folder.
+"""
+
+from __future__ import annotations
+
+import errno
+from collections.abc import Sequence
+
+from collective.catalog.commit.preconditions import new_name
+from collective.catalog.database.connection import Database
+from collective.wire import feed_pb2, submit_pb2
+
+ROWS_PER_READ = 1024  # 4 MiB of inline contents
+
+
+def needed_inode(operation: feed_pb2.TreeOperation) -> int:
+    """The folder in which a change gives a name, or the file whose content it sets; else 0."""
+    place = new_name(operation)
+    return place[0] if place is not None else operation.set_content.inode
+
+
+def refused_with_create() -> submit_pb2.OperationOutcome:
+    reason = "creating the file or its folder was refused (see collective pending)"
+    return submit_pb2.OperationOutcome(outcome=submit_pb2.REFUSED, reason=reason, errno=errno.EPERM)
+
+
+class RefusedCreates:
+    """An index by inode of the refused creates in one DataStore's write queue. Each row is read once."""
+
+    def __init__(self) -> None:
+        self._rows: dict[int, int] = {}  # inode -> number of the row, which may have been deleted since
+        self._read_up_to = 0
+
+    def read_again_from(self, number: int) -> None:
+        """Note that a row may have been refused after later ones."""
+        self._read_up_to = min(self._read_up_to, number - 1)
+
+    def dependents(
+        self, database: Database, store_id: bytes, staged: Sequence[submit_pb2.StagedOperation]
+    ) -> dict[int, submit_pb2.OperationOutcome]:
+        """By index, the outcomes of the changes that need a refused create, directly or through one of `staged`."""
+        self._update(database, store_id)
+        outcomes = {}
+        created: dict[int, bool] = {}  # by `staged`: whether that is refused
+        for index, one in enumerate(staged if self._rows else ()):
+            needed = needed_inode(one.operation)
+            is_refused = created[needed] if needed in created else self._has(database, needed)
+            if is_refused:
+                outcomes[index] = refused_with_create()
+            if one.operation.create.inode:
+                created[one.operation.create.inode] = is_refused
+        return outcomes
+
+    def _has(self, database: Database, inode: int) -> bool:
+        return inode in self._rows and database.has("SELECT 1 FROM staged WHERE number = ?", self._rows[inode])
+
+    def _update(self, database: Database, store_id: bytes) -> None:
+        query = (
+            "SELECT number, operation FROM staged WHERE feed_id = ? AND state = 'refused' AND number > ?"
+            " ORDER BY number LIMIT ?"
+        )
+        if self._rows and not database.has(query, store_id, 0, 1):
+            self._rows.clear()
+        while rows := database.rows(query, store_id, self._read_up_to, ROWS_PER_READ):
+            for number, raw in rows:
+                if inode := submit_pb2.StagedOperation.FromString(raw).operation.create.inode:
+                    self._rows[inode] = number
+                self._read_up_to = number

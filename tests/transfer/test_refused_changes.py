@@ -1,0 +1,99 @@
+"""Refused files keep their names and contents together, and stay readable at the home that wrote them."""
+
+from __future__ import annotations
+
+import pytest
+from support.catalogs import commit_path, operation_id, put
+from support.writing import FOLDER, World, WritingMember
+
+from collective.catalog import DataStore, Inline, datastores
+from collective.catalog.rights import revoke
+from collective.transfer.writes.outbox_sender import OutboxSender
+from collective.wire import control_pb2, feed_pb2, submit_pb2
+
+Staged = submit_pb2.StagedOperation
+BOB = "bob@media.collective"
+
+
+@pytest.fixture
+def alice(members: World) -> WritingMember:
+    return members.members["alice"]
+
+
+@pytest.fixture
+def bob(members: World) -> WritingMember:
+    return members.members["bob"]
+
+
+@pytest.fixture
+async def media(members: World, alice: WritingMember, bob: WritingMember) -> DataStore:
+    """alice's, with a quota of 10 bytes; bob may write."""
+    settings = control_pb2.CreateDataStoreRequest(path=b"/media", limits={"quota_bytes": 10})
+    store = datastores.configure_datastore(alice.catalog.writer, settings)
+    datastores.grant(alice.catalog.writer, b"/media", [feed_pb2.READ, feed_pb2.WRITE], BOB)
+    members.flow()
+    await bob.numbers.tick()
+    return store
+
+
+async def submit(member: WritingMember, store: DataStore, *changes: Staged) -> list[str]:
+    reply = await member.submit.submit(store.feed_id, changes, compare_and_set=False)
+    return [submit_pb2.Outcome.Name(outcome.outcome) for outcome in reply.outcomes]
+
+
+def write(member: WritingMember, file: Staged, data: bytes) -> Staged:
+    content = feed_pb2.Content(size_bytes=len(data), inline=data)
+    return member.change(set_content=feed_pb2.SetContent(inode=file.operation.create.inode, content=content))
+
+
+def read(member: WritingMember, path: bytes) -> bytes:
+    tree = member.catalog.reader.tree
+    content = tree.content(tree.resolve(path))
+    assert isinstance(content, Inline)
+    return content.data
+
+
+@pytest.mark.parametrize("writer", ["alice", "bob"])
+@pytest.mark.parametrize("together", [True, False])
+async def test_a_content_stays_with_its_refused_file(
+    members: World, media: DataStore, writer: str, together: bool
+) -> None:
+    member = members.members[writer]
+    file = await member.make(media.feed_id, b"text", b"more than the quota")
+    edit = write(member, file, b"less")
+    for batch in [[file, edit]] if together else [[file], [edit]]:
+        assert set(await submit(member, media, *batch)) == {"REFUSED"}
+    assert read(member, b"/media/text") == b"less"
+    assert member.names(b"/media") == [b"text"]
+
+
+async def test_what_is_put_into_a_refused_folder_stays_with_it(
+    media: DataStore, alice: WritingMember, bob: WritingMember
+) -> None:
+    """Also after a restart. Other changes go on."""
+    folder = await bob.make(media.feed_id, b"folder", mode=FOLDER)
+    revoke(alice.catalog.writer, b"/media", [feed_pb2.WRITE], BOB, now=0.0)
+    await submit(bob, media, folder)
+    datastores.grant(alice.catalog.writer, b"/media", [feed_pb2.WRITE], BOB)
+    await bob.outbox_sender.close()
+    bob.submit.outbox_sender = OutboxSender(bob.catalog, bob.outbox_sender.coordinators, bob.outbox_sender.reachable)
+    parent = folder.operation.create.inode
+    file, other = await bob.make(media.feed_id, b"file", parent=parent), await bob.make(media.feed_id, b"other")
+    move = feed_pb2.Rename(
+        inode=other.operation.create.inode, from_parent=1, from_name=b"other", to_parent=parent, to_name=b"other"
+    )
+    outcomes = await submit(bob, media, file, other, write(bob, file, b"text"), bob.change(rename=move))
+    assert outcomes == ["REFUSED", "APPLIED", "REFUSED", "REFUSED"]
+    assert read(bob, b"/media/folder/file") == b"text"
+    assert alice.names(b"/media") == [b"other"]
+
+
+async def test_a_create_that_succeeds_the_second_time_holds_nothing_back(
+    media: DataStore, alice: WritingMember
+) -> None:
+    put(alice.catalog, b"/media/large", b"0123456789")
+    file = await alice.make(media.feed_id, b"text", b"1")
+    assert await submit(alice, media, file) == ["REFUSED"]
+    commit_path(alice.catalog, operation_id(), control_pb2.RemovePath(path=b"/media/large"), "")
+    assert await submit(alice, media, file, write(alice, file, b"2")) == ["APPLIED", "APPLIED"]
+    assert await submit(alice, media, write(alice, file, b"3")) == ["APPLIED"]
