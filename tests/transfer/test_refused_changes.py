@@ -2,11 +2,15 @@
 
 from __future__ import annotations
 
+import itertools
+
 import pytest
 from support.catalogs import commit_path, operation_id, put
 from support.writing import FOLDER, World, WritingMember
 
 from collective.catalog import DataStore, Inline, datastores
+from collective.catalog.commit import outbox
+from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
 from collective.catalog.rights import revoke
 from collective.transfer.writes.outbox_sender import OutboxSender
 from collective.wire import control_pb2, feed_pb2, submit_pb2
@@ -97,3 +101,65 @@ async def test_a_create_that_succeeds_the_second_time_holds_nothing_back(
     commit_path(alice.catalog, operation_id(), control_pb2.RemovePath(path=b"/media/large"), "")
     assert await submit(alice, media, file, write(alice, file, b"2")) == ["APPLIED", "APPLIED"]
     assert await submit(alice, media, write(alice, file, b"3")) == ["APPLIED"]
+
+
+def remove(alice: WritingMember, path: bytes) -> None:
+    commit_path(alice.catalog, operation_id(), control_pb2.RemovePath(path=path, recursive=True), "")
+
+
+def conflict_files(member: WritingMember, folder: bytes) -> dict[bytes, bytes]:
+    """Contents by the names that the files were to have."""
+    return {name[: name.index(b" (conflict")]: read(member, folder + b"/" + name) for name in member.names(folder)}
+
+
+async def test_refused_files_are_shown_when_their_datastore_is_back(
+    members: World, media: DataStore, alice: WritingMember, bob: WritingMember
+) -> None:
+    folder = await bob.make(media.feed_id, b"folder", mode=FOLDER)
+    old, new = [await bob.make(media.feed_id, name, parent=folder.operation.create.inode) for name in (b"old", b"new")]
+    await submit(bob, media, folder, old)
+    remove(alice, b"/media/folder")
+    delete_datastore(alice.catalog.writer, b"/media")
+    members.flow()
+    changes = new, write(bob, new, b"1"), write(bob, old, b"2"), write(bob, old, b"3")
+    assert set(await submit(bob, media, *changes)) == {"REFUSED"}
+    assert bob.names(b"/") == []
+    bring_datastore_back(alice.catalog.writer, b"/media")
+    members.flow()
+    assert conflict_files(bob, b"/media") == {b"new": b"1", b"old": b"3"}
+
+
+@pytest.mark.parametrize("order", list(itertools.permutations(["queue", "refuse", "remove"])), ids="-".join)
+async def test_a_refused_file_outlasts_its_folder(
+    members: World, media: DataStore, alice: WritingMember, bob: WritingMember, order: tuple[str, ...]
+) -> None:
+    put(alice.catalog, b"/media/a/b/c/hers", b"")
+    members.flow()
+    writer = bob.catalog.writer
+    file = await bob.make(media.feed_id, b"his", b"1", parent=writer.reader.tree.resolve(b"/media/a/b/c").number)
+    for step in order:
+        if step == "queue":
+            outbox.enqueue(writer, media.feed_id, [file], now=0.0)
+        elif step == "refuse":
+            outbox.keep_refused(writer, media.feed_id, [(file, "no")], now=0.0)
+        else:
+            remove(alice, b"/media/a/b")
+            members.flow()
+        assert bob.names(b"/media") == [b"a"]
+    assert conflict_files(bob, b"/media/a") == {b"his": b"1"}
+
+
+@pytest.mark.parametrize(("remover", "left"), [("alice", {b"text": b"more than the quota"}), ("bob", {})])
+async def test_a_refused_content_outlasts_its_file_unless_its_writer_removed_that(
+    members: World, media: DataStore, bob: WritingMember, remover: str, left: dict[bytes, bytes]
+) -> None:
+    file = await bob.make(media.feed_id, b"text")
+    assert await submit(bob, media, file, write(bob, file, b"more than the quota")) == ["APPLIED", "REFUSED"]
+    assert bob.names(b"/media") == [b"text"]
+    member, unlink = (
+        members.members[remover],
+        feed_pb2.Unlink(parent=1, name=b"text", inode=file.operation.create.inode),
+    )
+    assert await submit(member, media, member.change(unlink=unlink)) == ["APPLIED"]
+    members.flow()
+    assert conflict_files(bob, b"/media") == left

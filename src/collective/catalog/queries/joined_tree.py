@@ -11,11 +11,12 @@ import builtins
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, TypeGuard
 
 from collective.catalog.models import DataStore, Inline, Node, VersionReference, folder_entries, leading_folder
 from collective.catalog.queries.committed_tree import CommittedTree, check_readable
-from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, ROOT_INO, conflict_name, located
+from collective.catalog.queries.queued_store import QueuedStore
+from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, ROOT_INO, located
 from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER
 from collective.catalog.tree.overlay import Overlay
 from collective.core.errors import NotFound, Refused
@@ -25,7 +26,7 @@ if TYPE_CHECKING:
     from collective.catalog.queries.reader import Counters, Reader
 
 ROWS_PER_LOOK = 1024
-NOT_SHOWN = -1  # a row of a DataStore that cannot be read here: no prefix
+NOT_SHOWN = -1  # a row of a DataStore that is deleted or cannot be read here: no prefix
 
 
 class JoinedTree:
@@ -36,9 +37,9 @@ class JoinedTree:
         self._committed: tuple[int, CommittedTree] | None = None  # with the counter `joined`
         self._lock = threading.RLock()  # of the overlay, and all that follows
         self._overlay: Overlay  # from the first look on
-        self._seen = -1  # the counters at the last look
-        self._seen_joined = 0
-        self._has_hidden = False  # whether there are rows of a DataStore that cannot be read here
+        self._seen = -1  # the counter `staged` at the last look
+        self._checked: Counters | None = None  # when the overlay was last compared with the tree
+        self._stores: dict[bytes, QueuedStore | None] = {}  # those with rows; None: not shown
         self._rows: dict[int, int] = {}  # number of a row that was looked at -> prefix of its DataStore
         self._ids: dict[int, bytes] = {}  # the same -> random part of its operation's id
         self._has_remains = False  # whether the overlay may show effects of changes that were refused or discarded
@@ -50,7 +51,7 @@ class JoinedTree:
         self._committed = None
         with self._lock:
             self._rows.clear()
-            self._queued_prefixes, self._has_hidden = frozenset(), False
+            self._queued_prefixes = frozenset()
             self._seen = -1
 
     def committed(self) -> CommittedTree:
@@ -67,9 +68,14 @@ class JoinedTree:
         """The tree as it is, after a look at what is queued."""
         counters = self._reader.counters()
         committed = self._committed_at(counters.joined)
-        if counters.staged != self._seen or (self._has_hidden and counters.joined != self._seen_joined):
+        if counters.staged != self._seen or (self._stores and counters != self._checked):
             with self._lock:
-                self._look_at_queued(committed, counters)
+                if counters.staged != self._seen:
+                    self._look_at_queued(committed, counters)
+                if self._is_outdated(counters):
+                    self._rows.clear()
+                    self._look_at_queued(committed, counters)
+                self._checked = counters
         return committed
 
     def _queued_over(self, committed: CommittedTree) -> Overlay:
@@ -229,10 +235,17 @@ class JoinedTree:
 
     # ------------------------------------------------------------ what is queued
 
+    def _is_outdated(self, counters: Counters) -> bool:
+        """Whether a DataStore with rows came to be shown, or a refused file may have lost its place."""
+        known = self._reader.stores_at(counters.joined)
+        return any(
+            queued is None or queued.is_outdated(store)
+            for feed_id, queued in self._stores.items()
+            if _is_shown(store := known.get(feed_id))
+        )
+
     def _look_at_queued(self, committed: CommittedTree, counters: Counters) -> None:
         """Bring the overlay up to date with the queued changes. Repeated when a change comes in between."""
-        if self._has_hidden and counters.joined != self._seen_joined:
-            self._rows.clear()  # the key may have come of what could not be shown
         database = self._reader.database
         last = max(self._rows, default=0)
         left = database.row("SELECT count(*) FROM staged WHERE number <= ? AND shown", last)
@@ -251,7 +264,7 @@ class JoinedTree:
         if self._rows:
             self._overlay.base = committed
         else:
-            self._overlay, self._ids, self._has_remains = Overlay(committed), {}, False
+            self._overlay, self._ids, self._stores, self._has_remains = Overlay(committed), {}, {}, False
         known = self._reader.stores_at(counters.joined)
         last = max(self._rows, default=0)
         while rows := database.rows(
@@ -264,23 +277,18 @@ class JoinedTree:
                 last = number
                 store = known.get(feed_id)
                 self._rows[last], self._ids[last] = NOT_SHOWN, random
-                if store is not None and store.readable:
+                if not _is_shown(store):
+                    self._stores[feed_id] = None
+                    continue
+                if feed_id not in self._stores:
+                    self._stores[feed_id] = QueuedStore(self._reader, self._overlay, store)
+                if (queued := self._stores[feed_id]) is not None:
                     staged = submit_pb2.StagedOperation.FromString(raw)
-                    staged.promised &= not refused
-                    self._lay_on(last, store, staged, since * 1_000_000)
+                    queued.lay_on(last, staged, since * 1_000_000, refused=bool(refused))
                     self._rows[last] = store.inode_prefix
-        prefixes = frozenset(self._rows.values())
-        self._has_hidden, self._queued_prefixes = NOT_SHOWN in prefixes, prefixes - {NOT_SHOWN}
-        self._seen, self._seen_joined = counters.staged, counters.joined
+        self._queued_prefixes = frozenset(self._rows.values()) - {NOT_SHOWN}
+        self._seen = counters.staged
 
-    def _lay_on(self, number: int, store: DataStore, staged: submit_pb2.StagedOperation, time_ns: int) -> None:
-        """Apply a queued change to the overlay. Under a taken name it gets the name that the owner will give it; an
-        impossible change is skipped."""
-        operation = staged.operation
-        apply = self._overlay.apply_promised if staged.promised else self._overlay.apply
-        if apply(number, store, operation, time_ns) and operation.HasField("create"):
-            id_ = operation.id
-            operation.create.name = conflict_name(
-                operation.create.name, id_.writer, operation.time_nanoseconds or time_ns, id_.random
-            )
-            self._overlay.apply(number, store, operation, time_ns)
+
+def _is_shown(store: DataStore | None) -> TypeGuard[DataStore]:
+    return store is not None and store.readable and not store.is_deleted

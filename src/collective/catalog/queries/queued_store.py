@@ -1,0 +1,99 @@
+"""Lays the queued changes of one DataStore on its tree (docs/protocol/write-queue.md).
+
+Refused files stay readable whatever another member removes: they are shown where catalog/commit/conflicts would keep
+them.
+"""
+
+from __future__ import annotations
+
+import stat
+from functools import cached_property
+from typing import TYPE_CHECKING
+
+from collective.catalog.models import DataStore
+from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
+from collective.catalog.tree.namespace import conflict_name, located
+from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER, bounded
+from collective.catalog.tree.overlay import Overlay, StoreState
+from collective.wire import feed_pb2, submit_pb2
+
+if TYPE_CHECKING:
+    from collective.catalog.queries.reader import Reader
+
+_REMOVED_SINCE = (
+    "SELECT inode FROM history INDEXED BY history_by_end WHERE store = ? AND replaced_change >= ? AND removed"
+)
+
+
+class QueuedStore:
+    """One DataStore's part of an overlay, for as long as that overlay is used."""
+
+    def __init__(self, reader: Reader, overlay: Overlay, store: DataStore) -> None:
+        self._reader = reader
+        self._overlay = overlay
+        self._store = store
+        self._state = StoreState(overlay, store, reader.own_domain)
+        self._checked_seq = reader.head(store.feed_id).seq
+        self._has_skipped = False  # a file that has to be shown if it is refused
+
+    def lay_on(self, number: int, staged: submit_pb2.StagedOperation, time_ns: int, *, refused: bool) -> None:
+        """Apply a queued change to the overlay. Under a taken name it gets the name that the owner will give it; an
+        impossible change is skipped."""
+        operation = staged.operation
+        apply = self._overlay.apply_promised if staged.promised and not refused else self._overlay.apply
+        if not apply(number, self._store, operation, time_ns):
+            return
+        if refused and operation.HasField("set_content"):
+            self._recreate(operation)
+        if operation.HasField("create"):
+            create, name, id_ = operation.create, operation.create.name, operation.id
+            if refused:
+                create.parent = self._nearest_folder(create.parent)
+            for digits in (4, 8, 16, 32):
+                create.name = conflict_name(name, id_.writer, operation.time_nanoseconds or time_ns, id_.random, digits)
+                if not self._overlay.apply(number, self._store, operation, time_ns):
+                    return
+        self._has_skipped |= not refused and operation.WhichOneof("change") in ("create", "set_content")
+
+    def is_outdated(self, store: DataStore) -> bool:
+        """Whether a refused file may have lost its place, so that the queue has to be laid on anew. Not while changes
+        wait: a long queue is laid on anew once, at its end."""
+        if store.store_number != self._store.store_number:  # a snapshot has replaced the tree
+            return True
+        database = self._reader.database
+        in_state = "SELECT 1 FROM staged WHERE feed_id = ? AND state = ? LIMIT 1"
+        if not database.has(in_state, store.feed_id, "refused") or database.has(in_state, store.feed_id, "waiting"):
+            return False
+        first_change = (self._checked_seq + 1) * CHANGES_PER_SEQ
+        self._checked_seq = self._reader.head(store.feed_id).seq
+        removed = database.column(_REMOVED_SINCE, store.store_number, first_change)
+        return self._has_skipped or any(self._overlay.overrides(located(store, inode)) for inode in removed)
+
+    def _recreate(self, operation: feed_pb2.TreeOperation) -> None:
+        """Turn the content of a file that is gone into its create, unless this home removed the file."""
+        change = operation.set_content
+        parent, name, seq = self._removal(change.inode)
+        if seq not in self._own_entries:
+            create = feed_pb2.Create(
+                parent=parent, name=name, inode=change.inode, mode=stat.S_IFREG | 0o644, content=change.content
+            )
+            operation.create.CopyFrom(create)
+
+    def _nearest_folder(self, number: int) -> int:
+        for _ in range(MAX_DEPTH):
+            if number == ROOT_NUMBER or self._state.find(number) is not None:
+                return number
+            number = self._removal(number)[0]
+        return ROOT_NUMBER
+
+    def _removal(self, inode: int) -> tuple[int, bytes, int]:
+        """The last folder and name of an inode that is gone, and the entry that removed it."""
+        query = "SELECT parent, name, change / ? FROM gone WHERE store = ? AND inode = ?"
+        row = self._reader.database.row(query, CHANGES_PER_SEQ, self._store.store_number, bounded(inode))
+        return row or (ROOT_NUMBER, b"nameless %d" % inode, 0)
+
+    @cached_property
+    def _own_entries(self) -> set[int]:
+        """The entries with changes of this home. No index has them, so they are read once."""
+        query = "SELECT DISTINCT seq FROM absorbed WHERE writer = ? AND tree = ?"
+        return set(self._reader.database.column(query, self._reader.own_domain, self._store.store_number))

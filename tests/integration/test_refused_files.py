@@ -1,0 +1,63 @@
+"""Files that a friend's mount had not sent when the owner stopped taking them."""
+
+from __future__ import annotations
+
+import os
+import shutil
+import signal
+from contextlib import suppress
+from pathlib import Path
+
+import pytest
+from support.homes import Federation, wait_for
+
+pytestmark = pytest.mark.long
+
+WRITE = ("/media", "write", "bob@media.collective")
+
+
+def files_in(folder: Path) -> dict[str, bytes] | None:
+    """Contents by the first word of their names; None while the folder changes."""
+    with suppress(OSError):
+        return {path.name.split()[0]: path.read_bytes() for path in folder.rglob("*") if path.is_file()}
+    return None
+
+
+@pytest.mark.parametrize(
+    ("cause", "undo"),
+    [(("revoke", *WRITE), ("grant", *WRITE)), (("delete", "-r", "/media"), ("delete", "--undo", "/media"))],
+    ids=["revoked", "deleted"],
+)
+def test_refused_files_can_be_copied_out_and_stored_again(
+    federation: Federation, tmp_path: Path, cause: tuple[str, ...], undo: tuple[str, ...]
+) -> None:
+    alice = federation.found("alice", storage="200MB")
+    bob = federation.join("bob", storage="200MB")
+    alice.start()
+    bob.start()
+    federation.connected()
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    alice.ok("datastore", "grant", "/media", "read,write", "bob@media.collective")
+    wait_for(lambda: not bob.run("mkdir", "/media/folder").code, "the right to write")
+    media = tmp_path / "library/media"
+    media.parent.mkdir()
+    bob.ok("mount", media.parent)
+    files = {str(number): os.urandom(30_000) for number in range(20)}
+    os.kill(bob.node_pid(), signal.SIGSTOP)
+    for name, content in files.items():
+        (media / "folder" / name).write_bytes(content)
+    bob.kill()
+    alice.ok("datastore", *cause)
+    bob.start()
+    wait_for(lambda: "refused" in bob.ok("pending").out, "a refusal")
+    alice.ok("datastore", *undo)
+    wait_for(lambda: files_in(media) == files, "the files")
+    bob.ok("umount", media.parent)
+    bob.ok("mount", media.parent)
+    wait_for(lambda: "waiting" not in bob.ok("pending").out and files_in(media) == files, "the files in a new mount")
+    shutil.copytree(media, tmp_path / "saved")
+    bob.ok("pending", "--discard", "--all")
+    bob.ok("put", tmp_path / "saved", "/media/saved")
+    alice.ok("get", "/media/saved", tmp_path / "got")
+    assert files_in(tmp_path / "got") == files
+    assert "nameless" not in alice.ok("ls", "/media").out
