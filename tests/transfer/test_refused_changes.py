@@ -163,3 +163,10 @@ async def test_a_refused_content_outlasts_its_file_unless_its_writer_removed_tha
     assert await submit(member, media, member.change(unlink=unlink)) == ["APPLIED"]
     members.flow()
     assert conflict_files(bob, b"/media") == left
+
+
+async def test_many_refusals_are_logged_once(media: DataStore, alice: WritingMember, bob: WritingMember) -> None:
+    revoke(alice.catalog.writer, b"/media", [feed_pb2.WRITE], BOB, now=0.0)
+    for name in (b"a", b"b", b"c"):
+        assert await submit(bob, media, await bob.make(media.feed_id, name)) == ["REFUSED"]
+    assert len(bob.events.named("forward.refused")) == len(alice.events.named("submit.refused")) == 1

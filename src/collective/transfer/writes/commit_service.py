@@ -27,6 +27,7 @@ from collective.catalog.commit.batch import commit_operations, within_rights
 from collective.catalog.retention.unneeded_chunks import deleted_among
 from collective.core.errors import CollectiveError, Conflict, NotFound, Refused, Unreachable
 from collective.core.halving import in_halves
+from collective.core.rare_events import RareEvents
 from collective.core.sizes import format_count
 from collective.core.tasks import Tasks
 from collective.transfer.content.upload import SEND_AGAIN
@@ -84,11 +85,13 @@ class CommitService:
     _waiting: dict[bytes, deque[_Batch]] = field(default_factory=dict)
     _tasks: Tasks = field(default_factory=Tasks)
     _heads: HeadKeeper = field(init=False)
+    _log: RareEvents = field(init=False)
     reservations: NameReservations = field(init=False)
 
     def __post_init__(self) -> None:
         self.reservations = NameReservations(self.leases.table)
         self._heads = HeadKeeper(self.catalog)
+        self._log = RareEvents(self.catalog.observer, self.catalog.clock, only={"submit.refused"})
         self.outbox_sender.commit_own = self._commit_own
 
     def commits(self, store: DataStore) -> bool:
@@ -349,7 +352,7 @@ class CommitService:
         """Log conflicts and refusals, and give the reply to the batch's caller."""
         for staged, outcome in zip(batch.operations, reply.outcomes, strict=True):
             if outcome.outcome in (submit_pb2.CONFLICT, submit_pb2.REFUSED):
-                self.catalog.observer.warning(
+                self._log.warning(
                     "submit.conflict" if outcome.outcome == submit_pb2.CONFLICT else "submit.refused",
                     store=store_id.hex()[:12],
                     writer=batch.actor_domain,

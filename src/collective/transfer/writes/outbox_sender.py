@@ -111,6 +111,10 @@ class OutboxSender:
     _noting: Tasks = field(default_factory=Tasks)
     _lives: dict[str, int] = field(default_factory=dict)  # owner -> what `reachable` returned last
     _refused_after: dict[bytes, int] = field(default_factory=dict)  # DataStore -> its next page of refusals
+    _log: RareEvents = field(init=False)
+
+    def __post_init__(self) -> None:
+        self._log = RareEvents(self.catalog.observer, self.catalog.clock, only={"forward.refused"})
 
     async def tick(self) -> None:
         """Continue what an earlier run left, and changes for members that are reachable again."""
@@ -319,7 +323,7 @@ class OutboxSender:
         for row, outcome in zip(rows, reply.outcomes, strict=True):
             staged = row.staged
             if outcome.outcome != submit_pb2.APPLIED:
-                self.catalog.observer.warning(
+                self._log.warning(
                     "forward.conflict" if outcome.outcome == submit_pb2.CONFLICT else "forward.refused",
                     owner=store.owner,
                     operation=staged.operation.id.random.hex(),
