@@ -68,6 +68,7 @@ async def test_a_content_stays_with_its_refused_file(
     for batch in [[file, edit]] if together else [[file], [edit]]:
         assert set(await submit(member, media, *batch)) == {"REFUSED"}
     assert read(member, b"/media/text") == b"less"
+    assert "quota" in outbox.pending(member.catalog.writer)[-1].reason
     assert member.names(b"/media") == [b"text"]
 
 

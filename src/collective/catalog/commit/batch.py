@@ -197,7 +197,7 @@ class Batch:
         self._applied: set[bytes] = set()  # those that an entry has already
         self._layouts: dict[bytes, feed_pb2.Layout] = {}  # by version: in an entry, or of a change taken
         self._released: set[bytes] = set()
-        self._not_created: set[int] = set()  # inodes of refused creates
+        self._not_created: dict[int, str] = {}  # inode of a refused create -> the reason
         self._had_conflicts = False
 
     def commit(self, staged: Sequence[submit_pb2.StagedOperation]) -> tuple[list[Outcome], feed_pb2.Position | None]:
@@ -207,7 +207,7 @@ class Batch:
         for one in staged:
             outcomes.append(self._take(one))
             if outcomes[-1].outcome == submit_pb2.REFUSED and one.operation.create.inode:
-                self._not_created.add(one.operation.create.inode)
+                self._not_created[one.operation.create.inode] = outcomes[-1].reason
         return outcomes, self._append()
 
     def _look_up(self, operations: Sequence[feed_pb2.TreeOperation]) -> None:
@@ -265,8 +265,8 @@ class Batch:
                 continue
             if self._compare_and_set:
                 return Outcome(outcome=submit_pb2.MISSED, reason=obstacle.reason, errno=obstacle.errno)
-            if needed_inode(operation) in self._not_created:
-                return refused_with_create()
+            if (cause := self._not_created.get(needed_inode(operation))) is not None:
+                return refused_with_create(cause)
             again = self._resolver.resolve(operation, obstacle) if attempt < MAX_REPAIRS else None
             if again is None:
                 return _refused(obstacle.reason, obstacle.errno)

@@ -13,6 +13,7 @@ from collective.catalog.database.connection import Database
 from collective.wire import feed_pb2, submit_pb2
 
 ROWS_PER_READ = 1024  # 4 MiB of inline contents
+_NOT_CREATED = "its file or folder could not be created: "
 
 
 def needed_inode(operation: feed_pb2.TreeOperation) -> int:
@@ -21,8 +22,9 @@ def needed_inode(operation: feed_pb2.TreeOperation) -> int:
     return place[0] if place is not None else operation.set_content.inode
 
 
-def refused_with_create() -> submit_pb2.OperationOutcome:
-    reason = "creating the file or its folder was refused (see collective pending)"
+def refused_with_create(cause: str) -> submit_pb2.OperationOutcome:
+    """The outcome of a change whose needed create was refused because of `cause`."""
+    reason = _NOT_CREATED + cause.removeprefix(_NOT_CREATED)
     return submit_pb2.OperationOutcome(outcome=submit_pb2.REFUSED, reason=reason, errno=errno.EPERM)
 
 
@@ -43,18 +45,19 @@ class RefusedCreates:
         """By index, the outcomes of the changes that need a refused create, directly or through one of `staged`."""
         self._update(database, store_id)
         outcomes = {}
-        created: dict[int, bool] = {}  # by `staged`: whether that is refused
+        created: dict[int, str | None] = {}  # by `staged`: why that is refused, if it is
         for index, one in enumerate(staged if self._rows else ()):
             needed = needed_inode(one.operation)
-            is_refused = created[needed] if needed in created else self._has(database, needed)
-            if is_refused:
-                outcomes[index] = refused_with_create()
+            cause = created[needed] if needed in created else self._reason(database, needed)
+            if cause is not None:
+                outcomes[index] = refused_with_create(cause)
             if one.operation.create.inode:
-                created[one.operation.create.inode] = is_refused
+                created[one.operation.create.inode] = cause
         return outcomes
 
-    def _has(self, database: Database, inode: int) -> bool:
-        return inode in self._rows and database.has("SELECT 1 FROM staged WHERE number = ?", self._rows[inode])
+    def _reason(self, database: Database, inode: int) -> str | None:
+        query = "SELECT reason FROM staged WHERE number = ?"
+        return database.value(query, self._rows[inode]) if inode in self._rows else None
 
     def _update(self, database: Database, store_id: bytes) -> None:
         query = (
