@@ -37,6 +37,7 @@ def test_an_old_film_makes_room_and_has_its_copies_also_when_a_home_is_lost(
     for name, content in films.items():
         (tmp_path / name).write_bytes(content)
     alice.ok("put", tmp_path / "old", "/media/old", "--level", "two")
+    wait_for(lambda: alice.status()["nodes"][0]["used_bytes"] >= SIZE, "the node to report what is used")
     refused = alice.run("put", tmp_path / "new", "/media/new")
     assert "--overflow" in refused.err
     wait_for(lambda: alice.run("put", tmp_path / "new", "/media/new").code == 0, "room for the second film", 60)
