@@ -123,6 +123,8 @@ class ChunkRepair:
             rests = now < current.next_at and not current.has_new_losses
             if rests and not await self._make_some_whole(_Pass(deque(current.samples)), now):
                 return
+            if rests:
+                self._pauses.clear()  # the cause of the failures may be gone
             self._pass = current = _Pass()
         if not current.waiting:
             lost = await asyncio.to_thread(holdings.versions_lost, self.catalog.writer, current.failures)
