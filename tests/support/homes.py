@@ -243,9 +243,12 @@ class Home:
 
 def chunks_of(home: Home) -> dict[str, int]:
     """The files with chunks on a home's node, with their inode numbers: one that was sent again has another."""
-    return {
-        path.name: path.stat().st_ino for path in (home.path / "storage").rglob("*") if path.stat().st_size > 65_536
-    }
+    found = {}
+    for path in (home.path / "storage").rglob("*"):
+        with contextlib.suppress(FileNotFoundError):  # deleted meanwhile
+            if (status := path.stat()).st_size > 65_536:
+                found[path.name] = status.st_ino
+    return found
 
 
 def flip_a_byte(home: Home) -> Path:
