@@ -42,10 +42,10 @@ async def test_children_import_nothing_from_the_working_directory(
 async def test_a_node_that_keeps_failing_is_started_quickly_for_a_minute(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(NodeChild, "_run_one", AsyncMock(side_effect=[None] * 20 + [asyncio.CancelledError()]))
+    monkeypatch.setattr(NodeChild, "_run_one", AsyncMock(side_effect=[1] * 20 + [-9] + [asyncio.CancelledError()]))
     monkeypatch.setattr(asyncio, "sleep", sleep := AsyncMock())
     with pytest.raises(asyncio.CancelledError):
         await NodeChild([], tmp_path / "node.log", SystemClock(), SILENT).run()
     pauses = [call.args[0] for call in sleep.call_args_list]
-    assert 60 <= sum(pause for pause in pauses if pause <= 5) < 70
-    assert pauses[-1] == 30
+    assert 60 <= sum(pause for pause in pauses[:-1] if pause <= 5) < 70
+    assert pauses[-2:] == [30, 5], "one that was killed may work at once"

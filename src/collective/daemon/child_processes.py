@@ -53,17 +53,18 @@ class NodeChild:
         while True:
             self._began = self._clock.monotonic()
             try:
-                await self._run_one()
+                was_killed = await self._run_one() < 0
+                failures = 0 if was_killed else failures + 1
             except OSError as error:  # no memory, no descriptors
                 self._last_error = f"its process cannot be started: {error}", ""
                 self._observer.error("node.not_started", reason=str(error))
             if self._clock.monotonic() - self._began > STEADY_SECONDS:
                 pause.reset()
                 failures = 0
-            failures += 1
             await asyncio.sleep(pause.next() if failures <= QUICK_RESTARTS else SLOW_RESTART_SECONDS)
 
-    async def _run_one(self) -> None:
+    async def _run_one(self) -> int:
+        """Its exit code."""
         since = self._log_path.stat().st_size if self._log_path.exists() else 0
         process = await start_process(self._arguments, self._log_path, stdin=asyncio.subprocess.PIPE)
         self.pid = process.pid
@@ -73,6 +74,7 @@ class NodeChild:
         self._last_error = reason, hint = last_error(self._log_path, since)
         why = {"reason": reason, "hint": hint} if reason else {"log": str(self._log_path)}
         self._observer.warning("node.ended", exit_code=code, **why)
+        return code
 
 
 async def keep_recovering_journals(home: Path, leases: LeaseService, clock: Clock, observer: Observer) -> None:
