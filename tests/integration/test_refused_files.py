@@ -57,6 +57,7 @@ def test_refused_files_can_be_copied_out_and_stored_again(
     wait_for(lambda: "waiting" not in bob.ok("pending").out and files_in(media) == files, "the files in a new mount")
     shutil.copytree(media, tmp_path / "saved")
     bob.ok("pending", "--discard", "--all")
+    wait_for(lambda: not bob.run("mkdir", "/media/probe").code, "the right to write again")
     bob.ok("put", tmp_path / "saved", "/media/saved")
     alice.ok("get", "/media/saved", tmp_path / "got")
     assert files_in(tmp_path / "got") == files
