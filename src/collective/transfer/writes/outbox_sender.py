@@ -114,7 +114,7 @@ class OutboxSender:
     _log: RareEvents = field(init=False)
 
     def __post_init__(self) -> None:
-        self._log = RareEvents(self.catalog.observer, self.catalog.clock, only={"forward.refused"})
+        self._log = RareEvents(self.catalog.observer, self.catalog.clock, only={"forward.refused", "forward.waiting"})
 
     async def tick(self) -> None:
         """Continue what an earlier run left, and changes for members that are reachable again."""
@@ -236,7 +236,7 @@ class OutboxSender:
 
     async def _forward(self, store_id: bytes, queue: _Queue) -> None:
         """Send until nothing waits."""
-        pause, failures = Backoff(0.2, 5.0), RareEvents(self.catalog.observer, self.catalog.clock)
+        pause = Backoff(0.2, 5.0)
         while True:
             try:
                 while await self._forward_once(store_id, queue):
@@ -244,7 +244,7 @@ class OutboxSender:
                 return
             except CollectiveError as error:
                 queue.answered = False
-                failures.warning("forward.waiting", store=store_id.hex()[:12], reason=error.message)
+                self._log.warning("forward.waiting", store=store_id.hex()[:12], reason=error.message)
             except Exception as error:
                 # what waits must not be stuck for ever because of one surprise; it is reported loudly and tried again
                 queue.answered = False
