@@ -40,7 +40,7 @@ def keeps_nothing_of(writer: FeedWriter, domain: str, heads: Mapping[bytes, feed
     for feed_id, epoch in writer.database.rows("SELECT feed_id, epoch_number FROM feeds WHERE owner = ?", domain):
         theirs = heads.get(feed_id)
         if theirs is None and feed_id not in followed:
-            continue  # a former follower is told no head, and has sent all that it has
+            continue  # the owner sends a former follower no head, and has all its entries
         if theirs is None or theirs.epoch_number > epoch:
             return False
     return not writer.database.has(

@@ -2,7 +2,7 @@
 It asks for those that `page_backup` did not restore.
 
 This happens after a new epoch opened or versions were returned, and again after a round that could not reach all
-members. A version whose list no member has is lost, and no longer stated as held.
+members. If no member has the list of a version, this home states that version as lost.
 """
 
 from __future__ import annotations

@@ -159,7 +159,7 @@ class EntryTaker:
         if feeds is not None and not wanted:
             return Pulled(progress=False, complete=True)
         heads = [feed_pb2.FeedHead(feed_id=feed, head=here.get(feed, nothing)) for feed in wanted]
-        if feeds is None:  # a former follower is not told our head, and would offer its snapshot without end
+        if feeds is None:  # we send a former follower no head, so it would offer its snapshot without end
             bases = self._bases.get(domain, {})
             heads += [feed_pb2.FeedHead(feed_id=feed, head=bases[feed]) for feed in bases.keys() - theirs]
         request = control_pb2.FollowRequest(
