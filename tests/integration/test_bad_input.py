@@ -280,3 +280,20 @@ def test_the_library_is_mounted_read_only_on_a_full_disk(small_disk: Path, tmp_p
             wait_for(lambda: alice.status()["mounts"], "the mount to be listed")
         finally:
             alice.ok("umount", library)
+
+
+def test_a_home_works_at_a_path_that_is_no_socket_address(tmp_path: Path) -> None:
+    """Too long for one, and with the special characters of a URI."""
+    folder = tmp_path / ("dev-disk-by-uuid-" + "0" * 100) / "disk #2? 100%25 Müll"
+    folder.mkdir(parents=True)
+    (tmp_path / "film").write_text("film")
+    with closing(Federation(folder)) as federation:
+        alice = federation.found()
+        alice.start()
+        alice.ok("datastore", "create", "/media")
+        alice.ok("put", str(tmp_path / "film"), "/media/film")
+        alice.ok("get", "/media/film", str(tmp_path / "back"))
+        assert (tmp_path / "back").read_text() == "film"
+        assert (alice.path / "control.sock").is_socket()
+        alice.stop()
+        assert not (alice.path / "control.sock").exists()

@@ -424,7 +424,7 @@ async def test_the_local_socket(wires, tmp_path):
     path.write_text("left behind by a crash")
     await server.start_unix(path)
     assert stat.S_IMODE(path.stat().st_mode) == 0o600
-    channel = LocalChannel(path)
+    channel = LocalChannel(str(path))
     assert await channel.ready(5)
     for method, described in contract_methods().items():
         request_type, reply_type = types_of(method)
@@ -443,7 +443,7 @@ async def test_the_local_socket(wires, tmp_path):
 
 async def test_no_coordinator_at_the_socket(tmp_path):
     """Nobody listens: not ready, Unreachable."""
-    channel = LocalChannel(tmp_path / "control.sock")
+    channel = LocalChannel(str(tmp_path / "control.sock"))
     assert not await channel.ready(5)
     with pytest.raises(Unreachable):
         await channel.unary(PING, control_pb2.PingRequest(), control_pb2.PingReply, 5)
@@ -451,10 +451,10 @@ async def test_no_coordinator_at_the_socket(tmp_path):
 
 
 async def test_bad_places_are_told(wires, tmp_path):
-    """A socket path that is too long: the owner is told what to do."""
+    """A socket without a folder: the owner is told what to do."""
     server = await wires.serve(table())
-    with pytest.raises(Misconfigured, match="too long"):
-        await server.start_unix(tmp_path / ("x" * 100))
+    with pytest.raises(Misconfigured, match="cannot be made"):
+        await server.start_unix(tmp_path / "missing" / "control.sock")
 
 
 async def test_messages_over_the_limit(wires):

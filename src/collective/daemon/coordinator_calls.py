@@ -13,6 +13,7 @@ from google.protobuf.message import Message
 
 from collective.core.address import FederatedAddress
 from collective.core.errors import Unreachable
+from collective.core.unix_sockets import socket_address
 from collective.net.rpc.calls import LocalChannel
 
 if TYPE_CHECKING:
@@ -67,12 +68,13 @@ def _changes(method: str, request: Message) -> bool:
 @contextlib.asynccontextmanager
 async def over_socket(path: Path) -> AsyncIterator[CoordinatorCalls | None]:
     """Calls of the Control service; None when no process answers there."""
-    channel = LocalChannel(path)
-    try:
-        answers = await channel.ready(SOCKET_SECONDS)
-        yield CoordinatorCalls(channel.unary, channel.stream) if answers else None
-    finally:
-        await channel.close()
+    with socket_address(path) as address:
+        channel = LocalChannel(address)
+        try:
+            answers = await channel.ready(SOCKET_SECONDS)
+            yield CoordinatorCalls(channel.unary, channel.stream) if answers else None
+        finally:
+            await channel.close()
 
 
 @contextlib.asynccontextmanager

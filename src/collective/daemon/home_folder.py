@@ -18,6 +18,7 @@ from pathlib import Path
 from collective.core.disk_errors import disk_error
 from collective.core.errors import Conflict, Misconfigured
 from collective.core.processes import continue_line, is_suspended, process_start
+from collective.core.unix_sockets import socket_address
 from collective.core.whole_files import replace_file, text_or_empty
 
 CARRIED_NODE = "node-01"  # the one that a coordinator starts itself
@@ -241,7 +242,8 @@ class HomeFolder:
         """
         with socket.socket(socket.AF_UNIX, socket.SOCK_STREAM) as probe:
             try:
-                probe.connect(str(self.socket))
+                with socket_address(self.socket) as address:
+                    probe.connect(address)
             except OSError:
                 return 0
             return int.from_bytes(probe.getsockopt(socket.SOL_SOCKET, socket.SO_PEERCRED, 4), sys.byteorder)

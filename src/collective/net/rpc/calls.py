@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator
-from pathlib import Path
 from typing import TypeVar
 
 from google.protobuf.message import Message
@@ -63,9 +62,9 @@ class NoAnswer(Unreachable):
 class LocalChannel:
     """Calls to the coordinator of this home over its Unix socket."""
 
-    def __init__(self, path: Path) -> None:
+    def __init__(self, address: str) -> None:
         options = (*OPTIONS, ("grpc.keepalive_time_ms", 1000))  # a command has no other, and soon ends
-        self._channel = grpc.aio.insecure_channel(f"unix:{path}", options=options)
+        self._channel = grpc.aio.insecure_channel(f"unix:{address}", options=options)
 
     async def ready(self, timeout_seconds: float) -> bool:
         """Whether a process answers at the socket."""

@@ -59,12 +59,12 @@ class Gate:
         self._requests = RequestMemory(own_bytes=4 * MIB, member_bytes=56 * MIB, shared_bytes=80 * MIB)
         self._trust_watch = TrustWatch(trust, self._judge_all)
 
-    async def open(self, serve: Callable[[str], Awaitable[None]]) -> None:
-        """`serve` has the server listen at an address of the gRPC library's. Raises: Misconfigured."""
+    async def open(self, serve: Callable[[Path], Awaitable[None]]) -> None:
+        """`serve` has the server listen at a Unix socket. Raises: Misconfigured."""
         try:
             with tempfile.TemporaryDirectory(prefix="collective-") as folder:
                 path = Path(folder) / "calls"
-                await serve(f"unix:{path}")
+                await serve(path)
                 self._inner = os.open(path, os.O_PATH | os.O_CLOEXEC)
         except OSError as error:
             raise Misconfigured(f"no temporary folder for a socket: {error}", "name one: TMPDIR=DIR") from error

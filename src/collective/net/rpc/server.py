@@ -25,6 +25,7 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Full, Misconfigured, Refused, codes_of, kind_name
 from collective.core.observe import SILENT, Observer
 from collective.core.sizes import MIB
+from collective.core.unix_sockets import socket_address
 from collective.identity import TrustStore
 from collective.net.decoding import decoded
 from collective.net.methods import RPC, Caller, Handler, Who, check_caller
@@ -72,6 +73,7 @@ class RpcServer:
         self._clock = clock
         self._observer = observer
         self._servers: list[grpc.aio.Server] = []
+        self._addresses = contextlib.ExitStack()  # gRPC removes a socket by its address when it stops
         self.answered: Counter[tuple[str, str]] = Counter()  # (method, "ok" or the kind of the error) -> calls
         if different := handlers.keys() ^ {method.name for method in contract_methods().values()}:
             raise Misconfigured(f"the contract and what is answered differ in {sorted(different)}")
@@ -80,9 +82,9 @@ class RpcServer:
         """Be ready for connections that `take` brings. Raises: Misconfigured."""
         await settle_clock()
 
-        async def serve(place: str) -> None:
+        async def serve(path: Path) -> None:
             server = self._server(local=False)
-            server.add_insecure_port(place)
+            server.add_insecure_port(self._address(path))
             await server.start()
             self._servers.append(server)
 
@@ -90,14 +92,12 @@ class RpcServer:
 
     async def start_unix(self, path: Path) -> None:
         """Listen on the home's Unix socket, 0600. Raises: Misconfigured."""
-        if len(os.fsencode(path)) > 100:
-            raise Misconfigured(f"the path {path} is too long for a socket", "choose a home with a shorter path")
         path.unlink(missing_ok=True)
         server = self._server(local=True)
         before = os.umask(0o177)  # the socket is made inside add_insecure_port; nothing else runs meanwhile
         try:
-            server.add_insecure_port(f"unix:{path}")
-        except RuntimeError as error:
+            server.add_insecure_port(self._address(path))
+        except (OSError, RuntimeError) as error:
             raise Misconfigured(f"the socket {path} cannot be made", "is its folder there and writable?") from error
         finally:
             os.umask(before)
@@ -108,7 +108,11 @@ class RpcServer:
         """Accept no more calls, give pending ones a moment, end."""
         await asyncio.gather(*(server.stop(grace_seconds) for server in self._servers))
         self._servers.clear()
+        self._addresses.close()
         await self._gate.close()
+
+    def _address(self, path: Path) -> str:
+        return f"unix:{self._addresses.enter_context(socket_address(path))}"
 
     def _server(self, *, local: bool) -> grpc.aio.Server:
         most_bytes = MESSAGE_LIMIT_BYTES if local else LARGE_REQUEST_BYTES  # refused before it is read
