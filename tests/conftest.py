@@ -45,6 +45,7 @@ def pytest_collection() -> Generator[None, object, object]:
 
 
 sys.addaudithook(_refuse_open_database)
+os.umask(0o022)  # tests compare modes, and read files as other users
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(TOP / "src"), os.environ.get("PYTHONPATH")]))
 
 
