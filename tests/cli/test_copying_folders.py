@@ -636,7 +636,7 @@ def test_a_move_from_a_share_leaves_what_may_be_the_librarys_own(
     (source / "emptied" / "new").touch()
     device = source.stat().st_dev
     (tmp_path / "mounts").write_text(f"9 1 {os.major(device)}:{os.minor(device)} / /mnt rw - {kind} nas:/x rw\n")
-    monkeypatch.setattr(local_tree, "MOUNTS", tmp_path / "mounts")
+    monkeypatch.setattr(local_tree, "MOUNT_TABLE", tmp_path / "mounts")
     monkeypatch.setattr(source_removal, "PROBE_SECONDS", 0.02)
     find, probes = JoinedTree.find, []
 

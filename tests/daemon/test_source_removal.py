@@ -70,7 +70,7 @@ def test_nothing_is_moved_out_of_a_mount_that_shows_the_library(
     """mergerfs and bindfs would remove it from the library too. /proc stands for the library's mount."""
     device = tmp_path.stat().st_dev
     (tmp_path / "mounts").write_text(f"9 1 {os.major(device)}:{os.minor(device)} / /my\\040pool rw - {mounted} rw\n")
-    monkeypatch.setattr(local_tree, "MOUNTS", tmp_path / "mounts")
+    monkeypatch.setattr(local_tree, "MOUNT_TABLE", tmp_path / "mounts")
     monkeypatch.setattr(os, "getxattr", lambda path, name: {"/my pool/.mergerfs": b"/no/disk:/proc"}[path])
     monkeypatch.setattr(source_removal, "library_devices", lambda: {os.stat("/proc").st_dev})
     with pytest.raises(Refused, match="a mount that shows it"):

@@ -6,7 +6,6 @@ The folders in which the library itself lies are left out: the home with its key
 from __future__ import annotations
 
 import os
-import re
 import stat
 from collections.abc import Callable, Iterator
 from contextlib import suppress
@@ -20,9 +19,9 @@ from collective.core.timestamps import storable_ns
 from collective.daemon.commands.many_files import Failures, LeftOut
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.own_disks import own_disks
+from collective.mount.kernel.mount_point import MOUNT_TABLE, read_mount_table
 from collective.wire import control_pb2
 
-MOUNTS = Path("/proc/self/mountinfo")
 LIBRARY = "collective"  # what mounts of the library are called
 # Local, though without a block device of their own; a mergerfs pool is judged by its branches
 LOCAL_KINDS = frozenset({"btrfs", "bcachefs", "zfs", "tmpfs", "overlay", "ecryptfs", "fuse.mergerfs"})
@@ -171,36 +170,31 @@ def read_small(file: Path) -> bytes:
     return content
 
 
-def _mounts(table: Path) -> Iterator[tuple[int, str, str, str]]:
-    """(device number, mount point, type, source) of each mount. Source: proc_pid_mountinfo(5)."""
-    for line in os.fsdecode(table.read_bytes()).split("\n")[:-1]:
-        fields = [re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), field) for field in line.split(" ")]
-        dash = fields.index("-", 6)
-        yield os.makedev(*map(int, fields[2].split(":"))), fields[4], fields[dash + 1], fields[dash + 2]
-
-
-def library_devices(table: Path = MOUNTS) -> set[int]:
+def library_devices(table: Path = MOUNT_TABLE) -> set[int]:
     """The device numbers of mounts of the library on this machine."""
-    return {device for device, _, _, source in _mounts(table) if source == LIBRARY}
+    return {mount.device_number for mount in read_mount_table(table) if mount.source == LIBRARY}
 
 
 def share_devices() -> set[int]:
     """The device numbers of mounts whose files may lie anywhere, also in the library: all not known to be local."""
-    return {device for device, _, kind, _ in _mounts(MOUNTS) if not os.major(device) and kind not in LOCAL_KINDS}
+    mounts = read_mount_table(MOUNT_TABLE)
+    return {one.device_number for one in mounts if not os.major(one.device_number) and one.kind not in LOCAL_KINDS}
 
 
 def with_views(devices: set[int]) -> set[int]:
     """These, and the mergerfs and bindfs mounts of folders on them: what is removed there is removed here."""
     found = set(devices)
-    for device, place, kind, source in _mounts(MOUNTS) if devices else ():
-        folders = [source] if kind.startswith("fuse") else []
-        if kind == "fuse.mergerfs":  # its source is shortened
+    for mount in read_mount_table(MOUNT_TABLE) if devices else ():
+        folders = [mount.source] if mount.kind.startswith("fuse") else []
+        if mount.kind == "fuse.mergerfs":  # its source is shortened
             with suppress(OSError):
-                folders = os.fsdecode(os.getxattr(f"{place}/.mergerfs", "user.mergerfs.srcmounts")).split(":")
+                folders = os.fsdecode(os.getxattr(f"{mount.mountpoint}/.mergerfs", "user.mergerfs.srcmounts")).split(
+                    ":"
+                )
         for folder in filter(os.path.isabs, folders):
             with suppress(OSError):
                 if os.stat(folder).st_dev in found:
-                    found.add(device)
+                    found.add(mount.device_number)
     return found
 
 

@@ -14,6 +14,7 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 import shlex
 import shutil
 import stat
@@ -63,16 +64,21 @@ class MountEntry:
     kind: str
     source: str
 
+    @property
+    def device_number(self) -> int:
+        """As `st_dev` has it."""
+        return os.makedev(*map(int, self.device.split(":")))
+
 
 def find_mount(directory: Path, table: Path = MOUNT_TABLE) -> MountEntry | None:
     """What is mounted at a `real_directory`, the topmost if several; asks nothing of the mount itself.
 
     Source: proc(5), /proc/pid/mountinfo.
     """
-    return next((entry for entry in reversed(_mounts(table)) if entry.mountpoint == directory), None)
+    return next((entry for entry in reversed(read_mount_table(table)) if entry.mountpoint == directory), None)
 
 
-def _mounts(table: Path) -> list[MountEntry]:
+def read_mount_table(table: Path) -> list[MountEntry]:
     """All lines of the table, in the order in which they were mounted."""
     found = []
     for line in os.fsdecode(table.read_bytes()).split("\n")[:-1]:  # other line breaks are not escaped
@@ -84,7 +90,7 @@ def _mounts(table: Path) -> list[MountEntry]:
 
 def library_around(directory: Path) -> MountEntry | None:
     """The mount of a library in which a `real_directory` lies, if it does."""
-    above = [entry for entry in _mounts(MOUNT_TABLE) if entry.mountpoint in (directory, *directory.parents)]
+    above = [entry for entry in read_mount_table(MOUNT_TABLE) if entry.mountpoint in (directory, *directory.parents)]
     around = max(reversed(above), key=lambda entry: len(entry.mountpoint.parts), default=None)
     return around if around is not None and around.kind == MOUNT_KIND else None
 
@@ -132,10 +138,8 @@ def raise_request_limit(device: str, connections: Path = CONNECTIONS) -> int:
 
 
 def _unescape(text: str) -> str:
-    """Spaces, tabs, newlines and backslashes stand as octal numbers."""
-    for code, character in (("\\040", " "), ("\\011", "\t"), ("\\012", "\n"), ("\\134", "\\")):
-        text = text.replace(code, character)
-    return text
+    """Spaces, tabs, newlines, backslashes and in a source `#` stand as octal numbers."""
+    return re.sub(r"\\([0-7]{3})", lambda octal: chr(int(octal[1], 8)), text)
 
 
 class Mountpoint:
