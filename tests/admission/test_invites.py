@@ -38,7 +38,7 @@ from collective.catalog.recovery.root_signing import deputy_for, root_key_of, ta
 from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Conflict, Full, Misconfigured, NotFound, Refused, Unreachable
 from collective.core.observe import SILENT
-from collective.daemon.founding import admitted_home
+from collective.daemon.founding import Reachability, admitted_home
 from collective.daemon.home import Home
 from collective.identity import (
     ComponentKind,
@@ -446,7 +446,7 @@ async def test_a_home_joins_after_the_root_was_renewed(world: World, years: int)
     world.alice.writer.publish_root(feed_pb2.SuccessorRoot(certificate=renewed.public_bytes(Encoding.DER)))
     reply = await world.service().admission.bundle(Caller(None), control_pb2.BundleRequest(member="bob"))
     bob = Home(world.folder / "bob")
-    admitted_home(bob, clock, reply.bundle, [])
+    admitted_home(bob, clock, reply.bundle, Reachability([]))
     assert load_certificate(bob.identity / FIRST_ROOT) == first.certificate
     assert Credentials.load(bob.identity, "coord").root == renewed
     assert Credentials.load(bob.identity, "coord").count(clock.wall())

@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from pathlib import Path
 
-from collective.daemon.founding import found_home
+from collective.daemon.founding import Reachability, found_home
 from collective.daemon.home import Home
 from collective.daemon.machine_checks import check_machine
 from collective.daemon.runtime import SystemClock
@@ -13,7 +13,7 @@ from collective.daemon.runtime import SystemClock
 
 def test_certificates_are_not_all_valid_when_one_is_broken(tmp_path: Path) -> None:
     home = Home(tmp_path / "home")
-    found_home(home, SystemClock(), "media.collective", "alice.media.collective", datastores=())
+    found_home(home, SystemClock(), "media.collective", "alice.media.collective", Reachability(), ())
 
     def states() -> list[str]:
         return [check.state for check in check_machine(home, [], time.time()) if check.subject == "certificates"]

@@ -17,7 +17,7 @@ from collective.daemon.coordinator.context import open_context
 from collective.daemon.coordinator.maintenance import Maintenance
 from collective.daemon.coordinator.process import _sources
 from collective.daemon.coordinator.wiring import CoordinatorServices
-from collective.daemon.founding import found_home
+from collective.daemon.founding import Reachability, found_home
 from collective.daemon.home import Home
 from collective.identity import ComponentKind, generate_leaf_key
 from collective.identity.renewal import member_authority
@@ -28,7 +28,7 @@ from collective.identity.trust import certified_key_hash
 async def parts(tmp_path: Path) -> AsyncIterator[CoordinatorServices]:
     """Of a home that does not listen."""
     home, clock = Home(tmp_path / "alice"), ManualClock()
-    found_home(home, clock, "media.collective", "alice.media.collective", [], ())
+    found_home(home, clock, "media.collective", "alice.media.collective", Reachability([]), ())
     with home.locked():
         made = CoordinatorServices(open_context(home, clock, SILENT))
         yield made

@@ -40,6 +40,11 @@ from collective.identity.renewal import read_successor
 from collective.wire import admission_pb2
 
 MAX_CLOCK_DIFFERENCE_SECONDS = 300.0
+PURPOSES = {
+    "invite": ("this code is an invite for a home of its own", "there: collective federation join --invite CODE"),
+    "component": ("this code enrols a machine of its maker's home", "there: collective enroll --token CODE"),
+    "recovery": ("this code brings a lost home back", "there: collective recover --code CODE"),
+}
 
 Chain = tuple[x509.Certificate, Sequence[x509.Certificate]]
 
@@ -58,6 +63,13 @@ class Offer:
     def fingerprint(self) -> str:
         """For people who compare it with what the inviter sees."""
         return shown_fingerprint(self.root)
+
+    def check_purpose(self, wanted: str) -> None:
+        """Raises: Refused, naming the right command, when the code is for another of the `PURPOSES`."""
+        terms = self.terms
+        purpose = "component" if terms.HasField("component") else "recovery" if terms.HasField("recovery") else "invite"
+        if purpose != wanted:
+            raise Refused(*PURPOSES[purpose])
 
 
 def question_about(keys: InviteKeys) -> bytes:
@@ -130,10 +142,7 @@ def request_to_join(directory: Path, keys: InviteKeys, offer: Offer, member: str
 
     `member` is a name or a whole domain. Raises: Refused, Misconfigured.
     """
-    if offer.terms.HasField("component"):
-        raise Refused("this code enrols a machine of its maker's home", "there: collective enroll --token CODE")
-    if offer.terms.HasField("recovery"):
-        raise Refused("this code brings a lost home back", "there: collective recover --code CODE")
+    offer.check_purpose("invite")
     domain = named_member(member, offer.terms.federation_domain)
     if offer.terms.for_domain and domain != offer.terms.for_domain:
         raise Refused(
@@ -149,8 +158,7 @@ def request_to_enrol(directory: Path, keys: InviteKeys, offer: Offer) -> admissi
     A machine that has a certificate already gets a new key, since the one that it has may be revoked;
     `take_new_key` puts it in force. Raises: Refused, Misconfigured.
     """
-    if not offer.terms.HasField("component"):
-        raise Refused("this code is an invite for a home of its own", "there: collective federation join --invite CODE")
+    offer.check_purpose("component")
     ensure_private_directory(directory)
     name = offer.terms.component.name
     path = _new_key(directory, name) if (directory / f"{name}.crt").exists() else directory / f"{name}.key"

@@ -1,10 +1,10 @@
-"""The arguments and options that commands share: the home, paths in the library, endpoints."""
+"""The arguments and options that commands share: the home, paths in the library, addresses."""
 
 from __future__ import annotations
 
 import os
 import sys
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -16,8 +16,6 @@ from collective.core.pasted import as_typed
 from collective.core.printable import printable
 from collective.core.sizes import format_count, format_size
 from collective.daemon.home_folder import HomeFolder, default_home
-from collective.net.endpoints import parse_endpoint
-from collective.wire import feed_pb2
 
 if TYPE_CHECKING:
     from collective.daemon.home import Home
@@ -86,14 +84,6 @@ def unsent_lines(journal: UnsentJournal) -> Iterator[str]:
     yield f"    {journal.reason}; {journal.hint or 'they are sent as soon as that is possible'}"
 
 
-def endpoints_to_publish(typed: Sequence[str]) -> list[feed_pb2.Endpoint] | None:
-    """What `--endpoint` says, as it is sent to others; None when it was not given. Raises: Misconfigured."""
-    if not typed:
-        return None
-    parsed = [parse_endpoint(text) for text in typed if text != "none"]
-    return [feed_pb2.Endpoint(type=end.type, grpc=end.address, lane=end.data_address) for end in parsed]
-
-
 def address_option(*names: str, help: str) -> Decorator:
     """An option that takes HOST:PORT."""
     return click.option(*names, default="", type=Pasted(), metavar="HOST:PORT", help=help)
@@ -104,24 +94,16 @@ def config_option(help: str) -> Decorator:
     return click.option("--config", "config_file", type=click.Path(path_type=Path, exists=True), help=help)
 
 
-endpoint_option = click.option(
-    "--endpoint",
-    "endpoints",
+via_option = click.option(
+    "--via",
     multiple=True,
     type=Pasted(),
-    metavar="TYPE:HOST:PORT",
-    help="An address at which other homes reach this one, like direct:alice.example.org:8001 (default: this machine's"
-    " own addresses; `none`: none). May be repeated.",
+    metavar="HOST[:PORT]",
+    help="Address of the home that made the code, when the code has none in it (default port: 8002).",
 )
 
 NOBODY_REACHED = "No home can be reached from outside."
 LET_SOMEBODY_IN = (
     "Allow UPnP on one router, forward port 8001 in one home, use Tailscale in all, or rent a small server"
     " for `collective coordinator`."
-)
-
-open_ports_option = click.option(
-    "--open-ports",
-    is_flag=True,
-    help="Let this home's router open the coordinator's ports while it runs, so that homes elsewhere can connect.",
 )

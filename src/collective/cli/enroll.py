@@ -6,17 +6,16 @@ from shlex import quote
 
 import click
 
-from collective.cli.arguments import Pasted, current_folder, current_home, shown_name
+from collective.cli.arguments import Pasted, current_folder, current_home, shown_name, via_option
 from collective.cli.calls import call, revoke_machine
 from collective.cli.invites import code_with_places
-from collective.cli.join_by_invite import read_code, search
+from collective.cli.join_by_invite import find_code, read_code
 from collective.cli.printing import confirmed, json_option, print_json, print_result, say, say_lines, wants_json
-from collective.core.errors import Refused
+from collective.core.errors import Misconfigured, Refused
 from collective.core.sizes import format_count
-from collective.daemon.home import Home
 from collective.daemon.joining import enrol
-from collective.daemon.runtime import SystemClock, run
-from collective.identity import ComponentKind, PeerIdentity
+from collective.daemon.runtime import run
+from collective.identity import ComponentKind
 from collective.wire import admission_pb2, control_pb2
 
 ADMIN = ("admin", "read", "write")
@@ -24,13 +23,7 @@ ADMIN = ("admin", "read", "write")
 
 @click.group(invoke_without_command=True)
 @click.option("--token", default="", metavar="CODE[@HOST:PORT,…]", help="The code that `enroll token` printed.")
-@click.option(
-    "--via",
-    multiple=True,
-    type=Pasted(),
-    metavar="HOST[:PORT]",
-    help="Address of your home's coordinator, when the code has none in it (default port: 8002).",
-)
+@via_option
 @json_option
 @click.pass_context
 def enroll(context: click.Context, token: str, via: tuple[str, ...]) -> None:
@@ -40,7 +33,10 @@ def enroll(context: click.Context, token: str, via: tuple[str, ...]) -> None:
     if not token:
         raise click.UsageError("give --token CODE; at your home's coordinator: collective enroll token --as node-02")
     home = current_home()
-    identity = run(_enrol(home, token, via))
+    if home.is_made:
+        raise Misconfigured(f"{home.path} is the home of a member", "choose another one with --home")
+    home.check_keys_not_lost()
+    identity = run(enrol(home, find_code(*read_code(token, via), "component", asks=False)))
     if wants_json():
         print_json({"address": str(identity.address), "type": identity.kind.value, "home": str(home.path)})
         return
@@ -49,12 +45,6 @@ def enroll(context: click.Context, token: str, via: tuple[str, ...]) -> None:
         say(f"Next, and leave it running: {home.command_line} node --storage 1TB")
     else:
         say(f"Next: {home.command_line} status")
-
-
-async def _enrol(home: Home, token: str, via: tuple[str, ...]) -> PeerIdentity:
-    keys, listed = read_code(token)
-    places = [*via, *listed] or await search(asks=False)
-    return await enrol(home, keys, places, SystemClock())
 
 
 @enroll.command("token")

@@ -15,20 +15,42 @@ import click
 
 from collective.admission import make_join_request
 from collective.admission.offline_join import bundle_with_key
-from collective.cli.arguments import Pasted, current_home, endpoint_option, endpoints_to_publish, open_ports_option
+from collective.cli.arguments import Pasted, current_home, via_option
 from collective.cli.calls import call
 from collective.cli.printing import json_option, note, print_json, print_result, say, wants_json
 from collective.core.address import member_identity, named_member, validate_domain
 from collective.core.errors import Conflict, Misconfigured, NotFound
 from collective.core.whole_files import replacing_file
-from collective.daemon.founding import DEFAULT_DATASTORES, admitted_home, found_home
+from collective.daemon.founding import DEFAULT_DATASTORES, Reachability, admitted_home, found_home
 from collective.daemon.home import Home
-from collective.daemon.runtime import SystemClock, run
+from collective.daemon.runtime import SystemClock
 from collective.identity import ensure_private_directory
-from collective.net.endpoints import DEFAULT_PORT, parse_host_port
+from collective.net.endpoints import DEFAULT_PORT, parse_endpoint, parse_host_port
 from collective.wire import control_pb2, feed_pb2
 
 ROOM_BYTES = 4 << 20  # reserved for a bundle or a request
+
+endpoint_option = click.option(
+    "--endpoint",
+    "endpoints",
+    multiple=True,
+    type=Pasted(),
+    metavar="TYPE:HOST:PORT",
+    help="An address at which other homes reach this one, like direct:alice.example.org:8001 (default: this machine's"
+    " own addresses; `none`: none). May be repeated.",
+)
+open_ports_option = click.option(
+    "--open-ports",
+    is_flag=True,
+    help="Let this home's router open the coordinator's ports while it runs, so that homes elsewhere can connect.",
+)
+
+
+def reachability(endpoints: Sequence[str], open_ports: bool) -> Reachability:
+    """What these two options say. Raises: Misconfigured."""
+    parsed = [parse_endpoint(text) for text in endpoints if text != "none"]
+    named = [feed_pb2.Endpoint(type=end.type, grpc=end.address, lane=end.data_address) for end in parsed]
+    return Reachability(named if endpoints else None, open_ports)
 
 
 @click.command()
@@ -59,18 +81,9 @@ def init(
     home = current_home()
     federation_domain = validate_domain(domain)
     member_domain = named_member(member, federation_domain)
-    reachable = endpoints_to_publish(endpoints)
+    reach = reachability(endpoints, open_ports)
     made = () if no_datastores else DEFAULT_DATASTORES
-    found_home(
-        home,
-        SystemClock(),
-        federation_domain,
-        member_domain,
-        reachable,
-        made,
-        root_directory=root_directory,
-        open_ports=open_ports,
-    )
+    found_home(home, SystemClock(), federation_domain, member_domain, reach, made, root_directory)
     paths = [path.decode() for path, _, _ in made]
     if wants_json():
         print_json(
@@ -80,7 +93,7 @@ def init(
     say(f"Founded {federation_domain}; this home is {member_identity(member_domain)}, in {home.path}.")
     if paths:
         say(f"DataStores made: {', '.join(paths)}")
-    _print_next_steps(home, reachable, open_ports=open_ports)
+    _print_next_steps(home)
 
 
 @click.command()
@@ -123,13 +136,7 @@ def bundle(member: str, request_file: Path | None, out: Path) -> None:
     metavar="CODE[@HOST:PORT,…]",
     help="The code that `invite create` printed.",
 )
-@click.option(
-    "--via",
-    multiple=True,
-    type=Pasted(),
-    metavar="HOST[:PORT]",
-    help="Address of the inviting home, when the code has none in it (default port: 8002).",
-)
+@via_option
 @click.option(
     "--bundle", "bundle_file", type=click.Path(path_type=Path), help="Join with this file, which `bundle` wrote."
 )
@@ -160,14 +167,14 @@ def join(
     if [bool(invite), bundle_file is not None, request_file is not None].count(True) != 1:
         raise click.UsageError("give one of --invite CODE, --bundle FILE and --request FILE")
     home = current_home()
-    reachable = endpoints_to_publish(endpoints)
+    reach = reachability(endpoints, open_ports)
     if request_file is not None:
         if not member:
             raise click.UsageError("--request needs --member, this home's name or domain")
         with _new_file(request_file) as file:
             home.check_unused()
             ensure_private_directory(home.path)
-            file.write(make_join_request(home.identity, member, reachable or []).SerializeToString())
+            file.write(make_join_request(home.identity, member, reach.endpoints or []).SerializeToString())
         names = f"--request {quote(request_file.name)} --out {quote(request_file.with_suffix('.bundle').name)}"
         where = "At the home that admits members"
         print_result(
@@ -178,16 +185,11 @@ def join(
     readable: list[str] = []
     confirmed_by = ""
     if bundle_file is not None:
-        joined = admitted_home(home, SystemClock(), _read(bundle_file), reachable, open_ports=open_ports)
+        joined = admitted_home(home, SystemClock(), _read(bundle_file), reach)
     else:
         from collective.cli.join_by_invite import join_by_invite  # loads all that a coordinator is made of
 
-        joined, sent, readable = run(
-            join_by_invite(home, invite, via, member, reachable, open_ports=open_ports, yes=yes)
-        )
-        # an attempt that is resumed keeps the options that it began with
-        reachable, open_ports = list(sent.endpoints) if sent.endpoints_told else None, sent.open_ports
-        confirmed_by = sent.confirmed_by
+        joined, confirmed_by, readable = join_by_invite(home, invite, via, member, reach, yes=yes)
     if wants_json():
         document = {"federation": joined.federation_domain, "member": joined.member_domain, "home": str(home.path)}
         print_json({**document, "readable": readable} if invite else document)
@@ -198,7 +200,7 @@ def join(
     if confirmed_by:
         say(f"Access begins when {member_identity(confirmed_by)} has confirmed it is you:")
         say(f"  collective federation invite confirm {joined.member_domain.partition('.')[0]}")
-    _print_next_steps(home, reachable, open_ports=open_ports)
+    _print_next_steps(home)
 
 
 def _read(path: Path) -> bytes:
@@ -233,23 +235,25 @@ def _new_file(path: Path) -> Iterator[IO[bytes]]:
         file.truncate()
 
 
-def next_start(home: Home, endpoints: Sequence[feed_pb2.Endpoint] | None) -> str:
+def next_start(home: Home) -> str:
     """The line that tells how to start a new home's coordinator at the port that its endpoints name."""
-    ports = {parse_host_port(one.grpc)[1] for one in endpoints or () if one.type != "direct"}  # no router is between
+    endpoints = home.config().network.endpoints or ()
+    ports = {parse_host_port(one.address)[1] for one in endpoints if one.type != "direct"}  # no router is between
     has_own_port = ports and DEFAULT_PORT not in ports and " --listen " not in home.start_line
     listen = f" --listen 0.0.0.0:{min(ports)}" if has_own_port else ""
     return f"Next, and leave it running: {home.start_line}{listen}"
 
 
-def _print_next_steps(home: Home, endpoints: Sequence[feed_pb2.Endpoint] | None, *, open_ports: bool) -> None:
+def _print_next_steps(home: Home) -> None:
     """Say what a new home needs so that homes elsewhere reach it, unless its owner named an address; then what to type
     next."""
-    if open_ports:
+    network = home.config().network
+    if network.open_ports:
         say("While its coordinator runs, the router opens ports for other homes, if it can.")
-    elif endpoints is None:
+    elif network.endpoints is None:
         say(
             "Homes elsewhere reach this one when its router lets them: add --open-ports to the line below, or forward"
             " port 8001 and set `network.endpoints`. One home of a federation is enough."
         )
-    say(next_start(home, endpoints))
+    say(next_start(home))
     say(f"Then, elsewhere: {home.command_line} recovery setup  (twelve words that bring this home back after a loss)")

@@ -3,49 +3,36 @@
 from __future__ import annotations
 
 import ipaddress
-import signal
 import socket
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import click
 
-from collective.admission.join_by_code import Offer, request_to_join
+from collective.admission.join_by_code import Offer
 from collective.cli.arguments import LET_SOMEBODY_IN, NOBODY_REACHED
 from collective.cli.invites import grant_words
 from collective.cli.printing import ask, confirmed, note, say
 from collective.core.address import member_identity, named_member, validate_label
 from collective.core.errors import Misconfigured, Refused, Unreachable
+from collective.daemon.founding import Reachability
 from collective.daemon.home import Home
-from collective.daemon.joining import (
-    find_offer,
-    finish_joining,
-    keep_request,
-    kept_request,
-    meet_the_others,
-)
+from collective.daemon.joining import KnownCode, begin_joining, finish_joining, kept_request, look_up, meet_the_others
 from collective.daemon.mdns import find_homes
-from collective.daemon.runtime import SystemClock
-from collective.identity import ensure_private_directory
+from collective.daemon.runtime import SystemClock, run
 from collective.identity.invite_code import InviteKeys, invite_keys, parse_invite_code, split_pasted_code
 from collective.net.endpoints import DEFAULT_PORT, parse_host_port
 from collective.net.port_mapping.public import is_public
-from collective.wire import admission_pb2, feed_pb2
+from collective.wire import admission_pb2
 
 
-async def join_by_invite(
-    home: Home,
-    invite: str,
-    via: Sequence[str],
-    member: str,
-    endpoints: list[feed_pb2.Endpoint] | None,
-    *,
-    open_ports: bool,
-    yes: bool,
-) -> tuple[admission_pb2.Bundle, admission_pb2.PendingJoin, list[str]]:
-    """Become a member with `CODE@HOST:PORT,…` or a code alone. Returns the bundle that admitted this home, the request
-    that was sent, and the paths that it may read now. Raises: what keeps this home from being admitted."""
-    keys, listed = read_code(invite)
+def join_by_invite(
+    home: Home, invite: str, via: Sequence[str], member: str, reach: Reachability, *, yes: bool
+) -> tuple[admission_pb2.Bundle, str, list[str]]:
+    """Become a member with `CODE@HOST:PORT,…` or a code alone. Returns the bundle that admitted this home, the member
+    who has to confirm it ("" for none), and the paths that it may read now. An attempt that is resumed keeps the
+    `reach` that it began with. Raises: what keeps this home from being admitted."""
+    keys, places = read_code(invite, via)
     clock = SystemClock()
     asks = not yes and sys.stdin.isatty()
     if home.is_made:
@@ -60,32 +47,15 @@ async def join_by_invite(
     home.check_unused()
     pending = _interrupted(home, keys, member)
     if pending is None:
-        places = [*via, *listed] or await search(asks=asks)
-        try:
-            offer, place = await find_offer(keys, places, clock)
-        except Unreachable as error:
-            if all(map(_is_near, places)):
-                raise
-            raise Unreachable(error.message, f"{error.hint or NOBODY_REACHED} {LET_SOMEBODY_IN}") from error
-        _show(offer)
-        name = member or offer.terms.for_domain or _ask_name(offer, asks)
-        if asks and not _asked(lambda: confirmed("Join?", default=True)):
+        code = find_code(keys, places, "invite", asks=asks)
+        _show(code.offer)
+        name = member or code.offer.terms.for_domain or _ask_name(code.offer, asks)
+        if asks and not confirmed("Join?", default=True):
             raise Refused("nothing was done")
-        ensure_private_directory(home.path)
-        pending = admission_pb2.PendingJoin(
-            join=request_to_join(home.identity, keys, offer, name),
-            places=[place],
-            server=offer.server,
-            endpoints_told=endpoints is not None,
-            endpoints=endpoints or [],
-            promised=bool(offer.terms.grants) and not offer.terms.confirm,
-            confirmed_by=offer.terms.inviter if offer.terms.confirm else "",
-            open_ports=open_ports,
-        )
-        keep_request(home, pending)
-    joined = await finish_joining(home, pending, clock, print_waiting)
-    readable = list((await meet_the_others(home, clock)).values()) if pending.promised else []
-    return joined, pending, readable
+        pending = begin_joining(home, code, name, reach)
+    joined = run(finish_joining(home, pending, clock, print_waiting))
+    readable = list(run(meet_the_others(home, clock)).values()) if pending.promised else []
+    return joined, pending.confirmed_by, readable
 
 
 def _interrupted(home: Home, keys: InviteKeys, member: str) -> admission_pb2.PendingJoin | None:
@@ -98,21 +68,35 @@ def _interrupted(home: Home, keys: InviteKeys, member: str) -> admission_pb2.Pen
     return pending if asked.invite.invite_id == keys.id and same_name else None
 
 
-def read_code(text: str) -> tuple[InviteKeys, Sequence[str]]:
-    """The keys and the addresses in `CODE@HOST:PORT,…`. Raises: Refused."""
+def read_code(text: str, via: Sequence[str]) -> tuple[InviteKeys, Sequence[str]]:
+    """The keys of `CODE@HOST:PORT,…`, and its addresses after those of `via`. Raises: Refused."""
     code, listed = split_pasted_code(text)
-    return invite_keys(parse_invite_code(code)), listed
+    return invite_keys(parse_invite_code(code)), [*via, *listed]
 
 
-async def search(*, asks: bool) -> list[str]:
+def find_code(keys: InviteKeys, places: Sequence[str], purpose: str, *, asks: bool) -> KnownCode:
+    """What the code gives; without `places` its home is searched for. Raises: as `look_up` and `check_purpose`."""
+    places = places or _search(purpose, asks=asks)
+    try:
+        code = run(look_up(keys, places, SystemClock()))
+    except Unreachable as error:
+        if purpose == "component" or all(map(_is_near, places)):
+            raise
+        raise Unreachable(error.message, f"{error.hint or NOBODY_REACHED} {LET_SOMEBODY_IN}") from error
+    code.offer.check_purpose(purpose)
+    return code
+
+
+def _search(purpose: str, *, asks: bool) -> list[str]:
     """Data ports of homes on the own network, else the address that a person knows. Raises: Unreachable."""
-    if found := [place for home in await find_homes() for place in home.data]:
+    if found := [place for home in run(find_homes()) for place in home.data]:
         return found
     if asks:
-        return [str(_asked(lambda: ask("Address of the home that invites (HOST or HOST:PORT)")))]
+        return [str(ask("Address of the home that invites (HOST or HOST:PORT)"))]
     raise Unreachable(
         "no home was found on this network",
-        "give the address of the home that made the code: CODE@HOST:8002, or --via HOST",
+        "give the address of the home that made the code: CODE@HOST:8002"
+        + ("" if purpose == "recovery" else ", or --via HOST"),
     )
 
 
@@ -152,17 +136,7 @@ def _ask_name(offer: Offer, asks: bool) -> str:
         except Refused as error:
             raise click.BadParameter(str(error)) from error
 
-    question = f"This home's name in {federation}, for example bob"
-    return str(_asked(lambda: ask(question, checked)))
-
-
-def _asked(question: Callable[[], object]) -> object:
-    """The answer of a person. The event loop stands still meanwhile, so Ctrl-C has to end the question by itself."""
-    before = signal.signal(signal.SIGINT, signal.default_int_handler)
-    try:
-        return question()
-    finally:
-        signal.signal(signal.SIGINT, before)
+    return str(ask(f"This home's name in {federation}, for example bob", checked))
 
 
 def print_waiting(member: str) -> None:

@@ -94,5 +94,6 @@ def confirmed(question: str, *, default: bool = False) -> bool:
 
 
 def ask(question: str, checked: Callable[[str], Any] = str) -> Any:
-    """A person's answer; asked again while `checked` raises click.BadParameter."""
+    """A person's answer; asked again while `checked` raises click.BadParameter. Not for use inside an event loop, which
+    takes the first Ctrl-C for itself."""
     return click.prompt(printable(question), err=True, value_proc=checked)

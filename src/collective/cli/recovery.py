@@ -5,34 +5,26 @@ from __future__ import annotations
 import secrets
 import sys
 from collections.abc import Sequence
-from contextlib import closing
-from functools import partial
 
 import click
 
-from collective.admission.join_by_code import Offer
 from collective.admission.key_backup import open_backup
-from collective.catalog import Reader
 from collective.catalog.key_backups import key_backup
-from collective.cli.arguments import (
-    current_folder,
-    current_home,
-    endpoint_option,
-    endpoints_to_publish,
-    open_ports_option,
-)
+from collective.cli.arguments import current_folder, current_home
 from collective.cli.calls import call
-from collective.cli.founding import next_start
+from collective.cli.founding import endpoint_option, next_start, open_ports_option, reachability
 from collective.cli.invites import code_with_places
-from collective.cli.join_by_invite import read_code, search
+from collective.cli.join_by_invite import find_code, read_code
 from collective.cli.printing import ask, confirmed, json_option, note, print_json, print_result, say, wants_json
 from collective.core.address import member_identity, validate_label
-from collective.core.errors import Corrupt, Misconfigured, NotFound, Refused
+from collective.core.errors import Corrupt, NotFound, Refused
 from collective.core.whole_files import text_or_empty
+from collective.daemon.founding import Reachability
 from collective.daemon.home import Home
 from collective.daemon.recovering import recover_home
 from collective.daemon.runtime import SystemClock, run
 from collective.daemon.succeeding import succeed
+from collective.identity import ensure_private_directory
 from collective.identity.recovery_words import (
     WORD_COUNT,
     new_recovery_words,
@@ -40,7 +32,7 @@ from collective.identity.recovery_words import (
     recovery_key,
     typed_words,
 )
-from collective.wire import admission_pb2, feed_pb2
+from collective.wire import admission_pb2
 
 COLUMNS = 3
 WORDS_ASKED = 3  # typed back before the words count
@@ -60,7 +52,7 @@ def setup() -> None:
     home = current_home()
     if not (sys.stdin.isatty() and sys.stdout.isatty()):
         raise Refused("recovery words are shown to a person only", "type this command in a terminal")
-    with closing(_reader(home)) as reader:
+    with home.reading() as reader:
         has_words = key_backup(reader, reader.own_domain) is not None
     if has_words:
         question = "This home has recovery words. New ones take their place, and the old ones open nothing more. Go on?"
@@ -83,7 +75,7 @@ def setup() -> None:
     call(home, admission_pb2.SetRecoveryKeyRequest(words_key=_public_key(words)), admission_pb2.SetRecoveryKeyReply)
     home.note_words_checked(SystemClock().wall())
     say("Done. After a loss a friend types `collective recovery allow NAME`, and you `collective recover`.")
-    with closing(_reader(home)) as reader:
+    with home.reading() as reader:
         is_alone = reader.active_members().keys() <= {reader.own_domain}
     if is_alone:
         note("no other home keeps your keys yet: until a friend joins, keep a copy of this home's whole folder")
@@ -99,7 +91,7 @@ def _ask_back(number: int, word: str) -> None:
 def check() -> None:
     """Type the twelve words to see whether your list is right. A script gives them on standard input."""
     home = current_home()
-    with closing(_reader(home)) as reader:
+    with home.reading() as reader:
         backup = key_backup(reader, reader.own_domain)
         if backup is None:
             raise NotFound("this home has no recovery words yet", "make them: collective recovery setup")
@@ -158,15 +150,15 @@ def recover(
     standard input.
     """
     home = current_home()
-    published = endpoints_to_publish(endpoints)
+    reach = reachability(endpoints, open_ports)
     if not stolen:
         config_before = text_or_empty(home.config_path)
-        domain = run(_recover(home, code, places, published, open_ports=open_ports))
+        domain = _recover(home, code, places, reach)
         if (endpoints or open_ports) and config_before == text_or_empty(home.config_path):
             note(f"{home.config_path} is kept as it was: `network` there says where this home is reached")
         lines = [
             f"This home is {member_identity(domain)} again.",
-            next_start(home, published),
+            next_start(home),
             "Names come back first. Films play from your friends' homes at once, while copies return to this one.",
         ]
         print_result({"member": domain, "home": str(home.path)}, lines)
@@ -175,39 +167,28 @@ def recover(
     def waiting(whom: str) -> None:
         note(f"waiting for {whom}; after Ctrl-C the same command goes on")
 
-    name, recover_old = (
-        validate_label(stolen),
-        partial(_recover, code=code, places=places, endpoints=[], open_ports=False),
-    )
-    old, new = run(succeed(home, name, recover_old, published, without, SystemClock(), waiting, open_ports=open_ports))
+    name = validate_label(stolen)
+    if not Home(home.stolen).is_made:
+        home.check_unused()
+        ensure_private_directory(home.path)
+        _recover(Home(home.stolen), code, places, Reachability(endpoints=[]))
+    old, new = run(succeed(home, name, reach, without, SystemClock(), waiting))
     lines = [
         f"This home is {member_identity(new)} now, and reads all that {member_identity(old)} had.",
         "Whoever admits members is asked to remove the old one; its DataStores are yours then, by themselves:",
         f"  collective federation remove {old.partition('.')[0]}",
-        next_start(home, published),
+        next_start(home),
         "Make new recovery words too: collective recovery setup",
     ]
     print_result({"member": new, "in_place_of": old, "home": str(home.path)}, lines)
 
 
-async def _recover(
-    home: Home,
-    code: str,
-    places: Sequence[str],
-    endpoints: Sequence[feed_pb2.Endpoint] | None,
-    *,
-    open_ports: bool,
-) -> str:
-    keys, listed = read_code(code)
+def _recover(home: Home, typed: str, places: Sequence[str], reach: Reachability) -> str:
     home.check_unused(recovering=True)
-    found = [*places, *listed] or await search(asks=sys.stdin.isatty())
-
-    def ask_owner(offer: Offer) -> tuple[str, ...]:
-        lost, friend = member_identity(offer.terms.recovery.member_domain), member_identity(offer.terms.inviter)
-        say(f"{friend} helps to bring the home of {lost} back.", err=True)
-        return _ask_words(offer.terms.recovery.words_key)
-
-    return await recover_home(home, keys, found, ask_owner, endpoints, SystemClock(), open_ports=open_ports)
+    code = find_code(*read_code(typed, places), "recovery", asks=sys.stdin.isatty())
+    lost, friend = code.offer.terms.recovery, member_identity(code.offer.terms.inviter)
+    say(f"{friend} helps to bring the home of {member_identity(lost.member_domain)} back.", err=True)
+    return run(recover_home(home, code, _ask_words(lost.words_key), reach, SystemClock()))
 
 
 def _public_key(words: tuple[str, ...]) -> bytes:
@@ -229,9 +210,3 @@ def _ask_words(public_key: bytes) -> tuple[str, ...]:
             note("these are words of another list; only the last one that was made counts")
         except Refused as error:
             note(str(error))
-
-
-def _reader(home: Home) -> Reader:
-    if not home.database.exists():
-        raise Misconfigured(f"there is no home with a database at {home.path}", "name it with --home")
-    return Reader.open(home.database, home.config().federation.member_domain)

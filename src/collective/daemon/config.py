@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import json
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from datetime import datetime
 from pathlib import Path
 from typing import Annotated, Any, Literal
@@ -43,7 +43,6 @@ from collective.daemon.config_values import (
 )
 from collective.net.endpoints import parse_endpoint, parse_endpoints
 from collective.net.paths.choice import PathRules
-from collective.wire import feed_pb2
 
 
 def _schedule(text: str) -> str:
@@ -379,31 +378,6 @@ def load_node_config(path: Path | None, environment: Mapping[str, str] = os.envi
         dict.fromkeys(
             ("federation", "datastores", "network", "coordinator"),
             "this file is for a home: collective coordinator --config FILE",
-        ),
-    )
-
-
-def new_config(
-    federation_domain: str,
-    member_domain: str,
-    endpoints: Iterable[feed_pb2.Endpoint] | None,
-    peers: Iterable[str] = (),
-    open_ports: bool = False,
-) -> CoordinatorConfig:
-    """The settings that a new home begins with. `peers` are the members it knows how to reach."""
-    endpoint_texts = None
-    if endpoints is not None:
-        endpoint_texts = tuple(
-            EndpointConfig.model_validate(
-                {"type": end.type, "address": end.grpc, "lane": end.lane, "preference": end.preference}
-            )
-            for end in endpoints
-        )
-    return CoordinatorConfig(
-        federation=FederationSection(domain=federation_domain, member_domain=member_domain),
-        network=NetworkSection(endpoints=endpoint_texts, open_ports=open_ports),
-        coordinator=CoordinatorSection(
-            address=f"coord@{member_domain}", bootstrap_peers=tuple(f"coord@{peer}" for peer in peers)
         ),
     )
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 from collections.abc import Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 
 from collective.admission import found_federation, join_with_bundle
@@ -11,7 +12,7 @@ from collective.chunks.disk import MARKER
 from collective.core.address import named_member, validate_domain
 from collective.core.clock import Clock
 from collective.core.errors import Misconfigured
-from collective.daemon.config import new_config, save_config
+from collective.daemon.config import CoordinatorConfig, save_config
 from collective.daemon.home import Home
 from collective.daemon.home_folder import bucket_of
 from collective.wire import admission_pb2, feed_pb2
@@ -19,57 +20,61 @@ from collective.wire import admission_pb2, feed_pb2
 DEFAULT_DATASTORES = ((b"/media", feed_pb2.MEDIA, 2), (b"/backups", feed_pb2.BACKUP, 3))
 
 
+@dataclass(frozen=True)
+class Reachability:
+    """How other homes are to reach a new one. `endpoints` None: at its machine's own addresses."""
+
+    endpoints: Sequence[feed_pb2.Endpoint] | None = None
+    open_ports: bool = False
+
+    def settings(self) -> dict[str, object]:
+        """As the section `network` of the configuration."""
+        named = [{"type": end.type, "address": end.grpc, "lane": end.lane} for end in self.endpoints or ()]
+        return {"endpoints": None if self.endpoints is None else named, "open_ports": self.open_ports}
+
+
+def configure(made: Home, federation: str, member: str, reach: Reachability, peers: Iterable[str] = ()) -> None:
+    """Write the first settings of a home that is `being_made`, over those that its owner has prepared. `peers` are the
+    members that it knows how to reach; all names are domains."""
+    sections = {
+        "federation": {"domain": federation, "member_domain": member},
+        "network": reach.settings(),
+        "coordinator": {"address": f"coord@{member}", "bootstrap_peers": [f"coord@{peer}" for peer in peers]},
+    }
+    save_config(made.config_path, CoordinatorConfig.model_validate(sections), over=Home(made.path.parent).config_path)
+
+
 def found_home(
     home: Home,
     clock: Clock,
-    federation_domain: str,
-    member_domain: str,
-    endpoints: Sequence[feed_pb2.Endpoint] | None = None,
-    datastores: Iterable[tuple[bytes, feed_pb2.Strategy.ValueType, int]] = DEFAULT_DATASTORES,
-    *,
+    federation: str,
+    member: str,
+    reach: Reachability,
+    datastores: Iterable[tuple[bytes, feed_pb2.Strategy.ValueType, int]],
     root_directory: Path | None = None,
-    open_ports: bool = False,
 ) -> None:
-    """Make the home. `root_directory`: of a root authority that exists. Raises: Misconfigured when there is a home."""
-    with home.being_made() as made_home:
-        found_federation(
-            made_home.identity,
-            federation_domain,
-            member_domain,
-            endpoints or [],
-            clock.wall(),
-            made_home.catalog_opener(clock),
-            root_directory,
-            tuple(datastores),
-        )
-        config = new_config(federation_domain, member_domain, endpoints, open_ports=open_ports)
-        save_config(made_home.config_path, config, over=home.path / "config.json")
+    """Make the first home of a federation; both are named by their domains. `root_directory`: of a root authority that
+    exists. Raises: Misconfigured when there is a home."""
+    with home.being_made() as made:
+        endpoints, opener = reach.endpoints or [], made.catalog_opener(clock)
+        found_federation(made.identity, federation, member, endpoints, clock.wall(), opener, root_directory, datastores)
+        configure(made, federation, member, reach)
 
 
 def admitted_home(
-    home: Home,
-    clock: Clock,
-    raw: bytes,
-    endpoints: Sequence[feed_pb2.Endpoint] | None,
-    met: Mapping[str, Iterable[feed_pb2.Endpoint]] | None = None,
-    *,
-    open_ports: bool = False,
+    home: Home, clock: Clock, raw: bytes, reach: Reachability, met: Iterable[tuple[str, feed_pb2.Endpoint]] = ()
 ) -> admission_pb2.Bundle:
     """Make the home that a bundle admits, and return what that says. `met`: where members have answered already.
 
     Raises: Corrupt, Refused, Misconfigured.
     """
-    with home.being_made() as made_home:
-        opener = made_home.catalog_opener(clock)
-        bundle = join_with_bundle(made_home.identity, raw, endpoints or [], clock.wall(), opener)
+    with home.being_made() as made:
+        bundle = join_with_bundle(made.identity, raw, reach.endpoints or [], clock.wall(), made.catalog_opener(clock))
         peers = {bundle.issuer_domain: list(bundle.issuer_endpoints)}
-        for domain, places in (met or {}).items():
-            peers.setdefault(domain, []).extend(places)
-        config = new_config(
-            bundle.federation_domain, bundle.member_domain, endpoints, list(peers), open_ports=open_ports
-        )
-        save_config(made_home.config_path, config, over=home.path / "config.json")
-        made_home.save_peers(peers)
+        for domain, endpoint in met:
+            peers.setdefault(domain, []).append(endpoint)
+        configure(made, bundle.federation_domain, bundle.member_domain, reach, peers)
+        made.save_peers(peers)
     return bundle
 
 
@@ -99,5 +104,5 @@ def found_by_environment(
     named = any(environment.get(name) for name in ("DATASTORE_MEDIA", "DATASTORE_BACKUP"))
     federation_domain = validate_domain(domain)
     member_domain = named_member(member, federation_domain)
-    found_home(home, clock, federation_domain, member_domain, datastores=() if named else DEFAULT_DATASTORES)
+    found_home(home, clock, federation_domain, member_domain, Reachability(), () if named else DEFAULT_DATASTORES)
     return member_domain

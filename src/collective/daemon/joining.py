@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Callable, Coroutine, Sequence, Set
+from collections.abc import Callable, Sequence, Set
+from dataclasses import dataclass
 from functools import partial
-from typing import Any
 
 from cryptography import x509
 from google.protobuf.message import DecodeError
@@ -23,6 +23,7 @@ from collective.admission.join_by_code import (
     question_about,
     read_reply,
     request_to_enrol,
+    request_to_join,
     take_new_key,
 )
 from collective.catalog import maintenance
@@ -35,7 +36,7 @@ from collective.core.whole_files import replace_file
 from collective.daemon.config import NodeConfig, NodeSection, load_node_config, save_config
 from collective.daemon.coordinator.context import open_context
 from collective.daemon.coordinator.wiring import CoordinatorServices
-from collective.daemon.founding import admitted_home
+from collective.daemon.founding import Reachability, admitted_home
 from collective.daemon.home import Home
 from collective.identity import (
     ComponentKind,
@@ -59,22 +60,45 @@ ENTRIES_BYTES, ENTRIES_COUNT = 12 << 10, 8  # of the own feed: one question take
 NODE_DATA_ADDRESS = f"0.0.0.0:{DEFAULT_PORT + 2}"  # the coordinator and readers are on other machines
 
 
-async def find_offer(keys: InviteKeys, places: Sequence[str], clock: Clock) -> tuple[Offer, str]:
-    """What the invite gives, and the place that sent it. Raises: Unreachable, and what `judge_offer` raises."""
+@dataclass(frozen=True)
+class KnownCode:
+    """A code, what it gives, and the data port (HOST:PORT) of the home that says so."""
 
-    async def ask(place: str) -> tuple[Offer, str]:
-        host, port = parse_host_port(place, DEFAULT_PORT + 1)
-        answer, chain = await ask_as_guest(host, port, question_about(keys))
-        return judge_offer(keys, answer, chain, clock.wall()), place
+    keys: InviteKeys
+    offer: Offer
+    place: str
 
-    attempts: list[Callable[[], Coroutine[Any, Any, tuple[Offer, str]]]] = [partial(ask, place) for place in places]
-    return await first_to_succeed(attempts, dispose=lambda offer: None)
+    async def redeem(self, join: admission_pb2.SignedJoin) -> admission_pb2.GuestReply:
+        """Send a signed request to that home. Raises: Unreachable, and what that home refuses with."""
+        return await _ask_first([self.place], admission_pb2.GuestRequest(join=join))
 
 
-async def send_request(place: str, request: admission_pb2.GuestRequest) -> admission_pb2.GuestReply:
-    """Send a request to the home that made the offer. Raises: Unreachable, and what that home refuses with."""
-    answer, _ = await ask_as_guest(*parse_host_port(place, DEFAULT_PORT + 1), request.SerializeToString())
-    return read_reply(answer)
+async def look_up(keys: InviteKeys, places: Sequence[str], clock: Clock) -> KnownCode:
+    """Find a home that knows the code. Raises: Unreachable, and what `judge_offer` raises."""
+
+    async def ask(place: str) -> KnownCode:
+        answer, chain = await ask_as_guest(*parse_host_port(place, DEFAULT_PORT + 1), question_about(keys))
+        return KnownCode(keys, judge_offer(keys, answer, chain, clock.wall()), place)
+
+    return await first_to_succeed([partial(ask, place) for place in places], dispose=lambda code: None)
+
+
+def begin_joining(home: Home, code: KnownCode, member: str, reach: Reachability) -> admission_pb2.PendingJoin:
+    """Make and keep the request that `finish_joining` sends. Raises: as `request_to_join`."""
+    terms = code.offer.terms
+    ensure_private_directory(home.path)
+    pending = admission_pb2.PendingJoin(
+        join=request_to_join(home.identity, code.keys, code.offer, member),
+        places=[code.place],
+        server=code.offer.server,
+        endpoints_told=reach.endpoints is not None,
+        endpoints=reach.endpoints,
+        promised=bool(terms.grants) and not terms.confirm,
+        confirmed_by=terms.inviter if terms.confirm else "",
+        open_ports=reach.open_ports,
+    )
+    keep_request(home, pending)
+    return pending
 
 
 def keep_request(home: Home, pending: admission_pb2.PendingJoin) -> None:
@@ -109,14 +133,14 @@ async def finish_joining(
     """
     try:
         raw = await _admission(pending, waiting)
-    except (Unreachable, asyncio.CancelledError):
+    except Unreachable:
         raise
     except CollectiveError:
         (home.path / "joining").unlink(missing_ok=True)
         raise
-    endpoints = list(pending.endpoints) if pending.endpoints_told else None
-    met = {pending.server: map(place_as_endpoint, pending.places)}
-    bundle = admitted_home(home, clock, raw, endpoints, met, open_ports=pending.open_ports)
+    reach = Reachability(pending.endpoints if pending.endpoints_told else None, pending.open_ports)
+    met = [(pending.server, place_as_endpoint(place)) for place in pending.places]
+    bundle = admitted_home(home, clock, raw, reach, met)
     (home.path / "joining").unlink(missing_ok=True)
     await _introduce(home, bundle.member_domain, pending.places)
     return bundle
@@ -129,10 +153,9 @@ def place_as_endpoint(place: str) -> feed_pb2.Endpoint:
 
 
 async def _admission(pending: admission_pb2.PendingJoin, waiting: Callable[[str], None]) -> bytes:
-    question = admission_pb2.GuestRequest(join=pending.join).SerializeToString()
     reported, pause = "", Backoff(1.0, 10.0)  # another home has to say yes
     while True:
-        reply = await _ask_first(pending.places, question)
+        reply = await _ask_first(pending.places, admission_pb2.GuestRequest(join=pending.join))
         if reply.bundle:
             return reply.bundle
         if not reply.waiting_for:
@@ -143,9 +166,9 @@ async def _admission(pending: admission_pb2.PendingJoin, waiting: Callable[[str]
         await asyncio.sleep(pause.next())
 
 
-async def _ask_first(places: Sequence[str], question: bytes) -> admission_pb2.GuestReply:
+async def _ask_first(places: Sequence[str], question: admission_pb2.GuestRequest) -> admission_pb2.GuestReply:
     data_ports = [parse_host_port(place, DEFAULT_PORT + 1) for place in places]
-    return await ask_first_as_guest(data_ports, question, read_reply, (Unreachable, NotFound))
+    return await ask_first_as_guest(data_ports, question.SerializeToString(), read_reply, (Unreachable, NotFound))
 
 
 async def _introduce(home: Home, domain: str, places: Sequence[str]) -> None:
@@ -155,7 +178,7 @@ async def _introduce(home: Home, domain: str, places: Sequence[str]) -> None:
         entries = reader.entries_after(feed, 0, max_bytes=ENTRIES_BYTES, max_entries=ENTRIES_COUNT)
     first = admission_pb2.FirstEntries(feed_id=feed, entries=entries)
     with contextlib.suppress(CollectiveError):  # they pull it when the coordinator runs
-        await _ask_first(places, admission_pb2.GuestRequest(first_entries=first).SerializeToString())
+        await _ask_first(places, admission_pb2.GuestRequest(first_entries=first))
 
 
 async def meet_the_others(home: Home, clock: Clock, wanted: Set[bytes] = frozenset()) -> dict[bytes, str]:
@@ -185,22 +208,19 @@ async def meet_the_others(home: Home, clock: Clock, wanted: Set[bytes] = frozens
             await parts.close()
 
 
-async def enrol(home: Home, keys: InviteKeys, places: Sequence[str], clock: Clock) -> PeerIdentity:
+async def enrol(home: Home, code: KnownCode) -> PeerIdentity:
     """Make this machine a storage node or a client of a member: ask for its certificate and keep it. After an
-    interruption the same code works again.
+    interruption the same code works again. The folder must not be a member's home.
 
-    Raises: Misconfigured (a home already), Refused, Unreachable.
+    Raises: Misconfigured, Refused, Unreachable.
     """
-    if home.is_made:
-        raise Misconfigured(f"{home.path} is the home of a member", "choose another one with --home")
-    home.check_keys_not_lost()
     node_file = home.path / "node.json"
     lane = load_node_config(node_file, {}).node.lane or NODE_DATA_ADDRESS
-    offer, place = await find_offer(keys, places, clock)
+    offer = code.offer
     ensure_private_directory(home.path)
-    join = request_to_enrol(home.identity, keys, offer)
+    join = request_to_enrol(home.identity, code.keys, offer)
     try:
-        enrolment = (await send_request(place, admission_pb2.GuestRequest(join=join))).enrolment
+        enrolment = (await code.redeem(join)).enrolment
     except Refused as error:
         name = offer.terms.component.name
         if not (home.identity / f"{name}.crt").exists():

@@ -14,21 +14,20 @@ import asyncio
 import json
 import os
 import shutil
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Callable, Sequence
 
-from collective.admission.join_by_code import request_to_join
 from collective.core.address import member_identity
 from collective.core.clock import Clock
 from collective.core.errors import NotFound, Refused, Unreachable
 from collective.daemon.child_processes import start_process, stop_process
 from collective.daemon.commands.control import open_control
 from collective.daemon.coordinator_calls import CoordinatorCalls
+from collective.daemon.founding import Reachability
 from collective.daemon.home import Home
-from collective.daemon.joining import find_offer, finish_joining, keep_request, kept_request, meet_the_others
+from collective.daemon.joining import KnownCode, begin_joining, finish_joining, kept_request, look_up, meet_the_others
 from collective.daemon.log_files import last_error
-from collective.identity import ensure_private_directory
 from collective.identity.invite_code import invite_keys, parse_invite_code
-from collective.wire import admission_pb2, control_pb2, feed_pb2
+from collective.wire import admission_pb2, control_pb2
 
 LOOK_SECONDS = 1.0
 SPREAD_SECONDS = 60.0  # that an invite may take to another home
@@ -37,26 +36,19 @@ SPREAD_SECONDS = 60.0  # that an invite may take to another home
 async def succeed(
     home: Home,
     successor: str,
-    recover: Callable[[Home], Awaitable[object]],
-    endpoints: Sequence[feed_pb2.Endpoint] | None,
+    reach: Reachability,
     without: Sequence[str],
     clock: Clock,
     waiting: Callable[[str], None],
-    *,
-    open_ports: bool,
 ) -> tuple[str, str]:
     """Make `home` that of a new member who has all rights in what the stolen home owned; (old domain, new domain).
 
-    `recover` makes the old member's home; `waiting` is told for whom it waits. `without`: members
+    The old member's home must be recovered in `home.stolen`. `waiting` is told for whom it waits. `without`: members
     that are gone for good.
 
     Raises: Misconfigured (a home already), Refused, Unreachable, Corrupt.
     """
     old = Home(home.stolen)
-    if not old.is_made:
-        home.check_unused()
-        ensure_private_directory(home.path)
-        await recover(old)
     domain = old.config().federation.member_domain
     gone = [word for member in without for word in ("--without", member)]
     quiet = ("--listen", "127.0.0.1:0", "--lane", "127.0.0.1:0", "--http", "none")
@@ -74,13 +66,11 @@ async def succeed(
                     await _until_whole(old, control, waiting)
                     invite = await _hand_over(old, control, successor)
                     try:
-                        pending = await _ask(home, old, invite.code, successor, clock)
+                        code = await _until_known(old, invite.code, clock)
                     except NotFound:
                         await _until_whole(old, control, waiting)  # raises if the others follow another machine
                         raise
-                pending.endpoints_told, pending.open_ports = endpoints is not None, open_ports
-                pending.endpoints.extend(endpoints or ())
-                keep_request(home, pending)
+                pending = begin_joining(home, code, successor, reach)
             await finish_joining(home, pending, clock, waiting)
         await _until_readable(home, old, domain, clock, waiting)
     finally:
@@ -117,20 +107,17 @@ async def _hand_over(old: Home, control: CoordinatorCalls, successor: str) -> ad
         raise Refused(error.message, f"{error.hint}. The old home is recovered, and runs with: {runs}") from error
 
 
-async def _ask(home: Home, old: Home, code: str, successor: str, clock: Clock) -> admission_pb2.PendingJoin:
-    """The new member's request, for the first home that knows the invite. Raises: Unreachable, NotFound."""
+async def _until_known(old: Home, code: str, clock: Clock) -> KnownCode:
+    """Until another home knows the successor's invite. Raises: Unreachable, NotFound."""
     keys, deadline = invite_keys(parse_invite_code(code)), clock.monotonic() + SPREAD_SECONDS
     while True:
         places = [end.lane for ends in old.saved_peers().values() for end in ends if end.lane]
         try:
-            offer, place = await find_offer(keys, places, clock)
-            break
+            return await look_up(keys, places, clock)
         except (NotFound, Unreachable):
             if clock.monotonic() > deadline:
                 raise
             await asyncio.sleep(LOOK_SECONDS)
-    join = request_to_join(home.identity, keys, offer, successor)
-    return admission_pb2.PendingJoin(join=join, places=[place], server=offer.server, promised=True)
 
 
 async def _until_readable(home: Home, old: Home, domain: str, clock: Clock, waiting: Callable[[str], None]) -> None:
