@@ -86,6 +86,11 @@ class Home(HomeFolder):
             return configured
         return noted_disk(self, CARRIED_NODE) or configured
 
+    def check_unused(self, *, recovering: bool = False) -> None:
+        """Also raises Misconfigured for prepared settings that are wrong, before a code is used up."""
+        super().check_unused(recovering=recovering)
+        self.config()
+
     @contextlib.contextmanager
     def being_made(self, *, recovering: bool = False) -> Iterator[Home]:
         """A home inside this one that takes its place when the block ends well; until then there is none.

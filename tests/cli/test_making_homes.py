@@ -1,0 +1,40 @@
+"""Founding and joining with files that are wrong, or options at the wrong step."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+from click.testing import CliRunner
+from support.memory import tmp_path as tmp_path
+
+from collective.cli.main import collective
+from collective.core.errors import Misconfigured
+from collective.daemon.home import Home
+
+INIT = "federation init --domain media.collective --member alice --endpoint none"
+
+
+@pytest.fixture(autouse=True)
+def in_empty_folder(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr("os.sync", lambda: None)  # it waits for all disks of the machine
+
+
+def type_at(home: str, line: str) -> str:
+    result = CliRunner().invoke(collective, ["--home", home, *line.split()], catch_exceptions=False)
+    assert result.exit_code == 0, result.output
+    return result.output
+
+
+@pytest.mark.parametrize("line", [INIT, "federation join --request request --member bob"])
+def test_a_prepared_configuration_is_checked_first(line: str) -> None:
+    """The line in the message is that of the owner's file, and the same command works after the correction."""
+    home = Home(Path("home"))
+    home.path.mkdir(0o700)
+    home.config_path.write_text('{"netwrk": {"mdns": false}}')
+    with pytest.raises(Misconfigured, match="line 1: netwrk"):
+        type_at("home", line)
+    home.config_path.write_text('{"network": {"mdns": false}}')
+    type_at("home", line)
+    assert home.config().network.mdns is False
