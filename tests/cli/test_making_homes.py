@@ -38,3 +38,10 @@ def test_a_prepared_configuration_is_checked_first(line: str) -> None:
     home.config_path.write_text('{"network": {"mdns": false}}')
     type_at("home", line)
     assert home.config().network.mdns is False
+
+
+def test_a_root_of_another_federation_founds_nothing() -> None:
+    type_at("alice", "federation ca init --domain other.collective --out ca")
+    with pytest.raises(Misconfigured, match=r"--domain other\.collective"):
+        type_at("alice", f"{INIT} --root ca")
+    assert "alice@other.collective" in type_at("alice", f"{INIT} --root ca --domain other.collective")

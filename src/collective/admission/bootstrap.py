@@ -12,12 +12,8 @@ from cryptography.hazmat.primitives.serialization import Encoding
 from collective.admission.member_keys import HomeKeys, furnish, open_home_keys
 from collective.catalog import Catalog, Member, member_feed_id
 from collective.catalog.datastores import create_datastore
-from collective.core.errors import Conflict
-from collective.identity import (
-    MemberAuthority,
-    RootAuthority,
-    save_private_key,
-)
+from collective.core.errors import Conflict, Misconfigured
+from collective.identity import MemberAuthority, RootAuthority, save_private_key
 from collective.wire import feed_pb2
 
 OpenCatalog = Callable[[HomeKeys, x509.Certificate], Catalog]
@@ -64,10 +60,9 @@ def found_federation(
 
     `root_directory` names a folder with an existing root-ca.crt and .key to found upon. Raises: Misconfigured.
     """
-    if root_directory is None:
-        root = RootAuthority.create(federation_domain, now)
-    else:
-        root = RootAuthority.load(root_directory)
+    root = RootAuthority.load(root_directory) if root_directory else RootAuthority.create(federation_domain, now)
+    if (other := root.federation_domain) != federation_domain:
+        raise Misconfigured(f"the root in {root_directory} is not for {federation_domain}", f"write --domain {other}")
     ca_key, request = MemberAuthority.create_request(member_domain)
     ca = root.sign_member(member_domain, request, now)
     furnish(directory, MemberAuthority(ca, ca_key, root.certificate), now)
