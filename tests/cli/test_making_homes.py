@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from support.memory import tmp_path as tmp_path
 
 from collective.cli.main import collective
-from collective.core.errors import Misconfigured
+from collective.core.errors import Corrupt, Misconfigured
 from collective.daemon.home import Home
 
 INIT = "federation init --domain media.collective --member alice --endpoint none"
@@ -45,3 +45,12 @@ def test_a_root_of_another_federation_founds_nothing() -> None:
     with pytest.raises(Misconfigured, match=r"--domain other\.collective"):
         type_at("alice", f"{INIT} --root ca")
     assert "alice@other.collective" in type_at("alice", f"{INIT} --root ca --domain other.collective")
+
+
+def test_an_empty_request_admits_nobody() -> None:
+    """As a failed copy leaves it. With a key made here, the name would be taken for good."""
+    type_at("alice", INIT)
+    Path("request").touch()
+    with pytest.raises(Corrupt, match="request is empty"):
+        type_at("alice", "federation bundle --request request --member bob --out bundle")
+    assert "bob" not in type_at("alice", "federation members")

@@ -19,7 +19,7 @@ from collective.cli.arguments import Pasted, current_home, via_option
 from collective.cli.calls import call
 from collective.cli.printing import json_option, note, print_json, print_result, say, wants_json
 from collective.core.address import member_identity, named_member, validate_domain
-from collective.core.errors import Conflict, Misconfigured, NotFound
+from collective.core.errors import Conflict, Corrupt, Misconfigured, NotFound
 from collective.core.whole_files import replacing_file
 from collective.daemon.founding import DEFAULT_DATASTORES, Reachability, admitted_home, found_home
 from collective.daemon.home import Home
@@ -205,11 +205,14 @@ def join(
 
 def _read(path: Path) -> bytes:
     try:
-        return path.read_bytes()
+        content = path.read_bytes()
     except FileNotFoundError:
         raise NotFound(f"there is no file {path}") from None
     except OSError as error:
         raise Misconfigured(f"cannot read {path}: {error.strerror}") from error
+    if not content:
+        raise Corrupt(f"{path} is empty", "have it carried here again")
+    return content
 
 
 @contextmanager
