@@ -54,3 +54,10 @@ def test_an_empty_request_admits_nobody() -> None:
     with pytest.raises(Corrupt, match="request is empty"):
         type_at("alice", "federation bundle --request request --member bob --out bundle")
     assert "bob" not in type_at("alice", "federation members")
+
+
+def test_addresses_given_with_the_request_are_kept() -> None:
+    type_at("alice", INIT)
+    type_at("bob", "federation join --request request --member bob --endpoint lan:127.0.0.1:8011")
+    type_at("alice", "federation bundle --request request --out bundle")
+    assert "--listen 0.0.0.0:8011" in type_at("bob", "federation join --bundle bundle")

@@ -13,7 +13,6 @@ from typing import IO
 
 import click
 
-from collective.admission import make_join_request
 from collective.admission.offline_join import bundle_with_key
 from collective.cli.arguments import Pasted, current_home, via_option
 from collective.cli.calls import call
@@ -21,10 +20,9 @@ from collective.cli.printing import json_option, note, print_json, print_result,
 from collective.core.address import member_identity, named_member, validate_domain
 from collective.core.errors import Conflict, Corrupt, Misconfigured, NotFound
 from collective.core.whole_files import replacing_file
-from collective.daemon.founding import DEFAULT_DATASTORES, Reachability, admitted_home, found_home
+from collective.daemon.founding import DEFAULT_DATASTORES, Reachability, admitted_home, found_home, request_bundle
 from collective.daemon.home import Home
 from collective.daemon.runtime import SystemClock
-from collective.identity import ensure_private_directory
 from collective.net.endpoints import DEFAULT_PORT, parse_endpoint, parse_host_port
 from collective.wire import control_pb2, feed_pb2
 
@@ -172,9 +170,7 @@ def join(
         if not member:
             raise click.UsageError("--request needs --member, this home's name or domain")
         with _new_file(request_file) as file:
-            home.check_unused()
-            ensure_private_directory(home.path)
-            file.write(make_join_request(home.identity, member, reach.endpoints or []).SerializeToString())
+            file.write(request_bundle(home, member, reach))
         names = f"--request {quote(request_file.name)} --out {quote(request_file.with_suffix('.bundle').name)}"
         where = "At the home that admits members"
         print_result(

@@ -7,7 +7,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
-from collective.admission import found_federation, join_with_bundle
+from collective.admission import found_federation, join_with_bundle, make_join_request
 from collective.chunks.disk import MARKER
 from collective.core.address import named_member, validate_domain
 from collective.core.clock import Clock
@@ -15,6 +15,7 @@ from collective.core.errors import Misconfigured
 from collective.daemon.config import CoordinatorConfig, save_config
 from collective.daemon.home import Home
 from collective.daemon.home_folder import bucket_of
+from collective.identity import ensure_private_directory
 from collective.wire import admission_pb2, feed_pb2
 
 DEFAULT_DATASTORES = ((b"/media", feed_pb2.MEDIA, 2), (b"/backups", feed_pb2.BACKUP, 3))
@@ -59,6 +60,17 @@ def found_home(
         endpoints, opener = reach.endpoints or [], made.catalog_opener(clock)
         found_federation(made.identity, federation, member, endpoints, clock.wall(), opener, root_directory, datastores)
         configure(made, federation, member, reach)
+
+
+def request_bundle(home: Home, member: str, reach: Reachability) -> bytes:
+    """The request that a bundle answers; the home keeps `reach` in its settings. Raises: Misconfigured, Refused."""
+    home.check_unused()
+    ensure_private_directory(home.path)
+    request = make_join_request(home.identity, member, reach.endpoints or [])
+    save_config(
+        home.config_path, CoordinatorConfig.model_validate({"network": reach.settings()}), over=home.config_path
+    )
+    return request.SerializeToString()
 
 
 def admitted_home(
