@@ -38,6 +38,7 @@ from collective.catalog.recovery.root_signing import deputy_for, root_key_of, ta
 from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Conflict, Full, Misconfigured, NotFound, Refused, Unreachable
 from collective.core.observe import SILENT
+from collective.daemon import joining
 from collective.daemon.founding import Reachability, admitted_home
 from collective.daemon.home import Home
 from collective.identity import (
@@ -541,3 +542,22 @@ async def test_a_deputy_takes_over_again_after_an_older_backup_was_restored(worl
     await service.take_over(Caller(None), control_pb2.TakeOverRequest())
     assert admission.holds_root()
     assert "take-over" in refused.value.hint
+
+
+async def begun(world: World, home: Home) -> tuple[InviteKeys, admission_pb2.PendingJoin]:
+    """bob's request is kept, and not sent yet."""
+    keys = await world.invite()
+    code = joining.KnownCode(keys, await world.offer(keys), "127.0.0.1:1")
+    return keys, joining.begin_joining(home, code, "bob", Reachability([]))
+
+
+async def test_only_the_federation_of_the_code_is_joined(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """The request goes over another connection than the offer came, perhaps days later."""
+    home = Home(world.folder / "bob")
+    _, pending = await begun(world, home)
+    other = World(world.folder / "other").service().admission
+    reply = await other.bundle(Caller(None), control_pb2.BundleRequest(join_request=pending.join.request))
+    monkeypatch.setattr(joining, "ask_first_as_guest", AsyncMock(return_value=reply))
+    with pytest.raises(Refused, match="another federation"):
+        await joining.finish_joining(home, pending, world.federation.clock, print)
+    assert joining.kept_request(home) == pending

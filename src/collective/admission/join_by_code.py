@@ -9,6 +9,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
+from hashlib import sha256
 from pathlib import Path
 
 from cryptography import x509
@@ -20,7 +21,7 @@ from cryptography.x509.oid import NameOID
 from google.protobuf.message import DecodeError
 
 from collective.admission.member_keys import request_member_ca
-from collective.admission.offline_join import FORMAT
+from collective.admission.offline_join import FORMAT, parse_form
 from collective.core.address import named_member
 from collective.core.errors import CollectiveError, Corrupt, Misconfigured, NotFound, Refused, error_named
 from collective.core.sizes import format_span
@@ -40,6 +41,7 @@ from collective.identity.renewal import read_successor
 from collective.wire import admission_pb2
 
 MAX_CLOCK_DIFFERENCE_SECONDS = 300.0
+OTHER_FEDERATION = "the home that answered belongs to another federation than the invite"
 PURPOSES = {
     "invite": ("this code is an invite for a home of its own", "there: collective federation join --invite CODE"),
     "component": ("this code enrols a machine of its maker's home", "there: collective enroll --token CODE"),
@@ -105,7 +107,7 @@ def judge_offer(keys: InviteKeys, raw: bytes, chain: Chain, now: float) -> Offer
     except ValueError as error:
         raise Corrupt("the root certificate in the answer cannot be read") from error
     if root_hash(root) != terms.root_hash:
-        raise Refused("the home that answered belongs to another federation than the invite")
+        raise Refused(OTHER_FEDERATION)
     ahead = now - reply.wall_milliseconds / 1000
     if abs(ahead) > MAX_CLOCK_DIFFERENCE_SECONDS:
         raise Misconfigured(
@@ -150,6 +152,13 @@ def request_to_join(directory: Path, keys: InviteKeys, offer: Offer, member: str
             "if that is you, leave the name out; else ask who sent it for a code of your own",
         )
     return _signed(keys, offer, request_member_ca(directory, domain), domain)
+
+
+def check_bundle(join: admission_pb2.SignedJoin, raw: bytes) -> None:
+    """Raises: Refused unless the bundle has the root certificate that the code vouches for; Corrupt."""
+    root = parse_form(admission_pb2.Bundle(), raw, "bundle").root_certificate
+    if sha256(root).digest() != admission_pb2.JoinRequest.FromString(join.request).invite.root_hash:
+        raise Refused(OTHER_FEDERATION, "ask the inviter for the right address, and give it with --via")
 
 
 def request_to_enrol(directory: Path, keys: InviteKeys, offer: Offer) -> admission_pb2.SignedJoin:

@@ -19,6 +19,7 @@ from google.protobuf.message import DecodeError
 
 from collective.admission.join_by_code import (
     Offer,
+    check_bundle,
     judge_offer,
     question_about,
     read_reply,
@@ -138,6 +139,7 @@ async def finish_joining(
     except CollectiveError:
         (home.path / "joining").unlink(missing_ok=True)
         raise
+    check_bundle(pending.join, raw)
     reach = Reachability(pending.endpoints if pending.endpoints_told else None, pending.open_ports)
     met = [(pending.server, place_as_endpoint(place)) for place in pending.places]
     bundle = admitted_home(home, clock, raw, reach, met)
