@@ -35,6 +35,7 @@ from collective.catalog import datastores, maintenance
 from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
 from collective.catalog.invites import invites_of
 from collective.catalog.recovery.root_signing import deputy_for, root_key_of, take_over
+from collective.cli.join_by_invite import _interrupted
 from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Conflict, Full, Misconfigured, NotFound, Refused, Unreachable
 from collective.core.observe import SILENT
@@ -561,3 +562,14 @@ async def test_only_the_federation_of_the_code_is_joined(world: World, monkeypat
     with pytest.raises(Refused, match="another federation"):
         await joining.finish_joining(home, pending, world.federation.clock, print)
     assert joining.kept_request(home) == pending
+
+
+async def test_joining_goes_on_as_it_is_typed_again(world: World) -> None:
+    """A second request would find the invite used up; and the inviter's address may be another by then."""
+    home = Home(world.folder / "bob")
+    keys, pending = await begun(world, home)
+    for name in ("", "Bob", f"bob@{FEDERATION}", f"bob.{FEDERATION}"):
+        assert _interrupted(home, keys, name, ["127.0.0.1:1"]) == pending
+    assert _interrupted(home, keys, "carol", []) is None
+    pending.places.insert(0, "127.0.0.1:2")
+    assert _interrupted(home, keys, "bob", ["127.0.0.1:2"]) == joining.kept_request(home) == pending

@@ -17,7 +17,15 @@ from collective.core.address import member_identity, named_member, validate_labe
 from collective.core.errors import Misconfigured, Refused, Unreachable
 from collective.daemon.founding import Reachability
 from collective.daemon.home import Home
-from collective.daemon.joining import KnownCode, begin_joining, finish_joining, kept_request, look_up, meet_the_others
+from collective.daemon.joining import (
+    KnownCode,
+    begin_joining,
+    finish_joining,
+    keep_request,
+    kept_request,
+    look_up,
+    meet_the_others,
+)
 from collective.daemon.mdns import find_homes
 from collective.daemon.runtime import SystemClock, run
 from collective.identity.invite_code import InviteKeys, invite_keys, parse_invite_code, split_pasted_code
@@ -45,7 +53,7 @@ def join_by_invite(
             " for one more home name another folder with --home",
         )
     home.check_unused()
-    pending = _interrupted(home, keys, member)
+    pending = _interrupted(home, keys, member, via or places)
     if pending is None:
         code = find_code(keys, places, "invite", asks=asks)
         _show(code.offer)
@@ -58,14 +66,20 @@ def join_by_invite(
     return joined, pending.confirmed_by, readable
 
 
-def _interrupted(home: Home, keys: InviteKeys, member: str) -> admission_pb2.PendingJoin | None:
-    """The request that an interrupted attempt sent with this code and this name, if there is one."""
+def _interrupted(home: Home, keys: InviteKeys, member: str, places: Sequence[str]) -> admission_pb2.PendingJoin | None:
+    """The request that an interrupted attempt sent with this code and this name, if there is one. It also goes to
+    `places` when all of them are new: the inviter's address may have changed."""
     pending = kept_request(home)
     if pending is None:
         return None
     asked = admission_pb2.JoinRequest.FromString(pending.join.request)
-    same_name = not member or asked.member_domain in (member, f"{member}.{asked.member_domain.partition('.')[2]}")
-    return pending if asked.invite.invite_id == keys.id and same_name else None
+    same_name = not member or asked.member_domain == named_member(member, asked.member_domain.partition(".")[2])
+    if asked.invite.invite_id != keys.id or not same_name:
+        return None
+    if set(places).isdisjoint(pending.places):
+        pending.places[:] = [*places, *pending.places]
+        keep_request(home, pending)
+    return pending
 
 
 def read_code(text: str, via: Sequence[str]) -> tuple[InviteKeys, Sequence[str]]:
