@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from pathlib import Path
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from cryptography import x509
@@ -15,8 +16,10 @@ from support.memory import tmp_path as tmp_path
 from collective.admission import AdmittingHome, EnrolmentService
 from collective.admission.join_by_code import Offer, request_to_enrol, take_new_key
 from collective.catalog.enrolments import forget_enrolment
-from collective.core.errors import Conflict, Refused
+from collective.core.errors import Conflict, Misconfigured, Refused
 from collective.core.observe import SILENT
+from collective.daemon import joining
+from collective.daemon.home import Home
 from collective.identity import (
     MemberAuthority,
     generate_leaf_key,
@@ -144,3 +147,22 @@ async def test_a_machine_cannot_have_the_name_of_an_authority(service: Enrolment
     """Its certificate would overwrite the authority's file."""
     with pytest.raises(Conflict):
         await code_for(service, name)
+
+
+@pytest.mark.parametrize(("first", "second"), [("client", "node"), ("node", "client")])
+async def test_a_folder_serves_one_member(service: EnrolmentService, tmp_path: Path, first: str, second: str) -> None:
+    """It has one member CA and one coordinator, so the first machine would stop working. The code stays unused."""
+    home = Home(tmp_path / "machine")
+    home.path.mkdir(0o700)
+    save_certificate(
+        home.identity / "one.crt", await enrol(service, await code_for(service, "one", first), home.identity)
+    )
+    name, text = ("client", "one") if first == "client" else ("node.json", f'{{"node": {{"address": "one@{ALICE}"}}}}')
+    (home.path / name).write_text(text)
+    terms = admission_pb2.InviteTerms(
+        inviter=f"bob.{FEDERATION}", component=admission_pb2.ComponentTerms(name="two", kind=second)
+    )
+    offer = Offer(terms, service.home.root, service.home.root, terms.inviter)
+    code = Mock(keys=await code_for(service, "two"), offer=offer, redeem=AsyncMock(side_effect=AssertionError))
+    with pytest.raises(Misconfigured, match=f"belongs to one@{ALICE}"):
+        await joining.enrol(home, code)

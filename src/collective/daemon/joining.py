@@ -43,6 +43,7 @@ from collective.identity import (
     ComponentKind,
     PeerIdentity,
     ensure_private_directory,
+    load_certificate,
     read_identity,
     save_certificate,
     write_private,
@@ -217,8 +218,13 @@ async def enrol(home: Home, code: KnownCode) -> PeerIdentity:
     Raises: Misconfigured, Refused, Unreachable.
     """
     node_file = home.path / "node.json"
-    lane = load_node_config(node_file, {}).node.lane or NODE_DATA_ADDRESS
-    offer = code.offer
+    node, offer = load_node_config(node_file, {}).node, code.offer
+    lane = node.lane or NODE_DATA_ADDRESS
+    stays = home.client_name if offer.terms.component.kind == ComponentKind.NODE else node.address.partition("@")[0]
+    if (path := home.identity / f"{stays}.crt").exists():  # a node and a client share the member CA's certificate
+        other = read_identity(load_certificate(path))
+        if other.member_domain != offer.terms.inviter:
+            raise Misconfigured(f"{home.path} belongs to {other.address}", "choose another one with --home")
     ensure_private_directory(home.path)
     join = request_to_enrol(home.identity, code.keys, offer)
     try:
