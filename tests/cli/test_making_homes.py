@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import json
 from pathlib import Path
 
 import pytest
@@ -11,6 +12,7 @@ from support.memory import tmp_path as tmp_path
 from collective.cli.main import collective
 from collective.core.errors import Corrupt, Misconfigured
 from collective.daemon.home import Home
+from collective.wire import admission_pb2
 
 INIT = "federation init --domain media.collective --member alice --endpoint none"
 
@@ -61,3 +63,16 @@ def test_addresses_given_with_the_request_are_kept() -> None:
     type_at("bob", "federation join --request request --member bob --endpoint lan:127.0.0.1:8011")
     type_at("alice", "federation bundle --request request --out bundle")
     assert "--listen 0.0.0.0:8011" in type_at("bob", "federation join --bundle bundle")
+
+
+def test_an_invite_is_revoked_as_it_was_sent() -> None:
+    type_at("alice", INIT)
+    code = json.loads(type_at("alice", "federation invite create --json").splitlines()[-1])["code"]
+    assert "is revoked" in type_at("alice", f"federation invite revoke {code}@127.0.0.1:8002")
+
+
+def test_a_recovery_code_can_be_pasted_into_a_shell(monkeypatch: pytest.MonkeyPatch) -> None:
+    """zsh takes the brackets of an IPv6 address for a pattern."""
+    reply = admission_pb2.CreateInviteReply(code="CODE", places=["[::1]:8002"])
+    monkeypatch.setattr("collective.cli.recovery.call", lambda *arguments, **named: reply)
+    assert "recover --code 'CODE@[::1]:8002'" in type_at("alice", "recovery allow bob")

@@ -14,7 +14,7 @@ from collective.cli.times import shown_minute
 from collective.core.errors import Refused
 from collective.core.sizes import parse_duration
 from collective.identity import load_certificate, shown_fingerprint
-from collective.identity.invite_code import invite_keys, parse_invite_code
+from collective.identity.invite_code import invite_keys, parse_invite_code, split_pasted_code
 from collective.wire import admission_pb2, feed_pb2
 
 RIGHTS = {"read": [feed_pb2.READ], "write": [feed_pb2.READ, feed_pb2.WRITE], "delete": [feed_pb2.READ, feed_pb2.DELETE]}
@@ -194,7 +194,7 @@ def _id_of(which: str) -> bytes:
             return bytes.fromhex(which)
     except ValueError:
         pass
-    return invite_keys(parse_invite_code(which)).id
+    return invite_keys(parse_invite_code(split_pasted_code(which)[0])).id
 
 
 def _grant_dict(grant: admission_pb2.InviteGrant) -> dict[str, object]:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import secrets
 import sys
 from collections.abc import Sequence
+from shlex import quote
 
 import click
 
@@ -120,7 +121,7 @@ def allow(member: str) -> None:
     say("Good for one hour, and once. Give it only to somebody whose voice or face you know.")
     say("On the new machine, which asks for the recovery words:")
     say()
-    say(f"  {line}")
+    say(f"  collective recover --code {quote(whole)}")
 
 
 @click.command()
