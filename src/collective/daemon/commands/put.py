@@ -11,9 +11,8 @@ import asyncio
 import os
 import stat
 from collections.abc import Mapping, Sequence
-from contextlib import AsyncExitStack
+from contextlib import nullcontext
 from dataclasses import dataclass, field
-from itertools import compress
 from pathlib import Path
 
 from collective.catalog import DataStore
@@ -88,6 +87,9 @@ class _Ready:
     sent_bytes: int
 
 
+_Outcomes = dict[bytes, _Ready | CollectiveError]  # by path in the library
+
+
 @dataclass(frozen=True)
 class _Stored:
     """What was committed together, to wait for its level."""
@@ -123,9 +125,7 @@ async def put_path(
     progress = Progress(sum(file.size_bytes for file in files), advance)
     began = clock.monotonic()
     needs_node = any(file.size_bytes > INLINE_LIMIT_BYTES for file in files)
-    async with AsyncExitStack() as stack:
-        control = await stack.enter_async_context(open_control(home, need_running=needs_node))
-        side = await stack.enter_async_context(open_read_side(home, clock))
+    async with open_control(home, need_running=needs_node) as control, open_read_side(home, clock) as side:
         if removal is not None:
             find = side.reader.tree.find
             await asyncio.to_thread(removal.spare_on_shares, files, lambda at: find(at, owner or None) is not None)
@@ -224,10 +224,10 @@ class _Put:
 
     async def _encrypt(self, portion: list[LocalFile]) -> list[_Ready]:
         """Encrypt and upload the files of a portion. Those that cannot be stored are added to the failures."""
-        outcomes: dict[bytes, _Ready | CollectiveError] = {}
+        outcomes: _Outcomes = {}
         left = portion
         for _ in range(TICKETS_TRIED):
-            outcomes.update(zip((file.path for file in left), await self._encrypt_with_one_ticket(left), strict=True))
+            outcomes |= await self._encrypt_with_one_ticket(left)
             if not (left := [file for file in left if isinstance(outcomes[file.path], Refused)]):
                 break
         for file in portion:
@@ -236,28 +236,20 @@ class _Put:
                 outcomes[file.path] = Conflict(f"{file.source} was replaced meanwhile", "put it again")
             if isinstance(error := outcomes[file.path], CollectiveError):
                 self._fail(file, error)
-        return [one for one in outcomes.values() if isinstance(one, _Ready)]
+        return [one for file in portion if isinstance(one := outcomes[file.path], _Ready)]
 
-    async def _encrypt_with_one_ticket(self, portion: list[LocalFile]) -> list[_Ready | CollectiveError]:
+    async def _encrypt_with_one_ticket(self, portion: list[LocalFile]) -> _Outcomes:
         """What became of each file. Refused: the node does not take the ticket any more."""
         large = [file for file in portion if file.size_bytes > INLINE_LIMIT_BYTES]
-        async with AsyncExitStack() as stack:
-            upload = None
-            if large:
-                upload = await stack.enter_async_context(open_upload(self.control, self.side, large, self.owner))
-            async with asyncio.TaskGroup() as group:
-                by_itself = [file.size_bytes > SMALL_BYTES for file in portion]
-                tasks = [group.create_task(self._encrypt_one(file, upload)) for file in compress(portion, by_itself)]
-                small = [file for file, alone in zip(portion, by_itself, strict=True) if not alone]
-                parts = [small[at : at + FILES_TOGETHER] for at in range(0, len(small), FILES_TOGETHER)]
-                together = [group.create_task(self._encrypt_together(part, upload)) for part in parts]
-        one_by_one = iter(task.result() for task in tasks)
-        of_small = iter(ready for task in together for ready in task.result())
-        return [next(one_by_one if alone else of_small) for alone in by_itself]
+        small = [file for file in portion if file.size_bytes <= SMALL_BYTES]
+        opening = open_upload(self.control, self.side, large, self.owner) if large else nullcontext()
+        async with opening as upload, asyncio.TaskGroup() as group:
+            tasks = [group.create_task(self._encrypt_one(one, upload)) for one in large if one.size_bytes > SMALL_BYTES]
+            for at in range(0, len(small), FILES_TOGETHER):
+                tasks.append(group.create_task(self._encrypt_together(small[at : at + FILES_TOGETHER], upload)))
+        return {path: outcome for task in tasks for path, outcome in task.result().items()}
 
-    async def _encrypt_together(
-        self, files: Sequence[LocalFile], upload: PortionUpload | None
-    ) -> list[_Ready | CollectiveError]:
+    async def _encrypt_together(self, files: Sequence[LocalFile], upload: PortionUpload | None) -> _Outcomes:
         """As `_encrypt_one` for each, with one thread and one way to the node for all."""
         async with self._gate:
             made = await asyncio.to_thread(lambda: [self._encrypt_small(file, upload) for file in files])
@@ -266,16 +258,16 @@ class _Put:
                 sent = await upload.client.send_many(chunks) if upload is not None and chunks else set()
             except ABOUT_ONE_FILE:
                 made, sent = [None] * len(files), set()  # which of them it is about shows when each goes by itself
-        found: list[_Ready | CollectiveError] = []
+        found: _Outcomes = {}
         for file, one in zip(files, made, strict=True):
             if one is None:
-                found.append(await self._encrypt_one(file, upload))
+                found |= await self._encrypt_one(file, upload)
                 continue
             put, chunk = one
             size_bytes = put.content.size_bytes
             self.progress.of_file()(size_bytes)
             was_sent = not put.content.version_id or bool(chunk.keys() & sent)  # with the commit, or a chunk
-            found.append(_Ready(file, put, size_bytes if was_sent else 0))
+            found[file.path] = _Ready(file, put, size_bytes if was_sent else 0)
             sent -= chunk.keys()  # the same bytes in another file were not sent again
         return found
 
@@ -294,7 +286,7 @@ class _Put:
             return None
         return None if chunk is None else (put, chunk)
 
-    async def _encrypt_one(self, file: LocalFile, upload: PortionUpload | None) -> _Ready | CollectiveError:
+    async def _encrypt_one(self, file: LocalFile, upload: PortionUpload | None) -> _Outcomes:
         advance = self.progress.of_file()
         async with self._gate:
             try:
@@ -307,8 +299,8 @@ class _Put:
                     advance(sent)
             except ABOUT_ONE_FILE as error:
                 advance(0)
-                return error.bare()
-        return _Ready(file, put, sent)
+                return {file.path: error.bare()}
+        return {file.path: _Ready(file, put, sent)}
 
     def _describe(self, file: LocalFile) -> control_pb2.PutFile:
         """All but a large content, and what stands there now: another one when it is committed is a Conflict."""
