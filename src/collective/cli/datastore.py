@@ -267,18 +267,14 @@ def _one_line(info: control_pb2.DataStoreInfo) -> str:
 def _as_dict(info: control_pb2.DataStoreInfo) -> dict[str, object]:
     return {
         "path": info.path.decode(errors="replace"),
-        "owner": info.owner,
+        **fields_of(info, "owner", "replicas", "size_bytes", "stored_bytes", "readable"),
         "strategy": feed_pb2.Strategy.Name(info.strategy).lower(),
-        "replicas": info.replicas,
         "files": info.file_count,
-        "size_bytes": info.size_bytes,
         "below_target": info.versions_below_target,
         "hosts": list(info.hosts),
-        "readable": info.readable,
         "metadata": dict(info.metadata),
         **fields_of(info.limits, "keep_seconds", "keep_versions", "append_only", "quota_bytes"),
         "member_quotas": dict(info.limits.member_quotas),
-        "stored_bytes": info.stored_bytes,
         "used_by_member": dict(info.used_by_member),
         "grants": [grant_dict(grant_) for grant_ in info.grants],
     }

@@ -10,7 +10,16 @@ from collective.cli.arguments import Pasted, current_folder, current_home, shown
 from collective.cli.calls import call, revoke_machine
 from collective.cli.invites import code_with_places
 from collective.cli.join_by_invite import find_code, read_code
-from collective.cli.printing import confirmed, json_option, print_json, print_result, say, say_lines, wants_json
+from collective.cli.printing import (
+    confirmed,
+    fields_of,
+    json_option,
+    print_json,
+    print_result,
+    say,
+    say_lines,
+    wants_json,
+)
 from collective.core.errors import Misconfigured, Refused
 from collective.core.sizes import format_count
 from collective.daemon.joining import enrol
@@ -108,16 +117,9 @@ def revoke_command(name: str, reason: str, yes: bool, dry_run: bool) -> None:
 
 def _print_consequences(name: str, found: control_pb2.RevokeMachineReply) -> None:
     if wants_json():
-        print_json(
-            {
-                "name": name,
-                "revoked": False,
-                "contents_elsewhere": found.contents_elsewhere,
-                "contents_lost": found.contents_lost,
-                "lost_paths": [path.decode(errors="surrogateescape") for path in found.lost_paths],
-                "unknown_reason": found.unknown_reason,
-            }
-        )
+        counts = fields_of(found, "contents_elsewhere", "contents_lost", "unknown_reason")
+        paths = [path.decode(errors="surrogateescape") for path in found.lost_paths]
+        print_json({"name": name, "revoked": False, **counts, "lost_paths": paths})
         return
     say(f"Revoking {name} means:")
     if found.unknown_reason:

@@ -11,7 +11,7 @@ from pathlib import Path
 import click
 
 from collective.cli.arguments import NamedPath, current_home, shown_name
-from collective.cli.printing import json_option, note, print_error, print_json, say, wants_json
+from collective.cli.printing import fields_of, json_option, note, print_error, print_json, say, wants_json
 from collective.cli.times import at_option, note_what_is_gone
 from collective.core.address import path_and_owner
 from collective.core.errors import CollectiveError, Refused, Unreachable
@@ -160,27 +160,25 @@ def _rate(result: PutResult | GetResult) -> float:
     return result.bytes / result.seconds / 1e6 if result.seconds else 0.0
 
 
+def _speed(result: PutResult | GetResult) -> dict[str, float]:
+    return {"seconds": round(result.seconds, 3), "mb_per_s": round(_rate(result), 1)}
+
+
+def _omissions(result: PutResult | GetResult | WarmResult, *notes: str) -> dict[str, list[str]]:
+    return {"failed": [name for name, _ in result.failures.errors], "notes": [*notes, *result.left_out.notes()]}
+
+
 def _put_document(results: Sequence[PutResult]) -> dict[str, object]:
     """All sources together."""
     result, *others = results
     for other in others:
         result.add(other)
     return {
-        "files": result.files,
-        "bytes": result.bytes,
-        "sent_bytes": result.sent_bytes,
-        "seconds": round(result.seconds, 3),
+        **fields_of(result, "files", "bytes", "sent_bytes", "level", "links", "removed", "kept", "staged", "holders"),
+        **_speed(result),
         "level_seconds": round(result.level_seconds, 3),
-        "mb_per_s": round(_rate(result), 1),
-        "level": result.level,
-        "links": result.links,
-        "removed": result.removed,
-        "kept": result.kept,
         "skipped": result.left_out.count,
-        "staged": result.staged,
-        "failed": [name for name, _ in result.failures.errors],
-        "notes": result.notes + result.left_out.notes(),
-        "holders": result.holders,
+        **_omissions(result, *result.notes),
     }
 
 
@@ -238,20 +236,8 @@ def get(address: str, destination: str, at: float | None, quiet: bool) -> None:
 def _print_get(result: GetResult, destination: Path) -> None:
     rate = _rate(result)
     if wants_json():
-        print_json(
-            {
-                "destination": str(destination),
-                "files": result.files,
-                "bytes": result.bytes,
-                "resumed_bytes": result.resumed_bytes,
-                "seconds": round(result.seconds, 3),
-                "mb_per_s": round(rate, 1),
-                "served_by": result.served_by,
-                "links": result.links,
-                "failed": [name for name, _ in result.failures.errors],
-                "notes": result.left_out.notes(),
-            }
-        )
+        counts = fields_of(result, "files", "bytes", "resumed_bytes", "served_by", "links")
+        print_json({"destination": str(destination), **counts, **_speed(result), **_omissions(result)})
         return
     served = ", ".join(f"{member} {format_size(count)}" for member, count in sorted(result.served_by.items()))
     say(
@@ -277,18 +263,8 @@ def warm(path: str, quiet: bool) -> None:
     with _progress_bar(path.rsplit("/", 1)[-1], quiet) as advance:
         result = run(warm_path(home, wanted, owner, advance, SystemClock()))
     if wants_json():
-        print_json(
-            {
-                "path": os.fsdecode(wanted),
-                "files": result.files,
-                "size_bytes": result.size_bytes,
-                "fetched_bytes": result.fetched_bytes,
-                "own_files": result.own_files,
-                "cache": result.folder,
-                "failed": [name for name, _ in result.failures.errors],
-                "notes": result.left_out.notes(),
-            }
-        )
+        counts = fields_of(result, "files", "size_bytes", "fetched_bytes", "own_files")
+        print_json({"path": os.fsdecode(wanted), **counts, "cache": result.folder, **_omissions(result)})
     else:
         own = f", {format_count(result.own_files, 'file')} on this home's own nodes" if result.own_files else ""
         fetched = f"{format_size(result.fetched_bytes)} fetched into {result.folder}"

@@ -11,7 +11,7 @@ from google.protobuf.message import Message
 
 from collective.cli.arguments import current_folder, shown_name
 from collective.cli.calls import commit, place_of, places_of, stream
-from collective.cli.printing import json_option, say, wants_json
+from collective.cli.printing import fields_of, json_option, say, wants_json
 from collective.cli.times import at_option, note_what_is_gone, shown_minute
 from collective.core.sizes import format_size
 from collective.daemon.home_folder import HomeFolder
@@ -72,13 +72,9 @@ def _file_dict(info: control_pb2.FileInfo) -> dict[str, object]:
     return {
         "path": info.path.decode(errors="surrogateescape"),
         "directory": stat.S_ISDIR(info.mode),
-        "mode": info.mode,
-        "size_bytes": info.size_bytes,
-        "mtime_nanoseconds": info.mtime_nanoseconds,
-        "inode": info.inode,
+        **fields_of(info, "mode", "size_bytes", "mtime_nanoseconds", "inode", "owner"),
         "version": info.version_id.hex(),
         "holders": list(info.holders),
-        "owner": info.owner,
     }
 
 

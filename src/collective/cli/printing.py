@@ -40,7 +40,7 @@ def print_result(document: object, lines: Iterable[str]) -> None:
 
 
 def fields_of(message: object, *names: str) -> dict[str, Any]:
-    """Fields of a protobuf message that `--json` has under the same names. They are listed, so that a new field does
+    """Fields of a message or result that `--json` has under the same names. They are listed, so that a new field does
     not become part of the public output by itself."""
     return {name: getattr(message, name) for name in names}
 
