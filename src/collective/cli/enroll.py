@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from shlex import quote
-
 import click
 
 from collective.cli.arguments import Pasted, current_folder, current_home, shown_name, via_option
 from collective.cli.calls import call, revoke_machine
-from collective.cli.invites import code_with_places
+from collective.cli.invites import print_code
 from collective.cli.join_by_invite import find_code, read_code
 from collective.cli.printing import (
     confirmed,
@@ -17,7 +15,6 @@ from collective.cli.printing import (
     print_json,
     print_result,
     say,
-    say_lines,
     wants_json,
 )
 from collective.core.errors import Misconfigured, Refused
@@ -76,12 +73,8 @@ def token_command(name: str, kind: str | None, admin: bool) -> None:
     component = admission_pb2.ComponentTerms(name=name, kind=kind, capabilities=ADMIN if admin else ())
     request = admission_pb2.CreateTokenRequest(component=component)
     reply = call(current_folder(), request, admission_pb2.CreateInviteReply, need_running=True)
-    whole = code_with_places(reply)
-    if wants_json():
-        print_json({"code": reply.code, "name": name, "type": kind, "enroll": f"collective enroll --token {whole}"})
-        return
-    say(f"Code for {name}: {reply.code}")
-    say_lines(("Valid for an hour. On that machine:", "", f"  collective enroll --token {quote(whole)}", ""))
+    lines = [f"Code for {name}: {reply.code}", "Valid for an hour. On that machine:"]
+    print_code(reply, "collective enroll --token", "enroll", lines, name=name, type=kind)
 
 
 @enroll.command("revoke")

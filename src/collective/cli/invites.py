@@ -69,35 +69,29 @@ def create(
     )
     home = current_folder()
     reply = call(home, request, admission_pb2.CreateInviteReply)
-    whole = code_with_places(reply)
-    line = f"collective federation join --invite {whole}"
     note(*reply.notes)
     if not request.grants:
         note("the new member may read nothing of yours yet; --datastores PATH:read would change that")
     root = shown_fingerprint(load_certificate(home.identity / "root-ca.crt"))
     if not home.client_name and not home.socket.exists():
         note(f"it can be used while this home's coordinator runs, and none does: {home.start_line}")
-    if wants_json():
-        print_json(
-            {
-                "code": reply.code,
-                "join": line,
-                "places": list(reply.places),
-                "expires_milliseconds": reply.expires_milliseconds,
-                "datastores": [_grant_dict(grant) for grant in request.grants],
-                "root_certificate": root,
-            }
-        )
-        return
-    say(f"Invite code: {reply.code}")
     given = "; ".join(grant_words(request.grants)) or "nothing yet"
     homes = "one home" if max_uses == 1 else f"{max_uses} homes"
-    say(f"Good for {homes} until {shown_minute(reply.expires_milliseconds / 1000)}. Gives: {given}.")
+    until = shown_minute(reply.expires_milliseconds / 1000)
+    lines = [f"Invite code: {reply.code}", f"Good for {homes} until {until}. Gives: {given}."]
     if confirm:
-        say("Access begins when you confirm who joined: collective federation invite confirm NAME")
-    say_lines(("In the new home:", "", f"  collective federation join --invite {quote(whole)}", ""))
-    say(f"It shows this root certificate when the connection is genuine: {root}")
-    say_lines(_qr_code(line))
+        lines.append("Access begins when you confirm who joined: collective federation invite confirm NAME")
+    more = {
+        "places": list(reply.places),
+        "expires_milliseconds": reply.expires_milliseconds,
+        "datastores": [_grant_dict(grant) for grant in request.grants],
+        "root_certificate": root,
+    }
+    command = "collective federation join --invite"
+    print_code(reply, command, "join", [*lines, "In the new home:"], **more)
+    if not wants_json():
+        say(f"It shows this root certificate when the connection is genuine: {root}")
+        say_lines(_qr_code(f"{command} {_with_places(reply)}"))
 
 
 @invite.command("list")
@@ -144,9 +138,18 @@ def revoke(which: str) -> None:
     print_result({"withdrawn": which}, ["The invite is revoked."])
 
 
-def code_with_places(reply: admission_pb2.CreateInviteReply) -> str:
+def _with_places(reply: admission_pb2.CreateInviteReply) -> str:
     """`CODE@HOST:PORT,…`, as it is pasted on the other machine."""
     return f"{reply.code}@{','.join(reply.places)}" if reply.places else reply.code
+
+
+def print_code(
+    reply: admission_pb2.CreateInviteReply, command: str, key: str, lines: Iterable[str], **more: object
+) -> None:
+    """Print a new code: `lines`, then the `command` that uses it, which `--json` has under `key` beside `more`."""
+    whole = _with_places(reply)
+    document = {"code": reply.code, key: f"{command} {whole}", **more}
+    print_result(document, [*lines, "", f"  {command} {quote(whole)}", ""])
 
 
 def _qr_code(text: str) -> list[str]:

@@ -5,7 +5,6 @@ from __future__ import annotations
 import secrets
 import sys
 from collections.abc import Sequence
-from shlex import quote
 
 import click
 
@@ -14,9 +13,9 @@ from collective.catalog.key_backups import key_backup
 from collective.cli.arguments import current_folder, current_home
 from collective.cli.calls import call
 from collective.cli.founding import endpoint_option, next_start, open_ports_option, reachability
-from collective.cli.invites import code_with_places
+from collective.cli.invites import print_code
 from collective.cli.join_by_invite import find_code, read_code
-from collective.cli.printing import ask, confirmed, json_option, note, print_json, print_result, say, wants_json
+from collective.cli.printing import ask, confirmed, json_option, note, print_result, say
 from collective.core.address import member_identity, validate_label
 from collective.core.errors import Corrupt, NotFound, Refused
 from collective.core.whole_files import text_or_empty
@@ -112,16 +111,12 @@ def allow(member: str) -> None:
     """Help the member NAME, whose home was lost: print a code for the new machine. All homes see that you did."""
     request = admission_pb2.AllowRecoveryRequest(member=member)
     reply = call(current_folder(), request, admission_pb2.CreateInviteReply, need_running=True)
-    whole = code_with_places(reply)
-    line = f"collective recover --code {whole}"
-    if wants_json():
-        print_json({"code": reply.code, "recover": line, "expires_milliseconds": reply.expires_milliseconds})
-        return
-    say(f"Code for {member}: {reply.code}")
-    say("Good for one hour, and once. Give it only to somebody whose voice or face you know.")
-    say("On the new machine, which asks for the recovery words:")
-    say()
-    say(f"  collective recover --code {quote(whole)}")
+    lines = [
+        f"Code for {member}: {reply.code}",
+        "Good for one hour, and once. Give it only to somebody whose voice or face you know.",
+        "On the new machine, which asks for the recovery words:",
+    ]
+    print_code(reply, "collective recover --code", "recover", lines, expires_milliseconds=reply.expires_milliseconds)
 
 
 @click.command()
