@@ -9,7 +9,9 @@ from pathlib import Path
 import pytest
 from support.homes import Home
 
+from collective.cli import calls
 from collective.cli.legacy_addresses import full_address
+from collective.core.errors import Refused
 from collective.daemon.home import Home as OpenedHome
 
 pytestmark = pytest.mark.xdist_group("old addresses")  # one home for all
@@ -65,3 +67,14 @@ def test_what_is_no_name_is_refused_as_ever(alice: Home, capsys: pytest.CaptureF
     refused = alice.run("datastore", "grant", "/media", "read", "--", "-x-")
     assert refused.code == 1
     assert "internal" not in refused.err
+
+
+def test_a_client_says_which_address_to_write(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It has no member list of its own, and cannot know whether its home is set to `federation_only`."""
+    (tmp_path / "client").write_text("laptop\n")
+    status = {"address": "coord@alice.media.collective", "peers": [{"member": "bob.garage.collective"}]}
+    monkeypatch.setattr(calls, "read_status", lambda home: status)
+    monkeypatch.setattr(calls, "list_datastores", lambda home: [])
+    with pytest.raises(Refused) as refused:
+        full_address(OpenedHome(tmp_path), "bob")
+    assert refused.value.hint == "write bob@garage.collective"

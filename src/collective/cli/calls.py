@@ -80,10 +80,11 @@ def own_domain(home: HomeFolder) -> str:
 
 def place_of(home: HomeFolder, address: str) -> tuple[bytes, str]:
     """(path, owner's domain or "") of an address as typed; members are looked up only if it has an `@`."""
-    return path_and_owner(address, _member_domains(home) if "@" in address else set())
+    return path_and_owner(address, member_domains(home) if "@" in address else set())
 
 
-def _member_domains(home: HomeFolder) -> set[str]:
+def member_domains(home: HomeFolder) -> set[str]:
+    """Of all members that the home knows, removed ones too."""
     if home.client_name:  # it has no member list; removed members are no peers, and may still own DataStores
         owners = {member_domain(store.owner) for store in list_datastores(home)}
         status = read_status(home)

@@ -6,6 +6,7 @@ They are translated here, with a deprecation note: configurations, feeds and cal
 
 from __future__ import annotations
 
+from collective.cli.calls import member_domains
 from collective.cli.printing import note
 from collective.core.address import member_identity, validate_domain
 from collective.core.errors import CollectiveError, Refused
@@ -24,9 +25,10 @@ def full_address(home: Home, text: str) -> str:
         return text
     name = text.lower()
     federation = home.config().federation
-    with home.reading() as reader:
-        bearing = [member_identity(one.domain) for one in reader.members() if one.domain.partition(".")[0] == name]
+    bearing = [member_identity(one) for one in sorted(member_domains(home)) if one.partition(".")[0] == name]
     known = bearing or _unknown_yet(name, federation.domain)
+    if home.client_name:  # it cannot know whether its home is set to federation_only
+        raise Refused(f"{text!r} is not a whole address", f"write {' or '.join(known) or f'{name}@DOMAIN'}")
     if not known:
         return text  # no name at all: the caller says what is wrong with it
     if federation.federation_only:
