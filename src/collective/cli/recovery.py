@@ -5,10 +5,12 @@ from __future__ import annotations
 import secrets
 import sys
 from collections.abc import Sequence
+from contextlib import closing
 
 import click
 
 from collective.admission.key_backup import open_backup
+from collective.catalog import Reader
 from collective.catalog.key_backups import key_backup
 from collective.cli.arguments import current_folder, current_home
 from collective.cli.calls import call
@@ -91,7 +93,9 @@ def _ask_back(number: int, word: str) -> None:
 def check() -> None:
     """Type the twelve words to see whether your list is right. A script gives them on standard input."""
     home = current_home()
-    with home.reading() as reader:
+    if not home.has_lost_keys:  # then the words are needed most
+        home.check()
+    with closing(Reader.open(home.database, home.config().federation.member_domain)) as reader:
         backup = key_backup(reader, reader.own_domain)
         if backup is None:
             raise NotFound("this home has no recovery words yet", "make them: collective recovery setup")
