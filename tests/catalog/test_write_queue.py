@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import os
 import threading
+import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
+from contextlib import closing
 from dataclasses import dataclass
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
@@ -26,6 +28,7 @@ from collective.catalog import Catalog, DataStore, Inline, Reader, datastores, h
 from collective.catalog.commit import inode_numbers, outbox
 from collective.catalog.commit.batch import commit_operations
 from collective.catalog.commit.outbox import needless_changes
+from collective.catalog.queries import joined_tree
 from collective.catalog.requests import versions
 from collective.catalog.rights import revoke
 from collective.catalog.snapshots.create import fold
@@ -483,3 +486,34 @@ async def test_an_absent_owner_is_not_logged_at_each_retry(away: Away, monkeypat
     await sender.close()
     assert calls.call.call_count == 6
     assert [call.args[0] for call in log.mock_calls].count("forward.waiting") == 1
+
+
+def test_readers_keep_no_queued_contents_in_memory(away: Away) -> None:
+    contents = {b"/media/%d" % number: os.urandom(4096) for number in range(100)}
+    with away.bob.database.change():
+        for path, data in contents.items():
+            away.put(path, data)
+    with closing(Reader.open(away.bob.database.path, BOB)) as beside:
+        tracemalloc.start()
+        beside.tree.resolve(b"/media/0")
+        kept_bytes, _ = tracemalloc.get_traced_memory()
+        tracemalloc.stop()
+        assert kept_bytes < 3000 * len(contents)
+        assert {path: away.read(path, beside) for path in contents} == contents
+
+
+def test_contents_stay_readable_while_the_queue_drains(away: Away, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each content leaves the queue before the rename of its file."""
+    monkeypatch.setattr(joined_tree, "ROWS_PER_LOOK", 2)
+    names = [b"a", b"bb", b"ccc", b"dddd"]
+    for name in names:
+        away.put(b"/media/" + name, name)
+    for name in names:
+        away.ask(control_pb2.MovePath(source=b"/media/" + name, destination=b"/media/hers/" + name))
+    assert away.read(b"/media/hers/a") == b"a"
+    while away.deliver(limit=3):
+        away.federation.sync()
+        assert [away.read(b"/media/hers/" + name) for name in names] == names
+    put(away.alice, b"/media/a", b"hers")
+    away.federation.sync()
+    assert away.read(b"/media/a") == b"hers"

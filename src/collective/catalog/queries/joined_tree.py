@@ -11,6 +11,7 @@ import builtins
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
+from itertools import islice
 from typing import TYPE_CHECKING, TypeGuard
 
 from collective.catalog.models import DataStore, Inline, Node, VersionReference, folder_entries, leading_folder
@@ -26,7 +27,10 @@ if TYPE_CHECKING:
     from collective.catalog.queries.reader import Counters, Reader
 
 ROWS_PER_LOOK = 1024
-NOT_SHOWN = -1  # a row of a DataStore that is deleted or cannot be read here: no prefix
+# The index answers for all but refused changes; a row of the table can fill a page.
+_COUNT_SHOWN = (
+    "SELECT count(*) FROM staged INDEXED BY staged_by_store WHERE number <= ? AND (state <> 'refused' OR shown)"
+)
 
 
 class JoinedTree:
@@ -40,8 +44,7 @@ class JoinedTree:
         self._seen = -1  # the counter `staged` at the last look
         self._checked: Counters | None = None  # when the overlay was last compared with the tree
         self._stores: dict[bytes, QueuedStore | None] = {}  # those with rows; None: not shown
-        self._rows: dict[int, int] = {}  # number of a row that was looked at -> prefix of its DataStore
-        self._ids: dict[int, bytes] = {}  # the same -> random part of its operation's id
+        self._rows: dict[int, bytes] = {}  # those read, in order: number -> random part of the operation's id
         self._has_remains = False  # whether the overlay may show effects of changes that were refused or discarded
         self._queued_prefixes: frozenset[int] = frozenset()
         reader.database.after_rollback.append(self._forget)
@@ -247,26 +250,20 @@ class JoinedTree:
     def _look_at_queued(self, committed: CommittedTree, counters: Counters) -> None:
         """Bring the overlay up to date with the queued changes. Repeated when a change comes in between."""
         database = self._reader.database
-        last = max(self._rows, default=0)
-        left = database.row("SELECT count(*) FROM staged WHERE number <= ? AND shown", last)
-        if left != (len(self._rows),):
-            there = set(database.column("SELECT number FROM staged WHERE number <= ? AND shown", last))
-            went = [number for number in self._rows if number not in there]
-            self._overlay.settle(went)
-            for row in went:
-                del self._rows[row]
-                id_ = feed_pb2.OperationId(writer=self._reader.own_domain, random=self._ids.pop(row))
+        if self._rows:
+            gone = self._gone_rows()
+            self._queued_over(committed).settle(gone)
+            for number in gone:
+                id_ = feed_pb2.OperationId(writer=self._reader.own_domain, random=self._rows.pop(number))
                 self._has_remains = self._has_remains or not self._reader.is_applied(id_)
         # a long queue is laid on anew once, at its end, and not after each batch that is refused
-        waiting = "SELECT 1 FROM staged WHERE state = 'waiting' LIMIT 1"
+        waiting = "SELECT 1 FROM staged INDEXED BY staged_by_store WHERE state = 'waiting' LIMIT 1"
         if self._has_remains and (len(self._rows) <= ROWS_PER_LOOK or not database.has(waiting)):
             self._rows.clear()
-        if self._rows:
-            self._overlay.base = committed
-        else:
-            self._overlay, self._ids, self._stores, self._has_remains = Overlay(committed), {}, {}, False
+        if not self._rows:
+            self._overlay, self._stores, self._has_remains = Overlay(committed, self._queued_content), {}, False
         known = self._reader.stores_at(counters.joined)
-        last = max(self._rows, default=0)
+        last = next(reversed(self._rows), 0)
         while rows := database.rows(
             "SELECT number, feed_id, random, since_ms, operation, state = 'refused' FROM staged"
             " WHERE number > ? AND shown ORDER BY number LIMIT ?",
@@ -276,7 +273,7 @@ class JoinedTree:
             for number, feed_id, random, since, raw, refused in rows:
                 last = number
                 store = known.get(feed_id)
-                self._rows[last], self._ids[last] = NOT_SHOWN, random
+                self._rows[last] = random
                 if not _is_shown(store):
                     self._stores[feed_id] = None
                     continue
@@ -285,9 +282,33 @@ class JoinedTree:
                 if (queued := self._stores[feed_id]) is not None:
                     staged = submit_pb2.StagedOperation.FromString(raw)
                     queued.lay_on(last, staged, since * 1_000_000, refused=bool(refused))
-                    self._rows[last] = store.inode_prefix
-        self._queued_prefixes = frozenset(self._rows.values()) - {NOT_SHOWN}
+        self._queued_prefixes = frozenset(
+            store.inode_prefix
+            for feed_id, queued in self._stores.items()
+            if queued
+            and (store := known.get(feed_id))
+            and database.has("SELECT 1 FROM staged WHERE feed_id = ? LIMIT 1", feed_id)
+        )
         self._seen = counters.staged
+
+    def _gone_rows(self) -> builtins.list[int]:
+        """Those of `_rows` that left the queue or are not shown any more. The oldest usually leave first, so the search
+        begins there and ends when the count agrees."""
+        database = self._reader.database
+        ((left,),) = database.rows(_COUNT_SHOWN, next(reversed(self._rows)))
+        gone: builtins.list[int] = []
+        numbers = iter(self._rows)
+        while len(gone) < len(self._rows) - left and (page := [*islice(numbers, ROWS_PER_LOOK)]):
+            query = "SELECT number FROM staged WHERE number BETWEEN ? AND ? AND shown"
+            gone += sorted(set(page).difference(database.column(query, page[0], page[-1])))
+        return gone
+
+    def _queued_content(self, number: int) -> Inline | None:
+        raw = self._reader.database.value("SELECT operation FROM staged WHERE number = ?", number)
+        if raw is None:
+            return None
+        operation = submit_pb2.StagedOperation.FromString(raw).operation
+        return Inline(operation.create.content.inline or operation.set_content.content.inline)
 
 
 def _is_shown(store: DataStore | None) -> TypeGuard[DataStore]:

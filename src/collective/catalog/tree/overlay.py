@@ -14,9 +14,10 @@ from __future__ import annotations
 
 import builtins
 import stat
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from contextlib import suppress
 
-from collective.catalog.models import DataStore, Node, content_in
+from collective.catalog.models import DataStore, Inline, Node, content_in
 from collective.catalog.tree.namespace import NUMBER_BITS
 from collective.catalog.tree.operations import MAX_NUMBER, Attributes, Inode, StoredContent, apply_operation
 from collective.catalog.tree.overrides import (
@@ -30,14 +31,19 @@ from collective.catalog.tree.overrides import (
     Override,
     XattrOverride,
 )
-from collective.core.errors import NotFound
+from collective.core.errors import NotFound, Refused
 from collective.wire import feed_pb2
 
 
 class Overlay:
-    """`base` with changes on top. Its `get`, `lookup`, `list`, `content`, `xattrs` raise as the base's do."""
+    """`base` with changes on top. Its `get`, `lookup`, `list`, `content`, `xattrs` raise as the base's do.
 
-    def __init__(self, base: Base) -> None:
+    With `read_inline`, inline contents are not kept in memory: it reads the one of an operation, by its seq, and
+    returns None once that is settled.
+    """
+
+    def __init__(self, base: Base, read_inline: Callable[[int], Inline | None] | None = None) -> None:
+        self._read_inline = read_inline
         self.base = base  # it may be replaced by a later state of it
         self.nodes: dict[int, NodeOverride] = {}
         self.names: dict[int, Names] = {}
@@ -74,6 +80,13 @@ class Overlay:
         reason = apply_operation(state, operation, time_ns)
         if not reason:
             self._touched.setdefault(seq, []).extend(state.touched)
+            for override in state.touched if self._read_inline else ():
+                if (
+                    isinstance(override, NodeOverride)
+                    and isinstance(override.content, Inline)
+                    and override.content.data
+                ):
+                    override.content = seq
         return reason
 
     def apply_promised(self, seq: int, store: DataStore, operation: feed_pb2.TreeOperation, time_ns: int) -> str:
@@ -98,6 +111,9 @@ class Overlay:
                 override.pending -= 1
                 if not override.pending:
                     self._forget(override)
+                elif isinstance(override, NodeOverride) and override.content == seq:
+                    with suppress(NotFound, Refused):
+                        self.refresh_content(override.ino)
 
     def refresh_content(self, ino: int) -> None:
         """Show an overridden file with the base's present content. Raises: as the base's `get`."""
@@ -249,8 +265,11 @@ class Overlay:
 
     def content(self, node: Node) -> Contents:
         override = self.nodes.get(node.ino)
-        if override is not None and override.content is not None:
-            return override.content
+        content = override.content if override is not None else None
+        if isinstance(content, int):
+            content = self._read_inline(content) if self._read_inline else None
+        if content is not None:
+            return content
         kept = self.kept.get(node.ino)
         try:
             if self._is_gone(node.ino):

@@ -21,11 +21,11 @@ class Override:
 
 @dataclass(slots=True, eq=False)
 class NodeOverride(Override):
-    """`node` None: the inode is gone. `content` None: the base's."""
+    """`node` None: the inode is gone. `content` None: the base's; a number: inline in the operation of that seq."""
 
     ino: int = 0
     node: Node | None = None
-    content: Contents | None = None
+    content: Contents | int | None = None
 
 
 @dataclass(slots=True, eq=False)
