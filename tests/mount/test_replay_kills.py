@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
+from unittest.mock import Mock
 
 import pytest
 from replay_world import (
@@ -29,7 +30,8 @@ from support.committers import MemoryCommitter
 from support.seeds import seeds
 
 from collective.catalog.commit.batch import commit_operations
-from collective.core.sizes import KIB
+from collective.core.errors import Full
+from collective.core.sizes import KIB, MIB
 from collective.mount.journal.records import FillRecord, OperationRecord
 from collective.mount.writeback import pipeline
 from collective.wire import feed_pb2, submit_pb2
@@ -676,3 +678,37 @@ async def test_a_power_cut_makes_no_conflict_with_what_was_sent(
     await replayed(world, copy)
     assert world.listing() == {b"file": b"x" * size + more}
     assert_all_applied(world)
+
+
+@pytest.mark.parametrize("case", ["last chunk", "written again", "full disk"])
+async def test_a_second_flush_of_the_same_writes_is_recovered(
+    world: World, monkeypatch: pytest.MonkeyPatch, case: str
+) -> None:
+    """A file is sent while it is open, and again at its close, without a write in between. The mount dies before it has
+    the second answer."""
+    monkeypatch.setattr(pipeline, "GATHERED_BYTES", 8 * MIB)
+    data = b"x" * (8 * MIB + 1 if case == "last chunk" else 10_000)
+    left: list[Path] = []
+
+    async def hook(place: str) -> None:
+        if place == "submitted" and changes(committer).count("set_content") == 2:
+            left.append(world.killed())
+            await asyncio.Event().wait()
+
+    committer = world.committer(hook)
+    async with mounted(world, committer) as mount:
+        number = mount.create(b"file")
+        mount.opened(number)
+        await mount.write(number, 0, data)
+        mount.replay.synced(world.ino(number))
+        mount.closed(number)
+        if case == "written again":
+            mount.opened(number)
+            await mount.write(number, len(data), b"more")
+            data += b"more"
+        elif case == "full disk":
+            monkeypatch.setattr(mount.journal, "hold_base", Mock(side_effect=Full("the disk is full")))
+        await until(lambda: left)
+    await replayed(world, left[0])
+    assert_all_applied(world)
+    assert world.listing() == {b"file": data}

@@ -48,7 +48,8 @@ def take_up(
     flushes = [record for record in journal.recovered if isinstance(record, FlushRecord)]
     flushes += _filled(journal, {record.seq: record for record in operations}, changes)
     merged = {flush.create_seq for flush in flushes if flush.create_seq}
-    files = _restore_files(journal, flushes, changes)
+    newest = {flush.ino: flush for flush in sorted(flushes, key=attrgetter("seq"))}
+    files = _restore_files(journal, newest, changes)
     steps: list[tuple[int, int, Callable[[], object]]] = []
     for record in operations:
         if record.seq not in merged:
@@ -57,7 +58,7 @@ def take_up(
     places: dict[int, int] = {}
     for flush in flushes:
         file = files.get(flush.ino)
-        if file is not None and file.frozen is not None and file.frozen.upto == flush.upto:
+        if file is not None and file.frozen is not None and flush is newest[flush.ino]:
             places[flush.ino] = flush.place
             steps.append((flush.place, 1, partial(_go_on, flush, file, contents, queue_of)))
         else:
@@ -139,7 +140,8 @@ def _data_of_fill(journal: Journal, record: FillRecord, store_id: bytes, changes
         return None
 
 
-def _restore_files(journal: Journal, flushes: Sequence[FlushRecord], changes: Changes) -> dict[int, DirtyFile]:
+def _restore_files(journal: Journal, newest: Mapping[int, FlushRecord], changes: Changes) -> dict[int, DirtyFile]:
+    """`newest`: the last flush of each file; only that one can be unanswered."""
     bases: dict[int, BaseRecord] = {}
     unneeded: list[int] = []
     for record in journal.recovered:
@@ -151,17 +153,13 @@ def _restore_files(journal: Journal, flushes: Sequence[FlushRecord], changes: Ch
         if ino not in bases and isinstance(first, WriteRecord) and first.store_id:
             bases[ino] = BaseRecord(IN_FIRST_WRITE, ino, first.store_id, feed_pb2.Content(), 0, 0, 0)
     files: dict[int, DirtyFile] = {}
-    flushes_of: dict[int, list[FlushRecord]] = {}
-    for flush in flushes:
-        flushes_of.setdefault(flush.ino, []).append(flush)
     for ino, base in bases.items():
-        under_way = [flush for flush in flushes_of.get(ino, ()) if flush.upto > base.upto]
-        upto = max((flush.upto for flush in under_way), default=0)
-        file = DirtyFile.restore(base, changes.get(ino, ()), upto)
-        if under_way:
-            last = max(under_way, key=attrgetter("seq"))
-            content = content_of_flush(last)
-            file.refreeze(content, last.upto, (last.keep_start, last.keep_end), last=last.last)
+        flush = newest.get(ino)
+        if flush is None or _is_in_base(flush, base):
+            file = DirtyFile.restore(base, changes.get(ino, ()))
+        else:
+            file = DirtyFile.restore(base, changes.get(ino, ()), flush.upto)
+            file.refreeze(content_of_flush(flush), flush.upto, (flush.keep_start, flush.keep_end), last=flush.last)
         if file.dirty:
             files[ino] = file
         else:
@@ -170,6 +168,13 @@ def _restore_files(journal: Journal, flushes: Sequence[FlushRecord], changes: Ch
     unneeded += [record.seq for ino, records in changes.items() if ino not in bases for record in records]
     journal.settle(unneeded)
     return files
+
+
+def _is_in_base(flush: FlushRecord, base: BaseRecord) -> bool:
+    """Whether the flush brings nothing new. One that ends at the same write may: the file's last chunk, for example."""
+    if flush.upto == base.upto:
+        return content_of_flush(flush).version_id == base.content.version_id
+    return flush.upto < base.upto
 
 
 def content_of_flush(flush: FlushRecord) -> feed_pb2.Content:
