@@ -11,10 +11,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from collective.catalog import Inline, VersionReference
+from collective.catalog.models import content_in
 from collective.core.layout import MAX_CHUNK_SIZE_BYTES as CHUNK
 from collective.mount.journal.records import BaseRecord, TruncateRecord, WriteRecord
 from collective.mount.library_interface import Space
-from collective.mount.writeback.dirty_files import Base, DirtyFile, DirtyTable, Frozen, base_of
+from collective.mount.writeback.dirty_files import Base, DirtyFile, DirtyTable, Frozen
 from collective.mount.writeback.extents import BASE, ZEROS, Extents, Piece, merge_ranges
 from collective.mount.writeback.storage_need import StorageNeed
 
@@ -210,7 +211,7 @@ def test_a_growing_file_leaves_its_chunk_and_forgets_nothing(seed: int) -> None:
                     change()  # something goes on while it is on its way
                 if random.random() < 0.3:  # and the mount dies after it was written down
                     file = crash(frozen.upto)
-                    file.refreeze(made.to_content(), frozen.upto, (frozen.keep_start, frozen.keep_end), last=False)
+                    file.refreeze(frozen.upto, (frozen.keep_start, frozen.keep_end), last=False)
                 for seq in file.settle(made):
                     del library.changes[seq]  # a crash does not bring it back
                 library.seq += 1
@@ -294,7 +295,7 @@ def test_what_a_truncation_uncovers_is_changed() -> None:
 def test_contents_go_to_records_and_back() -> None:
     """Inline, empty, and in chunks."""
     for base in (Inline(b""), Inline(b"small"), VersionReference(STORE, b"v" * 16, 9, (b"p" * 32,), b"k" * 32)):
-        assert base_of(STORE, base.to_content()) == base
+        assert content_in(STORE, base.to_content()) == base
 
 
 def test_the_table_knows_a_file_by_both_numbers() -> None:

@@ -25,7 +25,6 @@ from collective.core.layout import MAX_CHUNK_SIZE_BYTES
 from collective.mount.journal.records import BaseRecord, TruncateRecord, WriteRecord
 from collective.mount.writeback.extents import ZEROS, Extents, Piece, merge_ranges
 from collective.mount.writeback.storage_need import ChangedChunks, StorageNeed
-from collective.wire import feed_pb2
 
 Base = Inline | VersionReference
 IN_FIRST_WRITE = -1
@@ -42,14 +41,8 @@ def _hole_bytes(base: Base) -> int:
     return base.hole_bytes if isinstance(base, VersionReference) else 0
 
 
-def base_of(store_id: bytes, content: feed_pb2.Content) -> Base:
-    """In the form of the catalogue's nodes."""
-    return content_in(store_id, content)
-
-
 class Frozen(NamedTuple):
-    """A content that is being sent: everything up to seq `upto` except what lies in [keep_start, keep_end).
-    Immutable."""
+    """A content to be sent: everything up to seq `upto` except what lies in [keep_start, keep_end)."""
 
     ino: int
     store_id: bytes
@@ -82,18 +75,13 @@ class Frozen(NamedTuple):
             ranges.append((self.base_limit, min(self.previous.size_bytes, self.size_bytes)))
         return merge_ranges(ranges)
 
-
-class _Mark(NamedTuple):
-    """A content to be sent next, as it was when that was asked for. `cut`: the shortest that the file was since the
-    content before it was frozen."""
-
-    base_limit: int
-    extents: Extents
-    size_bytes: int
-    mtime_ns: int
-    time_ns: int
-    upto: int
-    cut: int
+    def without_chunk_at(self, offset: int) -> Frozen:
+        """The content without what was written into one chunk. The file's last chunk is left out, or as in the base."""
+        start = offset - offset % MAX_CHUNK_SIZE_BYTES
+        end = start + MAX_CHUNK_SIZE_BYTES
+        size = self.size_bytes if end < self.size_bytes else min(max(start, self.base_limit), self.size_bytes)
+        extents = Extents([*self.extents.overlapping(0, start), *self.extents.overlapping(end, _NEVER)])
+        return self._replace(extents=extents, size_bytes=size, keep_start=start, keep_end=end)
 
 
 @dataclass(eq=False, slots=True)
@@ -141,9 +129,9 @@ class DirtyFile:
     _cuts: set[int] = field(default_factory=set)  # the truncations among the records
     _grown_by: int = 0  # the last truncation, if it only added zeros
     _last_end: int = 0
-    _cut_since_freeze: int = _NEVER
-    _mark: _Mark | None = None
-    _cut_since_mark: int = _NEVER
+    _mark: Frozen | None = None  # what the next freeze takes
+    _cut_until_mark: int = _NEVER  # the shortest that the file was from the last freeze to the last mark …
+    _cut_since_mark: int = _NEVER  # … and since
 
     def __post_init__(self) -> None:
         self.chunks = ChangedChunks(base_size(self.base))
@@ -193,7 +181,9 @@ class DirtyFile:
         self.records.append(seq)
         self._cuts.add(seq)
         self._grown_by = seq if size_bytes >= self.size_bytes else 0
-        self._cut(size_bytes)
+        self.extents.cut(size_bytes)
+        self.base_limit = min(self.base_limit, size_bytes)
+        self._cut_since_mark = min(self._cut_since_mark, size_bytes)
         self.chunks.truncated(size_bytes)
         self.size_bytes = size_bytes
         self.mtime_ns = self.time_ns = time_ns
@@ -237,12 +227,6 @@ class DirtyFile:
         below = max(0, _hole_bytes(self.base) - (base_size(self.base) - self.base_limit))
         self.hole_bytes = max(0, below + max(0, self.size_bytes - self.base_limit) - self.extents.size_bytes)
 
-    def _cut(self, size_bytes: int) -> None:
-        self.extents.cut(size_bytes)
-        self.base_limit = min(self.base_limit, size_bytes)
-        self._cut_since_freeze = min(self._cut_since_freeze, size_bytes)
-        self._cut_since_mark = min(self._cut_since_mark, size_bytes)
-
     def plan(self, offset: int, size_bytes: int) -> list[Piece]:
         """Where the bytes from `offset` on lie, without gaps, up to the end of the file."""
         return self.extents.plan(offset, max(offset, min(offset + size_bytes, self.size_bytes)), self.base_limit)
@@ -257,16 +241,22 @@ class DirtyFile:
 
     def mark(self) -> None:
         """The next freeze takes the content as it is now, whatever is written until then."""
-        self._mark = _Mark(
-            self.base_limit,
+        self._mark = self._snapshot()
+        self._cut_until_mark = min(self._cut_until_mark, self._cut_since_mark)
+        self._cut_since_mark = _NEVER
+
+    def _snapshot(self) -> Frozen:
+        return Frozen(
+            self.ino,
+            self.store_id,
+            self.base,
+            min(self.base_limit, self.size_bytes),
             self.extents.copy(),
             self.size_bytes,
             self.mtime_ns,
             self.time_ns,
             self.records[-1] if self.records else self.upto,
-            self._cut_since_freeze,
         )
-        self._cut_since_mark = _NEVER
 
     def times_set(self) -> None:
         """The file's times were changed: what is marked gets them too."""
@@ -281,40 +271,22 @@ class DirtyFile:
             self.mark()
             assert self._mark is not None
         mark, self._mark = self._mark, None
-        keep_start = keep_end = 0
-        size, taken = mark.size_bytes, mark.extents
         if growing and self._last_end % MAX_CHUNK_SIZE_BYTES:
-            keep_start = self._last_end - self._last_end % MAX_CHUNK_SIZE_BYTES
-            keep_end = keep_start + MAX_CHUNK_SIZE_BYTES
-            if keep_end >= size:
-                size = max(min(keep_start, size), min(mark.base_limit, size))
-            taken = Extents([*taken.overlapping(0, keep_start), *taken.overlapping(keep_end, _NEVER)])
-        if growing and not len(taken):
+            mark = mark.without_chunk_at(self._last_end)
+        if growing and not len(mark.extents):
             return None
-        self._cut_since_freeze = self._cut_since_mark
-        self.chunks.freeze(keep_start, keep_end)
+        self._cut_until_mark = _NEVER
+        self.chunks.freeze(mark.keep_start, mark.keep_end)
         self.unsent_bytes, self.unsent_since = 0, math.inf
-        self.in_place = self.in_place and self._last_seq() > mark.upto
-        if self._last_seq() > mark.upto:  # written since it was marked
+        if self._last_seq() <= mark.upto:
+            self.in_place = False
+        else:  # written since it was marked
             self.unsent_since = self.touched
             for piece in self.extents:
                 if piece.seq > mark.upto:
                     self.unsent_bytes += piece.end - piece.start
                     self.chunks.wrote(piece.start, piece.end - piece.start)
-        self.frozen = Frozen(
-            self.ino,
-            self.store_id,
-            self.base,
-            min(mark.base_limit, size),
-            taken,
-            size,
-            mark.mtime_ns,
-            mark.time_ns,
-            mark.upto,
-            keep_start,
-            keep_end,
-            provisional,
-        )
+        self.frozen = mark._replace(provisional=True) if provisional else mark
         return self.frozen
 
     def thaw(self) -> None:
@@ -332,18 +304,20 @@ class DirtyFile:
         self.chunks.settle()
         self.extents.settle(frozen.upto, frozen.keep_start, frozen.keep_end)
         self.base = base
-        self.base_limit = min(base_size(base), self._cut_since_freeze)
+        self.base_limit = min(base_size(base), self._cut_until_mark, self._cut_since_mark)
         self.upto, self.keep_start, self.keep_end = frozen.upto, frozen.keep_start, frozen.keep_end
         self.provisional = frozen.provisional
         self._count_holes()
+        if (mark := self._mark) is not None:
+            mark.extents.settle(frozen.upto, frozen.keep_start, frozen.keep_end)
+            limit = min(base_size(base), self._cut_until_mark, mark.size_bytes)
+            self._mark = mark._replace(base=base, base_limit=limit)
         if not len(self.extents) and self._last_seq() <= frozen.upto:
             gone, self.records = self.records, []
             self._cuts.clear()
             return gone
         needed = {piece.seq for piece in self.extents}
-        if (mark := self._mark) is not None:
-            mark.extents.settle(frozen.upto, frozen.keep_start, frozen.keep_end)
-            self._mark = mark._replace(base_limit=min(base_size(base), mark.cut))
+        if mark is not None:
             needed |= {piece.seq for piece in mark.extents}
         oldest = min(needed, default=_NEVER)
         # a truncation is needed for as long as an older write is: it says what of that write is gone
@@ -355,22 +329,9 @@ class DirtyFile:
 
     # ------------------------------------------------------------ after a crash
 
-    def refreeze(self, content: feed_pb2.Content, upto: int, keep: tuple[int, int], *, last: bool) -> Frozen:
-        """Restore the state in which a flush of the file's content up to `upto` was journalled."""
-        self.frozen = Frozen(
-            self.ino,
-            self.store_id,
-            self.base,
-            self.base_limit,
-            Extents(),
-            content.size_bytes,
-            self.mtime_ns,
-            self.time_ns,
-            upto,
-            *keep,
-            provisional=not last,
-        )
-        return self.frozen
+    def refreeze(self, upto: int, keep: tuple[int, int], *, last: bool) -> None:
+        """Restore the state in which a flush of the file's content up to `upto` was journalled, for `settle`."""
+        self.frozen = self._snapshot()._replace(upto=upto, keep_start=keep[0], keep_end=keep[1], provisional=not last)
 
     def to_record(self) -> BaseRecord:
         """The base record that, with the live records, restores this file (the journal sets its seq)."""
@@ -394,7 +355,7 @@ class DirtyFile:
     ) -> DirtyFile:
         """The file as it was, from its last base record and its live changes in order of seq. `frozen_upto`: how far a
         flush had taken it that was written down, for `refreeze`."""
-        base = base_of(record.store_id, record.content)
+        base = content_in(record.store_id, record.content)
         file = cls(
             record.ino,
             record.store_id,
@@ -411,7 +372,7 @@ class DirtyFile:
         )
         for change in changes:
             if change.seq > frozen_upto >= file._last_seq():
-                file._cut_since_freeze = _NEVER
+                file._cut_since_mark = _NEVER
             size, mtime_ns, time_ns = file.size_bytes, file.mtime_ns, file.time_ns
             if change.seq <= record.upto:
                 file._restore_kept(change)
@@ -420,7 +381,7 @@ class DirtyFile:
             if change.seq < record.seq:  # the record knew already
                 file.size_bytes, file.mtime_ns, file.time_ns = size, mtime_ns, time_ns
         if frozen_upto >= file._last_seq():
-            file._cut_since_freeze = _NEVER
+            file._cut_since_mark = _NEVER
         file._count_holes()
         return file
 

@@ -3,11 +3,14 @@
 from __future__ import annotations
 
 from bisect import bisect_right
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
+from operator import attrgetter
 from typing import NamedTuple
 
 ZEROS = 0
 BASE = -1
+_START: Callable[[Piece], int] = attrgetter("start")
+_END: Callable[[Piece], int] = attrgetter("end")
 
 
 class Piece(NamedTuple):
@@ -23,12 +26,11 @@ class Piece(NamedTuple):
 class Extents:
     """What was written and not taken back, as disjoint pieces in order. A later write hides what it covers."""
 
-    __slots__ = ("_pieces", "_starts", "size_bytes")
+    __slots__ = ("_pieces", "size_bytes")
 
     def __init__(self, pieces: Iterable[Piece] = ()) -> None:
         self._pieces = list(pieces)
-        self._starts = [piece.start for piece in self._pieces]
-        self.size_bytes = _sum(self._pieces)
+        self.size_bytes = _sum(self._pieces) if pieces else 0
 
     def __iter__(self) -> Iterator[Piece]:
         return iter(self._pieces)
@@ -38,13 +40,12 @@ class Extents:
 
     def copy(self) -> Extents:
         made = Extents()
-        made._pieces, made._starts, made.size_bytes = self._pieces[:], self._starts[:], self.size_bytes
+        made._pieces, made.size_bytes = self._pieces[:], self.size_bytes
         return made
 
     def put(self, start: int, end: int, seq: int, skip: int = 0) -> None:
         """The data of a write. `end` > `start`."""
-        if not self._starts or start >= self._pieces[-1].end:  # a file written from front to back
-            self._starts.append(start)
+        if not self._pieces or start >= self._pieces[-1].end:  # a file written from front to back
             self._pieces.append(Piece(start, end, seq, skip))
             self.size_bytes += end - start
             return
@@ -82,9 +83,6 @@ class Extents:
 
     def settle(self, upto: int, keep_start: int, keep_end: int) -> None:
         """What was written up to seq `upto` goes, but for what lies in [keep_start, keep_end)."""
-        if len(self._pieces) == 1 and self._pieces[0].seq <= upto and not keep_end:
-            self._pieces, self._starts, self.size_bytes = [], [], 0
-            return
         left: list[Piece] = []
         for piece in self._pieces:
             if piece.seq > upto:
@@ -94,16 +92,12 @@ class Extents:
             if start < end:
                 left.append(Piece(start, end, piece.seq, piece.skip + start - piece.start))
         self._pieces = left
-        self._starts = [piece.start for piece in left]
         self.size_bytes = _sum(left)
 
     def _range(self, start: int, end: int) -> tuple[int, int]:
         """Indexes [first, last) of the pieces that have bytes in [start, end)."""
-        first = bisect_right(self._starts, start)
-        if first and self._pieces[first - 1].end > start:
-            first -= 1
-        last = bisect_right(self._starts, end - 1, first)
-        return first, last
+        first = bisect_right(self._pieces, start, key=_END)
+        return first, bisect_right(self._pieces, end - 1, first, key=_START)
 
     def _replace(self, start: int, end: int, new: list[Piece]) -> None:
         first, last = self._range(start, end)
@@ -115,11 +109,10 @@ class Extents:
                 new = [*new, Piece(end, tail.end, tail.seq, tail.skip + end - tail.start)]
         self.size_bytes += _sum(new) - _sum(self._pieces[first:last])
         self._pieces[first:last] = new
-        self._starts[first:last] = [piece.start for piece in new]
 
 
-def _sum(pieces: Iterable[Piece]) -> int:
-    return sum(piece.end - piece.start for piece in pieces)
+def _sum(pieces: list[Piece]) -> int:
+    return sum(map(_END, pieces)) - sum(map(_START, pieces))
 
 
 def merge_ranges(ranges: Iterable[tuple[int, int]]) -> list[tuple[int, int]]:

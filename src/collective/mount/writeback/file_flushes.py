@@ -19,6 +19,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from collective.catalog.models import content_in
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.batching import Batcher
 from collective.core.errors import CollectiveError, Conflict, Full, Unreachable
@@ -30,7 +31,7 @@ from collective.mount.coordinator_interface import Author, Committer, PlainConte
 from collective.mount.journal.journal import Journal
 from collective.mount.journal.records import FillRecord, FlushRecord
 from collective.mount.library_interface import OpenSource
-from collective.mount.writeback.dirty_files import DirtyFile, DirtyTable, Frozen, base_of, base_size
+from collective.mount.writeback.dirty_files import DirtyFile, DirtyTable, Frozen, base_size
 from collective.mount.writeback.flush import Flush
 from collective.mount.writeback.flush_reader import DamagedBase, FrozenBytes, Pace, Parts, read_journal
 from collective.mount.writeback.retry_queues import RetryQueues, cause_of
@@ -440,7 +441,7 @@ class Contents:
         assert frozen is not None
         assert flush.content is not None
         self._made_anew.discard(file.ino)
-        gone = [*file.settle(base_of(file.store_id, flush.content)), *flush.seqs]
+        gone = [*file.settle(content_in(file.store_id, flush.content)), *flush.seqs]
         self.arrived.append(Arrived(file, flush.content, frozen.time_ns))
         self._base_after(file, gone)
         flush.item.seqs = [seq for seq in gone if seq > 0]

@@ -159,7 +159,7 @@ def _restore_files(journal: Journal, newest: Mapping[int, FlushRecord], changes:
             file = DirtyFile.restore(base, changes.get(ino, ()))
         else:
             file = DirtyFile.restore(base, changes.get(ino, ()), flush.upto)
-            file.refreeze(content_of_flush(flush), flush.upto, (flush.keep_start, flush.keep_end), last=flush.last)
+            file.refreeze(flush.upto, (flush.keep_start, flush.keep_end), last=flush.last)
         if file.dirty:
             files[ino] = file
         else:

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from collective.core.layout import INLINE_LIMIT_BYTES, MAX_CHUNK_SIZE_BYTES, encrypted_size
+from collective.core.layout import INLINE_LIMIT_BYTES, encrypted_size
 
 
 @dataclass(slots=True)
@@ -89,7 +89,4 @@ class ReservedRoom:
 
 def _stored_size(size_bytes: int) -> int:
     """What a content of this size takes at a node."""
-    if size_bytes <= INLINE_LIMIT_BYTES:
-        return 0
-    chunks, rest = divmod(size_bytes, MAX_CHUNK_SIZE_BYTES)
-    return chunks * encrypted_size(MAX_CHUNK_SIZE_BYTES) + (encrypted_size(rest) if rest else 0)
+    return encrypted_size(size_bytes) if size_bytes > INLINE_LIMIT_BYTES else 0

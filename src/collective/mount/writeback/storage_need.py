@@ -27,35 +27,25 @@ LOOK_SECONDS = 0.2
 class ChangedChunks:
     """The chunks of one file to be stored anew: *changed* since the last flush was frozen, or *sending* in it."""
 
-    __slots__ = ("_changed", "_counted", "_ino", "_need", "_sending", "_sending_bytes", "_size_bytes")
+    __slots__ = ("_changed", "_ino", "_need", "_sending", "_size_bytes", "changed_bytes", "sending_bytes")
 
     def __init__(self, size_bytes: int) -> None:
         self._size_bytes = size_bytes
         self._changed: set[int] = set()
         self._sending: set[int] = set()
-        self._sending_bytes = 0
         self._need: StorageNeed | None = None
-        self._counted = 0
         self._ino = 0
-
-    @property
-    def changed_bytes(self) -> int:
+        self.changed_bytes = 0
         """What the next flush will store, at most."""
-        if self._size_bytes <= INLINE_LIMIT_BYTES:
-            return 0
-        return _stored_bytes(len(self._changed), self._size_bytes // CHUNK in self._changed, self._size_bytes)
-
-    @property
-    def sending_bytes(self) -> int:
+        self.sending_bytes = 0
         """What the flush under way stores, at most."""
-        return self._sending_bytes
 
     def more_for(self, offset: int, size_bytes: int) -> int:
         """How much more a write needs than is reserved for the file."""
-        if max(self._size_bytes, offset + size_bytes) <= INLINE_LIMIT_BYTES:
+        size = max(self._size_bytes, offset + size_bytes)
+        if size <= INLINE_LIMIT_BYTES:
             return 0
         new = self._touched(offset, offset + size_bytes) - self._changed
-        size = max(self._size_bytes, offset + size_bytes)
         last = size // CHUNK
         return (
             _stored_bytes(len(self._changed) + len(new), last in new or last in self._changed, size)
@@ -85,43 +75,43 @@ class ChangedChunks:
 
     def freeze(self, keep_start: int, keep_end: int) -> None:
         """All are sent, but those in [keep_start, keep_end)."""
-        kept = {chunk for chunk in self._changed if keep_start <= chunk * CHUNK < keep_end}
-        self._sending_bytes = self.changed_bytes
-        self._sending = self._changed - kept
-        self._changed = kept
-        self._sending_bytes -= self.changed_bytes
-        self._count()
+        kept = self._changed.intersection(range(keep_start // CHUNK, keep_end // CHUNK))
+        kept_bytes = _stored_bytes(len(kept), self._size_bytes // CHUNK in kept, self._size_bytes)
+        self._sending, self.sending_bytes = self._changed - kept, self.changed_bytes - kept_bytes
+        self._changed, self.changed_bytes = kept, kept_bytes
 
     def thaw(self) -> None:
         """They were not sent."""
         self._changed |= {chunk for chunk in self._sending if chunk * CHUNK < self._size_bytes}
-        self._sending, self._sending_bytes = set(), 0
+        self.changed_bytes += self.sending_bytes
+        self._sending, self.sending_bytes = set(), 0
         self._count()
 
     def settle(self) -> None:
         """They are stored."""
-        if self._need is not None and self._sending_bytes:
-            self._need.stored(self._sending_bytes)
-        self._sending, self._sending_bytes = set(), 0
-        self._count()
+        if self._need is not None and self.sending_bytes:
+            self._need.stored(self.sending_bytes)
+        self._sending, self.sending_bytes = set(), 0
 
     def count_in(self, need: StorageNeed | None, ino: int = 0) -> None:
         """They are part of a mount's need from now on, as those of the file `ino`; None: of none, no process will send
         them. Of what was being sent then, the nodes may have all."""
         if self._need is not None:
-            self._need.waiting_bytes -= self._counted
-            if self._sending_bytes:
-                self._need.stored(self._sending_bytes)
-        self._need, self._ino, self._counted = need, ino, 0
-        self._count()
+            self._need.waiting_bytes -= self.changed_bytes
+            if self.sending_bytes:
+                self._need.stored(self.sending_bytes)
+        self._need, self._ino = need, ino
+        if need is not None:
+            need.waiting_bytes += self.changed_bytes + self.sending_bytes
 
     def _count(self) -> None:
-        if self._need is not None and (self._counted or self._size_bytes > INLINE_LIMIT_BYTES or self._sending_bytes):
-            needed = self.changed_bytes + self._sending_bytes
-            if needed > self._counted:
-                self._need.reserved.take(self._ino, needed - self._counted)
-            self._need.waiting_bytes += needed - self._counted
-            self._counted = needed
+        before = self.changed_bytes
+        with_last = self._size_bytes // CHUNK in self._changed
+        self.changed_bytes = _stored_bytes(len(self._changed), with_last, self._size_bytes)
+        if self._need is not None:
+            self._need.waiting_bytes += self.changed_bytes - before
+            if self.changed_bytes > before:
+                self._need.reserved.take(self._ino, self.changed_bytes - before)
 
 
 def _stored_bytes(chunks: int, with_last: bool, size_bytes: int) -> int:
@@ -149,7 +139,8 @@ class StorageNeed:
         next one when there is more."""
 
     def stored(self, size_bytes: int) -> None:
-        """So much of it is at a node since now."""
+        """So much of what waited is at a node since now."""
+        self.waiting_bytes -= size_bytes
         self._stored.append((self._now(), size_bytes))
         self._stored_bytes += size_bytes
 
