@@ -231,7 +231,15 @@ async def mounted(
     dirty, clock, settled = DirtyTable(StorageNeed(Space, time.monotonic)), ManualClock(), []
     author = Author(ALICE, f"client@{ALICE}")
     replay = WriteBack(
-        journal, dirty, committer, committer.open_source, author, clock, SILENT, settled.extend, lambda _: may_rest
+        journal,
+        dirty,
+        committer,
+        committer.open_source,
+        author,
+        clock,
+        SILENT,
+        lambda one: settled.extend(one.seqs),
+        lambda _: may_rest,
     )
     try:
         mount = Mount(world, journal, dirty, committer, replay, clock, settled)

@@ -624,4 +624,4 @@ async def test_nothing_is_remembered_of_a_removed_file_that_could_not_be_sent(wo
         number = await mount.put(b"large", b"x" * 10_000)
         await until(lambda: mount.replay.trouble)
         mount.replay.forget(world.ino(number))
-        assert (contents.problems, contents._left, contents.is_sending()) == ({}, {}, False)
+        assert (contents.problems, contents._under_way, contents.is_sending()) == ({}, {}, False)

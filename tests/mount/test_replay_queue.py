@@ -38,7 +38,7 @@ def sent_by(committer: SlowCommitter, every_seconds: float, operations: int) -> 
     loop = VirtualLoop()
 
     async def work() -> None:
-        queue = StoreQueue(STORE_ID, committer, SILENT, lambda: asyncio.sleep(0), lambda seqs: None)  # type: ignore[arg-type]
+        queue = StoreQueue(STORE_ID, committer, SILENT, lambda: asyncio.sleep(0), lambda *answered: None)  # type: ignore[arg-type]
         running = asyncio.ensure_future(queue.run())
         for number in range(operations):
             queue.add(Queued([number], submit_pb2.StagedOperation()), Keys((number + 1,)))

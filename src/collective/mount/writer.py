@@ -11,7 +11,6 @@ Everything here runs in the mount's event loop.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from itertools import islice
@@ -41,6 +40,7 @@ from collective.mount.library_interface import Space
 from collective.mount.read.reader import ContentReader
 from collective.mount.writeback.described import Described
 from collective.mount.writeback.dirty_files import DirtyTable
+from collective.mount.writeback.file_flushes import Settled
 from collective.mount.writeback.pipeline import WriteBack
 from collective.mount.writeback.storage_need import StorageNeed
 from collective.mount.writeback.unsent import describe
@@ -71,7 +71,6 @@ class Writer:
         self._clock = clock
         self._observer = observer
         self._dirty = DirtyTable(StorageNeed(committer.space, clock.monotonic))
-        self._surprises = 0
         self.write_back = WriteBack(
             journal, self._dirty, committer, reader.sources.open, author, clock, observer, self._settled, self._may_rest
         )
@@ -165,11 +164,10 @@ class Writer:
         self.stuck.hide_superseded()
         self._contents.look_at_reserved()
 
-    def _settled(self, seqs: Sequence[int]) -> None:
+    def _settled(self, settled: Settled) -> None:
         self._committed.refresh()  # first: a folder that is shown from memory hides what the database has in it
-        self._names.settled(seqs, self.write_back.arrived)
-        if self.write_back.surprises != self._surprises:
-            self._surprises = self.write_back.surprises
+        self._names.settled(settled.seqs, settled.arrived)
+        if settled.has_surprises:
             self._leases.doubt_names()  # names are not what this mount made them
 
     def _may_rest(self, store_id: bytes) -> bool:

@@ -15,7 +15,7 @@ from collective.mount.changes.content_leases import ContentLeases
 from collective.mount.changes.view import TreeView
 from collective.mount.files.open_files import OpenFiles
 from collective.mount.journal.journal import Journal
-from collective.mount.writeback.file_flushes import Arrived
+from collective.mount.writeback.flush import Flush
 from collective.mount.writeback.pipeline import WriteBack
 from collective.wire import feed_pb2
 
@@ -67,7 +67,7 @@ class NameChanges:
         with suppress(NotFound, Refused):
             self._overlay.refresh_content(located(self._view.store(store_id), number))
 
-    def settled(self, seqs: Sequence[int], arrived: Sequence[Arrived]) -> None:
+    def settled(self, seqs: Sequence[int], arrived: Sequence[Flush]) -> None:
         """The database has these changes, and the contents that came with them."""
         self._overlay.settle(seqs)
         self._leases.settled(seqs)
@@ -75,12 +75,13 @@ class NameChanges:
             if self._overlay.overrides(one.file.ino):
                 self._show_content(one)
 
-    def _show_content(self, arrived: Arrived) -> None:
+    def _show_content(self, arrived: Flush) -> None:
         """Other changes of the file are still under way: what the overlay shows of it for their sake has this content
         from now on, and the time that the file has now."""
+        assert arrived.frozen is not None
         file = arrived.file
         try:
-            time_ns = max(arrived.time_ns, self._overlay.get(file.ino).ctime_ns)
+            time_ns = max(arrived.frozen.time_ns, self._overlay.get(file.ino).ctime_ns)
         except (NotFound, Refused):
             return  # removed, and the removal is under way
         operation = feed_pb2.TreeOperation(time_nanoseconds=time_ns)

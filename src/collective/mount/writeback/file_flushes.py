@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import defaultdict
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -47,12 +47,13 @@ LAST_PAUSE_SECONDS = 5.0
 SCANNED_PER_SECOND = 10_000  # uploads, by `is_stalled`: each waiting recall asks after each failed upload
 
 
-class Arrived(NamedTuple):
-    """A content that the home's database shows, last changed at the wall time `time_ns`."""
+class Settled(NamedTuple):
+    """The records that count no more, and the contents that the home's database shows with them. `has_surprises`: an
+    operation did not end as it was asked."""
 
-    file: DirtyFile
-    content: feed_pb2.Content
-    time_ns: int
+    seqs: list[int]
+    arrived: Sequence[Flush] = ()
+    has_surprises: bool = False
 
 
 @dataclass
@@ -89,20 +90,17 @@ class Contents:
         self._queue_of = queue_of
         self._began = began
         self._under_way: dict[int, Flush] = {}  # by ino
-        self._asked: dict[int, Flush] = {}
+        self._journalled: dict[Queued, Flush] = {}  # those that wait for their answer
         self._tasks: asyncio.TaskGroup | None = None
         self._gates = {most_bytes: asyncio.Semaphore(count) for most_bytes, count in UPLOADS_AT_ONCE.items()}
         self._small_reads = Batcher[Parts, None](self._read_together, GATHER_SECONDS)
         self._retries = RetryQueues(FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS)
         self._stalls = defaultdict[StoreQueue, _Stall](_Stall)
         self._overdue: dict[int, list[int]] = {}
-        self.arrived: list[Arrived] = []
-        """In the batch that is being settled."""
         self.problems: dict[int, CollectiveError] = {}
         """What the last attempt to upload a file's content met, when trying again may not help; reported once."""
         self.waiting: dict[int, CollectiveError] = {}
         """Why contents are not sent, by ino, for as long as that is so."""
-        self._left: dict[int, CollectiveError] = {}  # why no home takes a file's content, by ino
         self._damaged: set[DirtyFile] = set()  # `waiting` for `retry_damaged`, with nothing under way
         self._made_anew: set[int] = set()  # whose last content was not taken, and is uploaded once more
 
@@ -111,36 +109,41 @@ class Contents:
     def ask(self, file: DirtyFile, *, growing: bool = False, last: bool = False, place: int | None = None) -> None:
         """Ask for the file's present content to be sent. Returns at once; nothing happens when nothing is to be sent.
         `place`: the seq of the change that it comes after, when that is not the newest one."""
-        if file.unowned or not (file.records or (file.provisional and (last or not file.writers))):
+        if not _has_unsent(file, last=last):
             return
-        if file.ino in self._left:
-            self.problems[file.ino] = self._left[file.ino]
+        ahead = self._under_way.get(file.ino)
+        refusal = ahead.item.refusal if ahead is not None else None
+        problem = self.waiting[file.ino] if file in self._damaged else refusal
+        if problem is not None:
+            self.problems[file.ino] = problem.bare()
             return
-        if file in self._damaged:
-            self.problems[file.ino] = self.waiting[file.ino].bare()
+        if ahead is None:
+            file.mark()
+            if not (last and self._into_create(file)):
+                self._begin(self._queue_up(file, place, growing=growing, last=last))
             return
-        if growing and file.ino in self._under_way:
+        if growing:
             return  # one at a time is what the writer can be slowed down to
-        if file.ino in self._under_way and (turn := self._under_way[file.ino].turn) is not None:
-            turn.set()  # a program may wait for the result
+        if ahead.turn is not None:
+            ahead.turn.set()  # a program may wait for the result
         has_changed = not file.is_marked
         file.mark()
-        asked = self._asked.get(file.ino)
-        if asked is not None:
-            asked.last = asked.last or last
-            if has_changed and asked.item.ticket != asked.queue.schedule.last:
-                asked.move_behind(self._journal.last_seq)
-                self._let_pass_if_stuck(asked)
+        if (asked := ahead.following) is None:
+            ahead.following = self._queue_up(file, place, growing=False, last=last)
             return
-        if last and file.ino not in self._under_way and self._into_create(file):
-            return
+        asked.last = asked.last or last
+        if has_changed and asked.item.ticket != asked.queue.schedule.last:
+            asked.move_behind(self._journal.last_seq)
+            if file.ino in self.waiting:
+                asked.let_pass()
+
+    def _queue_up(self, file: DirtyFile, place: int | None, *, growing: bool, last: bool) -> Flush:
         place = self._journal.last_seq if place is None else place
         flush = Flush(file, self._queue_of(file.store_id), Queued([], None), place, growing, last)
         flush.queue_up()
-        self._let_pass_if_stuck(flush)
-        self._asked[file.ino] = flush
-        if file.ino not in self._under_way:
-            self._begin(file.ino)
+        if file.ino in self.waiting:
+            flush.let_pass()
+        return flush
 
     def retry_damaged(self) -> None:
         """Ask again for the contents whose bases were damaged: they may be repaired, or not needed any more."""
@@ -153,14 +156,11 @@ class Contents:
         self.problems.pop(file.ino, None)
         self.waiting.pop(file.ino, None)
 
-    def _let_pass_if_stuck(self, flush: Flush) -> None:
-        if flush.file.ino in self.waiting:
-            flush.let_pass()
-
     def flushes_of(self, ino: int) -> list[Flush]:
         """The contents of a file that are on their way, in the order of sending: only the first may be uploading, the
         other waits until that was answered."""
-        return [flush for flush in (self._under_way.get(ino), self._asked.get(ino)) if flush is not None]
+        ahead = self._under_way.get(ino)
+        return [flush for flush in (ahead, ahead and ahead.following) if flush is not None]
 
     def is_stalled(self, queue: StoreQueue, upto: int, *, is_late: bool) -> bool:
         """Whether all that is queued up to the ticket `upto` waits for uploads that found no room, or that are late.
@@ -185,8 +185,8 @@ class Contents:
         return queue.schedule.first_independent(tickets)
 
     def is_under_way(self, ino: int) -> bool:
-        """Whether a content of the file is being sent, or about to be."""
-        return ino in self._under_way or ino in self._asked
+        """Whether a content of the file is being sent."""
+        return ino in self._under_way
 
     def is_sending(self) -> bool:
         """Whether a content is being sent and nothing prevents it."""
@@ -195,46 +195,38 @@ class Contents:
     def drop(self, file: DirtyFile) -> list[int]:
         """The content is no longer wanted: what has not reached the coordinator is not sent. Returns the records that
         are not needed now: all of the file's, except those that its create would be sent again from."""
-        asked = self._asked.pop(file.ino, None)
-        if asked is not None:
-            asked.drop()
         self._forget_failure(file)
         self._made_anew.discard(file.ino)
-        flush = self._under_way.get(file.ino)
-        if self._left.pop(file.ino, None) is not None:
-            del self._under_way[file.ino]
-        if flush is not None and flush.is_awaited:
-            if flush.task is not None:
-                flush.task.cancel()
-            flush.drop()
-            del self._under_way[file.ino]
-            file.thaw()
-        elif flush is not None and flush.frozen is not None and flush.is_in_create:
-            return [seq for seq in file.records if seq > flush.frozen.upto]
+        if (flush := self._under_way.get(file.ino)) is not None:
+            flush.drop_following()
+            if flush.is_awaited or flush.item.refusal is not None:
+                del self._under_way[file.ino]
+            if flush.is_awaited:
+                if flush.task is not None:
+                    flush.task.cancel()
+                flush.drop()
+                file.thaw()
+            elif flush.frozen is not None and flush.is_in_create:
+                return [seq for seq in file.records if seq > flush.frozen.upto]
         return [*file.records, file.base_seq]
 
     def take_overdue(self, ino: int) -> list[int]:
-        """The records that the file's next base would have settled, when there will be none."""
+        """The records that wait for the file's next base record, which a full disk has delayed."""
         return self._overdue.pop(ino, [])
 
     # ------------------------------------------------------------ beginning
 
-    def _begin(self, ino: int) -> None:
+    def _begin(self, flush: Flush) -> None:
         """Freeze the content that was asked for."""
-        flush = self._asked.pop(ino, None)
-        if flush is None:
-            return
         file = flush.file
-        frozen = None
-        if not file.unowned and (file.records or (file.provisional and (flush.last or not file.writers))):
-            frozen = file.freeze(growing=flush.growing, provisional=not flush.last and bool(file.writers))
-        if frozen is None:
+        if _has_unsent(file, last=flush.last):
+            flush.frozen = file.freeze(growing=flush.growing, provisional=not flush.last and bool(file.writers))
+        if flush.frozen is None:
             flush.drop()  # it passes through, with nothing to send
             return
-        flush.frozen = frozen
+        flush.is_stored = not file.records
         self._began(file)
-        if not file.records:
-            flush.content = file.base.to_content()  # what was sent provisionally is final now
+        self._under_way[file.ino] = flush
         self._start(flush)
 
     def _into_create(self, file: DirtyFile) -> bool:
@@ -257,20 +249,8 @@ class Contents:
             return False
         queue.creates.pop(file.ino & NUMBER_MASK)
         fill_create(create.staged.operation.create, data, frozen.mtime_ns)
-        content = create.staged.operation.create.content
-        self.go_on(
-            Flush(
-                file,
-                queue,
-                create,
-                create_seq,
-                growing=False,
-                last=True,
-                frozen=frozen,
-                content=content,
-                seqs=[seq, create_seq],
-            )
-        )
+        create.seqs.append(seq)
+        self.expect_answer(Flush(file, queue, create, create_seq, growing=False, last=True, frozen=frozen))
         return True
 
     # ------------------------------------------------------------ the way of a content
@@ -287,7 +267,6 @@ class Contents:
                 await self._small_reads.close()
 
     def _start(self, flush: Flush) -> None:
-        self._under_way[flush.file.ino] = flush
         if self._tasks is None or flush.item.staged is not None:
             return  # `run` does it; or nothing is to be uploaded
         way = self._store(flush)
@@ -296,17 +275,27 @@ class Contents:
         except RuntimeError:  # another one met what none may meet: the mount ends, and the next one sends this
             way.close()
 
-    def go_on(self, flush: Flush) -> None:
-        """Continue with a content that is journalled; its item has the operation."""
-        flush.expect_answer(self._answered)
-        self._start(flush)
+    def expect_answer(self, flush: Flush) -> None:
+        """The content is journalled, and its item has the operation."""
+        self._under_way[flush.file.ino] = self._journalled[flush.item] = flush
 
-    def _answered(self, flush: Flush, answer: submit_pb2.OperationOutcome | CollectiveError) -> None:
-        """What became of the operation that carries a content."""
-        if isinstance(answer, CollectiveError):
-            self._not_taken(flush, answer)
-        else:
-            self._settle(flush)
+    def answered(self, queue: StoreQueue, batch: list[Queued]) -> Settled:
+        """End the flushes of a batch, and leave what no home takes."""
+        seqs: list[int] = []
+        arrived: list[Flush] = []
+        for item in batch:
+            flush = self._journalled.pop(item, None)
+            if flush is None:
+                if item.refusal is None:
+                    seqs += item.seqs
+                else:
+                    queue.leave(item, item.refusal)
+            elif item.refusal is None:
+                seqs += self._settle(flush)
+                arrived.append(flush)
+            else:
+                self._not_taken(flush, item.refusal)
+        return Settled(seqs, arrived, any(item.is_surprise for item in batch))
 
     async def _store(self, flush: Flush) -> None:
         """Upload the content, journal its operation and give that to the queue; tried again until it works."""
@@ -343,9 +332,10 @@ class Contents:
         file.thaw()
         if not file.base_limit:  # it was emptied meanwhile
             self._forget_failure(file)
-        elif file.ino not in self._asked:
+        elif flush.following is None:
             self._damaged.add(file)
-        self._begin(file.ino)
+        if flush.following is not None:
+            self._begin(flush.following)
 
     def _cannot_store(self, flush: Flush, error: CollectiveError) -> None:
         """Not now: others go on past it."""
@@ -358,8 +348,8 @@ class Contents:
         flush.queue.wake()
 
     async def _upload(self, flush: Flush, frozen: Frozen) -> submit_pb2.StagedOperation:
-        if flush.content is not None:
-            return self._staged(frozen, flush.content)
+        if flush.is_stored:
+            return self._staged(frozen, frozen.base.to_content())
         read = self._small_reads.submit if frozen.size_bytes <= SMALL_BYTES else self._journal.read_many
         plain = FrozenBytes(frozen, read, self._open_source, self._pace)
         try:
@@ -410,19 +400,17 @@ class Contents:
                 not frozen.provisional,
             )
         )
-        flush.content = staged.operation.set_content.content
-        flush.item.staged, flush.seqs = staged, [seq]
-        flush.expect_answer(self._answered)
+        flush.item.staged, flush.item.seqs = staged, [seq]
+        self.expect_answer(flush)
         flush.let_go()
 
     def _not_taken(self, flush: Flush, error: CollectiveError) -> None:
         """The content is prepared again, once, when chunks of it that existed are gone. Else it stays under way:
         reported at fsync, sent by the next mount."""
         ino = flush.file.ino
-        has_chunks = flush.content is not None and bool(flush.content.version_id)
-        if isinstance(error, Conflict) and has_chunks and ino not in self._made_anew:
+        if isinstance(error, Conflict) and flush.content.version_id and ino not in self._made_anew:
             self._made_anew.add(ino)
-            self._journal.settle(flush.seqs)
+            self._journal.settle(flush.item.seqs)
             self._over(flush)
             self.ask(flush.file, last=flush.last)
             return
@@ -430,22 +418,39 @@ class Contents:
         if flush.file.unowned:
             self._over(flush)
             return
-        self._left[ino] = self.problems[ino] = error.bare()
-        asked = self._asked.pop(ino, None)
-        if asked is not None:
-            asked.drop()
+        self.problems[ino] = error.bare()
+        flush.drop_following()
 
-    def _settle(self, flush: Flush) -> None:
-        """The home's database has the content; its records are settled with the batch."""
-        file, frozen = flush.file, flush.frozen
-        assert frozen is not None
-        assert flush.content is not None
+    def _settle(self, flush: Flush) -> list[int]:
+        """The home's database has the content, which is the file's base now. Returns the records to be settled."""
+        file = flush.file
         self._made_anew.discard(file.ino)
-        gone = [*file.settle(content_in(file.store_id, flush.content)), *flush.seqs]
-        self.arrived.append(Arrived(file, flush.content, frozen.time_ns))
-        self._base_after(file, gone)
-        flush.item.seqs = [seq for seq in gone if seq > 0]
+        gone = [*file.settle(content_in(file.store_id, flush.content)), *flush.item.seqs, *self.take_overdue(file.ino)]
+        try:
+            base_seq = self._journal.hold_base(file.to_record()) if file.dirty and not file.unowned else 0
+        except CollectiveError as error:
+            # what is known of the old base stays whole until the new one is written down
+            self._observer.warning("replay.base_waits", reason=error.message)
+            self._overdue[file.ino], gone = gone, []
+        else:
+            if file.base_seq > 0:
+                gone.append(file.base_seq)
+            file.base_seq = base_seq
         self._over(flush)
+        return gone
+
+    def _over(self, flush: Flush) -> None:
+        file = flush.file
+        self.waiting.pop(file.ino, None)
+        del self._under_way[file.ino]
+        if file.frozen is not None:
+            file.thaw()
+        if flush.following is not None:
+            self._begin(flush.following)
+        if file.provisional and not (file.records or file.writers):
+            self.ask(file, last=True)  # it was closed meanwhile
+        if not (file.dirty or file.busy or file.unowned or file.ino in self._under_way):
+            self._dirty.drop(file)
 
     # ------------------------------------------------------------ bases
 
@@ -480,32 +485,7 @@ class Contents:
             self._journal.settle([file.base_seq])
             self._dirty.drop(file)
 
-    def _base_after(self, file: DirtyFile, gone: list[int]) -> None:
-        """The base record that fits the file after a flush; `gone` becomes what may be settled with it."""
-        gone += self._overdue.pop(file.ino, [])
-        if not file.dirty or file.unowned:
-            gone.append(file.base_seq)
-            file.base_seq = 0
-            return
-        before = file.base_seq
-        try:
-            file.base_seq = self._journal.hold_base(file.to_record())
-            gone.append(before)
-        except CollectiveError as error:
-            # what is known of the old base stays whole until the new one is written down
-            self._observer.warning("replay.base_waits", reason=error.message)
-            self._overdue[file.ino] = gone[:]
-            gone.clear()
 
-    def _over(self, flush: Flush) -> None:
-        file = flush.file
-        self.waiting.pop(file.ino, None)
-        if self._under_way.get(file.ino) is flush:
-            del self._under_way[file.ino]
-        if file.frozen is not None:
-            file.thaw()
-        self._begin(file.ino)
-        if file.provisional and not (file.records or file.writers):
-            self.ask(file, last=True)  # it was closed meanwhile
-        if not (file.dirty or file.busy or file.unowned or file.ino in self._under_way):
-            self._dirty.drop(file)
+def _has_unsent(file: DirtyFile, *, last: bool) -> bool:
+    """Whether the file has changes to send, or a provisional content that becomes final now."""
+    return not file.unowned and (bool(file.records) or (file.provisional and (last or not file.writers)))

@@ -3,22 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from dataclasses import dataclass, field
-from functools import partial
 
 from collective.catalog.tree.namespace import NUMBER_MASK
-from collective.core.errors import CollectiveError
 from collective.mount.writeback.dirty_files import DirtyFile, Frozen
 from collective.mount.writeback.ordering import Keys
 from collective.mount.writeback.send_queue import Queued, StoreQueue
-from collective.wire import feed_pb2, submit_pb2
+from collective.wire import feed_pb2
 
 
 @dataclass(eq=False, slots=True)
 class Flush:
     """One content of one file. `growing`: leave the chunk that is being written; `last`: the file was closed. When a
-    create takes it along, `item` is the create's. `seqs` are the journal's records of the operation that brings it.
+    create takes it along, `item` is the create's.
 
     A file that is replaced before its content was sent has nothing to send any more. Its place in the queue is kept all
     the same until the content that `replaced_by` names can go, else others would see an empty file meanwhile.
@@ -31,8 +28,8 @@ class Flush:
     growing: bool
     last: bool
     frozen: Frozen | None = None
-    content: feed_pb2.Content | None = None
-    seqs: list[int] = field(default_factory=list)
+    is_stored: bool = False  # the library has the content as a provisional one, which only becomes final
+    following: Flush | None = None  # the file's next content, which waits until this one is answered
     task: asyncio.Task[None] | None = None
     turn: asyncio.Event | None = None  # set when its failed upload may be retried
     dropped: bool = False
@@ -56,6 +53,12 @@ class Flush:
         """Whether the file's create takes it along."""
         return self.item.staged is not None and self.item.staged.operation.HasField("create")
 
+    @property
+    def content(self) -> feed_pb2.Content:
+        """Once it is uploaded."""
+        assert self.item.staged is not None
+        return content_of(self.item.staged.operation)
+
     def move_behind(self, place: int) -> None:
         """The content that is frozen next comes after everything queued so far; `place` is the seq of the newest
         change. Its earlier place passes through, with nothing to send."""
@@ -67,11 +70,6 @@ class Flush:
         """Take a place in the queue; a content that is complete holds what comes after it."""
         self.queue.add(self.item, Keys((self.file.ino & NUMBER_MASK,)), ready=False, holds=not self.growing)
 
-    def expect_answer(self, answered: Callable[[Flush, submit_pb2.OperationOutcome | CollectiveError], None]) -> None:
-        """The flush settles all records that belong to its operation, when that is `answered`."""
-        self.item.answered = partial(answered, self)
-        self.item.seqs = []
-
     def let_pass(self) -> None:
         """The content cannot be sent soon: what was queued after it goes on."""
         self.queue.let_pass(self.item)
@@ -82,6 +80,11 @@ class Flush:
         self.queue.make_ready(self.item)
         for item in emptied:
             self.queue.make_ready(item, self.item)
+
+    def drop_following(self) -> None:
+        if self.following is not None:
+            self.following.drop()
+            self.following = None
 
     def drop(self) -> None:
         """The content is not wanted any more."""
@@ -97,3 +100,8 @@ class Flush:
             self.emptied = []
         else:
             self.let_go()
+
+
+def content_of(operation: feed_pb2.TreeOperation) -> feed_pb2.Content:
+    """What the operation of a flush carries."""
+    return operation.create.content if operation.HasField("create") else operation.set_content.content

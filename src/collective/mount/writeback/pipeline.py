@@ -31,14 +31,14 @@ from collective.mount.journal.journal import THREAD_BYTES, Journal
 from collective.mount.journal.records import OperationRecord
 from collective.mount.library_interface import OpenSource
 from collective.mount.writeback.dirty_files import IN_FIRST_WRITE, DirtyFile, DirtyTable
-from collective.mount.writeback.file_flushes import Arrived, Contents
+from collective.mount.writeback.file_flushes import Contents, Settled
 from collective.mount.writeback.flush_reader import Pace
 from collective.mount.writeback.ordering import Keys, keys_of
 from collective.mount.writeback.recovery import take_up
 from collective.mount.writeback.send_queue import HOLD_SECONDS, Queued, StoreQueue
 from collective.mount.writeback.send_timing import SendTiming
 from collective.mount.writeback.unsent import Unsent
-from collective.wire import feed_pb2, submit_pb2
+from collective.wire import feed_pb2
 
 SYNC_SECONDS = 5.0
 TICK_SECONDS = 1.0
@@ -65,7 +65,7 @@ FOLLOWED_BYTES_PER_SECOND = 64 * KIB  # … or was sent as long ago as this rate
 class WriteBack:
     """The way of all changes. An async context manager: inside it the background work runs.
 
-    `on_settled` gets the seqs of records that the home's own database shows from now on. `may_rest`: whether the
+    `on_settled` gets what the home's own database shows from now on. `may_rest`: whether the
     journal is safe enough for what changes in a DataStore; it can be sent rarely then.
     """
 
@@ -78,7 +78,7 @@ class WriteBack:
         author: Author,
         clock: Clock,
         observer: Observer,
-        on_settled: Callable[[Sequence[int]], None],
+        on_settled: Callable[[Settled], None],
         may_rest: Callable[[bytes], bool],
     ) -> None:
         self._journal = journal
@@ -103,11 +103,6 @@ class WriteBack:
         """The journal with which a database is to be repaired if the program that changes it dies just now."""
 
     @property
-    def surprises(self) -> int:
-        """How many operations did not end as they were asked (conflicts, refusals)."""
-        return sum(queue.surprises for queue in self._queues.values())
-
-    @property
     def trouble(self) -> str:
         """Why something stays in the journal: no home takes it, or it cannot be sent now; or why the journal takes
         nothing more; "" when all is well."""
@@ -130,11 +125,6 @@ class WriteBack:
                 if not number or self._dirty.find(store_id, number) is None:  # else it was reported above
                     yield Unsent(store_id, number, operation, 0, failure)
 
-    @property
-    def arrived(self) -> Sequence[Arrived]:
-        """For `on_settled`: the contents that came with these records."""
-        return self._contents.arrived
-
     async def __aenter__(self) -> WriteBack:
         self._group = asyncio.TaskGroup()
         await self._group.__aenter__()
@@ -155,7 +145,7 @@ class WriteBack:
     def recover(self) -> Sequence[OperationRecord]:
         """Take up what earlier mounts left; once, before anything is changed. Returns the operations that the library
         does not show yet, in order, for the view; the dirty table is filled. Raises: Full, Unreachable (the disk)."""
-        return take_up(self._journal, self._dirty, self._contents, self._queue, self._queue_operation)
+        return take_up(self._journal, self._dirty, self._contents, self._queue)
 
     # ------------------------------------------------------------ changes
 
@@ -166,10 +156,12 @@ class WriteBack:
         name that it makes. Setting a dirty file's mtime counts over what was written before. Raises: Full, Unreachable
         (the disk); nothing happened then."""
         seq = self._journal.append_operation(store_id, operation, of_directory=of_directory)
-        item = self._queue_operation(store_id, operation, seq, of_directory, promised)
+        queue = self._queue(store_id)
+        item = queue.add_operation(seq, operation, of_directory=of_directory, promised=promised)
         if operation.HasField("create") and not of_directory:
-            self._queue(store_id).creates[operation.create.inode] = item
-        self._also_changes_content(store_id, operation)
+            queue.creates[operation.create.inode] = item
+        else:
+            self._also_changes_content(store_id, operation)
         return seq
 
     def _also_changes_content(self, store_id: bytes, operation: feed_pb2.TreeOperation) -> None:
@@ -337,7 +329,7 @@ class WriteBack:
         """Drop the file's unsent content."""
         file.unowned = True
         self._dirty.drop(file)
-        self._settled([*self._contents.drop(file), *self._contents.take_overdue(file.ino)])
+        self._settled(Settled([*self._contents.drop(file), *self._contents.take_overdue(file.ino)]))
 
     def abandon(self, file: DirtyFile) -> None:
         """As `discard`, and journalled at once: no removal says so after a crash."""
@@ -401,9 +393,7 @@ class WriteBack:
                     try:
                         await self.flush(store_id, file.ino)
                     except CollectiveError as error:
-                        self._contents.problems[file.ino] = (
-                            error.bare()
-                        )  # it is a writer's here, to be reported at fsync
+                        self._contents.problems[file.ino] = error.bare()  # for the writer's next fsync
                         raise
                     await asyncio.sleep(BUSY_SECONDS)
         except (CollectiveError, TimeoutError) as error:
@@ -489,23 +479,18 @@ class WriteBack:
         queue = self._queues.get(store_id)
         if queue is None:
             queue = self._queues[store_id] = StoreQueue(
-                store_id, self._committer, self._observer, self._journal.sync, self._settled
+                store_id, self._committer, self._observer, self._journal.sync, self._answered
             )
             if self._group is not None:
                 self._tasks.append(self._group.create_task(queue.run()))
         return queue
 
-    def _queue_operation(
-        self, store_id: bytes, operation: feed_pb2.TreeOperation, seq: int, of_directory: bool, promised: bool = False
-    ) -> Queued:
-        item = Queued([seq], submit_pb2.StagedOperation(operation=operation, promised=promised))
-        self._queue(store_id).add(item, keys_of(operation, of_directory=of_directory))
-        return item
-
     def _began(self, file: DirtyFile) -> None:
         self._timing.began(file, self._clock.monotonic())
 
-    def _settled(self, seqs: list[int]) -> None:
-        self._journal.settle(seqs)
-        self._on_settled(seqs)
-        self._contents.arrived.clear()
+    def _answered(self, queue: StoreQueue, batch: list[Queued]) -> None:
+        self._settled(self._contents.answered(queue, batch))
+
+    def _settled(self, settled: Settled) -> None:
+        self._journal.settle(settled.seqs)
+        self._on_settled(settled)

@@ -22,22 +22,17 @@ from collective.mount.journal.records import (
 )
 from collective.mount.writeback.dirty_files import IN_FIRST_WRITE, DirtyFile, DirtyTable
 from collective.mount.writeback.file_flushes import Contents
-from collective.mount.writeback.flush import Flush
+from collective.mount.writeback.flush import Flush, content_of
 from collective.mount.writeback.flush_reader import read_journal
 from collective.mount.writeback.ordering import Keys, keys_of
 from collective.mount.writeback.send_queue import Queued, StoreQueue
 from collective.wire import feed_pb2, submit_pb2
 
 Changes = Mapping[int, Sequence[WriteRecord | TruncateRecord]]  # by ino, in order
-QueueOperation = Callable[[bytes, feed_pb2.TreeOperation, int, bool], Queued]
 
 
 def take_up(
-    journal: Journal,
-    dirty: DirtyTable,
-    contents: Contents,
-    queue_of: Callable[[bytes], StoreQueue],
-    queue_operation: QueueOperation,
+    journal: Journal, dirty: DirtyTable, contents: Contents, queue_of: Callable[[bytes], StoreQueue]
 ) -> Sequence[OperationRecord]:
     """Queue everything live and fill the dirty table; the operations, in order. Raises: Full, Unreachable."""
     operations = [record for record in journal.recovered if isinstance(record, OperationRecord)]
@@ -53,30 +48,31 @@ def take_up(
     steps: list[tuple[int, int, Callable[[], object]]] = []
     for record in operations:
         if record.seq not in merged:
-            step = partial(queue_operation, record.store_id, record.operation, record.seq, record.of_directory)
-            steps.append((record.seq, 0, step))
+            add = queue_of(record.store_id).add_operation
+            steps.append((record.seq, 0, partial(add, record.seq, record.operation, of_directory=record.of_directory)))
     places: dict[int, int] = {}
     for flush in flushes:
-        file = files.get(flush.ino)
+        queue, file = queue_of(flush.store_id), files.get(flush.ino)
+        item = Queued([flush.seq, flush.create_seq] if flush.create_seq else [flush.seq], flush.staged)
         if file is not None and file.frozen is not None and flush is newest[flush.ino]:
             places[flush.ino] = flush.place
-            steps.append((flush.place, 1, partial(_go_on, flush, file, contents, queue_of)))
-        else:
-            steps.append((flush.place, 1, partial(_send_again, flush, queue_of)))
+            resumed = Flush(file, queue, item, flush.place, growing=False, last=flush.last, frozen=file.frozen)
+            contents.expect_answer(resumed)
+        steps.append((flush.place, 1, partial(queue.add, item, keys_of(flush.staged.operation, of_directory=False))))
     for file in files.values():
         dirty.add(file)
         # a file is closed now; where it was closed before a rename, the content came before the rename
         last = max(file.records[-1] if file.records else file.upto, places.get(file.ino, 0))
         steps.append((last, 2, partial(contents.ask, file, last=True, place=last)))
     kept: list[tuple[DirtyFile, StoreQueue, Queued]] = []
-    for seq, store_id, number, heir in _replaced_unsent(operations, dirty):
+    for seq, store_id, number, successor in _replaced_unsent(operations, dirty):
         item = Queued([], None)
-        kept.append((heir, queue_of(store_id), item))
+        kept.append((successor, queue_of(store_id), item))
         steps.append((seq, -1, partial(kept[-1][1].add, item, Keys((number,)), ready=False)))
     for _, _, take_step in sorted(steps, key=itemgetter(0, 1)):
         take_step()
-    for heir, queue, item in kept:
-        sending = contents.flushes_of(heir.ino)
+    for successor, queue, item in kept:
+        sending = contents.flushes_of(successor.ino)
         if sending and sending[0].is_awaited:
             sending[0].emptied.append(item)
         else:
@@ -89,7 +85,7 @@ def _replaced_unsent(
 ) -> Iterator[tuple[int, bytes, int, DirtyFile]]:
     """Files that got a name and were replaced there by one whose content is still to be sent: the seq of their rename,
     DataStore, number, and that other file. Their own content may be gone: others must not see them empty meanwhile."""
-    heirs = {
+    successors = {
         (record.store_id, record.operation.rename.replaced_inode): record.operation.rename.inode
         for record in operations
         if not record.operation.rename.flags
@@ -100,11 +96,11 @@ def _replaced_unsent(
         if not number or (store_id, number) in seen or dirty.find(store_id, number) is not None:
             continue
         seen.add((store_id, number))
-        heir, passed = heirs.get((store_id, number)), {number}
-        while heir and heir not in passed and (file := dirty.find(store_id, heir)) is None:
-            passed.add(heir)
-            heir = heirs.get((store_id, heir))
-        if heir and heir not in passed and file is not None:
+        successor, passed = successors.get((store_id, number)), {number}
+        while successor and successor not in passed and (file := dirty.find(store_id, successor)) is None:
+            passed.add(successor)
+            successor = successors.get((store_id, successor))
+        if successor and successor not in passed and file is not None:
             yield record.seq, store_id, number, file
 
 
@@ -173,32 +169,5 @@ def _restore_files(journal: Journal, newest: Mapping[int, FlushRecord], changes:
 def _is_in_base(flush: FlushRecord, base: BaseRecord) -> bool:
     """Whether the flush brings nothing new. One that ends at the same write may: the file's last chunk, for example."""
     if flush.upto == base.upto:
-        return content_of_flush(flush).version_id == base.content.version_id
+        return content_of(flush.staged.operation).version_id == base.content.version_id
     return flush.upto < base.upto
-
-
-def content_of_flush(flush: FlushRecord) -> feed_pb2.Content:
-    """What a flush record's operation carries: in a content of its own, or in the create it went into."""
-    operation = flush.staged.operation
-    return operation.create.content if operation.HasField("create") else operation.set_content.content
-
-
-def _keys_of_flush(flush: FlushRecord) -> Keys:
-    return keys_of(flush.staged.operation, of_directory=False)
-
-
-def _seqs_of(flush: FlushRecord) -> list[int]:
-    return [flush.seq, flush.create_seq] if flush.create_seq else [flush.seq]
-
-
-def _go_on(record: FlushRecord, file: DirtyFile, contents: Contents, queue_of: Callable[[bytes], StoreQueue]) -> None:
-    queue = queue_of(record.store_id)
-    item = Queued([], record.staged)
-    flush = Flush(file, queue, item, record.place, growing=False, last=record.last, frozen=file.frozen)
-    flush.content, flush.seqs = content_of_flush(record), _seqs_of(record)
-    contents.go_on(flush)
-    queue.add(item, _keys_of_flush(record))
-
-
-def _send_again(record: FlushRecord, queue_of: Callable[[bytes], StoreQueue]) -> None:
-    queue_of(record.store_id).add(Queued(_seqs_of(record), record.staged), _keys_of_flush(record))

@@ -29,7 +29,7 @@ from collective.core.errors import CollectiveError, Conflict, Corrupt, Refused, 
 from collective.core.halving import in_halves
 from collective.core.observe import Observer
 from collective.mount.coordinator_interface import Committer
-from collective.mount.writeback.ordering import Keys, Schedule
+from collective.mount.writeback.ordering import Keys, Schedule, keys_of
 from collective.wire import feed_pb2, submit_pb2
 
 BATCH_OPERATIONS = 512  # what the coordinator commits in one transaction
@@ -40,27 +40,28 @@ HOLD_SECONDS = 30.0  # 3 GB at 100 MB/s; others see names late by as much while 
 PATIENCE_SECONDS = 2.0  # a recall of a lease is to be answered within 15, and the program that waits for it is a user's
 FIRST_PAUSE_SECONDS = 0.1
 LAST_PAUSE_SECONDS = 5.0
+SURPRISES = (submit_pb2.CONFLICT, submit_pb2.REFUSED, submit_pb2.MISSED)
 FOR_GOOD = (Refused, Corrupt, Conflict)  # of a call: about what is in it, and met again
 
 
 @dataclass(eq=False, slots=True)
 class Queued:
     """One operation. `seqs` are the journal's records that are settled with it; without `staged` (dropped meanwhile, or
-    nothing was left to send) it passes through unsent. `answered` is called for the flush whose content goes with it:
-    with the outcome, or why no home takes it. Of a file's create, `mtime_ns` is the time that later changes gave the
-    file."""
+    nothing was left to send) it passes through unsent. Of a file's create, `mtime_ns` is the time that later changes
+    gave the file."""
 
     seqs: list[int]
     staged: submit_pb2.StagedOperation | None
-    answered: Callable[[submit_pb2.OperationOutcome | CollectiveError], None] | None = None
     mtime_ns: int | None = None
     ticket: int = 0
+    refusal: CollectiveError | None = None  # once it is answered: why no home takes it
+    is_surprise: bool = False  # it was taken, and did not end as it was asked
 
 
 class StoreQueue:
     """One DataStore's queue. `sync_journal` is awaited before anything is sent (raises: Full, Unreachable): after a
     power cut a journal that is older than the library would send contents in conflict with their own successors.
-    `settled` gets the journal's seqs of a whole batch."""
+    `answered` gets each batch once all of it is answered."""
 
     def __init__(
         self,
@@ -68,13 +69,13 @@ class StoreQueue:
         committer: Committer,
         observer: Observer,
         sync_journal: Callable[[], Awaitable[None]],
-        settled: Callable[[list[int]], None],
+        answered: Callable[[StoreQueue, list[Queued]], None],
     ) -> None:
         self._store_id = store_id
         self._committer = committer
         self._observer = observer
         self._sync_journal = sync_journal
-        self._settled = settled
+        self._answered = answered
         self.schedule = Schedule()
         """For others to ask; only this queue changes it."""
         self._items: dict[int, Queued] = {}
@@ -85,11 +86,8 @@ class StoreQueue:
         self._since = 0.0  # … since then
         self._hurry = asyncio.Event()  # … and should be, at once
         self._took_seconds = 0.0  # until the last batch was answered
-        self._answered: asyncio.Future[None] | None = None
+        self._woken = asyncio.Event()
         self._waiters = 0
-        self._added = 0
-        self.surprises = 0
-        """How many operations did not end as they were asked."""
         self.failure: CollectiveError | None = None
         """Why the last attempt to send failed, None when it did not."""
         self.left: list[tuple[feed_pb2.TreeOperation, CollectiveError]] = []
@@ -107,12 +105,19 @@ class StoreQueue:
 
     def add(self, item: Queued, keys: Keys, *, ready: bool = True, holds: bool = False) -> None:
         """After everything added before. `ready`: it may be sent as it is. `holds`: see above."""
-        self._added += 1
         item.ticket = self.schedule.add(keys, ready=ready, holds=holds)
         self._items[item.ticket] = item
         if holds:
             self._holding.append((item.ticket, asyncio.get_running_loop().time()))
         self._look()
+
+    def add_operation(
+        self, seq: int, operation: feed_pb2.TreeOperation, *, of_directory: bool, promised: bool = False
+    ) -> Queued:
+        """As `add`, of the journal's record `seq`."""
+        item = Queued([seq], submit_pb2.StagedOperation(operation=operation, promised=promised))
+        self.add(item, keys_of(operation, of_directory=of_directory))
+        return item
 
     def let_pass(self, item: Queued) -> None:
         """It cannot be made ready soon: what was added after it goes on."""
@@ -152,19 +157,19 @@ class StoreQueue:
     ) -> None:
         """Return when none of these is queued any more; what may go goes at once, and soon also past contents, unless
         `is_patient`. Raises: what `check` does, which is asked now and then."""
-        waiting = [ticket for ticket in tickets if ticket in self._items]
+        waiting = self._items.keys() & tickets
         if not waiting:
             return
         self._waiters += 1
         patience = None if is_patient else PATIENCE_SECONDS
         try:
             self._look()
-            while any(ticket in self._items for ticket in waiting):
+            while not self._items.keys().isdisjoint(waiting):
                 if check is not None:
                     check()
                 try:
                     async with asyncio.timeout(patience):
-                        await self._next_answer()
+                        await self._woken.wait()
                 except TimeoutError:
                     self.pass_contents(0.0, max(waiting))
         finally:
@@ -174,12 +179,6 @@ class StoreQueue:
         """Raises: Unreachable when the last attempt to send failed."""
         if self.failure is not None:
             raise Unreachable(self.failure.message, self.failure.hint)
-
-    async def _next_answer(self) -> None:
-        """Return when a batch was answered, or could not be sent, or there was a `wake`."""
-        if self._answered is None:
-            self._answered = asyncio.get_running_loop().create_future()
-        await asyncio.shield(self._answered)
 
     def all_tickets(self) -> list[int]:
         return list(self._items)
@@ -204,8 +203,8 @@ class StoreQueue:
         loop = asyncio.get_running_loop()
         latest = self._since + LONGEST_SECONDS
         seen = 0
-        while not self._hurry.is_set() and self._added != seen and (left := latest - loop.time()) > 0:
-            seen = self._added
+        while not self._hurry.is_set() and self.schedule.last != seen and (left := latest - loop.time()) > 0:
+            seen = self.schedule.last
             try:
                 async with asyncio.timeout(min(max(QUIET_SECONDS, self._took_seconds), left)):
                     await self._hurry.wait()
@@ -215,10 +214,7 @@ class StoreQueue:
     def _take(self) -> list[Queued]:
         batch: list[Queued] = []
         size = 0
-        while len(batch) < BATCH_OPERATIONS and size < BATCH_BYTES:
-            taken = self.schedule.take(1)
-            if not taken:
-                break
+        while len(batch) < BATCH_OPERATIONS and size < BATCH_BYTES and (taken := self.schedule.take(1)):
             item = self._items[taken[0]]
             batch.append(item)
             if item.staged is not None:
@@ -229,30 +225,24 @@ class StoreQueue:
     async def _send(self, batch: list[Queued]) -> None:
         """Until each operation of the batch is answered."""
         sent = [item for item in batch if item.staged is not None]
-        outcomes: list[submit_pb2.OperationOutcome | CollectiveError] = []
-        async for _, answer in in_halves([item.staged for item in sent if item.staged is not None], self._submit):
-            outcomes += [answer] if isinstance(answer, CollectiveError) else answer
-        outcome_by_ticket = dict(zip((item.ticket for item in sent), outcomes, strict=True))
+        answers = [answered async for answered in in_halves(sent, self._submit)]
         # no `await` until all is settled: a crash finds all of a batch settled, or nothing
-        for item in sent:
-            outcome = outcome_by_ticket[item.ticket]
-            if item.answered is not None:
-                item.answered(outcome)
-            elif isinstance(outcome, CollectiveError):
-                self.leave(item, outcome)
-                item.seqs = []
-            if not isinstance(outcome, CollectiveError):
-                self._report_outcome(item, outcome)
+        for part, answer in answers:
+            if isinstance(answer, CollectiveError):
+                part[0].refusal = answer
+                continue
+            for item, outcome in zip(part, answer, strict=True):
+                if outcome.outcome in SURPRISES:
+                    self._surprised(item, outcome)
         for item in batch:
             del self._items[item.ticket]
-        self.schedule.finish(item.ticket for item in batch)
-        self._settled([seq for item in batch for seq in item.seqs])
+        self.schedule.finish([item.ticket for item in batch])
+        self._answered(self, batch)
         self.wake()
 
-    async def _submit(
-        self, operations: Sequence[submit_pb2.StagedOperation]
-    ) -> Sequence[submit_pb2.OperationOutcome] | CollectiveError:
+    async def _submit(self, items: Sequence[Queued]) -> Sequence[submit_pb2.OperationOutcome] | CollectiveError:
         """An outcome each, or why they are not taken like this; whatever else fails is tried again."""
+        operations = [item.staged for item in items if item.staged is not None]
         pause = Backoff(FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS)
         while True:
             try:
@@ -276,19 +266,13 @@ class StoreQueue:
         self._observer.error("replay.left", change=change, reason=error.message)
         self.left.append((item.staged.operation, error))
 
-    def _report_outcome(self, item: Queued, outcome: submit_pb2.OperationOutcome) -> None:
-        if outcome.outcome in (submit_pb2.CONFLICT, submit_pb2.REFUSED, submit_pb2.MISSED):
-            assert item.staged is not None
-            self.surprises += 1
-            self._observer.warning(
-                "replay.not_as_asked",
-                outcome=submit_pb2.Outcome.Name(outcome.outcome),
-                change=item.staged.operation.WhichOneof("change"),
-                reason=outcome.reason,
-            )
+    def _surprised(self, item: Queued, outcome: submit_pb2.OperationOutcome) -> None:
+        assert item.staged is not None
+        item.is_surprise = True
+        name, change = submit_pb2.Outcome.Name(outcome.outcome), item.staged.operation.WhichOneof("change")
+        self._observer.warning("replay.not_as_asked", outcome=name, change=change, reason=outcome.reason)
 
     def wake(self) -> None:
-        """Wake all that wait for an answer."""
-        if self._answered is not None and not self._answered.done():
-            self._answered.set_result(None)
-        self._answered = None
+        """All that wait in `finished` check again."""
+        self._woken.set()
+        self._woken.clear()
