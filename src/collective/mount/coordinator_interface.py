@@ -10,7 +10,7 @@ from __future__ import annotations
 import os
 from collections.abc import Awaitable, Callable, Collection, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Any, Protocol
 
 from collective.catalog import DataStore, VersionReference
 from collective.mount.library_interface import Space
@@ -23,19 +23,19 @@ May be called several times at once; the view is not touched after it returned o
 
 @dataclass(frozen=True)
 class Author:
-    """Who changes things through this mount: the member domain that operation ids carry, the federated address that
-    asked, and where 16 fresh random bytes come from."""
+    """Who changes things through this mount: the member domain that operation ids carry, and the federated address
+    that asked."""
 
     domain: str
     actor: str
-    random_bytes: Callable[[int], bytes] = os.urandom
 
-    def operation(self, time_ns: int) -> feed_pb2.TreeOperation:
-        """A fresh operation without a change, made at wall time `time_ns`: whatever identifies it is fixed now."""
+    def operation(self, time_ns: int, **change: Any) -> feed_pb2.TreeOperation:
+        """A fresh operation, made at wall time `time_ns`; its id is fixed now. `change`: such as `link=Link(…)`."""
         return feed_pb2.TreeOperation(
-            id=feed_pb2.OperationId(writer=self.domain, random=self.random_bytes(16)),
+            id=feed_pb2.OperationId(writer=self.domain, random=os.urandom(16)),
             actor=self.actor,
             time_nanoseconds=time_ns,
+            **change,
         )
 
 

@@ -26,7 +26,7 @@ from collective.mount.changes.commit_policy import Commits
 from collective.mount.changes.committed_changes import CommittedChanges
 from collective.mount.changes.content_leases import ContentLeases
 from collective.mount.changes.leases import Leases
-from collective.mount.changes.operations import InodeNumbers, OperationMaker
+from collective.mount.changes.operations import InodeNumbers
 from collective.mount.changes.store_rules import StoreRules
 from collective.mount.changes.tree_changes import TreeChanges
 from collective.mount.changes.view import LeasedNames, TreeView
@@ -97,7 +97,7 @@ class Writer:
             Commits(author.domain, self._names, self._overlay, self._committed, self._leases, committer),
             self._leases,
             InodeNumbers(self._lend_numbers),
-            OperationMaker(author),
+            author,
             self.files,
             self._rules,
             self._wall_ns,

@@ -23,14 +23,14 @@ from collective.mount.changes.operations import (
     AttributeChange,
     InodeNumbers,
     NewInode,
-    OperationMaker,
-    expect_content,
     inherited,
     with_storable_times,
 )
 from collective.mount.changes.store_rules import StoreRules
 from collective.mount.changes.trash import TrashPlaces
 from collective.mount.changes.view import TreeView
+from collective.mount.coordinator_interface import Author
+from collective.mount.writeback.flush import expect_content
 from collective.wire import feed_pb2
 
 MAXIMUM_NAME_BYTES = 255
@@ -65,7 +65,7 @@ class TreeChanges:
         commits: Commits,
         leases: Leases,
         numbers: InodeNumbers,
-        maker: OperationMaker,
+        author: Author,
         files: FilesByIno,
         rules: StoreRules,
         wall_ns: Callable[[], int],
@@ -74,7 +74,7 @@ class TreeChanges:
         self._leases = leases
         self._commits = commits
         self._numbers = numbers
-        self._maker = maker
+        self._author = author
         self._files = files
         self._rules = rules
         self._wall_ns = wall_ns
@@ -96,7 +96,11 @@ class TreeChanges:
         def plan() -> Planned:
             if self._standing(parent_ino, name) is not None:
                 raise OSError(errno.EEXIST, "the name is taken")
-            return self._maker.create(parent.number, name, number, made, self._wall_ns()), stat.S_ISDIR(made.mode)
+            now = self._wall_ns()
+            create = feed_pb2.Create(
+                parent=parent.number, name=name, inode=number, mtime_nanoseconds=now, **made._asdict()
+            )
+            return self._author.operation(now, create=create), stat.S_ISDIR(made.mode)
 
         ino = parent.ino - parent.number + number
         self._view.unborn.add(ino)
@@ -130,55 +134,45 @@ class TreeChanges:
                 raise OSError(errno.EEXIST, "the name is taken")
             self._rules.check_entry(store, node, None, (parent_ino, name))
             self._files.close_flushed(ino)
-            return self._maker.link(node.number, parent.number, name, self._wall_ns()), False
+            now = self._wall_ns()
+            link = feed_pb2.Link(inode=node.number, parent=parent.number, name=name, mtime_nanoseconds=now)
+            return self._author.operation(now, link=link), False
 
         await self._commits.commit(store, lambda: (key,), plan, exclusive=True)
         self._leases.added(key, name)
         return self._view.get(ino)
 
-    async def unlink(self, parent_ino: int, name: bytes) -> int:
-        """Remove a file's name; returns its ino."""
+    async def remove(self, parent_ino: int, name: bytes, *, of_directory: bool) -> Node:
+        """Unlink, rmdir. Returns the node as it was."""
         parent_ino = self._places.existing(parent_ino, name)
         parent = self._directory(parent_ino)
         store = self._view.writable_directory(parent)
         key = (store.feed_id, parent.number)
         removed = parent
 
+        def leased() -> Sequence[DirectoryKey]:
+            return self._with_replaced((key,), parent_ino, name) if of_directory else (key,)
+
         def plan() -> Planned:
             nonlocal removed
             removed = self._existing(parent_ino, name)
-            if stat.S_ISDIR(removed.mode):
+            if of_directory:
+                self._check_removable(removed, store)
+            elif stat.S_ISDIR(removed.mode):
                 raise OSError(errno.EISDIR, "a directory")
             self._view.check_taking(parent, removed)
             self._closed(store, removed)
             self._rules.check_removal(store, removed, (parent_ino, name))
             self._losing_name(removed)
-            operation = self._maker.unlink(parent.number, name, removed.number, self._wall_ns())
+            now = self._wall_ns()
+            unlink = feed_pb2.Unlink(parent=parent.number, name=name, inode=removed.number, mtime_nanoseconds=now)
+            operation = self._author.operation(now, unlink=unlink)
             self._expect_seen(store, removed, operation)
-            return operation, False
+            return operation, of_directory
 
-        await self._commits.commit(store, lambda: (key,), plan)
+        await self._commits.commit(store, leased, plan)
         self._leases.removed(key, name)
         self._lost_name(removed)
-        return removed.ino
-
-    async def rmdir(self, parent_ino: int, name: bytes) -> Node:
-        """Remove a directory; returns it as it was."""
-        parent_ino = self._places.existing(parent_ino, name)
-        parent = self._directory(parent_ino)
-        store = self._view.writable_directory(parent)
-        key = (store.feed_id, parent.number)
-        removed = parent
-
-        def plan() -> Planned:
-            nonlocal removed
-            removed = self._existing(parent_ino, name)
-            self._check_removable(removed, store)
-            self._view.check_taking(parent, removed)
-            return self._maker.unlink(parent.number, name, removed.number, self._wall_ns()), True
-
-        await self._commits.commit(store, lambda: self._with_replaced((key,), parent_ino, name), plan)
-        self._leases.removed(key, name)
         return removed
 
     async def rename(self, old: tuple[int, bytes], new: tuple[int, bytes], flags: int) -> Node | None:
@@ -214,17 +208,21 @@ class TreeChanges:
                 self._closed(store, standing)
             self._files.close_flushed(node.ino)
             self._rules.check_rename(store, (old, node), (new, standing), flags)
+            now = self._wall_ns()
+            rename = feed_pb2.Rename(
+                inode=node.number,
+                from_parent=parents[0].number,
+                from_name=old[1],
+                to_parent=parents[1].number,
+                to_name=new[1],
+                replaced_inode=standing.number if standing is not None else 0,
+                flags=flags,
+                mtime_nanoseconds=now,
+                ctime_nanoseconds=now,
+            )
+            operation = self._author.operation(now, rename=rename)
             if standing is not None and not flags & RENAME_EXCHANGE:
                 self._losing_name(standing)
-            operation = self._maker.rename(
-                node.number,
-                (parents[0].number, old[1]),
-                (parents[1].number, new[1]),
-                standing.number if standing is not None else 0,
-                flags,
-                self._wall_ns(),
-            )
-            if standing is not None and not flags & RENAME_EXCHANGE:
                 is_late = self._view.needs_upload(node) and self._leases.holds([(store.feed_id, standing.number)])
                 self._expect_seen(store, standing, operation, may_be_late=is_late)
             return operation, _is_of_directory(node, standing, flags)
@@ -268,7 +266,17 @@ class TreeChanges:
             return
 
         def plan() -> Planned:
-            return self._maker.set_attributes(node.number, asked, self._wall_ns()), stat.S_ISDIR(node.mode)
+            now = self._wall_ns()
+            change = feed_pb2.SetAttributes(
+                inode=node.number,
+                mode=asked.mode,
+                uid=asked.uid,
+                gid=asked.gid,
+                mtime_nanoseconds=asked.mtime_ns,
+                atime_nanoseconds=asked.atime_ns,
+                ctime_nanoseconds=now,
+            )
+            return self._author.operation(now, set_attributes=change), stat.S_ISDIR(node.mode)
 
         await self._commits.commit(store, tuple, plan)
 
@@ -291,7 +299,11 @@ class TreeChanges:
 
         def plan() -> Planned:
             check()
-            return self._maker.set_xattr(node.number, name, value, self._wall_ns()), False
+            now = self._wall_ns()
+            change = feed_pb2.SetXattr(
+                inode=node.number, name=name, value=value or b"", removed=value is None, ctime_nanoseconds=now
+            )
+            return self._author.operation(now, set_xattr=change), False
 
         await self._commits.commit(store, tuple, plan)
 
@@ -347,7 +359,7 @@ class TreeChanges:
     ) -> None:
         """A file that is changed before its removal is committed stays. That can happen in another member's DataStore,
         and to an operation that `may_be_late`: sent after its leases were given up."""
-        may_be_late = may_be_late or store.owner != self._maker.writer
+        may_be_late = may_be_late or store.owner != self._author.domain
         if may_be_late and (content := self._view.content_lost_with(lost)) is not None:
             expect_content(operation, lost.number, content)
 

@@ -199,8 +199,8 @@ class FileSystem:
     async def unlink(self, parent_ino: int, name: bytes) -> None:
         if name.endswith(DATABASE_LOGS) and self._may_be_used_elsewhere(parent_ino, name):
             raise OSError(errno.EBUSY, "a program at another mount may use it")
-        removed = await self._changing().unlink(parent_ino, name)
-        self._removed_name((parent_ino, name), removed)
+        removed = await self._changing().remove(parent_ino, name, of_directory=False)
+        self._removed_name((parent_ino, name), removed.ino)
 
     def _may_be_used_elsewhere(self, parent_ino: int, name: bytes) -> bool:
         """Whether a log is removed by who has just read its database and takes himself for the last, since he sees no
@@ -217,7 +217,7 @@ class FileSystem:
         return not is_ours and self._files.is_locked(database.ino)
 
     async def rmdir(self, parent_ino: int, name: bytes) -> None:
-        removed = await self._changing().rmdir(parent_ino, name)
+        removed = await self._changing().remove(parent_ino, name, of_directory=True)
         self._removed_name((parent_ino, name), removed.ino)
         self._removed_directories[removed.ino] = removed.without_name()
 

@@ -26,13 +26,12 @@ from collective.core.errors import CollectiveError, Conflict, Full, Unreachable
 from collective.core.layout import INLINE_LIMIT_BYTES
 from collective.core.observe import Observer
 from collective.core.sizes import KIB, MIB
-from collective.mount.changes.operations import OperationMaker, fill_create
 from collective.mount.coordinator_interface import Author, Committer, PlainContent
 from collective.mount.journal.journal import Journal
 from collective.mount.journal.records import FillRecord, FlushRecord
 from collective.mount.library_interface import OpenSource
 from collective.mount.writeback.dirty_files import DirtyFile, DirtyTable, Frozen, base_size
-from collective.mount.writeback.flush import Flush
+from collective.mount.writeback.flush import Flush, expect_content, fill_create
 from collective.mount.writeback.flush_reader import DamagedBase, FrozenBytes, Pace, Parts, read_journal
 from collective.mount.writeback.retry_queues import RetryQueues, cause_of
 from collective.mount.writeback.send_queue import Queued, StoreQueue
@@ -85,7 +84,7 @@ class Contents:
         self._committer = committer
         self._open_source = open_source
         self._pace = pace
-        self._maker = OperationMaker(author)
+        self._author = author
         self._observer = observer
         self._queue_of = queue_of
         self._began = began
@@ -372,14 +371,13 @@ class Contents:
         await self._journal.read_many([part for parts in contents for part in parts])
 
     def _staged(self, frozen: Frozen, content: feed_pb2.Content) -> submit_pb2.StagedOperation:
-        operation = self._maker.set_content(
-            frozen.ino & NUMBER_MASK,
-            content,
-            frozen.base.to_content(),
-            frozen.mtime_ns,
-            frozen.time_ns,
-            provisional=frozen.provisional,
-        )
+        operation = self._author.operation(frozen.time_ns)
+        change = operation.set_content
+        change.inode = frozen.ino & NUMBER_MASK
+        change.content.CopyFrom(content)
+        change.mtime_nanoseconds = frozen.mtime_ns
+        change.provisional = frozen.provisional
+        expect_content(operation, change.inode, frozen.base.to_content())
         return submit_pb2.StagedOperation(operation=operation)
 
     def _ready(self, flush: Flush, staged: submit_pb2.StagedOperation) -> None:

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass, field
 
+from blake3 import blake3
+
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.mount.writeback.dirty_files import DirtyFile, Frozen
 from collective.mount.writeback.ordering import Keys
@@ -105,3 +107,20 @@ class Flush:
 def content_of(operation: feed_pb2.TreeOperation) -> feed_pb2.Content:
     """What the operation of a flush carries."""
     return operation.create.content if operation.HasField("create") else operation.set_content.content
+
+
+def fill_create(create: feed_pb2.Create, data: bytes, mtime_ns: int) -> None:
+    """Have a create take a file's content along. After a crash the very same is made of what the journal holds."""
+    create.mtime_nanoseconds = mtime_ns
+    create.content.size_bytes = len(data)
+    create.content.inline = data
+
+
+def expect_content(operation: feed_pb2.TreeOperation, number: int, content: feed_pb2.Content) -> None:
+    """Have an operation done as it is only if the file has this content then."""
+    expected = operation.expectations.add().content
+    expected.inode = number
+    if content.version_id:
+        expected.version_id = content.version_id
+    else:
+        expected.inline_hash = blake3(content.inline).digest()

@@ -10,7 +10,6 @@ from collective.catalog import Inline
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.errors import CollectiveError
 from collective.core.layout import INLINE_LIMIT_BYTES
-from collective.mount.changes.operations import fill_create
 from collective.mount.journal.journal import Journal
 from collective.mount.journal.records import (
     BaseRecord,
@@ -22,7 +21,7 @@ from collective.mount.journal.records import (
 )
 from collective.mount.writeback.dirty_files import IN_FIRST_WRITE, DirtyFile, DirtyTable
 from collective.mount.writeback.file_flushes import Contents
-from collective.mount.writeback.flush import Flush, content_of
+from collective.mount.writeback.flush import Flush, content_of, fill_create
 from collective.mount.writeback.flush_reader import read_journal
 from collective.mount.writeback.ordering import Keys, keys_of
 from collective.mount.writeback.send_queue import Queued, StoreQueue
