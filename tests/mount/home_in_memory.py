@@ -229,7 +229,7 @@ class Mount:
 
     async def settled(self) -> None:
         """Everything that was changed is in the catalogue."""
-        await self.writing.drained()
+        await self.writing.write_back.wait()
 
 
 @asynccontextmanager

@@ -89,7 +89,7 @@ async def _send_all(writer: Writer, committer: CoordinatorClient, observer: Obse
     # not inside `writer`, which goes on sending for a while when it is left: a mount may be waiting for the journal
     async with writer.write_back, asyncio.TaskGroup() as group:
         connected = group.create_task(committer.run(writer))
-        await writer.drained()
+        await writer.write_back.wait()
         if left := writer.journal.unsettled_count:  # the next start tries again; until then no mount waits for this one
             observer.warning("heir.left", records=left, reason=writer.trouble)
         while writer.journal.unsettled_count:  # noqa: ASYNC110 - changes to damaged files are retried meanwhile

@@ -19,16 +19,16 @@ import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Protocol
 
 from collective.catalog.commit.preconditions import new_name
 from collective.catalog.models import DataStore
 from collective.catalog.tree.namespace import located
-from collective.catalog.tree.overlay import Overlay
 from collective.core.errors import Full, Unreachable
-from collective.mount.changes.committed_changes import CommittedChanges
+from collective.core.observe import Observer
 from collective.mount.changes.leases import DirectoryKey, Leases
+from collective.mount.changes.view import TreeView
 from collective.mount.coordinator_interface import Committer
+from collective.mount.writeback.pipeline import WriteBack
 from collective.wire import feed_pb2, submit_pb2
 
 Planned = tuple[feed_pb2.TreeOperation, bool] | None
@@ -40,46 +40,24 @@ LeasesWanted = Callable[[], Sequence[DirectoryKey]]
 """The directories that must not change under the plan, as far as they can be seen now."""
 
 
-class Recorder(Protocol):
-    """The journal as this module needs it."""
-
-    def record(
-        self, store: DataStore, operation: feed_pb2.TreeOperation, *, of_directory: bool, promised: bool = False
-    ) -> None:
-        """One record, kept by the operating system when this returns, and shown by the view from then on. `promised`:
-        its owner, another member, has reserved the name that it makes.
-
-        Raises: Full; then nothing was recorded.
-        """
-        ...
-
-    async def room(self) -> None:
-        """After `record` raised Full: return when it is worth another try. Raises: Full."""
-        ...
-
-    async def before(self, store_id: bytes, operation: feed_pb2.TreeOperation, *, of_directory: bool) -> None:
-        """Return when nothing that is on its way concerns what the operation names. Raises: Unreachable."""
-        ...
-
-
 class Commits:
     """Commits a change in one of three ways. `own_domain` is the member whose DataStores are changed under leases."""
 
     def __init__(
         self,
         own_domain: str,
-        recorder: Recorder,
-        overlay: Overlay,
-        committed: CommittedChanges,
+        view: TreeView,
+        write_back: WriteBack,
         leases: Leases,
         committer: Committer,
+        observer: Observer,
     ) -> None:
         self._own_domain = own_domain
-        self._recorder = recorder
-        self._overlay = overlay
-        self._committed = committed
+        self._view = view
+        self._write_back = write_back
         self._leases = leases
         self._committer = committer
+        self._observer = observer
 
     async def commit(
         self, store: DataStore, leased: LeasesWanted, plan: Plan, *, exclusive: bool = False
@@ -89,8 +67,8 @@ class Commits:
         own = store.owner == self._own_domain
         unanswered: feed_pb2.TreeOperation | None = None  # its owner may have committed it
         while True:
-            if unanswered is not None and self._committed.has_change(unanswered.id):
-                self._committed.refresh()
+            if unanswered is not None and self._view.committed.has_change(unanswered.id):
+                self._view.committed.refresh()
                 return unanswered
             keys = leased() if own else ()
             if not self._leases.holds(keys):
@@ -110,12 +88,25 @@ class Commits:
                 except Unreachable:
                     unanswered = planned[0]  # queued, and not exclusive (docs/reference/mount.md)
                     continue
-            try:
-                self._recorder.record(store, planned[0], of_directory=planned[1])
-            except Full:
-                await self._recorder.room()
-                continue
-            return planned[0]
+            if await self._record(store, *planned):
+                return planned[0]
+
+    async def _record(
+        self, store: DataStore, operation: feed_pb2.TreeOperation, of_directory: bool, *, promised: bool = False
+    ) -> bool:
+        """Journal the operation and show it, without waiting. False: the journal was full and has room now, so the plan
+        must run again. `promised`: its owner has reserved the name that it makes. Raises: Full."""
+        try:
+            seq = self._write_back.change(store.feed_id, operation, of_directory=of_directory, promised=promised)
+        except Full:
+            await self._write_back.journal.make_room()
+            return False
+        apply = self._view.overlay.apply_promised if promised else self._view.overlay.apply
+        if reason := apply(seq, store, operation, operation.time_nanoseconds):
+            # checked before, under the same rules: a user who sees this has found a bug
+            self._observer.error("mount.change_refused", reason=reason)
+            raise OSError(errno.EIO, reason)
+        return True
 
     async def _record_reserved(
         self, store: DataStore, planned: tuple[feed_pb2.TreeOperation, bool], plan: Plan
@@ -126,18 +117,14 @@ class Commits:
         place = new_name(operation)
         if place is None or operation.HasField("rename"):
             return False
-        if self._overlay.overrides_name(located(store, place[0]), place[1]):
+        if self._view.overlay.overrides_name(located(store, place[0]), place[1]):
             return False  # something on its way gives or takes that name
         if not await self._committer.reserve_name(store, operation):
             return False
         try:
             while True:
                 plan()  # the tree may have changed meanwhile; the reservation is for the first operation
-                try:
-                    self._recorder.record(store, operation, of_directory=of_directory, promised=True)
-                except Full:
-                    await self._recorder.room()
-                else:
+                if await self._record(store, operation, of_directory, promised=True):
                     return True
         except BaseException:
             await self._committer.give_up_name(store, operation)
@@ -154,13 +141,13 @@ class Commits:
         if planned is None:
             return None
         operation, of_directory = planned
-        await self._recorder.before(store.feed_id, operation, of_directory=of_directory)
+        await self._write_back.before(store.feed_id, operation, of_directory=of_directory)
         staged = submit_pb2.StagedOperation(operation=operation)
         (outcome,) = await self._committer.submit(store.feed_id, [staged], compare_and_set=True)
         if outcome.outcome in (submit_pb2.MISSED, submit_pb2.REFUSED):
             raise OSError(outcome.errno or errno.EACCES, outcome.reason or os.strerror(outcome.errno))
         if store.owner != self._own_domain:
-            self._committed.show(store, operation)
+            self._view.committed.show(store, operation)
         return operation
 
 

@@ -4,13 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import stat
-from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import NamedTuple
 
 from collective.catalog.models import Node
 from collective.core.errors import Unreachable
 from collective.core.timestamps import storable_ns
+from collective.mount.changes.leases import Leases
+from collective.mount.coordinator_interface import Committer
 
 RENAME_NO_REPLACE = 1
 RENAME_EXCHANGE = 2
@@ -62,20 +64,21 @@ BLOCK_COUNT = 1024  # a second of creating at full speed; what is left of a bloc
 
 
 class InodeNumbers:
-    """`lend(store_id, count)` gives a range, perhaps a shorter one."""
+    """A stock for each DataStore, leased from the coordinator in blocks."""
 
-    def __init__(self, lend: Callable[[bytes, int], Awaitable[range]]) -> None:
-        self._lend = lend
+    def __init__(self, committer: Committer, leases: Leases) -> None:
+        self._committer = committer
+        self._leases = leases
         self._blocks: dict[bytes, range] = {}
         self._locks: dict[bytes, asyncio.Lock] = {}
 
     async def take(self, store_id: bytes) -> int:
-        """A number that is not in use. Waits only when the block is used up. Raises: what `lend` raises;
-        Unreachable."""
+        """A number that is not in use. Waits only when the block is used up. Raises: Unreachable, Refused."""
         block = self._blocks.get(store_id)
         if not block:
+            lease = partial(self._committer.lease_numbers, store_id, BLOCK_COUNT)
             async with self._locks.setdefault(store_id, asyncio.Lock()):
-                block = self._blocks.get(store_id) or await self._lend(store_id, BLOCK_COUNT)
+                block = self._blocks.get(store_id) or await self._leases.past_outage(lease, may_be_elsewhere=True)
             if not block:
                 raise Unreachable("no inode numbers are to be had for this DataStore now")
         self._blocks[store_id] = block[1:]

@@ -23,8 +23,9 @@ from collective.catalog.state.kept_files import (
 from collective.catalog.tree.operations import RENAME_EXCHANGE
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError
-from collective.mount.changes.view import DirtyContents, TreeView
+from collective.mount.changes.view import TreeView
 from collective.mount.library_interface import Space
+from collective.mount.writeback.dirty_files import DirtyTable
 
 Place = tuple[int, bytes]
 """(ino of the folder, name)."""
@@ -39,7 +40,7 @@ LOOK_SECONDS = 0.25
 class StoreRules:
     """The limits of all DataStores, for one mount by the member `own_domain`."""
 
-    def __init__(self, reader: Reader, tree: TreeView, dirty: DirtyContents, own_domain: str, clock: Clock) -> None:
+    def __init__(self, reader: Reader, tree: TreeView, dirty: DirtyTable, own_domain: str, clock: Clock) -> None:
         self._reader = reader
         self._tree = tree
         self._dirty = dirty
@@ -142,10 +143,7 @@ class StoreRules:
         if more_bytes < 0:
             return
         deadline = self._clock.monotonic() + WAIT_SECONDS
-        while True:
-            left = self._left(store, self._own_domain, more_bytes)
-            if left is None:
-                return
+        while (left := self._left(store, more_bytes)) is not None:
             if not left.refuses(more_bytes):
                 self._quotas[store.feed_id].written_bytes += more_bytes
                 return
@@ -154,7 +152,7 @@ class StoreRules:
             await asyncio.sleep(LOOK_SECONDS)
             self._quotas[store.feed_id].is_stale = True
 
-    def _left(self, store: DataStore, member: str, more_bytes: int = 0) -> QuotaLeft | None:
+    def _left(self, store: DataStore, more_bytes: int = 0) -> QuotaLeft | None:
         if not (store.limits.quota_bytes or store.limits.member_quotas):
             return None  # else all files are counted
         now = self._clock.monotonic()
@@ -164,12 +162,13 @@ class StoreRules:
             quota.used = UsageBook().of(self._reader, store)
             quota.written_bytes = sum(max(0, one.grown_bytes) for one in self._dirty if one.store_id == store.feed_id)
             quota.stands_seconds = max(COUNTED_SECONDS, (self._clock.monotonic() - now) / COUNT_SHARE)
-        left = self._earlier.quota_left(self._reader, store, quota.used, member, more_bytes + quota.written_bytes)
+        more_bytes += quota.written_bytes
+        left = self._earlier.quota_left(self._reader, store, quota.used, self._own_domain, more_bytes)
         return left._replace(left_bytes=left.left_bytes - quota.written_bytes) if left is not None else None
 
     def space(self, space: Space, writable: Iterable[DataStore]) -> Space:
         """What `df` shows: no more than the quotas leave, where every DataStore that can be written to has one."""
-        lefts = [self._left(store, self._own_domain) for store in writable]
+        lefts = [self._left(store) for store in writable]
         known = [left for left in lefts if left is not None]
         if not known or len(known) < len(lefts):
             return space

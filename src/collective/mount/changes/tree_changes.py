@@ -31,6 +31,7 @@ from collective.mount.changes.trash import TrashPlaces
 from collective.mount.changes.view import TreeView
 from collective.mount.coordinator_interface import Author
 from collective.mount.writeback.flush import expect_content
+from collective.mount.writeback.pipeline import WriteBack
 from collective.wire import feed_pb2
 
 MAXIMUM_NAME_BYTES = 255
@@ -40,16 +41,10 @@ SHOWN_POLL_SECONDS = 0.01  # between two looks whether a compare-and-set change 
 
 
 class FilesByIno(Protocol):
-    """What open and changed files need to know about changes of names."""
+    """What changes of names need of `mount.files.open_files.OpenFiles`."""
 
+    def is_open(self, ino: int) -> bool: ...
     def close_flushed(self, ino: int) -> None: ...
-    def losing_last_name(self, ino: int) -> None:
-        """The file's last name is about to be removed: open handles keep the file. The removal may still fail."""
-        ...
-
-    def lost_last_name(self, ino: int) -> None:
-        """The file's last name was removed."""
-        ...
 
 
 class TreeChanges:
@@ -67,6 +62,7 @@ class TreeChanges:
         numbers: InodeNumbers,
         author: Author,
         files: FilesByIno,
+        write_back: WriteBack,
         rules: StoreRules,
         wall_ns: Callable[[], int],
     ) -> None:
@@ -76,6 +72,7 @@ class TreeChanges:
         self._numbers = numbers
         self._author = author
         self._files = files
+        self._write_back = write_back
         self._rules = rules
         self._wall_ns = wall_ns
         self._places = TrashPlaces(view.trash, view, self.make)
@@ -88,7 +85,7 @@ class TreeChanges:
             raise OSError(errno.ENAMETOOLONG, "a link's target has 4095 bytes at most")
         parent_ino = await self._places.for_new(parent_ino, name)
         parent = self._directory(parent_ino)
-        store = self._view.writable_directory(parent)
+        store = self._view.writable_store(parent, of_names=True)
         number = await self._numbers.take(store.feed_id)
         key = (store.feed_id, parent.number)
         made = inherited(new, parent)
@@ -103,14 +100,14 @@ class TreeChanges:
             return self._author.operation(now, create=create), stat.S_ISDIR(made.mode)
 
         ino = parent.ino - parent.number + number
-        self._view.unborn.add(ino)
+        self._view.leased.unborn.add(ino)
         try:
             await self._commits.commit(store, lambda: (key,), plan, exclusive=exclusive)
         except FileExistsError:
             await self._seen(parent_ino, name)
             raise
         finally:
-            self._view.unborn.discard(ino)
+            self._view.leased.unborn.discard(ino)
         self._leases.added(key, name)
         if stat.S_ISDIR(made.mode):
             self._leases.made((store.feed_id, number), key)
@@ -119,7 +116,7 @@ class TreeChanges:
     async def link(self, ino: int, parent_ino: int, name: bytes) -> Node:
         parent_ino = await self._places.for_new(parent_ino, name, ino)
         parent = self._directory(parent_ino)
-        store = self._view.writable_directory(parent)
+        store = self._view.writable_store(parent, of_names=True)
         key = (store.feed_id, parent.number)
 
         def plan() -> Planned:
@@ -146,7 +143,7 @@ class TreeChanges:
         """Unlink, rmdir. Returns the node as it was."""
         parent_ino = self._places.existing(parent_ino, name)
         parent = self._directory(parent_ino)
-        store = self._view.writable_directory(parent)
+        store = self._view.writable_store(parent, of_names=True)
         key = (store.feed_id, parent.number)
         removed = parent
 
@@ -183,8 +180,8 @@ class TreeChanges:
         old = self._places.existing(*old), old[1]
         new = await self._places.for_new(*new, old[0]), new[1]
         parents = self._directory(old[0]), self._directory(new[0])
-        store = self._view.writable_directory(parents[0])
-        if self._view.writable_directory(parents[1]).feed_id != store.feed_id:
+        store = self._view.writable_store(parents[0], of_names=True)
+        if self._view.writable_store(parents[1], of_names=True).feed_id != store.feed_id:
             raise OSError(errno.EXDEV, "a rename stays within its DataStore")
         keys = [(store.feed_id, parent.number) for parent in parents]
         replaced: Node | None = None
@@ -337,13 +334,14 @@ class TreeChanges:
             self._files.close_flushed(node.ino)
 
     def _losing_name(self, node: Node) -> None:
-        if node.link_count == 1 and not stat.S_ISDIR(node.mode):
-            self._files.losing_last_name(node.ino)
+        """Open handles keep a file whose last name is about to be removed. The removal may still fail."""
+        if node.link_count == 1 and self._files.is_open(node.ino):
+            self._view.overlay.keep(node.ino)
 
     def _lost_name(self, node: Node) -> None:
         """`node` as it was before."""
         if node.link_count == 1 and not stat.S_ISDIR(node.mode):
-            self._files.lost_last_name(node.ino)
+            self._write_back.removed(node.ino, is_open=self._files.is_open(node.ino))
 
     async def _lease_replaced(self, store: DataStore, old: tuple[int, bytes], new: tuple[int, bytes]) -> None:
         """A rename that waits for an upload expects the content that it replaces. The lease on that content brings in

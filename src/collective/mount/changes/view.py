@@ -12,9 +12,9 @@ from __future__ import annotations
 
 import errno
 import stat
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from math import inf
-from typing import Protocol
 
 from collective.catalog import Reader
 from collective.catalog.models import DataStore, Node
@@ -24,37 +24,18 @@ from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.catalog.tree.overlay import Overlay
 from collective.core.errors import NotFound, Refused
 from collective.core.layout import INLINE_LIMIT_BYTES
+from collective.mount.changes.committed_changes import CommittedChanges
 from collective.mount.changes.leases import DirectoryKey, Leases
 from collective.mount.changes.operations import AttributeChange
 from collective.mount.changes.trash import Trash, is_trash
 from collective.mount.coordinator_interface import Committer
+from collective.mount.writeback.dirty_files import DirtyTable
+from collective.mount.writeback.file_flushes import Settled
+from collective.mount.writeback.flush import Flush
 from collective.wire import feed_pb2
 
 MAXIMUM_DEPTH = 1024  # no path is deeper (catalog/tree/operations)
-
-
-class DirtyContent(Protocol):
-    """A file whose content is being changed here (`mount.writeback.dirty_files.DirtyFile`)."""
-
-    store_id: bytes
-    size_bytes: int
-    mtime_ns: int
-    hole_bytes: int
-    writers: int
-
-    @property
-    def grown_bytes(self) -> int:
-        """Beyond what the library has of it."""
-        ...
-
-
-class DirtyContents(Protocol):
-    """All of them."""
-
-    def __len__(self) -> int: ...
-    def __iter__(self) -> Iterator[DirtyContent]: ...
-    @property
-    def get(self) -> Callable[[int], DirtyContent | None]: ...
+CONTENT_SEQ = 0  # no record of the journal has it
 
 
 class LeasedNames:
@@ -114,27 +95,30 @@ class TreeView:
     def __init__(
         self,
         library: Reader,
-        leased: LeasedNames,
-        overlay: Overlay,
-        dirty: DirtyContents,
+        leases: Leases,
+        dirty: DirtyTable,
         committer: Committer,
         own_domain: str,
+        now: Callable[[], float],
     ) -> None:
         self._own_domain = own_domain
         self.trash = Trash(self, own_domain.split(".")[0])
         self._names = library.tree
         self._datastores = library.datastores
-        self._leased = leased
-        self._overlay = overlay
+        self._leases = leases
+        self.leased = LeasedNames(library.tree, leases)
+        self.overlay = Overlay(self.leased)
+        self.committed = CommittedChanges(self.overlay, library.has_change, now)
         self._dirty = dirty
         self._committer = committer
         self._stores: dict[bytes, DataStore] = {}
         self._writable: dict[bytes | DirectoryKey, bool] = {}  # since the database changed; the owner judges anyway
         self._deletable: dict[DirectoryKey, bool] = {}
-        self.content = overlay.content
-        self.place_of = overlay.place_of
-        self.unborn = leased.unborn
-        """Numbers that nothing in the library has: no process is asked for them."""
+        self.root = library.tree.root
+        self.change_counter = library.tree.change_counter
+        self.content = self.overlay.content
+        self.place_of = self.overlay.place_of
+        leases.on_granted = self._granted
         self.refresh()
 
     def refresh(self) -> None:
@@ -143,29 +127,57 @@ class TreeView:
         self._deletable.clear()
         stores = self._datastores()
         self._stores = {store.feed_id: store for store in stores}
-        self._leased.refresh(stores)
+        self.leased.refresh(stores)
+
+    def _granted(self, store_id: bytes, number: int) -> None:
+        """A lease was granted. An unsent chmod or rename must not hide what its last holder wrote to the file."""
+        with suppress(NotFound, Refused):
+            self.overlay.refresh_content(located(self.store(store_id), number))
+
+    def settled(self, settled: Settled) -> None:
+        """Leave these changes of this mount to the database."""
+        self.committed.refresh()  # first: a folder that is shown from memory hides what the database has in it
+        self.overlay.settle(settled.seqs)
+        for flush in settled.arrived:
+            if self.overlay.overrides(flush.file.ino):
+                self._show_content(flush)
+        if settled.has_surprises:
+            self._leases.doubt_names()  # names are not what this mount made them
+
+    def _show_content(self, arrived: Flush) -> None:
+        """Other changes of the file are still under way: what the overlay shows of it for their sake has this content
+        from now on, and the time that the file has now."""
+        assert arrived.frozen is not None
+        file = arrived.file
+        try:
+            time_ns = max(arrived.frozen.time_ns, self.overlay.get(file.ino).ctime_ns)
+        except (NotFound, Refused):
+            return  # removed, and the removal is under way
+        operation = feed_pb2.TreeOperation(time_nanoseconds=time_ns)
+        operation.set_content.inode = file.ino & NUMBER_MASK
+        operation.set_content.content.CopyFrom(arrived.content)
+        operation.set_content.mtime_nanoseconds = file.mtime_ns
+        self.overlay.apply(CONTENT_SEQ, self.store(file.store_id), operation, time_ns)
+        self.overlay.settle((CONTENT_SEQ,))
 
     # ------------------------------------------------------------------ names
-
-    def root(self) -> Node:
-        return self._names.root()
 
     def get(self, ino: int) -> Node:
         if is_trash(ino):
             return self.trash.get(ino)
-        return self._live(self._overlay.get(ino))
+        return self._live(self.overlay.get(ino))
 
     def lookup(self, parent_ino: int, name: bytes) -> Node:
         if parent_ino == ROOT_INO and (trash := self.trash.of_user(name)) is not None:
             return trash
         if is_trash(parent_ino):
             return self.trash.lookup(parent_ino, name)
-        return self._live(self._overlay.lookup(parent_ino, name))
+        return self._live(self.overlay.lookup(parent_ino, name))
 
     def list(self, ino: int, after: bytes = b"", limit: int = 1000) -> Sequence[tuple[bytes, Node]]:
         if is_trash(ino):
             return self.trash.list(ino, after, limit)
-        entries = self._overlay.list(ino, after, limit)
+        entries = self.overlay.list(ino, after, limit)
         if not self._dirty:
             return entries
         return [(name, self._live(node)) for name, node in entries]
@@ -173,14 +185,11 @@ class TreeView:
     def parent(self, ino: int) -> int:
         if is_trash(ino):
             return self.trash.parent(ino)
-        place = self._overlay.place_of(ino)
+        place = self.overlay.place_of(ino)
         return place[0] if place is not None else self._names.parent(ino)
 
     def xattrs(self, ino: int) -> Mapping[bytes, bytes]:
-        return {} if is_trash(ino) else self._overlay.xattrs(ino)
-
-    def change_counter(self) -> int:
-        return self._names.change_counter()
+        return {} if is_trash(ino) else self.overlay.xattrs(ino)
 
     def _live(self, node: Node) -> Node:
         """With the size and time of a content that is being changed here."""
@@ -227,14 +236,16 @@ class TreeView:
         """Those that this home may write to as a whole."""
         return [store for store in self._stores.values() if not store.is_deleted and self._may_write_all(store)]
 
-    def writable_store(self, node: Node) -> DataStore:
-        """The DataStore a node lies in, which may be changed. Raises: PermissionError (EPERM: a folder that only leads
-        to DataStores), Refused (no WRITE where the node lies, or its key is not here)."""
-        return self._checked(node, of_names=False)
-
-    def writable_directory(self, node: Node) -> DataStore:
-        """As `writable_store`, for a directory in which names are to be added or removed."""
-        return self._checked(node, of_names=True)
+    def writable_store(self, node: Node, *, of_names: bool = False) -> DataStore:
+        """The DataStore a node lies in, which may be changed; `of_names`: names are to be added to a directory, or
+        removed. Raises: PermissionError (EPERM: a folder that only leads to DataStores), Refused (no WRITE where the
+        node lies, or its key is not here)."""
+        if node.store_id is None:
+            raise PermissionError(errno.EPERM, "this folder only leads to DataStores")
+        store = self.store(node.store_id)
+        if self._may_write_all(store) or (store.readable and self._may_write_at(store, node, of_names=of_names)):
+            return store
+        raise Refused(f"{store.owner} has not given WRITE here")
 
     def check_taking(self, directory: Node, taken: Node) -> None:
         """Check that a name may be removed from a directory: DELETE is needed for what another member made. Raises:
@@ -250,14 +261,6 @@ class TreeView:
         if not deletable:
             raise Refused(f"{store.owner} has not given DELETE here, and another member made this")
 
-    def _checked(self, node: Node, *, of_names: bool) -> DataStore:
-        if node.store_id is None:
-            raise PermissionError(errno.EPERM, "this folder only leads to DataStores")
-        store = self.store(node.store_id)
-        if self._may_write_all(store) or (store.readable and self._may_write_at(store, node, of_names=of_names)):
-            return store
-        raise Refused(f"{store.owner} has not given WRITE here")
-
     def _may_write_all(self, store: DataStore) -> bool:
         """Whether WRITE is given on a whole DataStore that can be read here."""
         writable = self._writable.get(store.feed_id)
@@ -267,7 +270,7 @@ class TreeView:
 
     def _may_write_at(self, store: DataStore, node: Node, *, of_names: bool) -> bool:
         """Whether WRITE is given on the folder, or one above it, that a node is or lies in."""
-        place = None if of_names else self._overlay.place_of(node.ino)
+        place = None if of_names else self.overlay.place_of(node.ino)
         folder = node.ino if place is None else place[0]
         key = (store.feed_id, folder)
         writable = self._writable.get(key)
@@ -279,7 +282,7 @@ class TreeView:
 
     def _path_in_store(self, ino: int) -> bytes:
         names: list[bytes] = []
-        while ino & NUMBER_MASK != ROOT_NUMBER and (place := self._overlay.place_of(ino)) is not None:
+        while ino & NUMBER_MASK != ROOT_NUMBER and (place := self.overlay.place_of(ino)) is not None:
             ino, name = place
             names.append(name)
         return b"/".join(reversed(names))
@@ -292,11 +295,7 @@ class TreeView:
         """What goes with the name of a file that has no other; None also while the library does not have it."""
         if not stat.S_ISREG(node.mode) or node.link_count != 1 or self._dirty.get(node.ino) is not None:
             return None
-        return self._overlay.content(node).to_content()
-
-    def keep(self, ino: int) -> None:
-        """A file about to lose its last name stays for those who have it open."""
-        self._overlay.keep(ino)
+        return self.overlay.content(node).to_content()
 
     def amend(self, node: Node, asked: AttributeChange, time_ns: int) -> None:
         """Change the attributes of an open file without a name: no other process will ever see them."""
@@ -304,16 +303,12 @@ class TreeView:
         fields = {name: value for name, value in given.items() if value is not None}
         if asked.mode is not None:
             fields["mode"] = stat.S_IFMT(node.mode) | stat.S_IMODE(asked.mode)
-        self._overlay.amend(node.ino, ctime_ns=time_ns, **fields)
+        self.overlay.amend(node.ino, ctime_ns=time_ns, **fields)
 
     def amend_xattr(self, node: Node, name: bytes, value: bytes | None, time_ns: int) -> None:
         """As `amend`, of an extended attribute; None takes it away."""
-        self._overlay.amend_xattr(node.ino, name, value)
-        self._overlay.amend(node.ino, ctime_ns=time_ns)
-
-    def forget(self, ino: int) -> None:
-        """No program has the file open any more."""
-        self._overlay.drop(ino)
+        self.overlay.amend_xattr(node.ino, name, value)
+        self.overlay.amend(node.ino, ctime_ns=time_ns)
 
     def is_below(self, ino: int, ancestor: int) -> bool:
         """Whether a directory is `ancestor` or lies below it."""
@@ -323,7 +318,7 @@ class TreeView:
                 return True
             if current is None:
                 return False
-            place = self._overlay.place_of(current)
+            place = self.overlay.place_of(current)
             current = place[0] if place is not None else None
         return True  # too deep to say: refused
 

@@ -1,4 +1,15 @@
-"""What programs write into files: into the journal at once, from there into the library (`WriteBack`)."""
+"""What programs write into files: into the journal at once, from there into the library (`WriteBack`).
+
+Of a home's mounts, one at a time may change a file. Another one asks for the file's lease; this one sends what it has,
+gives the lease up, and the other one continues from there. So two programs that append to one log at two mounts lose no
+line, however long they keep it open.
+
+    file made here, its create not sent     no other home knows it; the coordinator grants the lease with the create
+    every other                             asked for at the first change, kept until recalled
+
+A lease that cannot be had (the coordinator is away, its holder cannot send what it has) does not prevent writing: what
+does not fit then is kept under a conflict name, as between homes.
+"""
 
 from __future__ import annotations
 
@@ -12,12 +23,11 @@ from collective.catalog.models import DataStore, Node, VersionReference
 from collective.core.errors import NotFound, Refused, Unreachable
 from collective.core.layout import CHUNKS_PER_PAGE, INLINE_LIMIT_BYTES, MAX_CHUNK_SIZE_BYTES, MAX_VERSION_PAGES
 from collective.core.observe import Observer
-from collective.mount.changes.content_leases import ContentLeases
+from collective.mount.changes.leases import Leases
 from collective.mount.changes.store_rules import StoreRules
 from collective.mount.changes.view import TreeView
 from collective.mount.coordinator_interface import Committer
-from collective.mount.journal.journal import Journal
-from collective.mount.writeback.dirty_files import Base, DirtyFile, DirtyTable, base_size
+from collective.mount.writeback.dirty_files import Base, DirtyFile, base_size
 from collective.mount.writeback.extents import Piece
 from collective.mount.writeback.pipeline import WriteBack
 from collective.mount.writeback.storage_need import ChangedChunks
@@ -26,6 +36,7 @@ LEVEL_SECONDS = 10.0
 """How long an fsync in a DataStore whose usual level is `two` waits for the second home before it says so, loudly, and
 counts what survives a power failure as enough."""
 
+LEASE_SECONDS = 12.0  # longer than a holder may take to send what it has
 LARGE_BYTES = 1 << 38  # smaller files are within every limit
 REWRITE_SHARE = 2  # a document that is saved anew may have grown; room for so many times what it had is enough
 DATABASE_JOURNALS = (b"-journal", b"-wal")
@@ -38,53 +49,63 @@ BLOCK_BYTES = 4096  # the file system's, as `df` tells it
 
 
 class FileContents:
-    """The changed contents of one mount; its nodes are those that the view gives out. Open files use three of its
-    parts themselves: `dirty`, `leases` and `write_back`."""
+    """The changed contents of one mount; its nodes are those that the view gives out. `wall_ns` is the time of day."""
 
     def __init__(
         self,
         view: TreeView,
         rules: StoreRules,
-        leases: ContentLeases,
-        dirty: DirtyTable,
-        journal: Journal,
+        leases: Leases,
         write_back: WriteBack,
         committer: Committer,
+        wall_ns: Callable[[], int],
         observer: Observer,
     ) -> None:
         self._view = view
         self._rules = rules
-        self.leases = leases
-        self.dirty = dirty
-        self._journal = journal
+        self._leases = leases
+        self._dirty = write_back.dirty
+        self._journal = write_back.journal
         self.write_back = write_back
         self._committer = committer
+        self._wall_ns = wall_ns
         self._observer = observer
+        write_back.journal_of = self._journal_of
         self.is_open: Callable[[int], bool] = lambda ino: False
         self.alone: dict[str, int] = {}
         """How many fsyncs there were since one reached the second home, by path of a DataStore that asks for it."""
+
+    async def hold(self, node: Node) -> None:
+        """Return when the library has what other mounts of this home wrote to a file, and only this one changes it;
+        that holds until the caller's next `await`."""
+        if node.store_id is None or not node.link_count or self.write_back.is_new(node.store_id, node.number):
+            return
+        keys = ((node.store_id, node.number),)
+        if not self._leases.holds(keys) and self._leases.are_to_be_had:
+            with suppress(Unreachable):
+                await self._leases.acquire(keys, LEASE_SECONDS)
 
     def written(self, piece: Piece) -> bytes:
         """The bytes of a piece that lies in the journal. Raises: Corrupt, Unreachable (the disk fails)."""
         return self._journal.read(piece.seq, piece.skip, piece.end - piece.start)
 
-    async def write(self, node: Node, offset: int, data: bytes, time_ns: int) -> None:
+    async def write(self, node: Node, offset: int, data: bytes) -> None:
         """The data is in the journal when this returns. Raises: OSError (EFBIG, EDQUOT), Full."""
         end = offset + len(data)
         if not data:
             return
         await self._check_size(node, end)
         if _is_zeros(data) and self._has_zeros(node, offset, end):
-            await self._write_zeros(node, offset, end, time_ns)
+            await self._write_zeros(node, offset, end)
         else:
-            await self.write_back.write(self._begin(node), offset, data, time_ns)
+            await self.write_back.write(self._begin(node), offset, data, self._wall_ns())
 
     def _has_zeros(self, node: Node, start: int, end: int) -> bool:
         """Whether nothing is stored in [start, end)."""
-        file = self.dirty.get(node.ino)
+        file = self._dirty.get(node.ino)
         return file.has_zeros(start, end) if file is not None else start >= base_size(self._base(node))
 
-    async def _write_zeros(self, node: Node, offset: int, end: int, time_ns: int) -> None:
+    async def _write_zeros(self, node: Node, offset: int, end: int) -> None:
         """Zeros where nothing is stored: kept as the file's size alone.
 
         A program that reserves room writes one into each block where the mount has no call for it: the C library's
@@ -93,53 +114,49 @@ class FileContents:
         """
 
         def more() -> int:
-            file = self.dirty.get(node.ino)
+            file = self._dirty.get(node.ino)
             if file is None:
                 return end - base_size(self._base(node)) if node.link_count else 0
             return 0 if file.unowned else end - base_size(file.base) - file.chunks.changed_bytes
 
-        if offset - BLOCK_BYTES < (self.dirty.get(node.ino) or node).size_bytes < end:
+        if offset - BLOCK_BYTES < (self._dirty.get(node.ino) or node).size_bytes < end:
             await self.write_back.room_at_nodes(more)
         await self._journal.room(0)
         file = self._begin(node)
-        self.write_back.truncate(file, max(file.size_bytes, end), time_ns)
+        self.write_back.truncate(file, max(file.size_bytes, end), self._wall_ns())
 
-    async def truncate(self, node: Node, size_bytes: int, time_ns: int) -> None:
+    async def truncate(self, node: Node, size_bytes: int) -> None:
         """As `write`."""
         await self._check_size(node, size_bytes)
         if not size_bytes:
             await self._room_to_write_anew(node)
         await self._journal.room(0)
         file = self._begin(node)
-        self.write_back.truncate(file, size_bytes, time_ns)
-        self.dirty.need.reserved.cut(file.ino, size_bytes)
-        self.dirty.need.reserved.look(file.ino, size_bytes, file.hole_bytes, is_stored=False)
+        self.write_back.truncate(file, size_bytes, self._wall_ns())
+        self._dirty.need.reserved.cut(file.ino, size_bytes)
+        self._dirty.need.reserved.look(file.ino, size_bytes, file.hole_bytes, is_stored=False)
 
-    async def reserve(self, node: Node, start: int, end: int, time_ns: int, *, keep_size: bool) -> None:
+    async def reserve(self, node: Node, start: int, end: int, *, keep_size: bool) -> None:
         """Room for [start, end) is kept for the file, which becomes as long unless it is to keep its size. Raises: as
         `write`."""
         await self._check_size(node, end)
-        reserved = self.dirty.need.reserved
+        reserved = self._dirty.need.reserved
 
         def more() -> int:
-            file = self.dirty.get(node.ino) or node
+            file = self._dirty.get(node.ino) or node
             return reserved.more_for(node.ino, start, end, file.size_bytes, file.hole_bytes)
 
         await self._journal.room(0)
         if node.link_count:
             await self.write_back.room_at_nodes(more)
             reserved.reserve(node.ino, end, more())
-        file = self.dirty.get(node.ino) or node
+        file = self._dirty.get(node.ino) or node
         if end > file.size_bytes and not keep_size:
-            self.write_back.truncate(self._begin(node), end, time_ns)
-
-    def reserved_bytes(self, ino: int) -> int:
-        """Of the room that was reserved, what is not filled yet."""
-        return self.dirty.need.reserved.left_of(ino)
+            self.write_back.truncate(self._begin(node), end, self._wall_ns())
 
     def look_at_reserved(self) -> None:
         """Others may have removed or filled one of the files for which room is kept."""
-        reserved = self.dirty.need.reserved
+        reserved = self._dirty.need.reserved
         if (ino := reserved.next()) is not None:
             try:
                 node = self._view.get(ino)
@@ -148,7 +165,7 @@ class FileContents:
             except Refused:
                 return  # until the DataStore's key arrives
             else:
-                reserved.look(ino, node.size_bytes, node.hole_bytes, is_stored=self.dirty.get(ino) is None)
+                reserved.look(ino, node.size_bytes, node.hole_bytes, is_stored=self._dirty.get(ino) is None)
 
     async def _room_to_write_anew(self, node: Node) -> None:
         """Programs empty a file to write it anew (editors, `cp`). The old content keeps its place at the nodes, as an
@@ -156,7 +173,7 @@ class FileContents:
 
         Raises: Full.
         """
-        dirty = self.dirty.get(node.ino)
+        dirty = self._dirty.get(node.ino)
         in_library = dirty.base_limit if dirty is not None else node.size_bytes
         if not node.link_count or in_library <= INLINE_LIMIT_BYTES:
             return
@@ -168,7 +185,7 @@ class FileContents:
     async def _check_size(self, node: Node, size_bytes: int) -> None:
         """Raises: OSError (EFBIG) for a file that no version could hold, and EDQUOT."""
         if node.store_id is not None and node.link_count:
-            dirty = self.dirty.get(node.ino)
+            dirty = self._dirty.get(node.ino)
             more_bytes = size_bytes - (dirty.size_bytes if dirty is not None else node.size_bytes)
             if dirty is not None and more_bytes > 0 > dirty.grown_bytes:  # the quota still counts what was cut off
                 more_bytes = max(0, more_bytes + dirty.grown_bytes)
@@ -181,11 +198,11 @@ class FileContents:
     def _begin(self, node: Node) -> DirtyFile:
         """The file, about to be changed: no `await` may come before that, since only a change keeps it in the table,
         or takes it out again."""
-        file = self.dirty.get(node.ino)
+        file = self._dirty.get(node.ino)
         if file is None:
             assert node.store_id is not None, "a file lies in a DataStore"
             base = self._base(node)
-            file = self.dirty.begin(node.ino, node.store_id, base, node.mtime_ns)
+            file = self._dirty.begin(node.ino, node.store_id, base, node.mtime_ns)
             place = self._view.place_of(node.ino)
             file.for_recovery = place is not None and place[1].endswith(DATABASE_JOURNALS)
             if not node.link_count or (place is not None and self._is_shared_memory(*place)):
@@ -206,43 +223,27 @@ class FileContents:
         except NotFound:
             raise OSError(errno.ESTALE, "the file was removed elsewhere") from None
 
-    def journal_of(self, ino: int) -> DirtyFile | None:
+    def _journal_of(self, ino: int) -> DirtyFile | None:
         """The journal with which a database is to be repaired if the program that changes it dies just now."""
         if (place := self._view.place_of(ino)) is None:
             return None
         for suffix in DATABASE_JOURNALS:
             with suppress(NotFound, Refused):
-                journal = self.dirty.get(self._view.lookup(place[0], place[1] + suffix).ino)
+                journal = self._dirty.get(self._view.lookup(place[0], place[1] + suffix).ino)
                 if journal is not None and journal.size_bytes:
                     return journal
         return None
 
-    def losing_last_name(self, ino: int) -> None:
-        """Of a file that is open, which may still fail."""
-        self._view.keep(ino)
-
-    def lost_last_name(self, ino: int, *, is_open: bool) -> None:
-        """Nothing of the file is sent any more; while it is open, all of it can be read."""
-        self.dirty.need.reserved.release(ino)
-        (self.write_back.orphan if is_open else self.write_back.forget)(ino)
-
-    def forget(self, ino: int) -> None:
+    def released(self, ino: int) -> None:
         """No program has the file open any more."""
-        dirty = self.dirty.get(ino)
-        if dirty is not None and dirty.unowned:
-            self.write_back.forget(ino)
-        self._view.forget(ino)
+        self.write_back.released(ino)
+        self._view.overlay.drop(ino)
 
-    async def sync(self, ino: int | None) -> None:
-        """fsync: survives power loss, and holds the level its DataStore asks for. None: names only. Raises: Full, …"""
-        if ino is not None:
-            self.write_back.synced(ino)
+    async def sync(self, ino: int) -> None:
+        """fsync: survives power loss, and holds the level its DataStore asks for. Raises: Full, …"""
+        self.write_back.synced(ino)
         await self._journal.sync()
-        if ino is None:
-            return
-        problem = self.write_back.problem(ino)
-        if problem is not None:
-            raise problem
+        self.write_back.raise_problem(ino)
         try:
             node = self._view.get(ino)
         except NotFound:

@@ -12,7 +12,7 @@ A write is one journal record before the program that wrote goes on; `FileConten
 The kernel reports a close(2) twice: `flush` before the program goes on, `release` some time later, when no copy of
 the descriptor is left. A file is closed for good at its release, or, when a program that closed it renames or links it
 at once (write aside, then rename over), just before that: its content must not come after its new name. Nor may it come
-after other changes: what is closed and not released yet is sent before them as it is (`take_closing`).
+after other changes: what is closed and not released yet is sent before them as it is (`WriteBack.closing`).
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ from __future__ import annotations
 import errno
 import os
 import stat
-from collections.abc import AsyncIterator, Callable, Hashable, Iterable, Sequence
+from collections.abc import AsyncIterator, Callable, Hashable, Iterable
 from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
@@ -51,26 +51,18 @@ class OpenedFile(NamedTuple):
 
 
 class OpenFiles:
-    """All open files of a mount. `written` is None where nothing can be written, and `wall_ns`,
-    the time of day, is not asked then."""
+    """All open files of a mount. `written` is None where nothing can be written."""
 
-    def __init__(
-        self,
-        view: Names,
-        reader: ContentReader,
-        written: FileContents | None = None,
-        wall_ns: Callable[[], int] = lambda: 0,
-    ) -> None:
+    def __init__(self, view: Names, reader: ContentReader, written: FileContents | None = None) -> None:
         self._view = view
         self.reader = reader
         self._written = written
-        self._wall_ns = wall_ns
+        self._dirty = written.write_back.dirty.get if written is not None else lambda ino: None
         self._handles: HandleTable[FileHandle] = HandleTable()
         self._open: dict[int, OpenInode] = {}
         self.open_inos = self._open.keys()
         self._last_opened = LastOpened()
         self._ends = KnownEnds()
-        self._closing: dict[int, None] = {}  # closed, and not released yet
         self._kept: set[int] = set()  # those that keep the content from before
         self.is_locked: Callable[[int], bool] = lambda ino: False
         """Whether a program of this machine has locked the file."""
@@ -147,7 +139,7 @@ class OpenFiles:
         )
         opened.handles.add(handle)
         try:
-            dirty = self._written.dirty.get(node.ino) if self._written is not None else None
+            dirty = self._dirty(node.ino)
             if dirty is not None:
                 self._use_base(opened, dirty)
             elif node.link_count or opened.key is None:  # else removed while it was open: its content is the one it had
@@ -159,9 +151,7 @@ class OpenFiles:
 
     def unread(self, node: Node) -> VersionReference | None:
         """The library's content of a file that was not read here lately, if it lies in chunks."""
-        if not stat.S_ISREG(node.mode) or node.ino in self._open:
-            return None
-        if self._written is not None and self._written.dirty.get(node.ino) is not None:
+        if not stat.S_ISREG(node.mode) or node.ino in self._open or self._dirty(node.ino) is not None:
             return None
         contents = self._view.content(node)
         if isinstance(contents, Inline) or self._last_opened.had(node.ino, content_key(contents)):
@@ -180,12 +170,11 @@ class OpenFiles:
             return
         if opened.content is not None:
             self.reader.close(opened.content)
-        self._closing.pop(opened.ino, None)
         self._kept.discard(opened.ino)
         del self._open[opened.ino]
         self.on_closed(opened.ino)
         if self._written is not None:
-            self._written.forget(opened.ino)
+            self._written.released(opened.ino)
 
     def _counted(self, handle: FileHandle, *, writing: bool) -> None:
         """Whether the handle counts among those that may still write."""
@@ -207,26 +196,9 @@ class OpenFiles:
         if self._written is not None:
             self._written.write_back.end_rest(ino)
 
-    def losing_last_name(self, ino: int) -> None:
-        """The file's last name is about to be removed: open handles keep the file. The removal may still fail."""
-        if self.is_open(ino) and self._written is not None:
-            self._written.losing_last_name(ino)
-
-    def lost_last_name(self, ino: int) -> None:
-        """The file's last name was removed."""
-        if self._written is not None:
-            self._written.lost_last_name(ino, is_open=self.is_open(ino))
-
     def invalidate_pages(self, ino: int) -> None:
         """What was written here is not shown any more: the kernel drops its pages when the file is opened next."""
         self._last_opened.replaced(ino)
-
-    def take_closing(self) -> Sequence[int]:
-        """The files that were closed since the last call and may be released later."""
-        if not self._closing:
-            return ()
-        closing, self._closing = list(self._closing), {}
-        return closing
 
     def _look(self, opened: OpenInode, node: Node, counter: int) -> None:
         """From now on read the library's content of a file that is not dirty, at this state of the library; unless it
@@ -309,7 +281,7 @@ class OpenFiles:
         if not handle.direct:
             opened.cached_reads += 1
             opened.cached_end = max(opened.cached_end, offset + length)
-        dirty = self._written.dirty.get(opened.ino) if self._written is not None else None
+        dirty = self._dirty(opened.ino)
         if dirty is not None:
             self._use_base(opened, dirty)
             return await self._read_dirty(handle, dirty, offset, length)
@@ -365,12 +337,16 @@ class OpenFiles:
         self._counted(handle, writing=True)
         at_end = self._ends.wrote(opened.ino, offset, offset + len(data))
         is_append = handle.appends and (at_end or not _may_be_mapped(opened, offset))
-        await self._written.leases.hold(opened.node)
-        node = self._current_node(opened)
+        await self._written.hold(opened.node)
+        dirty = self._dirty(opened.ino)
+        if dirty is None:  # the first write after an upload
+            try:
+                opened.node = self._view.get(opened.ino)
+            except NotFound:
+                opened.node = self.node_of_removed(opened.ino)
         if is_append:  # the kernel's offset is the end as it saw it last: others may have appended since
-            dirty = self._written.dirty.get(opened.ino)
-            offset = dirty.size_bytes if dirty is not None else node.size_bytes
-        await self._written.write(node, offset, data, self._wall_ns())
+            offset = (dirty or opened.node).size_bytes
+        await self._written.write(opened.node, offset, data)
         opened.seen = CHANGED_HERE
         return opened.ino
 
@@ -400,7 +376,7 @@ class OpenFiles:
     async def truncate(self, node: Node, size_bytes: int) -> None:
         """Raises: OSError (EISDIR, EROFS), CollectiveError."""
         async with self.changing(node) as written:
-            await written.truncate(await self._held(node), size_bytes, self._wall_ns())
+            await written.truncate(await self._held(node), size_bytes)
             self._ends.cut(node.ino, size_bytes)
 
     async def preallocate(self, node: Node, mode: int, start: int, end: int) -> None:
@@ -413,10 +389,10 @@ class OpenFiles:
                     raise OSError(errno.EOPNOTSUPP, "so many zeros would have to be written")
                 for at in range(start, zeros_end, ZEROED_BYTES):
                     zeros = bytes(min(ZEROED_BYTES, zeros_end - at))
-                    await written.write(await self._held(node), at, zeros, self._wall_ns())
+                    await written.write(await self._held(node), at, zeros)
             if not mode & PUNCH_HOLE:
                 node, keep_size = await self._held(node), bool(mode & KEEP_SIZE)
-                await written.reserve(node, start, end, self._wall_ns(), keep_size=keep_size)
+                await written.reserve(node, start, end, keep_size=keep_size)
                 if end > node.size_bytes and not keep_size:
                     self._ends.cut(node.ino, end)
 
@@ -440,34 +416,21 @@ class OpenFiles:
     async def _held(self, node: Node) -> Node:
         """The file as it is, which no other mount changes until the caller's next `await`."""
         assert self._written is not None
-        await self._written.leases.hold(node)
+        await self._written.hold(node)
         with suppress(NotFound):  # removed while it is open: no other home changes it
             return self._view.get(node.ino)
         return node
 
     def reserved_bytes(self, ino: int) -> int:
         """Of the room that was reserved for a file, what is not filled yet."""
-        return self._written.reserved_bytes(ino) if self._written is not None else 0
-
-    def _current_node(self, opened: OpenInode) -> Node:
-        """The node below a file that is written to; asked of the names only for the first write after an upload."""
-        assert self._written is not None
-        if self._written.dirty.get(opened.ino) is None:
-            try:
-                opened.node = self._view.get(opened.ino)
-            except NotFound:
-                opened.node = self.node_of_removed(opened.ino)
-        return opened.node
+        return self._written.write_back.dirty.need.reserved.left_of(ino) if self._written is not None else 0
 
     def flush(self, number: int) -> None:
         """close(2). Raises: the error that the content met on its way to the library."""
         handle = self._handles.get(number)
         if handle.writes and self._written is not None:
             handle.flushed = True
-            self._closing[handle.opened.ino] = None
-            problem = self._written.write_back.problem(handle.opened.ino)
-            if problem is not None:
-                raise problem
+            self._written.write_back.closing(handle.opened.ino)
 
     async def fsync(self, number: int) -> None:
         """Raises: OSError, CollectiveError: what was written may not be safe."""
@@ -478,7 +441,7 @@ class OpenFiles:
     async def sync_names(self) -> None:
         """What was changed so far survives power loss. Raises: CollectiveError."""
         if self._written is not None:
-            await self._written.sync(None)
+            await self._written.write_back.journal.sync()
 
 
 def _may_be_mapped(opened: OpenInode, offset: int) -> bool:

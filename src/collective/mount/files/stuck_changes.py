@@ -18,7 +18,7 @@ from collective.core.errors import CollectiveError
 from collective.core.observe import Observer
 from collective.mount.changes.view import TreeView
 from collective.mount.files.open_files import OpenFiles
-from collective.mount.writeback.dirty_files import DirtyFile, DirtyTable
+from collective.mount.writeback.dirty_files import DirtyFile
 from collective.mount.writeback.flush_reader import DamagedBase
 from collective.mount.writeback.pipeline import WriteBack
 
@@ -28,11 +28,9 @@ FIRST_NUMBER = 10**9  # `pending` also lists the changes in the write queue, whi
 class StuckChanges:
     """Those of one mount."""
 
-    def __init__(
-        self, view: TreeView, dirty: DirtyTable, write_back: WriteBack, files: OpenFiles, observer: Observer
-    ) -> None:
+    def __init__(self, view: TreeView, write_back: WriteBack, files: OpenFiles, observer: Observer) -> None:
         self._view = view
-        self._dirty = dirty
+        self._dirty = write_back.dirty
         self._write_back = write_back
         self._files = files
         self._observer = observer

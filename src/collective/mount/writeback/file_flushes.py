@@ -246,7 +246,7 @@ class Contents:
             self._observer.warning("replay.upload_waits", reason=error.message, size_bytes=frozen.size_bytes)
             file.thaw()
             return False
-        queue.creates.pop(file.ino & NUMBER_MASK)
+        create.takes_content = False
         fill_create(create.staged.operation.create, data, frozen.mtime_ns)
         create.seqs.append(seq)
         self.expect_answer(Flush(file, queue, create, create_seq, growing=False, last=True, frozen=frozen))

@@ -81,8 +81,8 @@ class WriteBack:
         on_settled: Callable[[Settled], None],
         may_rest: Callable[[bytes], bool],
     ) -> None:
-        self._journal = journal
-        self._dirty = dirty
+        self.journal = journal
+        self.dirty = dirty
         self._committer = committer
         self._clock = clock
         self._observer = observer
@@ -91,6 +91,7 @@ class WriteBack:
         self._group: asyncio.TaskGroup | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self._writers: dict[int, int] = {}
+        self._closing: dict[int, None] = {}  # closed, and not released yet
         self._replaced: dict[DirtyFile, float] = {}  # until when their uploads go on, by the event loop's clock
         self._next_sync = 0.0
         self._pace = Pace(lambda: journal.space.half_full)
@@ -106,8 +107,8 @@ class WriteBack:
     def trouble(self) -> str:
         """Why something stays in the journal: no home takes it, or it cannot be sent now; or why the journal takes
         nothing more; "" when all is well."""
-        if self._journal.failure is not None:
-            return f"nothing can be written until the disk works again: {self._journal.failure.message}"
+        if self.journal.failure is not None:
+            return f"nothing can be written until the disk works again: {self.journal.failure.message}"
         queues = self._queues.values()
         left = [error for queue in queues for _, error in queue.left]
         failing = [queue.failure for queue in queues if queue.failure is not None]
@@ -115,14 +116,14 @@ class WriteBack:
 
     def unsent(self) -> Iterator[Unsent]:
         """What the library does not show yet, contents first."""
-        for file in self._dirty:
+        for file in self.dirty:
             if file.dirty and not file.unowned:
                 failure = self._contents.waiting.get(file.ino)
                 yield Unsent(file.store_id, file.ino & NUMBER_MASK, None, file.extents.size_bytes, failure)
         for store_id, queue in self._queues.items():
             for operation, failure in queue.unsent():
                 number = operation.set_content.inode
-                if not number or self._dirty.find(store_id, number) is None:  # else it was reported above
+                if not number or self.dirty.find(store_id, number) is None:  # else it was reported above
                     yield Unsent(store_id, number, operation, 0, failure)
 
     async def __aenter__(self) -> WriteBack:
@@ -145,7 +146,7 @@ class WriteBack:
     def recover(self) -> Sequence[OperationRecord]:
         """Take up what earlier mounts left; once, before anything is changed. Returns the operations that the library
         does not show yet, in order, for the view; the dirty table is filled. Raises: Full, Unreachable (the disk)."""
-        return take_up(self._journal, self._dirty, self._contents, self._queue)
+        return take_up(self.journal, self.dirty, self._contents, self._queue)
 
     # ------------------------------------------------------------ changes
 
@@ -155,11 +156,14 @@ class WriteBack:
         """A change of the tree: in the journal when this returns, with its seq. `promised`: its owner has reserved the
         name that it makes. Setting a dirty file's mtime counts over what was written before. Raises: Full, Unreachable
         (the disk); nothing happened then."""
-        seq = self._journal.append_operation(store_id, operation, of_directory=of_directory)
+        if self._closing:
+            self._send_closing()
+        seq = self.journal.append_operation(store_id, operation, of_directory=of_directory)
         queue = self._queue(store_id)
         item = queue.add_operation(seq, operation, of_directory=of_directory, promised=promised)
         if operation.HasField("create") and not of_directory:
             queue.creates[operation.create.inode] = item
+            item.takes_content = True
         else:
             self._also_changes_content(store_id, operation)
         return seq
@@ -167,8 +171,8 @@ class WriteBack:
     def _also_changes_content(self, store_id: bytes, operation: feed_pb2.TreeOperation) -> None:
         """What a queued change means to contents that are not sent yet."""
         if operation.rename.replaced_inode and not operation.rename.flags:
-            replaced = self._dirty.find(store_id, operation.rename.replaced_inode)
-            source = self._dirty.find(store_id, operation.rename.inode)
+            replaced = self.dirty.find(store_id, operation.rename.replaced_inode)
+            source = self.dirty.find(store_id, operation.rename.inode)
             if replaced is not None:
                 flushes = self._contents.flushes_of(source.ino) if source is not None else []
                 for flush in self._contents.flushes_of(replaced.ino):
@@ -181,7 +185,7 @@ class WriteBack:
         create = self._queue(store_id).creates.get(number)
         if create is not None and attributes.HasField("mtime_nanoseconds"):
             create.mtime_ns = attributes.mtime_nanoseconds
-        file = self._dirty.find(store_id, number)
+        file = self.dirty.find(store_id, number)
         if file is None:
             return
         file.time_ns = max(file.time_ns, operation.time_nanoseconds)  # its content must not set the ctime back
@@ -199,13 +203,13 @@ class WriteBack:
         file.busy += 1
         seq = 0
         try:
-            if not file.unowned and not self._dirty.need.fits(file.chunks.more_for(offset, len(data))):
+            if not file.unowned and not self.dirty.need.fits(file.chunks.more_for(offset, len(data))):
                 await self.room_at_nodes(partial(file.chunks.more_for, offset, len(data)))
-            await self._journal.room(len(data))  # now, so that what the file lies on is still true when that is written
+            await self.journal.room(len(data))  # now, so that what the file lies on is still true when that is written
             first = len(data) < THREAD_BYTES and file.is_blank
             if not first:
                 self._contents.need_base(file)
-            seq = await self._journal.append_write(
+            seq = await self.journal.append_write(
                 file.ino, offset, data, time_ns, unowned=lambda: file.unowned, store_id=file.store_id if first else b""
             )
             file.wrote(seq, offset, len(data), time_ns)
@@ -218,11 +222,11 @@ class WriteBack:
         if file.for_recovery:
             return
         gathered = min(max(GATHERED_BYTES, file.size_bytes // 8), GATHERED_MOST_BYTES)
-        if file.in_place and not self._journal.space.half_full:
+        if file.in_place and not self.journal.space.half_full:
             gathered = GATHERED_MOST_BYTES  # else others would see the file in the middle of a change
         if file.unsent_bytes >= gathered:
             self._contents.ask(file, growing=True)
-        elif file.only_grew and not file.in_place and self._is_followed_up(file):
+        elif self._is_followed_up(file):
             self._contents.ask(file, growing=file.unsent_bytes >= 2 * MAX_CHUNK_SIZE_BYTES)
 
     def _is_followed_up(self, file: DirtyFile) -> bool:
@@ -232,21 +236,23 @@ class WriteBack:
         again = file.size_bytes % MAX_CHUNK_SIZE_BYTES
         return (
             seconds >= FOLLOWED_SECONDS
+            and file.only_grew
+            and not file.in_place
             and (file.unsent_bytes * FOLLOWED_SHARE >= again or seconds * FOLLOWED_BYTES_PER_SECOND >= again)
             and self._timing.is_due(file, now)
         )
 
     async def room_at_nodes(self, more: Callable[[], int]) -> None:
         """Return when `more()` bytes fit at the nodes. Raises: Full."""
-        await self._dirty.need.room(more, self._contents.is_sending)
+        await self.dirty.need.room(more, self._contents.is_sending)
 
     def truncate(self, file: DirtyFile, size_bytes: int, time_ns: int) -> None:
         """A new size, in the journal when this returns. Raises: Full, Unreachable (the disk)."""
         seq = 0
         try:
             self._contents.need_base(file)
-            seq = self._journal.append_truncate(file.ino, size_bytes, time_ns, unowned=file.unowned)
-            self._journal.settle(file.supersede(size_bytes))
+            seq = self.journal.append_truncate(file.ino, size_bytes, time_ns, unowned=file.unowned)
+            self.journal.settle(file.supersede(size_bytes))
             file.truncated(seq, size_bytes, time_ns)
         finally:
             self._contents.changed(file, seq)
@@ -254,9 +260,13 @@ class WriteBack:
 
     def _touched(self, file: DirtyFile) -> None:
         file.writers = self._writers.get(file.ino, 0)
-        self._dirty.touch(file, self._clock.monotonic())
+        self.dirty.touch(file, self._clock.monotonic())
 
     # ------------------------------------------------------------ the life of files
+
+    def is_new(self, store_id: bytes, number: int) -> bool:
+        """Whether this mount made the file, and the library does not have it yet."""
+        return store_id in self._queues and number in self._queues[store_id].creates
 
     def opened(self, ino: int) -> None:
         """One more handle that may write to the file."""
@@ -264,7 +274,7 @@ class WriteBack:
 
     def closed(self, ino: int) -> None:
         """One less. With the last the content is sent, unless it rests; a small one goes with a create in the queue."""
-        if self._count_writers(ino, -1) or (file := self._dirty.get(ino)) is None:
+        if self._count_writers(ino, -1) or (file := self.dirty.get(ino)) is None:
             return
         if file.for_recovery:
             return  # it is removed in a moment, or left behind by a program that died
@@ -276,23 +286,35 @@ class WriteBack:
 
     def synced(self, ino: int) -> None:
         """A program has what it wrote so far synced: others may see the file as it is now."""
-        file = self._dirty.get(ino)
+        file = self.dirty.get(ino)
         if file is None or file.for_recovery or not file.records:
             return
         if self._timing.is_due_while_open(file, self._clock.monotonic()):
             self._contents.ask(file)
 
     def closing(self, ino: int) -> None:
-        """A program closed the file, and goes on with other changes; whether it was the last is still to be seen."""
-        file = self._dirty.get(ino)
-        if file is None or file.for_recovery or (file.in_place and self.journal_of(ino) is not None):
-            return
-        if self._timing.is_due(file, self._clock.monotonic()):
-            self._contents.ask(file)
+        """A program closed the file; whether it was the last is still to be seen. Until the file is `released`, its
+        content is sent before the next change of the tree. Raises: its `problem`."""
+        self._closing[ino] = None
+        self.raise_problem(ino)
+
+    def _send_closing(self) -> None:
+        closing, self._closing = self._closing, {}
+        for file in map(self.dirty.get, closing):
+            if file is None or file.for_recovery or (file.in_place and self.journal_of(file.ino) is not None):
+                continue
+            if self._timing.is_due(file, self._clock.monotonic()):
+                self._contents.ask(file)
+
+    def released(self, ino: int) -> None:
+        """No program has the file open any more."""
+        self._closing.pop(ino, None)
+        if (file := self.dirty.get(ino)) is not None and file.unowned:
+            self.forget(ino)
 
     def end_rest(self, ino: int) -> None:
         """What is changed next comes after the content of a file that was closed."""
-        if (file := self._dirty.get(ino)) is not None and not file.writers and file.unsent_since < math.inf:
+        if (file := self.dirty.get(ino)) is not None and not file.writers and file.unsent_since < math.inf:
             self._contents.ask(file, last=True)
 
     def _count_writers(self, ino: int, step: int) -> int:
@@ -301,22 +323,27 @@ class WriteBack:
             self._writers[ino] = count
         else:
             self._writers.pop(ino, None)
-        if (file := self._dirty.get(ino)) is not None:
+        if (file := self.dirty.get(ino)) is not None:
             file.writers = count
         return count
+
+    def removed(self, ino: int, *, is_open: bool) -> None:
+        """The file's last name is gone."""
+        self.dirty.need.reserved.release(ino)
+        (self.orphan if is_open else self.forget)(ino)
 
     def orphan(self, ino: int) -> None:
         """The last name went while the file is open: nothing more of it is sent or recovered, all of it stays readable
         until `forget`."""
-        if (file := self._dirty.get(ino)) is not None and not file.unowned:
+        if (file := self.dirty.get(ino)) is not None and not file.unowned:
             file.unowned = True
             file.chunks.count_in(None)
-            self._journal.disown(self._contents.drop(file))
+            self.journal.disown(self._contents.drop(file))
 
     def forget(self, ino: int) -> None:
         """The file is gone, and no program has it open: what is not sent is dropped, within REPLACED_SECONDS."""
         self._writers.pop(ino, None)
-        if (file := self._dirty.get(ino)) is None:
+        if (file := self.dirty.get(ino)) is None:
             return
         flushes = self._contents.flushes_of(ino)
         is_needed = bool(flushes) and flushes[-1].is_needed and flushes[-1].is_awaited and flushes[-1].is_final
@@ -328,19 +355,19 @@ class WriteBack:
     def discard(self, file: DirtyFile) -> None:
         """Drop the file's unsent content."""
         file.unowned = True
-        self._dirty.drop(file)
+        self.dirty.drop(file)
         self._settled(Settled([*self._contents.drop(file), *self._contents.take_overdue(file.ino)]))
 
     def abandon(self, file: DirtyFile) -> None:
         """As `discard`, and journalled at once: no removal says so after a crash."""
         self.discard(file)
         with suppress(CollectiveError):  # the disk: the next sync tries again
-            self._journal.write_held()
+            self.journal.write_held()
 
     def failing(self) -> list[tuple[DirtyFile, CollectiveError]]:
         """The files whose last upload failed, and why."""
         waiting = self._contents.waiting
-        return [(file, waiting[file.ino]) for file in self._dirty if file.ino in waiting] if waiting else []
+        return [(file, waiting[file.ino]) for file in self.dirty if file.ino in waiting] if waiting else []
 
     def problem(self, ino: int) -> CollectiveError | None:
         """Why the file's content was not sent last (Full, Refused, …), returned once. It is sent again all the same."""
@@ -355,18 +382,18 @@ class WriteBack:
         queue = self._queue(store_id)
 
         def check() -> None:
-            self._raise_problem(ino)
+            self.raise_problem(ino)
             if not patient:
                 queue.check_sending()
                 if (failure := self._contents.waiting.get(ino)) is not None:
                     raise failure
 
-        if (file := self._dirty.get(ino)) is not None:
+        if (file := self.dirty.get(ino)) is not None:
             self._contents.ask(file)
         await queue.finished(queue.schedule.concerning(Keys((ino & NUMBER_MASK,))), check)
-        self._raise_problem(ino)
+        self.raise_problem(ino)
 
-    def _raise_problem(self, ino: int) -> None:
+    def raise_problem(self, ino: int) -> None:
         if (problem := self.problem(ino)) is not None:
             raise problem
 
@@ -388,7 +415,7 @@ class WriteBack:
             await self._settle_names(queue, inode)
         try:
             async with asyncio.timeout(CONTENT_SECONDS):
-                while (file := self._dirty.find(store_id, inode)) is not None and not file.unowned:
+                while (file := self.dirty.find(store_id, inode)) is not None and not file.unowned:
                     self._contents.ask(file, last=True)
                     try:
                         await self.flush(store_id, file.ino)
@@ -416,12 +443,12 @@ class WriteBack:
         with changes that the library does not have."""
         for store_id, queue in self._queues.items():
             yield from ((store_id, inode) for inode in queue.schedule.directories())
-        yield from ((file.store_id, file.ino & NUMBER_MASK) for file in self._dirty if not file.unowned)
+        yield from ((file.store_id, file.ino & NUMBER_MASK) for file in self.dirty if not file.unowned)
 
     async def wait(self) -> None:
         """Send everything, open files as they stand, and return when all of it is settled."""
-        while len(self._dirty) or any(len(queue) for queue in self._queues.values()):
-            for file in self._dirty:
+        while len(self.dirty) or any(len(queue) for queue in self._queues.values()):
+            for file in self.dirty:
                 if not self._contents.is_under_way(file.ino):
                     self._contents.ask(file, last=not file.writers)
             if not any(len(queue) for queue in self._queues.values()):
@@ -433,15 +460,15 @@ class WriteBack:
 
     async def _tick_on(self) -> None:
         while True:
-            is_idle = not (self._journal.unsettled_count or self._journal.gains_by_sync or self._journal.failure)
-            await self._journal.pauses.next(TICK_SECONDS, idle=is_idle)
+            is_idle = not (self.journal.unsettled_count or self.journal.gains_by_sync or self.journal.failure)
+            await self.journal.pauses.next(TICK_SECONDS, idle=is_idle)
             await self.tick(self._clock.monotonic())
 
     async def tick(self, now: float) -> None:
         """Send files that were left alone; now and then sync the journal, and have go of it what can."""
-        self._journal.space.node_reserve_bytes = self._committer.space().reserve_bytes
+        self.journal.space.node_reserve_bytes = self._committer.space().reserve_bytes
         self._drop_replaced()
-        for file in self._dirty:
+        for file in self.dirty:
             if not file.records or self._contents.is_under_way(file.ino) or not self._timing.is_over(file, now):
                 continue
             if not (file.writers and file.in_place and self.journal_of(file.ino) is not None):
@@ -449,13 +476,13 @@ class WriteBack:
         self._timing.tidy(now)
         for queue in self._queues.values():
             queue.pass_contents(HOLD_SECONDS)
-        if now >= self._next_sync or self._journal.gains_by_sync:
+        if now >= self._next_sync or self.journal.gains_by_sync:
             self._next_sync = now + SYNC_SECONDS
             self._contents.retry_damaged()
             try:
-                await self._journal.repair()
-                await self._journal.sync()
-                while await self._journal.compact():
+                await self.journal.repair()
+                await self.journal.sync()
+                while await self.journal.compact():
                     continue
             except CollectiveError as error:
                 self._observer.error("replay.journal_failed", reason=error.message)
@@ -464,14 +491,14 @@ class WriteBack:
         now = asyncio.get_running_loop().time()
         for file in [file for file, until in self._replaced.items() if until <= now]:
             del self._replaced[file]
-            if self._dirty.get(file.ino) is file:
+            if self.dirty.get(file.ino) is file:
                 self.discard(file)
 
     def _relieve(self) -> None:
         """A writer waits for space in the journal: send whatever there is."""
-        for file in self._dirty:
+        for file in self.dirty:
             if file.unowned:
-                self._journal.settle(file.take_overwritten())
+                self.journal.settle(file.take_overwritten())
             elif not self._contents.is_under_way(file.ino):
                 self._contents.ask(file)
 
@@ -479,7 +506,7 @@ class WriteBack:
         queue = self._queues.get(store_id)
         if queue is None:
             queue = self._queues[store_id] = StoreQueue(
-                store_id, self._committer, self._observer, self._journal.sync, self._answered
+                store_id, self._committer, self._observer, self.journal.sync, self._answered
             )
             if self._group is not None:
                 self._tasks.append(self._group.create_task(queue.run()))
@@ -492,5 +519,5 @@ class WriteBack:
         self._settled(self._contents.answered(queue, batch))
 
     def _settled(self, settled: Settled) -> None:
-        self._journal.settle(settled.seqs)
+        self.journal.settle(settled.seqs)
         self._on_settled(settled)

@@ -53,6 +53,7 @@ class Queued:
     seqs: list[int]
     staged: submit_pb2.StagedOperation | None
     mtime_ns: int | None = None
+    takes_content: bool = False  # a create that has none, and that no batch has: the file's content may go with it
     ticket: int = 0
     refusal: CollectiveError | None = None  # once it is answered: why no home takes it
     is_surprise: bool = False  # it was taken, and did not end as it was asked
@@ -80,7 +81,7 @@ class StoreQueue:
         """For others to ask; only this queue changes it."""
         self._items: dict[int, Queued] = {}
         self.creates: dict[int, Queued] = {}
-        """Of files by number, which no batch has and no earlier mount sent: the file's content may go with it."""
+        """Of the files that this mount made and the library does not have, by number."""
         self._holding: deque[tuple[int, float]] = deque()  # ticket of a content, and when it was added
         self._some = asyncio.Event()  # something may be taken …
         self._since = 0.0  # … since then
@@ -139,7 +140,7 @@ class StoreQueue:
     def create_of(self, number: int) -> Queued | None:
         """The file's create, if a content of this moment may go with it: no other content came after it."""
         item = self.creates.get(number)
-        return item if item is not None and self.schedule.last_holding < item.ticket else None
+        return item if item is not None and item.takes_content and self.schedule.last_holding < item.ticket else None
 
     def _look(self) -> None:
         count = self.schedule.takeable_count
@@ -219,7 +220,7 @@ class StoreQueue:
             batch.append(item)
             if item.staged is not None:
                 size += item.staged.ByteSize()
-                self.creates.pop(item.staged.operation.create.inode, None)
+                item.takes_content = False
         return batch
 
     async def _send(self, batch: list[Queued]) -> None:
@@ -232,8 +233,7 @@ class StoreQueue:
                 part[0].refusal = answer
                 continue
             for item, outcome in zip(part, answer, strict=True):
-                if outcome.outcome in SURPRISES:
-                    self._surprised(item, outcome)
+                self._note_outcome(item, outcome)
         for item in batch:
             del self._items[item.ticket]
         self.schedule.finish([item.ticket for item in batch])
@@ -266,11 +266,13 @@ class StoreQueue:
         self._observer.error("replay.left", change=change, reason=error.message)
         self.left.append((item.staged.operation, error))
 
-    def _surprised(self, item: Queued, outcome: submit_pb2.OperationOutcome) -> None:
+    def _note_outcome(self, item: Queued, outcome: submit_pb2.OperationOutcome) -> None:
         assert item.staged is not None
-        item.is_surprise = True
-        name, change = submit_pb2.Outcome.Name(outcome.outcome), item.staged.operation.WhichOneof("change")
-        self._observer.warning("replay.not_as_asked", outcome=name, change=change, reason=outcome.reason)
+        self.creates.pop(item.staged.operation.create.inode, None)
+        if outcome.outcome in SURPRISES:
+            item.is_surprise = True
+            name, change = submit_pb2.Outcome.Name(outcome.outcome), item.staged.operation.WhichOneof("change")
+            self._observer.warning("replay.not_as_asked", outcome=name, change=change, reason=outcome.reason)
 
     def wake(self) -> None:
         """All that wait in `finished` check again."""
