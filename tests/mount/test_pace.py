@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collective.core.sizes import MIB
-from collective.mount.writeback.flush_reader import BUSY_BYTES_PER_SECOND, QUIET_SECONDS, Pace
+from collective.mount.writeback.uploads import BUSY_BYTES_PER_SECOND, QUIET_SECONDS, Pace
 
 
 class PacedClock:

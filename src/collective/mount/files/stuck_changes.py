@@ -19,8 +19,8 @@ from collective.core.observe import Observer
 from collective.mount.changes.view import TreeView
 from collective.mount.files.open_files import OpenFiles
 from collective.mount.writeback.dirty_files import DirtyFile
-from collective.mount.writeback.flush_reader import DamagedBase
 from collective.mount.writeback.pipeline import WriteBack
+from collective.mount.writeback.uploads import DamagedBase
 
 FIRST_NUMBER = 10**9  # `pending` also lists the changes in the write queue, which count from 1
 

@@ -4,10 +4,9 @@
 
 One flush of a file is under way at a time; one that is asked for meanwhile waits for it, in its place in the queue, and
 takes the content as it was when it was asked for last. Where its content is not wanted any more, it is cancelled.
-Inline contents go in the create that is still queued where there is one. Small ones are read from the journal in
-batches, so that they reach the node together and share its calls and syncs. What cannot be uploaded stays in the
-journal and is retried until it can. A change to a damaged file may never be uploaded, so it keeps no place in the queue
-between attempts: a rename of the file would wait behind it, and with that the folder's lease.
+Inline contents go in the create that is still queued where there is one. What cannot be uploaded stays in the journal
+and is retried until it can. A change to a damaged file may never be uploaded, so it keeps no place in the queue between
+attempts: a rename of the file would wait behind it, and with that the folder's lease.
 """
 
 from __future__ import annotations
@@ -21,26 +20,20 @@ from typing import NamedTuple
 
 from collective.catalog.models import content_in
 from collective.catalog.tree.namespace import NUMBER_MASK
-from collective.core.batching import Batcher
+from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Conflict, Full, Unreachable
 from collective.core.layout import INLINE_LIMIT_BYTES
 from collective.core.observe import Observer
-from collective.core.sizes import KIB, MIB
-from collective.mount.coordinator_interface import Author, Committer, PlainContent
 from collective.mount.journal.journal import Journal
 from collective.mount.journal.records import FillRecord, FlushRecord
-from collective.mount.library_interface import OpenSource
 from collective.mount.writeback.dirty_files import DirtyFile, DirtyTable, Frozen, base_size
-from collective.mount.writeback.flush import Flush, expect_content, fill_create
-from collective.mount.writeback.flush_reader import DamagedBase, FrozenBytes, Pace, Parts, read_journal
+from collective.mount.writeback.flush import Flush, fill_create
 from collective.mount.writeback.retry_queues import RetryQueues, cause_of
 from collective.mount.writeback.send_queue import Queued, StoreQueue
-from collective.wire import feed_pb2, submit_pb2
+from collective.mount.writeback.send_timing import SendTiming
+from collective.mount.writeback.uploads import DamagedBase, Uploads, read_journal
+from collective.wire import submit_pb2
 
-SMALL_BYTES = 256 * KIB
-UPLOADS_AT_ONCE = {SMALL_BYTES: 64, MIB: 8, math.inf: 2}
-"""By the largest size. Each has its plain and its encrypted bytes in memory, a large one 64 MiB of them."""
-GATHER_SECONDS = 0.05  # between two batches of small contents
 FIRST_PAUSE_SECONDS = 0.1
 LAST_PAUSE_SECONDS = 5.0
 SCANNED_PER_SECOND = 10_000  # uploads, by `is_stalled`: each waiting recall asks after each failed upload
@@ -65,34 +58,28 @@ class _Stall:
 
 
 class Contents:
-    """All flushes of a mount. `began` is called when a content was frozen."""
+    """All flushes of a mount."""
 
     def __init__(
         self,
         journal: Journal,
         dirty: DirtyTable,
-        committer: Committer,
-        open_source: OpenSource,
-        pace: Pace,
-        author: Author,
+        uploads: Uploads,
+        timing: SendTiming,
+        clock: Clock,
         observer: Observer,
         queue_of: Callable[[bytes], StoreQueue],
-        began: Callable[[DirtyFile], None],
     ) -> None:
         self._journal = journal
         self._dirty = dirty
-        self._committer = committer
-        self._open_source = open_source
-        self._pace = pace
-        self._author = author
+        self._uploads = uploads
+        self._timing = timing
+        self._clock = clock
         self._observer = observer
         self._queue_of = queue_of
-        self._began = began
         self._under_way: dict[int, Flush] = {}  # by ino
         self._journalled: dict[Queued, Flush] = {}  # those that wait for their answer
         self._tasks: asyncio.TaskGroup | None = None
-        self._gates = {most_bytes: asyncio.Semaphore(count) for most_bytes, count in UPLOADS_AT_ONCE.items()}
-        self._small_reads = Batcher[Parts, None](self._read_together, GATHER_SECONDS)
         self._retries = RetryQueues(FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS)
         self._stalls = defaultdict[StoreQueue, _Stall](_Stall)
         self._overdue: dict[int, list[int]] = {}
@@ -224,7 +211,7 @@ class Contents:
             flush.drop()  # it passes through, with nothing to send
             return
         flush.is_stored = not file.records
-        self._began(file)
+        self._timing.began(file, self._clock.monotonic())
         self._under_way[file.ino] = flush
         self._start(flush)
 
@@ -263,7 +250,7 @@ class Contents:
                 await asyncio.Event().wait()
             finally:
                 self._tasks = None
-                await self._small_reads.close()
+                await self._uploads.close()
 
     def _start(self, flush: Flush) -> None:
         if self._tasks is None or flush.item.staged is not None:
@@ -305,8 +292,7 @@ class Contents:
         while flush.item.staged is None:
             earlier, cause = cause, None
             try:
-                async with next(gate for most_bytes, gate in self._gates.items() if frozen.size_bytes <= most_bytes):
-                    self._ready(flush, await self._upload(flush, frozen))
+                self._ready(flush, frozen, await self._uploads.operation_for(frozen, is_stored=flush.is_stored))
             except CollectiveError as error:
                 cause = cause_of(frozen.store_id, error, frozen.size_bytes)
                 if frozen.ino not in self.waiting and cause not in self._retries:  # not for each attempt or file
@@ -346,44 +332,8 @@ class Contents:
             self.problems[ino] = error
         flush.queue.wake()
 
-    async def _upload(self, flush: Flush, frozen: Frozen) -> submit_pb2.StagedOperation:
-        if flush.is_stored:
-            return self._staged(frozen, frozen.base.to_content())
-        read = self._small_reads.submit if frozen.size_bytes <= SMALL_BYTES else self._journal.read_many
-        plain = FrozenBytes(frozen, read, self._open_source, self._pace)
-        try:
-            if frozen.size_bytes <= INLINE_LIMIT_BYTES:
-                data = bytearray(frozen.size_bytes)
-                await plain.read(0, memoryview(data))
-                return self._staged(frozen, feed_pb2.Content(size_bytes=len(data), inline=bytes(data)))
-            encrypted = await self._committer.upload(
-                PlainContent(frozen.store_id, frozen.size_bytes, plain.read, frozen.changed(), frozen.previous)
-            )
-        finally:
-            await plain.close()
-        staged = self._staged(frozen, encrypted.content)
-        staged.layout.CopyFrom(encrypted.layout)
-        staged.pages.extend(encrypted.pages)
-        staged.key_pages.extend(encrypted.key_pages)
-        return staged
-
-    async def _read_together(self, contents: list[Parts]) -> None:
-        await self._journal.read_many([part for parts in contents for part in parts])
-
-    def _staged(self, frozen: Frozen, content: feed_pb2.Content) -> submit_pb2.StagedOperation:
-        operation = self._author.operation(frozen.time_ns)
-        change = operation.set_content
-        change.inode = frozen.ino & NUMBER_MASK
-        change.content.CopyFrom(content)
-        change.mtime_nanoseconds = frozen.mtime_ns
-        change.provisional = frozen.provisional
-        expect_content(operation, change.inode, frozen.base.to_content())
-        return submit_pb2.StagedOperation(operation=operation)
-
-    def _ready(self, flush: Flush, staged: submit_pb2.StagedOperation) -> None:
+    def _ready(self, flush: Flush, frozen: Frozen, staged: submit_pb2.StagedOperation) -> None:
         """The operation is complete: journal it, then give it to the queue. Raises: Full, Unreachable (disk)."""
-        frozen = flush.frozen
-        assert frozen is not None
         seq = self._journal.hold_flush(
             FlushRecord(
                 0,

@@ -32,12 +32,12 @@ from collective.mount.journal.records import OperationRecord
 from collective.mount.library_interface import OpenSource
 from collective.mount.writeback.dirty_files import IN_FIRST_WRITE, DirtyFile, DirtyTable
 from collective.mount.writeback.file_flushes import Contents, Settled
-from collective.mount.writeback.flush_reader import Pace
 from collective.mount.writeback.ordering import Keys, keys_of
 from collective.mount.writeback.recovery import take_up
 from collective.mount.writeback.send_queue import HOLD_SECONDS, Queued, StoreQueue
 from collective.mount.writeback.send_timing import SendTiming
 from collective.mount.writeback.unsent import Unsent
+from collective.mount.writeback.uploads import Pace, Uploads
 from collective.wire import feed_pb2
 
 SYNC_SECONDS = 5.0
@@ -95,10 +95,9 @@ class WriteBack:
         self._replaced: dict[DirtyFile, float] = {}  # until when their uploads go on, by the event loop's clock
         self._next_sync = 0.0
         self._pace = Pace(lambda: journal.space.half_full)
-        self._contents = Contents(
-            journal, dirty, committer, open_source, self._pace, author, observer, self._queue, self._began
-        )
         self._timing = SendTiming(may_rest)
+        uploads = Uploads(journal, committer, open_source, self._pace, author)
+        self._contents = Contents(journal, dirty, uploads, self._timing, clock, observer, self._queue)
         journal.on_pressure = self._relieve
         self.journal_of: Callable[[int], DirtyFile | None] = lambda ino: None
         """The journal with which a database is to be repaired if the program that changes it dies just now."""
@@ -511,9 +510,6 @@ class WriteBack:
             if self._group is not None:
                 self._tasks.append(self._group.create_task(queue.run()))
         return queue
-
-    def _began(self, file: DirtyFile) -> None:
-        self._timing.began(file, self._clock.monotonic())
 
     def _answered(self, queue: StoreQueue, batch: list[Queued]) -> None:
         self._settled(self._contents.answered(queue, batch))

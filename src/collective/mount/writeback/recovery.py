@@ -22,9 +22,9 @@ from collective.mount.journal.records import (
 from collective.mount.writeback.dirty_files import IN_FIRST_WRITE, DirtyFile, DirtyTable
 from collective.mount.writeback.file_flushes import Contents
 from collective.mount.writeback.flush import Flush, content_of, fill_create
-from collective.mount.writeback.flush_reader import read_journal
 from collective.mount.writeback.ordering import Keys, keys_of
 from collective.mount.writeback.send_queue import Queued, StoreQueue
+from collective.mount.writeback.uploads import read_journal
 from collective.wire import feed_pb2, submit_pb2
 
 Changes = Mapping[int, Sequence[WriteRecord | TruncateRecord]]  # by ino, in order

@@ -1,5 +1,6 @@
-"""Reads the plain bytes of a changed file, put together from the journal and the content below.
+"""Stores a frozen content at a node, put together from the journal and the content below, and makes its operation.
 
+Small ones are read from the journal in batches, so that they reach the node together and share its calls and syncs.
 Uploads are throttled while programs write: both need the same cores, and what was written is in the journal already.
 
 programs write much                            8 MiB of a large content are read for its upload each quarter second
@@ -9,18 +10,30 @@ none did for 50 ms, or half the journal is full  without a limit
 from __future__ import annotations
 
 import asyncio
+import math
 import time
 from collections.abc import Awaitable, Callable
 
 from collective.catalog import Inline, VersionReference
+from collective.catalog.tree.namespace import NUMBER_MASK
+from collective.core.batching import Batcher
 from collective.core.errors import Corrupt, NotFound
-from collective.core.layout import Run, runs_of
+from collective.core.layout import INLINE_LIMIT_BYTES, Run, runs_of
 from collective.core.sizes import KIB, MIB
+from collective.mount.coordinator_interface import Author, Committer, PlainContent
 from collective.mount.journal.journal import Journal
 from collective.mount.library_interface import OpenSource, Source
 from collective.mount.writeback.dirty_files import DirtyFile, Frozen
 from collective.mount.writeback.extents import BASE, ZEROS
+from collective.mount.writeback.flush import expect_content
+from collective.wire import feed_pb2, submit_pb2
 
+SMALL_BYTES = 256 * KIB
+UPLOADS_AT_ONCE = {SMALL_BYTES: 64, MIB: 8, math.inf: 2}
+"""By the largest size. Each has its plain and its encrypted bytes in memory, a large one 64 MiB of them."""
+GATHER_SECONDS = 0.05  # between two batches of small contents
+PACED_BYTES = MIB  # smaller contents are many, and each is little work
+SEGMENTS_AT_ONCE = 128  # a whole chunk
 QUIET_SECONDS = 0.05
 BUSY_BYTES_PER_SECOND = 32 * MIB
 MUCH_BYTES = 64 * KIB  # in one write; smaller ones leave the processor to others anyway
@@ -53,10 +66,6 @@ class Pace:
         latest = self._now() + size_bytes / BUSY_BYTES_PER_SECOND
         while not self._hurried() and (left := min(latest, self._quiet_from) - self._now()) > 0:
             await self._sleep(left)
-
-
-PACED_BYTES = MIB  # smaller contents are many, and each is little work
-SEGMENTS_AT_ONCE = 128  # a whole chunk
 
 
 def read_journal(journal: Journal, file: DirtyFile | Frozen) -> bytes:
@@ -136,3 +145,55 @@ class FrozenBytes:
     async def close(self) -> None:
         if self._source is not None:
             await self._source.close()
+
+
+class Uploads:
+    """Those of one mount. Close it when the last is over."""
+
+    def __init__(
+        self, journal: Journal, committer: Committer, open_source: OpenSource, pace: Pace, author: Author
+    ) -> None:
+        self._journal = journal
+        self._committer = committer
+        self._open_source = open_source
+        self._pace = pace
+        self._author = author
+        self._gates = {most_bytes: asyncio.Semaphore(count) for most_bytes, count in UPLOADS_AT_ONCE.items()}
+        self._small_reads = Batcher[Parts, None](self._read_together, GATHER_SECONDS)
+        self.close = self._small_reads.close
+
+    async def operation_for(self, frozen: Frozen, *, is_stored: bool) -> submit_pb2.StagedOperation:
+        """Return when a node has the content; `is_stored`: it is the same as its base. Raises: CollectiveError."""
+        if is_stored:
+            return self._staged(frozen, frozen.base.to_content())
+        read = self._small_reads.submit if frozen.size_bytes <= SMALL_BYTES else self._journal.read_many
+        async with next(gate for most_bytes, gate in self._gates.items() if frozen.size_bytes <= most_bytes):
+            plain = FrozenBytes(frozen, read, self._open_source, self._pace)
+            try:
+                if frozen.size_bytes <= INLINE_LIMIT_BYTES:
+                    data = bytearray(frozen.size_bytes)
+                    await plain.read(0, memoryview(data))
+                    return self._staged(frozen, feed_pb2.Content(size_bytes=len(data), inline=bytes(data)))
+                encrypted = await self._committer.upload(
+                    PlainContent(frozen.store_id, frozen.size_bytes, plain.read, frozen.changed(), frozen.previous)
+                )
+            finally:
+                await plain.close()
+        staged = self._staged(frozen, encrypted.content)
+        staged.layout.CopyFrom(encrypted.layout)
+        staged.pages.extend(encrypted.pages)
+        staged.key_pages.extend(encrypted.key_pages)
+        return staged
+
+    async def _read_together(self, contents: list[Parts]) -> None:
+        await self._journal.read_many([part for parts in contents for part in parts])
+
+    def _staged(self, frozen: Frozen, content: feed_pb2.Content) -> submit_pb2.StagedOperation:
+        operation = self._author.operation(frozen.time_ns)
+        change = operation.set_content
+        change.inode = frozen.ino & NUMBER_MASK
+        change.content.CopyFrom(content)
+        change.mtime_nanoseconds = frozen.mtime_ns
+        change.provisional = frozen.provisional
+        expect_content(operation, change.inode, frozen.base.to_content())
+        return submit_pb2.StagedOperation(operation=operation)
