@@ -794,9 +794,9 @@ def test_whatever_is_written_again_a_kill_loses_nothing(
         real = Segment.append
 
         def append(segment: Segment, parts: list[bytes]) -> int:
-            begin = real(segment, parts)
+            written = real(segment, parts)
             copies.append((place.copy(f"killed-{len(copies)}"), dict(live)))
-            return begin
+            return written
 
         for kind, value in [*steps, ("compact", 0)]:
             if kind in ("write", "large") and sum(map(len, live.values())) < 3 * KIB:

@@ -17,7 +17,7 @@ import fcntl
 import os
 import signal
 from bisect import bisect_right
-from collections.abc import AsyncIterator, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from pathlib import Path
 
 from collective.core.errors import Conflict, Full
@@ -163,11 +163,9 @@ class JournalFolder:
 
         Raises: Full, Unreachable, Conflict (too many mounts).
         """
-        found = self._numbers()
-        locked = [taken async for taken in self._take(found, for_recovery=False)]
-        if not locked:
-            fresh = range(max(found, default=0) + 1, MOST_JOURNALS + 1)
-            locked = [taken async for taken in self._take(fresh, for_recovery=False, most=1)]
+        found = sorted(map(_number, self._folder.glob(PREFIX + "[0-9]*")))
+        fresh = range(max(found, default=0) + 1, MOST_JOURNALS + 1)
+        locked = await self._take(found, for_recovery=False) or await self._take(fresh, for_recovery=False, most=1)
         if not locked:
             raise Conflict(f"{MOST_JOURNALS} mounts of this home are running", "unmount one")
         return await self._join(locked)
@@ -175,7 +173,7 @@ class JournalFolder:
     async def open_left(self) -> Journal | None:
         """As `open`, for a recovery process: only what ended mounts had not sent; None when nothing is left."""
         unfinished = [number for number, taken in unfinished_journals(self._folder).items() if not taken]
-        locked = [taken async for taken in self._take(sorted(unfinished), for_recovery=True)]
+        locked = await self._take(sorted(unfinished), for_recovery=True)
         return await self._join(locked) if locked else None
 
     def release(self) -> None:
@@ -183,22 +181,20 @@ class JournalFolder:
         assert self._lock is not None, "a journal was opened"
         self._lock.release()
 
-    def _numbers(self) -> Sequence[int]:
-        return sorted(map(_number, self._folder.glob(PREFIX + "[0-9]*")))
-
     async def _take(
         self, numbers: Iterable[int], *, for_recovery: bool, most: int = MOST_JOURNALS
-    ) -> AsyncIterator[tuple[int, JournalLock]]:
+    ) -> list[tuple[int, JournalLock]]:
         """Those of the journals that are free, locked, `most` of them. Raises: Full, Unreachable."""
+        locked: list[tuple[int, JournalLock]] = []
         for number in numbers:
-            if not most:
-                return
+            if len(locked) == most:
+                break
             lock = JournalLock(journal_path(self._folder, number))
             if await lock.take(for_recovery=for_recovery):
-                most -= 1
-                yield number, lock
+                locked.append((number, lock))
             else:
                 lock.release()
+        return locked
 
     async def _join(self, locked: Sequence[tuple[int, JournalLock]]) -> Journal:
         (self.number, self._lock), *others = locked

@@ -121,7 +121,7 @@ class Journal:
         if self.space.far_over:
             raise Full("the mount's journal is full", "see `collective status`: what keeps it from being sent?")
         flags = records.OF_DIRECTORY if of_directory else 0
-        return self._live_record(Kind.OPERATION, flags, store_id, operation.SerializeToString())
+        return self._append(Kind.OPERATION, flags, store_id, operation.SerializeToString())
 
     async def append_write(
         self,
@@ -141,18 +141,21 @@ class Journal:
         await self.room(len(view))
         if len(view) < THREAD_BYTES:
             return self.append_inline(ino, offset, view, time_ns, records.UNOWNED if unowned() else 0, store_id)
-        record = await self._append_blob(WriteRecord(0, ino, offset, len(view), time_ns), unowned, view)
-        self._live.put(record.seq, self._active.number, record.segment, record.position, record.size_bytes)
-        return record.seq
+        return await self._append_blob(WriteRecord(0, ino, offset, len(view), time_ns), unowned, view)
+
+    def append_inline(self, ino: int, offset: int, view: memoryview, time_ns: int, flags: int, store_id: bytes) -> int:
+        """As `append_write`, at once, whether there is room or not."""
+        kind, head = records.pack_write(ino, offset, time_ns, store_id)
+        return self._append(kind, flags, head, view, data_bytes=len(view))
 
     def append_truncate(self, ino: int, size_bytes: int, time_ns: int, *, unowned: bool = False) -> int:
         """A file's new size; its seq. Raises: Full, Unreachable."""
         flags = records.UNOWNED if unowned else 0
-        return self._live_record(Kind.TRUNCATE, flags, records.pack_truncate(ino, size_bytes, time_ns))
+        return self._append(Kind.TRUNCATE, flags, records.pack_truncate(ino, size_bytes, time_ns))
 
     def append_base(self, record: BaseRecord) -> int:
         """What a file's extents lie on; its seq (the record's own is ignored). Raises: Full, Unreachable."""
-        return self._live_record(Kind.BASE, records.PROVISIONAL if record.provisional else 0, record.encode())
+        return self._append(Kind.BASE, records.PROVISIONAL if record.provisional else 0, record.encode())
 
     def hold_base(self, record: BaseRecord) -> int:
         """As `append_base`, but it is written with the next record, which needs it. Raises: Full, Unreachable."""
@@ -166,7 +169,7 @@ class Journal:
         """When this returns, the journal has everything that was held or settled. Raises: Full, Unreachable."""
         self._sync.check()
         if self._held or self._unrecorded:
-            self._write(self._held_parts())
+            self._write()
 
     def settle(self, seqs: Iterable[int]) -> None:
         """These records no longer count, and are not recovered once the next record is written. Unknown ones are
@@ -304,10 +307,7 @@ class Journal:
                 self.settle([one.seq])
                 return
             flags |= records.UNOWNED
-        self._prepare()
-        self._write([*self._held_parts(), *records.pack_record(one.kind, flags, one.seq, one.payload)])
-        number = self._active.number
-        self._live.put(one.seq, number, number, self._active.end - one.data_bytes, one.data_bytes)
+        self._append(one.kind, flags, one.payload, data_bytes=one.data_bytes, seq=one.seq)
 
     async def close(self) -> None:
         """Sync and close; what is not settled is recovered by the next one. An empty journal's folder is deleted."""
@@ -332,11 +332,14 @@ class Journal:
         Unreachable."""
         return self._new_segment(self._first_segment, *self._boot_record)
 
-    def _append(self, kind: Kind, flags: int, *parts: Buffer) -> int:
+    def _append(self, kind: Kind, flags: int, *parts: Buffer, data_bytes: int = 0, seq: int = 0) -> int:
+        """A live record, whose last `data_bytes` are a write's data; its seq. `seq`: of one that is written again."""
         self._prepare()
-        seq = self._next_seq
-        self._write([*self._held_parts(), *records.pack_record(kind, flags, seq, *parts)])
-        self._next_seq = seq + 1
+        seq = seq or self._next_seq
+        self._write(*records.pack_record(kind, flags, seq, *parts))
+        self._next_seq = max(self._next_seq, seq + 1)
+        active = self._active
+        self._live.put(seq, active.number, active.number, active.end - data_bytes, data_bytes)
         return seq
 
     def _prepare(self) -> None:
@@ -346,19 +349,13 @@ class Journal:
             self.write_held()  # held records are counted in the segment they were held for
             self._active = self._new_segment(self._active.number + 1)
 
-    def _write(self, parts: list[Buffer]) -> None:
-        before = self._active.end
-        self._active.append(parts)
+    def _write(self, *parts: Buffer) -> None:
+        """What is held or settled goes first. When that is lost, changes are sent again without effect."""
+        settled = records.pack_settled(self._unrecorded) if self._unrecorded else ()
+        self.space.grown(self._active.append([*self._held, *settled, *parts]))
         self.pauses.end()
-        self.space.grown(self._active.end - before)
         self._held.clear()
         self._unrecorded.clear()
-
-    def _held_parts(self) -> list[Buffer]:
-        """What is written before the next record. When it is lost, changes are sent again without effect."""
-        if self._unrecorded:
-            return [*self._held, *records.pack_record(Kind.SETTLED, 0, 0, records.pack_seqs(self._unrecorded))]
-        return self._held[:]
 
     def _hold(self, kind: Kind, flags: int, payload: bytes) -> int:
         self._prepare()
@@ -370,22 +367,12 @@ class Journal:
         self._live.put(seq, self._active.number)
         return seq
 
-    def _live_record(self, kind: Kind, flags: int, *parts: Buffer) -> int:
-        seq = self._append(kind, flags, *parts)
-        self._live.put(seq, self._active.number)
-        return seq
-
-    def append_inline(self, ino: int, offset: int, view: memoryview, time_ns: int, flags: int, store_id: bytes) -> int:
-        """As `append_write`, at once, whether there is room or not."""
-        kind, head = records.pack_write(ino, offset, time_ns, store_id)
-        seq = self._append(kind, flags, head, view)
-        number = self._active.number
-        self._live.put(seq, number, number, self._active.end - len(view), len(view))
-        return seq
-
-    async def _append_blob(self, record: WriteRecord, unowned: Callable[[], bool], view: memoryview) -> WriteRecord:
-        self._append_blob_header(len(view))
-        segment, position = self._active, self._active.end - len(view)
+    async def _append_blob(self, record: WriteRecord, unowned: Callable[[], bool], view: memoryview) -> int:
+        self._prepare()
+        self._write(records.pack_blob_header(len(view)))
+        segment, position = self._active, self._active.end
+        segment.end += len(view)
+        self.space.grown(len(view))
 
         def fill() -> bytes:
             segment.write_at(position, (view,))
@@ -399,16 +386,11 @@ class Journal:
             record = record._replace(segment=segment.number, position=position, blob_checksum=blob_checksum)
             flags = records.UNOWNED if unowned() else 0  # its last name may have gone meanwhile
             seq = self._append(Kind.WRITE_AT, flags, records.pack_write_at(record))
-            return record._replace(seq=seq)
+            self._live.put(seq, self._active.number, segment.number, position, len(view))  # where its data is
+            return seq
         finally:
             self._unfinished_blobs -= 1
             segment.live -= 1
-
-    def _append_blob_header(self, size_bytes: int) -> None:
-        self._prepare()
-        self._write([*self._held_parts(), records.pack_blob_header(size_bytes)])
-        self._active.end += size_bytes
-        self.space.grown(size_bytes)
 
     def _drop_settled(self) -> None:
         for number, segment in sorted(self._segments.items())[:-1]:  # the newest stays

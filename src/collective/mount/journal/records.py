@@ -232,8 +232,8 @@ def pack_truncate(ino: int, size_bytes: int, time_ns: int) -> bytes:
     return _TRUNCATE.pack(ino, size_bytes, time_ns)
 
 
-def pack_seqs(seqs: Sequence[int]) -> bytes:
-    return struct.pack(f">{len(seqs)}Q", *seqs)
+def pack_settled(seqs: Sequence[int]) -> list[Buffer]:
+    return pack_record(Kind.SETTLED, 0, 0, struct.pack(f">{len(seqs)}Q", *seqs))
 
 
 def unpack_seqs(payload: bytes) -> Sequence[int]:

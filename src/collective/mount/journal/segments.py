@@ -86,7 +86,7 @@ class Segment:
         return cls(number, path, descriptor)
 
     def append(self, parts: Sequence[Buffer]) -> int:
-        """Write the parts at the end, whole or not at all; where they begin. Raises: Full, Unreachable."""
+        """Write the parts at the end, whole or not at all; how many bytes they have. Raises: Full, Unreachable."""
         begin = self.end
         try:
             self.end += self.write_at(begin, parts)
@@ -95,7 +95,7 @@ class Segment:
                 os.ftruncate(self.descriptor, begin)
             raise
         self.writes += 1
-        return begin
+        return self.end - begin
 
     def write_at(self, position: int, parts: Sequence[Buffer]) -> int:
         """How many bytes they have. Raises: Full, Unreachable."""
