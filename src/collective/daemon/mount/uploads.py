@@ -1,14 +1,14 @@
 """Uploads a mount's contents to this home's nodes; plans and connections are kept from one upload to the next.
 
 The coordinator gives a plan (ticket, secrets, a node) for many uploads at once. It is used until its time or its bytes
-are nearly over: otherwise each small file would cost a call and a TLS handshake.
+are nearly over, or an upload fails: otherwise each small file would cost a call and a TLS handshake.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager, suppress
+from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from dataclasses import dataclass
 
 from collective.core.clock import Clock
@@ -31,13 +31,12 @@ PLAN_SECONDS = 240.0  # a ticket holds for ten minutes; what begins under it mus
 class _Plan:
     """One plan and the client of its nodes; `users` are the uploads under way."""
 
-    reply: control_pb2.BeginUploadReply
+    key_name: bytes
     client: NodeClient
     plan: UploadPlan
     until: float
     left_bytes: int
     users: int = 0
-    retired: bool = False
 
 
 class Uploader:
@@ -58,17 +57,26 @@ class Uploader:
         return await self._upload(content)
 
     async def _upload(self, content: PlainContent) -> EncryptedContent:
-        async with self._plan(content.store_id, content.size_bytes) as plan:
+        plan = await self._use_plan(content.store_id, content.size_bytes)
+        try:
             previous = None
             if content.previous is not None:
                 source = await self._side.fetcher.open(content.previous, for_bytes=False)
                 previous = Previous(source.layout, source.chunks)
             uploaded = await upload_content(content, plan.plan, plan.client, changed=content.changed, previous=previous)
+        except Exception:  # one that is cancelled, since its file was removed, says nothing of the plan
+            if self._plans.get(content.store_id) is plan:
+                del self._plans[content.store_id]
+            raise
+        finally:
+            plan.users -= 1
+            if not plan.users and self._plans.get(content.store_id) is not plan:
+                await plan.client.aclose()
         made = feed_pb2.Content(
             size_bytes=uploaded.layout.size_bytes,
             version_id=uploaded.layout.version_id,
             key_pages=uploaded.layout.key_pages,
-            key_name=plan.reply.key_name,
+            key_name=plan.key_name,
             hole_bytes=uploaded.hole_bytes,
         )
         return EncryptedContent(made, uploaded.layout, uploaded.pages, uploaded.key_pages)
@@ -78,36 +86,22 @@ class Uploader:
             await plan.client.aclose()
         self._plans.clear()
 
-    @asynccontextmanager
-    async def _plan(self, store_id: bytes, size_bytes: int) -> AsyncIterator[_Plan]:
-        """A plan with time and bytes for this upload; a failed upload gives its plan up."""
+    async def _use_plan(self, store_id: bytes, size_bytes: int) -> _Plan:
+        """A plan with time and bytes for this upload, which counts among its users from now on."""
         async with self._gates.setdefault(store_id, asyncio.Lock()):
             plan = self._plans.get(store_id)
             if plan is None or plan.until < self._clock.monotonic() or plan.left_bytes < encrypted_size(size_bytes):
-                await self._retire(store_id)
+                self._plans.pop(store_id, None)
+                if plan is not None and not plan.users:  # else its last user closes it
+                    await plan.client.aclose()
                 plan = self._plans[store_id] = await self._ask(store_id, size_bytes)
             plan.left_bytes -= encrypted_size(size_bytes)  # as the node counts
             plan.users += 1
-        try:
-            yield plan
-        except Exception:  # one that is cancelled, since its file was removed, says nothing of the plan
-            if self._plans.get(store_id) is plan:
-                await self._retire(store_id)
-            raise
-        finally:
-            plan.users -= 1
-            if plan.retired and not plan.users:
-                await plan.client.aclose()
-
-    async def _retire(self, store_id: bytes) -> None:
-        plan = self._plans.pop(store_id, None)
-        if plan is not None:
-            plan.retired = True
-            if not plan.users:
-                await plan.client.aclose()
+            return plan
 
     async def _ask(self, store_id: bytes, size_bytes: int) -> _Plan:
         limit = max(size_bytes, PLAN_BYTES)
         reply = await self._begin(store_id, limit)
         plan = UploadPlan.of(reply)
-        return _Plan(reply, NodeClient(plan, self._side.dial), plan, self._clock.monotonic() + PLAN_SECONDS, limit)
+        until = self._clock.monotonic() + PLAN_SECONDS
+        return _Plan(reply.key_name, NodeClient(plan, self._side.dial), plan, until, limit)
