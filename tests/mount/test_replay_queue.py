@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
+from contextlib import closing
 from itertools import pairwise
 
 import pytest
@@ -84,3 +85,59 @@ def test_a_full_batch_goes_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     sent = sent_by(SlowCommitter(0.001), 0.001, 100)
     assert [size for _, size in sent] == [10] * 10
     assert sent[-1][0] < 0.15
+
+
+def copy_tree(
+    committer: SlowCommitter, operations: int, every_seconds: float, stuck: int = 0
+) -> list[tuple[float, int]]:
+    """(time, length of the queue) after each change of a program whose changes depend on each other."""
+    seen = []
+
+    async def work() -> None:
+        queue = StoreQueue(STORE_ID, committer, SILENT, lambda: asyncio.sleep(0), lambda *answered: None)  # type: ignore[arg-type]
+        running = asyncio.ensure_future(queue.run())
+        for _ in range(stuck):
+            queue.add(Queued([], None), Keys((2,)), ready=False)
+        for number in range(operations):
+            await queue.throttle()
+            queue.add(Queued([number], submit_pb2.StagedOperation()), Keys((1,)))
+            seen.append((asyncio.get_running_loop().time(), len(queue)))
+            await asyncio.sleep(every_seconds)
+        running.cancel()
+        await asyncio.wait([running])
+
+    with closing(VirtualLoop()) as loop:
+        loop.run_until_complete(work())
+    return seen
+
+
+@pytest.fixture
+def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(send_queue, "BATCH_OPERATIONS", 10)
+    monkeypatch.setattr(send_queue, "BACKLOG_OPERATIONS", 200)
+
+
+def test_changes_that_depend_on_each_other_go_as_fast_as_they_come(small_limits: None) -> None:
+    assert max(length for _, length in copy_tree(SlowCommitter(0.01), 1000, 0.01)) < 120
+
+
+def test_a_fast_program_waits_for_a_slow_coordinator(small_limits: None) -> None:
+    seen = copy_tree(SlowCommitter(1.0), 1000, 0.001)
+    assert max(length for _, length in seen) == 200
+    assert seen[-1][0] == pytest.approx(80, abs=1)  # the coordinator is never idle
+
+
+def test_changes_pass_a_backlog_that_is_stuck(small_limits: None) -> None:
+    seen = copy_tree(SlowCommitter(0.01), 200, 0.001, stuck=1000)
+    assert seen[-1][0] < send_queue.THROTTLE_SECONDS + 1
+
+
+def test_the_backlog_shrinks_after_an_outage(small_limits: None) -> None:
+    class Restarting(SlowCommitter):
+        async def submit(self, *arguments, **options):
+            self.seconds = 0.5 if self.sent else 10
+            return await super().submit(*arguments, **options)
+
+    lengths = [length for _, length in copy_tree(Restarting(0), 1500, 0.001)]
+    assert max(lengths) == 600
+    assert lengths[-1] <= 200

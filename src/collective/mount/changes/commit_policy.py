@@ -64,6 +64,7 @@ class Commits:
     ) -> feed_pb2.TreeOperation | None:
         """Make a plan while everything that it relies on is leased, and carry it out. None when there was nothing to
         do."""
+        await self._write_back.throttle(store.feed_id)
         own = store.owner == self._own_domain
         unanswered: feed_pb2.TreeOperation | None = None  # its owner may have committed it
         while True:

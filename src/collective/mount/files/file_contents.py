@@ -80,6 +80,8 @@ class FileContents:
         that holds until the caller's next `await`."""
         if node.store_id is None or not node.link_count or self.write_back.is_new(node.store_id, node.number):
             return
+        if self._dirty.get(node.ino) is None:
+            await self.write_back.throttle(node.store_id)
         keys = ((node.store_id, node.number),)
         if not self._leases.holds(keys) and self._leases.are_to_be_had:
             with suppress(Unreachable):

@@ -374,6 +374,10 @@ class WriteBack:
 
     # ------------------------------------------------------------ waiting
 
+    async def throttle(self, store_id: bytes) -> None:
+        """Before a change: slow a program down to the rate at which the coordinator commits."""
+        await self._queue(store_id).throttle()
+
     async def flush(self, store_id: bytes, ino: int, *, patient: bool = True) -> None:
         """Send the file's content as it is now; returns when it, and what was changed of the file before, is in the
         home's database. Raises: what keeps it from getting there (Full, Refused, …); waits while the home does not

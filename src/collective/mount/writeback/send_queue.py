@@ -38,6 +38,8 @@ QUIET_SECONDS = 0.02
 LONGEST_SECONDS = 1.0
 HOLD_SECONDS = 30.0  # 3 GB at 100 MB/s; others see names late by as much while large files are copied
 PATIENCE_SECONDS = 2.0  # a recall of a lease is to be answered within 15, and the program that waits for it is a user's
+BACKLOG_OPERATIONS = 4096  # each takes up to 15 kB of memory
+THROTTLE_SECONDS = 4.0  # with the wait for room in the journal, less than a request's deadline
 FIRST_PAUSE_SECONDS = 0.1
 LAST_PAUSE_SECONDS = 5.0
 SURPRISES = (submit_pb2.CONFLICT, submit_pb2.REFUSED, submit_pb2.MISSED)
@@ -89,6 +91,7 @@ class StoreQueue:
         self._took_seconds = 0.0  # until the last batch was answered
         self._woken = asyncio.Event()
         self._waiters = 0
+        self._limit = BACKLOG_OPERATIONS
         self.failure: CollectiveError | None = None
         """Why the last attempt to send failed, None when it did not."""
         self.left: list[tuple[feed_pb2.TreeOperation, CollectiveError]] = []
@@ -176,6 +179,20 @@ class StoreQueue:
         finally:
             self._waiters -= 1
 
+    async def throttle(self) -> None:
+        """Wait until the queue has room for another change, THROTTLE_SECONDS at most.
+
+        A queue that is stuck gets a higher limit: the next change may be the removal that frees space.
+        """
+        if len(self._items) < self._limit:
+            return
+        try:
+            async with asyncio.timeout(THROTTLE_SECONDS):
+                while len(self._items) >= self._limit:
+                    await self._woken.wait()
+        except TimeoutError:
+            self._limit = len(self._items) + BACKLOG_OPERATIONS
+
     def check_sending(self) -> None:
         """Raises: Unreachable when the last attempt to send failed."""
         if self.failure is not None:
@@ -195,6 +212,8 @@ class StoreQueue:
             self._some.clear()
             batch = self._take()
             self._look()
+            if len(batch) == BATCH_OPERATIONS and self.schedule.takeable_count:
+                self._hurry.set()  # that count omits what depends on a queued change, such as the files of a new folder
             began = asyncio.get_running_loop().time()
             await self._send(batch)
             self._took_seconds = asyncio.get_running_loop().time() - began
@@ -237,6 +256,8 @@ class StoreQueue:
         for item in batch:
             del self._items[item.ticket]
         self.schedule.finish([item.ticket for item in batch])
+        # a raised limit falls half as fast as the queue, so writers go on meanwhile
+        self._limit = max(BACKLOG_OPERATIONS, min(self._limit - len(batch) // 2, len(self) + BACKLOG_OPERATIONS))
         self._answered(self, batch)
         self.wake()
 
@@ -275,6 +296,6 @@ class StoreQueue:
             self._observer.warning("replay.not_as_asked", outcome=name, change=change, reason=outcome.reason)
 
     def wake(self) -> None:
-        """All that wait in `finished` check again."""
+        """All that wait in `finished` or `throttle` check again."""
         self._woken.set()
         self._woken.clear()
