@@ -256,6 +256,26 @@ def test_a_new_name_shows_and_a_number_from_before_is_found(homes: Homes) -> Non
         again.get(film + 1)
 
 
+def test_numbers_of_files_are_forgotten_with_their_names(homes: Homes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Those of folders and of open files stay valid; a file that is looked up again has the number that it had."""
+    monkeypatch.setattr("collective.mount.merged.tree.MOST_NAMES", 7)
+    for path in (b"a/1", b"a/2", b"a/sub/3", b"b/4", b"b/5", b"b/6", b"b/7", b"b/8"):
+        put(homes.carol, b"/media/" + path)
+    tree = homes.tree
+    opened, closed, folder = map(homes.ino, ("a/1", "a/2", "a/sub"))
+    tree.opened(tree.get(opened))
+    removed, beside = homes.ino("b/4"), homes.ino("b/5")
+    assert closed not in tree._places
+    homes.federation.clock.advance(1)
+    commit_path(
+        homes.carol, operation_id(), control_pb2.RemovePath(path=b"/media/b/4"), "client@carol.media.collective"
+    )
+    assert tree.get(beside).ino == beside
+    assert removed not in tree._places
+    assert tree.parent(opened) == tree.parent(folder) == homes.ino("a")
+    assert homes.ino("a/2") == closed
+
+
 def test_datastores_inside_others_and_folders_in_them_are_joined(homes: Homes) -> None:
     """At their owners' own paths; a path in a DataStore, or one member's, can be shown alone."""
     put(homes.alice, b"/media/kids/Up.mkv")

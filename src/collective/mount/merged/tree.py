@@ -281,12 +281,21 @@ class MergedTree:
         return True
 
     def _keep(self, ino: int, folder: _Folder) -> _Folder:
-        before = self._folders.pop(ino, None)
-        self._names_kept += len(folder.names) - (len(before.names) if before is not None else 0)
+        if (before := self._folders.pop(ino, None)) is not None:
+            self._forget(before, folder.entries)
+        self._names_kept += len(folder.names)
         self._folders[ino] = folder
         while self._names_kept > MOST_NAMES and len(self._folders) > 1:
-            self._names_kept -= len(self._folders.popitem(last=False)[1].names)
+            self._forget(self._folders.popitem(last=False)[1], {})
         return folder
+
+    def _forget(self, folder: _Folder, staying: Mapping[bytes, Entry]) -> None:
+        """Drop the places of a listing's files. Should the kernel still know one, it gets ESTALE and looks the name up
+        again. It cannot do so for what programs hold: open files, and folders."""
+        self._names_kept -= len(folder.names)
+        for key, ino in zip(folder.keys, folder.numbers, strict=True):
+            if key not in staying and ino not in self._open and folder.entries[key].kind != stat.S_IFDIR:
+                self._places.pop(ino, None)
 
     def _plan(self, ino: int) -> _Plan:
         """What a folder is made of now. Raises: NotFound, Refused."""
