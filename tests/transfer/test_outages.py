@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import math
 import os
 from collections import Counter
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -24,6 +25,7 @@ from collective.transfer.content.download import Fetcher
 from collective.transfer.content.holder import Holder
 from collective.transfer.content.routes import TicketedConnection
 from collective.transfer.content.short_reads import KnownChunk, ShortReads
+from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.wire import control_pb2, lane_pb2
 
 TICKET_SECONDS = 600
@@ -208,6 +210,28 @@ async def test_a_file_that_was_never_read_counts_from_when_its_home_went_away(wo
         assert caught.value.away_seconds == seconds
         clock.advance(200)
     await fetcher.close()
+
+
+async def test_a_home_that_is_off_is_not_dialled_for_each_file(monkeypatch: pytest.MonkeyPatch) -> None:
+    """After half a minute of failures it is asked once a second, and whenever a connection is open."""
+    clock, coordinators = ManualClock(), Mock(call=AsyncMock(side_effect=Unreachable("it is off")))
+    coordinators.connections.opened.return_value = None
+    provider = RpcTicketProvider(coordinators)
+
+    async def calls_for_a_file(after_seconds: float) -> int:
+        clock.advance(after_seconds)
+        coordinators.call.reset_mock()
+        home = "alice.media.collective"
+        for asking in (provider.open(home, b"s", b"v"), provider.fetch_pages(home, b"s", b"v", [])):
+            with pytest.raises(Unreachable, match="it is off"):
+                await asking
+        return coordinators.call.call_count
+
+    with monkeypatch.context() as patch:
+        patch.setattr(asyncio.get_running_loop(), "time", clock.monotonic)
+        assert [await calls_for_a_file(seconds) for seconds in (0, 300, 20, 20, 0.5, 0.5)] == [2, 2, 2, 1, 0, 1]
+        coordinators.connections.opened.return_value = Mock()
+        assert await calls_for_a_file(0) == 2
 
 
 def test_how_long_nobody_has_answered() -> None:

@@ -6,12 +6,15 @@ import asyncio
 import contextlib
 from collections.abc import Sequence
 from math import inf
+from typing import TypeVar
+
+from google.protobuf.message import Message
 
 from collective.core.address import FederatedAddress
 from collective.core.buffers import BufferPool
 from collective.core.errors import Corrupt, Unreachable
 from collective.core.sizes import MIB
-from collective.net.calls import FETCH_PAGES, OPEN_VERSION, OPEN_VERSIONS, PING
+from collective.net.calls import FETCH_PAGES, OPEN_VERSION, OPEN_VERSIONS, PING, PeerMethod
 from collective.net.data.connection import DataConnection
 from collective.net.decoding import decoded
 from collective.transfer.content.tickets_ahead import ManyOpened, TicketAhead, TicketsAhead
@@ -24,6 +27,10 @@ FAR_SECONDS = 0.008  # a round trip between homes, and not on one network
 LONGER = 1.05  # what the shortest answer counts as after each further one: addresses change, busy machines do not count
 MOST_ANSWER_BYTES = 4 * MIB  # tickets, lists of chunks and first bytes of many files
 STREAM_SECONDS = 30.0  # 8 MiB at 2 Mbit/s; a silent holder is overtaken by the next long before
+OFF_SECONDS = 30.0  # a home is taken for switched off after so long: a command's further attempts are all made
+BACK_OFF_SECONDS = 1.0
+_Request = TypeVar("_Request", bound=Message)
+_Reply = TypeVar("_Reply", bound=Message)
 
 
 class RpcTicketProvider:
@@ -37,6 +44,7 @@ class RpcTicketProvider:
         self._ping_seconds = {own_domain: 0.0}
         self._with_beginnings = with_beginnings
         self._known_nodes: dict[str, tuple[float, list[control_pb2.NodeLocation], list[control_pb2.NodeLocation]]] = {}
+        self._unreached: dict[str, tuple[float, float, Unreachable]] = {}  # by member: first and last failure, why
         self.ahead = TicketsAhead(self._open_many)
         self._memory = BufferPool(2 * MOST_ANSWER_BYTES)
 
@@ -63,10 +71,25 @@ class RpcTicketProvider:
             is_prefetch=self._with_beginnings and self.ahead.is_expected(version_id),  # commands open all that they ask
         )
         began = asyncio.get_running_loop().time()
-        reply = await self._coordinators.call(holder_domain, OPEN_VERSION, request, TIMEOUT_SECONDS)
+        reply = await self._call(holder_domain, OPEN_VERSION, request)
         took = asyncio.get_running_loop().time() - began
         self._answer_seconds[holder_domain] = min(took, LONGER * self._answer_seconds.get(holder_domain, took))
         self._locate(holder_domain, reply)
+        return reply
+
+    async def _call(self, domain: str, method: PeerMethod[_Request, _Reply], request: _Request) -> _Reply:
+        """A home that is off is dialled once a second, and other callers get that error. Else a scan of its files dials
+        five times for each, or waits for three timeouts."""
+        now = asyncio.get_running_loop().time
+        first, last, reason = self._unreached.get(domain, (-inf, -inf, None))
+        if reason and first + OFF_SECONDS <= now() < last + BACK_OFF_SECONDS and self._connection(domain) is None:
+            raise reason.bare()
+        try:
+            reply = await self._coordinators.call(domain, method, request, TIMEOUT_SECONDS)
+        except Unreachable as error:
+            self._unreached[domain] = first if now() < last + OFF_SECONDS else now(), now(), error.bare()
+            raise
+        self._unreached.pop(domain, None)
         return reply
 
     async def ping(self, domain: str) -> control_pb2.PingReply:
@@ -148,7 +171,7 @@ class RpcTicketProvider:
     ) -> list[bytes]:
         """Pages by their names, in the order asked. Raises: Unreachable, NotFound, Refused, Corrupt."""
         request = control_pb2.FetchPagesRequest(store_id=store_id, version_id=version_id, names=names)
-        reply = await self._coordinators.call(holder_domain, FETCH_PAGES, request, TIMEOUT_SECONDS)
+        reply = await self._call(holder_domain, FETCH_PAGES, request)
         if len(reply.pages) != len(names):
             raise Corrupt(f"{holder_domain} sends {len(reply.pages)} pages for {len(names)} names")
         return list(reply.pages)
