@@ -161,7 +161,7 @@ class MemorySources:
         self.fills: list[tuple[int, int, int]] = []  # chunk index, first segment, count
         self.filled_bytes = 0
         self.latency_seconds = 0.0
-        self.opened = self.closed = 0
+        self.opened = 0
 
     async def open(self, reference: VersionReference) -> MemorySource:
         return self.open_now(reference)
@@ -203,10 +203,3 @@ class MemorySource:
 
     def read_short(self, chunk_index: int, first_segment: int, out: memoryview) -> asyncio.Future[bool] | None:
         return None  # nothing is open and shown: the long way it is
-
-    @property
-    def is_idle(self) -> bool:
-        return False
-
-    async def close(self) -> None:
-        self._sources.closed += 1

@@ -305,7 +305,6 @@ class Film:
     ahead_bytes = 1 << 30
     distant_home = None
     first_ahead_bytes = 0
-    is_idle = True
 
     def __init__(self, *, is_off: bool) -> None:
         self._is_off = is_off
@@ -317,8 +316,6 @@ class Film:
 
     def read_short(self, chunk_index: int, first_segment: int, out: memoryview) -> None:
         return None
-
-    async def close(self) -> None: ...
 
 
 async def test_a_film_plays_from_the_home_that_answers(homes: Homes, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import weakref
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -138,7 +139,6 @@ async def test_an_unmount_does_not_wait_for_first_bytes(
         await until(lambda: bool(sources.fills))
     sources.gate.set()
     await until(lambda: not reader._short._fetching)
-    assert sources.closed == 1
 
 
 async def test_a_dozen_folders_can_be_copied_at_once(
@@ -288,7 +288,7 @@ async def test_reading_ahead_ends_with_the_reader(
     for offset in range(0, 2 * MIB, 128 * KIB):
         await reader.read(content, offset, 128 * KIB)
     reader.close(content)
-    await until(lambda: not content.busy)
+    await until(lambda: not reader.is_fetching)
     assert sources.filled_bytes <= 5 * MIB
 
 
@@ -381,19 +381,20 @@ async def test_what_is_known_of_a_content_outlives_its_last_close(
     assert content.readahead.streams[0].window == 4 * MIB
 
 
-async def test_idle_contents_are_forgotten_and_their_sources_closed(
+async def test_idle_contents_are_forgotten_and_their_sources_freed(
     names: MemoryNames, sources: MemorySources, observer: object, tmp_path: object
 ) -> None:
     settings = MountSettings(tmp_path, cache_size_bytes=16 * MIB, idle_contents=2)  # type: ignore[arg-type]
     async with ContentReader(Sources(sources.open), settings, observer) as reader:  # type: ignore[arg-type]
+        alive = weakref.WeakSet()
         for seed in range(5):
             reference = names.content(names.get(names.make_file(b"%d" % seed, pattern_bytes(seed, 10_000))))
             content = reader.open(reference)  # type: ignore[arg-type]
             await reader.read(content, 0, 10)
-            await until(lambda content=content: not content.busy)
+            await until(lambda: not reader.is_fetching)
             reader.close(content)
-        await until(lambda: sources.closed == 3)
-    assert sources.closed == 5
+            alive.add(content.source)
+        await until(lambda: len(alive) == 2)
 
 
 async def test_the_deadline_ends_a_read_that_nobody_answers(
@@ -405,7 +406,7 @@ async def test_the_deadline_ends_a_read_that_nobody_answers(
         content = reader.open(film)
         with pytest.raises(Unreachable):
             await reader.read(content, 0, 4096)
-        await until(lambda: not content.busy)
+        await until(lambda: not reader.is_fetching)
         sources.gate.set()
         assert len(await reader.read(content, 0, 4096)) == 4096
 
@@ -432,7 +433,6 @@ async def test_leaving_breaks_off_what_is_under_way(
         await until(lambda: len(sources.fills) >= 2)
     outcomes = await asyncio.gather(*reads, return_exceptions=True)
     assert all(isinstance(outcome, Unreachable) for outcome in outcomes)
-    assert sources.opened == sources.closed
 
 
 async def test_a_holder_that_is_back_in_a_moment_costs_a_pause(

@@ -159,6 +159,3 @@ class MemorySource:
 
     def read_short(self, chunk_index: int, first_segment: int, out: memoryview) -> asyncio.Future[bool] | None:
         return None
-
-    async def close(self) -> None:
-        await self._hook("close")

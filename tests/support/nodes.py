@@ -220,7 +220,6 @@ class World:
             out = memoryview(bytearray(source.layout.chunk_size(index)))
             await source.fill(index, 0, -(-len(out) // 65_536), out)
             whole += out
-        await source.close()
         return bytes(whole)
 
 

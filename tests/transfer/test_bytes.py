@@ -109,7 +109,6 @@ async def test_a_dead_holder_costs_a_moment(world: World) -> None:
         await source.fill(index, 0, 16, out)
         assert out == content[index * CHUNK : (index + 1) * CHUNK]
     assert fetcher.bytes_by_member()["bob.media.collective"] == 5 * CHUNK
-    await source.close()
     await fetcher.close()
 
 
@@ -202,7 +201,7 @@ async def test_damage_is_reported_again_when_the_check_failed(world: World, monk
         monkeypatch.setattr(store, "check", check)
         fetcher.backed_off.clear()
         await source.fill(0, 0, 1, memoryview(bytearray(30_000)))
-        await source.close()  # waits for the report
+        await fetcher._checks.ended()
     await fetcher.close()
     assert store.missing(b"", 10) == [id_]
 
@@ -246,7 +245,6 @@ async def test_a_broken_copy_beside_a_holder_that_is_away_may_be_waited_for(worl
     await bob.server.stop()
     with pytest.raises(Unreachable, match=r"bob\.media\.collective"):
         await source.fill(0, 0, 16, memoryview(bytearray(CHUNK)))
-    await source.close()
     await fetcher.close()
 
 
@@ -263,7 +261,6 @@ async def test_all_holders_dead_is_told_with_reasons(world: World) -> None:
         await source.fill(0, 0, 16, memoryview(bytearray(CHUNK)))
     assert "alice.media.collective" in caught.value.message
     assert "bob.media.collective" in caught.value.message
-    await source.close()
     await fetcher.close()
 
 
@@ -342,7 +339,6 @@ async def test_readers_go_on_when_their_ticket_is_voided(world: World) -> None:
         await asyncio.gather(*(source.fill(index, 0, CHUNK // 65_536, out) for index, out in enumerate(parts)))
         assert b"".join(parts) == content
     assert not fetcher.backed_off
-    await source.close()
     await fetcher.close()
 
 
@@ -551,7 +547,6 @@ async def test_who_reads_a_good_part_of_a_file_is_noticed(world: World) -> None:
     for chunk_index, times in ((0, 0), (1, 1), (2, 1), (3, 2)):
         await source.fill(chunk_index, 0, 16, out)
         assert read == [world.reference().version_id] * times
-    await source.close()
     await fetcher.close()
 
 

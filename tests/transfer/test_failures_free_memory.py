@@ -71,7 +71,6 @@ async def test_reads_that_fail(world: World) -> None:
         node.store.delete([chunk.id for chunk in decode_page(page) if chunk.id is not None])
         for _ in range(2):
             assert await frees(lambda into: source.fill(0, 0, 2, into[:100_000]))
-        await source.close()
     finally:
         await fetcher.close()
     assert other.domain

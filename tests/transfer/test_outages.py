@@ -192,7 +192,6 @@ async def test_a_read_waits_shorter_for_a_copy_that_no_home_reports_than_for_a_h
         with pytest.raises(Unreachable) as caught:
             await read
         assert MountSettings(tmp_path).away_seconds - caught.value.away_seconds == 30
-    await source.close()
     await fetcher.close()
     await node.stop()
 
@@ -268,7 +267,6 @@ async def test_who_loses_the_right_to_read_does_not_wait_for_homes(world: World)
     world.may_read_here = lambda store_id, now: False  # type: ignore[method-assign]
     with pytest.raises(Refused, match="may not read"):
         await source.fill(0, 0, 1, out)
-    await source.close()
     await fetcher.close()
 
 

@@ -144,7 +144,6 @@ async def test_the_beginning_comes_with_the_ticket(world: RelayWorld, size_bytes
     assert out == content[:at_hand]
     assert (world.service.relayed_bytes > before) == damaged
     assert source.at_hand_bytes == 0, "the reader has it now"
-    await source.close()
     await fetcher.close()
 
 
@@ -285,6 +284,5 @@ async def test_a_reader_has_a_damaged_chunk_checked_through_the_relay(world: Rel
     source = await fetcher.open(world.reference())
     with pytest.raises(Corrupt):
         await source.fill(0, 0, 1, memoryview(bytearray(SEGMENT_BYTES)))
-    await source.close()
     await fetcher.close()
     assert world.behind.store.status().quarantined_count == 1

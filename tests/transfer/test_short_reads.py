@@ -35,7 +35,6 @@ def answer_by(node: RunningNode, handler: object) -> None:
 
 
 async def close(source: VersionSource) -> None:
-    await source.close()
     await source._fetcher.close()
 
 
@@ -82,7 +81,6 @@ async def test_with_a_ticket_at_hand_nothing_is_waited_for(world: World) -> None
     await alice.stop()
     await another.fill(0, 2, 1, out[:SEGMENT_BYTES])
     assert out[:SEGMENT_BYTES] == content[2 * SEGMENT_BYTES :]
-    await source.close()
     await close(another)
 
 
@@ -249,6 +247,4 @@ async def test_ticket_and_page_go_with_the_first_read(world: World) -> None:
     arriving = third.read_short(0, 3, out)
     assert arriving is not None
     assert not await arriving, "a ticket that does not count opens nothing in this way either"
-    await other.close()
-    await third.close()
     await close(source)

@@ -83,7 +83,7 @@ class Names(Protocol):
 
 
 class Source(Protocol):
-    """The bytes of one version, from wherever they are."""
+    """The bytes of one version, from wherever they are. It needs no closing."""
 
     @property
     def layout(self) -> VersionLayout: ...
@@ -119,13 +119,6 @@ class Source(Protocol):
         False: it did not work, and `fill` will tell why. `out` is not touched any more once the future is done or
         cancelled."""
         ...
-
-    @property
-    def is_idle(self) -> bool:
-        """Whether nothing is under way that `close` has to end: it may be left out then."""
-        ...
-
-    async def close(self) -> None: ...
 
 
 OpenSource = Callable[[VersionReference], Awaitable[Source]]

@@ -52,10 +52,7 @@ async def fetch_file(
         advance(len(content.data))
         return 0
     source = await side.open(content)
-    try:
-        return await _fetch_into(source, content, node, target, xattrs, advance)
-    finally:
-        await source.close()
+    return await _fetch_into(source, content, node, target, xattrs, advance)
 
 
 async def stream_file(
@@ -67,10 +64,7 @@ async def stream_file(
 ) -> None:
     """Write a content to a descriptor, in order. `keeps_up`: awaited after each megabyte. Raises: as `fetch_file`."""
     source = await side.open(content)
-    try:
-        await write_version(source, descriptor, 0, advance, keeps_up)
-    finally:
-        await source.close()
+    await write_version(source, descriptor, 0, advance, keeps_up)
 
 
 def _partial_name(target: Path, ending: str) -> Path:

@@ -73,9 +73,6 @@ class NearestVersion:
     async def _try(self, ino: int, reference: VersionReference) -> int:
         """Returns the inode number when the first bytes are here. Raises: CollectiveError."""
         source = await self._open_source(reference)
-        try:
-            wanted = bytearray(min(SEGMENT_BYTES, source.layout.chunk_size(0)))
-            await source.fill(0, 0, 1, memoryview(wanted))
-        finally:
-            await source.close()
+        wanted = bytearray(min(SEGMENT_BYTES, source.layout.chunk_size(0)))
+        await source.fill(0, 0, 1, memoryview(wanted))
         return ino

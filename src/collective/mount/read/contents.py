@@ -6,12 +6,11 @@ its bytes must outlive that. Idle contents go least recently used first.
 
 from __future__ import annotations
 
-from collections import OrderedDict
 from collections.abc import Hashable
 from dataclasses import dataclass, field
-from itertools import islice
 
 from collective.catalog.models import VersionReference
+from collective.core.bounded_map import BoundedMap
 from collective.core.processes import program_name
 from collective.core.sizes import MIB
 from collective.mount.library_interface import Source
@@ -32,15 +31,14 @@ def content_key(reference: VersionReference) -> tuple[bytes, bytes]:
 
 @dataclass(eq=False, slots=True)
 class Content:
-    """`users` are open handles, `busy` counts reads and fetches under way; the first read opens `source`, and finds out
-    its `blocks`. `last_quarter`: where it begins, until a player was there. `thread` opened the handle that was read
-    last; 0: unknown. What copies want counts in `copy_fetches`, not in `fetches`: a player does not wait behind it."""
+    """`users` are open handles and prefetches. The first read opens `source`, and finds out its `blocks`.
+    `last_quarter`: where it begins, until a player was there. `thread` opened the handle that was read last; 0:
+    unknown. What copies want counts in `copy_fetches`, not in `fetches`: a player does not wait behind it."""
 
     reference: VersionReference
     readahead: ReadAhead
     last_quarter: int
     users: int = 0
-    busy: int = 0
     thread: int = 0
     fetches: FetchQueue = field(default_factory=FetchQueue)
     copy_fetches: FetchQueue = field(default_factory=FetchQueue)
@@ -53,10 +51,6 @@ class Content:
 
     def __post_init__(self) -> None:
         self.key, self.size_bytes = content_key(self.reference), self.reference.size_bytes
-
-    @property
-    def idle(self) -> bool:
-        return not self.users and not self.busy
 
     def note_reader(self, stream: Stream) -> None:
         """`thread` just read in this stream. Its name is not looked up for a home nearby."""
@@ -74,43 +68,27 @@ class ContentTable:
 
     def __init__(self, settings: MountSettings) -> None:
         self._settings = settings
-        self._contents: OrderedDict[Hashable, Content] = OrderedDict()  # least recently opened first
-        self._in_use = 0
-
-    def __len__(self) -> int:
-        return len(self._contents)
+        self._in_use: dict[Hashable, Content] = {}
+        self._idle = BoundedMap[Hashable, Content](settings.idle_contents)
 
     def find(self, key: Hashable) -> Content | None:
-        return self._contents.get(key)
+        return self._in_use.get(key) or self._idle.get(key)
 
     def acquire(self, reference: VersionReference) -> Content:
         """The content of `reference` with one user more."""
         key = content_key(reference)
-        content = self._contents.get(key)
+        content = self._in_use.get(key) or self._idle.pop(key, None)
         if content is None:
             # Half the memory at most is bytes that were not asked for yet, whatever the setting says.
             maximum_bytes = min(self._settings.read_ahead_bytes, self._settings.cache_size_bytes // 2)
             readahead = ReadAhead(reference.size_bytes, maximum_bytes=maximum_bytes)
-            content = self._contents[key] = Content(reference, readahead, reference.size_bytes * 3 // 4)
-        self._contents.move_to_end(key)
-        self._in_use += not content.users
+            content = Content(reference, readahead, reference.size_bytes * 3 // 4)
+        self._in_use[key] = content
         content.users += 1
         return content
 
-    def release(self, content: Content) -> list[Content]:
-        """One user less. Returns the contents that are forgotten now; the caller closes their sources."""
+    def release(self, content: Content) -> None:
+        """One user less."""
         content.users -= 1
-        self._in_use -= not content.users
-        too_many = len(self._contents) - self._in_use - self._settings.idle_contents
-        if too_many <= 0:
-            return []
-        forgotten = list(islice((kept for kept in self._contents.values() if kept.idle), too_many))
-        for candidate in forgotten:
-            del self._contents[candidate.key]
-        return forgotten
-
-    def clear(self) -> list[Content]:
-        """Forget all, used or not."""
-        contents = list(self._contents.values())
-        self._contents.clear()
-        return contents
+        if not content.users:
+            self._idle[content.key] = self._in_use.pop(content.key)

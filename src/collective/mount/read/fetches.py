@@ -79,10 +79,6 @@ class Fetches:
     def is_shut(self) -> bool:
         return self._closing
 
-    def forget(self, content: Content) -> None:
-        """Fetch nothing ahead for this content any more."""
-        self._hungry.pop(content, None)
-
     def check_open(self) -> None:
         """Raises: Unreachable once shut."""
         if self._closing:
@@ -94,12 +90,12 @@ class Fetches:
         if source is None or blocks is None or self._closing:
             return
         if not content.readahead.wants_more:
-            self.forget(content)
+            self._hungry.pop(content, None)
             return
         kinds = {stream.is_copy for stream in content.readahead.streams}
         begun = [self._begin_ahead(content, source, blocks, is_copy=is_copy) for is_copy in sorted(kinds)]
         if all(begun):
-            self.forget(content)
+            self._hungry.pop(content, None)
         else:
             self._hungry[content] = None
 
@@ -156,7 +152,6 @@ class Fetches:
             slot.pending |= fetch.mask
             slot.pins += 1
             slot.fetches.append(fetch)
-            content.busy += 1
             for counting in queues:
                 counting.add(done, count * SEGMENT_BYTES)
             self._ahead_count += ahead
@@ -243,7 +238,6 @@ class Fetches:
                 self._observer.warning("mount.fetch_failed", ahead=fetch.ahead, reason=error.message)
             slot.pending &= ~fetch.mask
             slot.fetches.remove(fetch)
-            content.busy -= 1
             for queue in fetch.queues:
                 queue.remove(fetch.done)
             self._ahead_count -= fetch.ahead

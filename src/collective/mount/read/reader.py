@@ -11,7 +11,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import suppress
-from functools import partial
 from types import TracebackType
 
 from collective.catalog.models import Node, VersionReference
@@ -83,7 +82,7 @@ class ContentReader:
         self._patience.most_waiting = requests * 2 // 3
 
     async def shut(self) -> None:
-        """Break off all fetches (their readers get EIO) and close all sources. May be repeated."""
+        """Break off all fetches (their readers get EIO). May be repeated."""
         self._fetches.shut()
         self._patience.shut()
         await asyncio.sleep(0)  # a task cancelled before its first step would settle nothing
@@ -91,8 +90,6 @@ class ContentReader:
             task.cancel()
         if self._tasks:
             await asyncio.wait(self._tasks)
-        for content in self._contents.clear():
-            await self._close_source(content)
 
     def open(self, reference: VersionReference) -> Content:
         """One more reader of this content; no call is made yet."""
@@ -126,9 +123,8 @@ class ContentReader:
             self.close(content)
         elif content in self._opening or not self._opened_at_once(content):
             self._start(self._prefetch(content, self._read_beginning))
-        elif (arriving := self._begin_beginning(content)) is not None:
-            arriving.add_done_callback(partial(self._beginning_ended, content))
         else:
+            self._begin_beginning(content)
             self.close(content)
 
     def open_prefetched(self, reference: VersionReference) -> bool:
@@ -139,10 +135,6 @@ class ContentReader:
         try:
             return content.source is not None or content in self._opening or self._opened_at_once(content)
         finally:
-            self.close(content)
-
-    def _beginning_ended(self, content: Content, done: asyncio.Future[bool]) -> None:
-        if not self._fetches.is_shut:
             self.close(content)
 
     async def _prefetch(self, content: Content, fetch: Callable[[Content, Source], Awaitable[None]]) -> None:
@@ -216,10 +208,7 @@ class ContentReader:
         """One reader less; what is known of the content stays for a while."""
         if read_bytes := content.readahead.proven_bytes:  # programs that look through a folder do the same with each
             self._beginning_bytes = MOST_SHORT_BYTES if read_bytes > SEGMENT_BYTES else SEGMENT_BYTES
-        for forgotten in self._contents.release(content):
-            self._fetches.forget(forgotten)
-            if forgotten.source is not None and not forgotten.source.is_idle:
-                self._start(self._close_source(forgotten))
+        self._contents.release(content)
 
     async def read(self, content: Content, offset: int, length: int, *, direct: bool = False) -> bytes | memoryview:
         """The bytes `offset` … of the content, fewer than `length` only at its end. `direct`: for O_DIRECT.
@@ -244,21 +233,17 @@ class ContentReader:
             self._fetches.fetch_ahead(content)
             return ready
         self.statistics.waited += 1
-        content.busy += 1
-        try:
-            if not stream.window and content.source is not None:
-                found = await self._short.read(content, content.source, offset, offset + length)
-                if found is not None:
-                    return found
-            return await self._patience.read(
-                content.outage,
-                stream,
-                lambda: self._assemble(content, stream, offset, offset + length),
-                content.reference.version_id.hex(),
-                direct=direct,
-            )
-        finally:
-            content.busy -= 1
+        if not stream.window and content.source is not None:
+            found = await self._short.read(content, content.source, offset, offset + length)
+            if found is not None:
+                return found
+        return await self._patience.read(
+            content.outage,
+            stream,
+            lambda: self._assemble(content, stream, offset, offset + length),
+            content.reference.version_id.hex(),
+            direct=direct,
+        )
 
     # ------------------------------------------------------------------ a read
 
@@ -376,7 +361,6 @@ class ContentReader:
 
     async def _open(self, content: Content, opening: asyncio.Future[CollectiveError | None]) -> None:
         error: CollectiveError | None = Unreachable("the mount is being unmounted")
-        content.busy += 1
         try:
             async with asyncio.timeout(self._settings.deadline_seconds):
                 self._take_source(content, await self.sources.open(content.reference))
@@ -388,7 +372,6 @@ class ContentReader:
         except Exception as failure:
             error = unexpected(self._observer, "opening a source", failure)
         finally:
-            content.busy -= 1
             del self._opening[content]
             opening.set_result(error)
 
@@ -398,15 +381,6 @@ class ContentReader:
         task = self._group.create_task(work)
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
-
-    async def _close_source(self, content: Content) -> None:
-        source, content.source = content.source, None
-        if source is None:
-            return
-        try:
-            await source.close()
-        except Exception as failure:
-            unexpected(self._observer, "closing a source", failure)
 
 
 async def _read_edge(content: Content, source: Source) -> None:

@@ -84,7 +84,7 @@ class DamagedBase(Corrupt):
 
 class FrozenBytes:
     """The bytes of one frozen content, read at the pace that leaves programs their share. `read` may be called several
-    times at once. Close it when done."""
+    times at once."""
 
     def __init__(self, frozen: Frozen, read_parts: ReadParts, open_source: OpenSource, pace: Pace) -> None:
         self._frozen = frozen
@@ -142,10 +142,6 @@ class FrozenBytes:
                 raise NotFound("the content below has another size than it had")
             return self._source
 
-    async def close(self) -> None:
-        if self._source is not None:
-            await self._source.close()
-
 
 class Uploads:
     """Those of one mount. Close it when the last is over."""
@@ -169,16 +165,13 @@ class Uploads:
         read = self._small_reads.submit if frozen.size_bytes <= SMALL_BYTES else self._journal.read_many
         async with next(gate for most_bytes, gate in self._gates.items() if frozen.size_bytes <= most_bytes):
             plain = FrozenBytes(frozen, read, self._open_source, self._pace)
-            try:
-                if frozen.size_bytes <= INLINE_LIMIT_BYTES:
-                    data = bytearray(frozen.size_bytes)
-                    await plain.read(0, memoryview(data))
-                    return self._staged(frozen, feed_pb2.Content(size_bytes=len(data), inline=bytes(data)))
-                encrypted = await self._committer.upload(
-                    PlainContent(frozen.store_id, frozen.size_bytes, plain.read, frozen.changed(), frozen.previous)
-                )
-            finally:
-                await plain.close()
+            if frozen.size_bytes <= INLINE_LIMIT_BYTES:
+                data = bytearray(frozen.size_bytes)
+                await plain.read(0, memoryview(data))
+                return self._staged(frozen, feed_pb2.Content(size_bytes=len(data), inline=bytes(data)))
+            encrypted = await self._committer.upload(
+                PlainContent(frozen.store_id, frozen.size_bytes, plain.read, frozen.changed(), frozen.previous)
+            )
         staged = self._staged(frozen, encrypted.content)
         staged.layout.CopyFrom(encrypted.layout)
         staged.pages.extend(encrypted.pages)

@@ -9,8 +9,8 @@ Nothing unverified is ever written to the reader's memory.
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
-from collections.abc import Callable
+from collections import Counter, deque
+from collections.abc import Callable, Coroutine
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -31,11 +31,10 @@ from collective.core.layout import (
 )
 from collective.core.observe import Observer
 from collective.core.sizes import MIB
-from collective.core.tasks import Tasks, finish
+from collective.core.tasks import Tasks, end_all, finish
 from collective.transfer.content.absences import Absences
 from collective.transfer.content.beginnings import Beginning
 from collective.transfer.content.cached_version import CachedVersion
-from collective.transfer.content.complaints import Complaints
 from collective.transfer.content.disk_cache import LARGE_FILE_BYTES, DiskCache
 from collective.transfer.content.holder import SMALL_SEGMENTS, Holder, TicketProvider, VersionFacts
 from collective.transfer.content.line_rate import LineRate
@@ -48,6 +47,8 @@ from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.wire import control_pb2
 
 AHEAD = 2  # tickets of so many holders are fetched ahead
+MOST_ASKING = 256  # requests for those: a holder that is slower than the first falls behind
+CHECK_SECONDS = 2.0  # a process that is done waits so long for a holder to look at its disk
 BACK_OFF_SECONDS = 10.0  # a holder that failed or stalled is asked last for so long
 HASH_LISTS_KEPT = 256  # 4 KiB each: a gigabyte or two of film
 LOST_SECONDS = 270.0  # a copy that no home reports counts as away for so long: a mount waits half a minute for it
@@ -79,6 +80,30 @@ class Fetcher:
         self.absences = Absences(self.clock)
         self.own_disk = None if self.disks is None else OwnDisk(self.disks, self.clock)
         self.short_reads = ShortReads(self.clock.monotonic, self.served, partial(self.back_off, reason="it is silent"))
+        self._asking: deque[asyncio.Task[None]] = deque()
+        self._checks = Tasks()
+
+    def ask_in_background(self, asking: Coroutine[object, object, None]) -> asyncio.Task[None]:
+        """Fetch a ticket whose reader may go on without it."""
+        if len(self._asking) >= MOST_ASKING:
+            self._asking.popleft().cancel()
+        self._asking.append(asyncio.create_task(asking))
+        return self._asking[-1]
+
+    def report_damage(self, holder: Holder, chunk_id: bytes, page_index: int, page: bytes) -> None:
+        """Have the holder check a chunk that did not verify, in the background: it replaces a broken one. Once, unless
+        the call fails or the chunk was broken."""
+
+        async def check() -> None:
+            try:
+                await holder.check(chunk_id, page_index, page)
+            except CollectiveError as error:
+                holder.reported.discard(chunk_id)
+                self.observer.info("fetch.holder_checked", holder=holder.domain, outcome=error.message)
+
+        if chunk_id not in holder.reported:
+            holder.reported.add(chunk_id)
+            self._checks.start(check())
 
     def back_off(self, holder: Holder, reason: str) -> None:
         """Ask this member last for a while, because of `reason`."""
@@ -131,6 +156,9 @@ class Fetcher:
         return self.cache is not None and self.cache.has(reference.key_pages[0])
 
     async def close(self) -> None:
+        await self._checks.ended(CHECK_SECONDS)
+        await self._checks.cancel()
+        await end_all([*self._asking])
         self.short_reads.close()
         if self.own_disk is not None:
             self.own_disk.close()
@@ -158,8 +186,6 @@ class VersionSource:
         self._beginning: Beginning | None = None
         self._hashes = BoundedMap[bytes, bytes](HASH_LISTS_KEPT)
         self._known = BoundedMap[int, KnownChunk](HASH_LISTS_KEPT)  # by chunk index, for short reads
-        self._ahead = Tasks()
-        self._complaints = Complaints(fetcher.observer)
         self._unreported_bytes = 0  # that were read
 
     # ------------------------------------------------------------ holders
@@ -179,7 +205,9 @@ class VersionSource:
             return
         is_read_on = self._is_distant_film(holders[0])
         tasks = [
-            self._ahead.start(self._get_ready(holder, with_content=holder is holders[0] and not is_read_on))
+            self._fetcher.ask_in_background(
+                self._get_ready(holder, with_content=holder is holders[0] and not is_read_on)
+            )
             for holder in holders[:AHEAD]
         ]
         # waiting for the first alone would put up with its silence; the holder that answers first lets the reader go on
@@ -215,15 +243,6 @@ class VersionSource:
         self._pages.learn(opened)
         if encrypted:
             self._beginning = Beginning(holder, opened.hashes, encrypted)
-
-    @property
-    def is_idle(self) -> bool:
-        """See `mount.library_interface.Source`."""
-        return not self._ahead and self._complaints.is_idle
-
-    async def close(self) -> None:
-        await self._complaints.close()
-        await self._ahead.cancel()
 
     # ------------------------------------------------------------ pages
 
@@ -308,7 +327,7 @@ class VersionSource:
             chunk_id, hashes = beginning.open(page.chunks[0], page.keys[0], out)
         except Corrupt as error:
             self._fetcher.failed(beginning.holder, error)
-            self._complaints.make(beginning.holder, page.chunks[0].id or b"", 0, page.public)
+            self._fetcher.report_damage(beginning.holder, page.chunks[0].id or b"", 0, page.public)
             return False
         self._hashes[chunk_id] = hashes
         if self._cached is not None:
@@ -417,7 +436,7 @@ class VersionSource:
             reasons.append(f"{holder.domain}: {error.message}")
             lacks.append(isinstance(error, Corrupt | NotFound))
             if isinstance(error, Corrupt):
-                self._complaints.make(holder, wanted.chunk_id, wanted.page_index, wanted.page)
+                self._fetcher.report_damage(holder, wanted.chunk_id, wanted.page_index, wanted.page)
 
         try:
             while waiting or running:

@@ -96,6 +96,7 @@ class Holder:
     clock: Clock
     latency_seconds: float = 0.05  # of a usual answer, smoothed
     opened: control_pb2.OpenVersionReply | None = None
+    reported: set[bytes] = field(default_factory=set)  # chunks that it was asked to check
     _renew_at: float = 0.0  # wall
     _opening: asyncio.Lock = field(default_factory=asyncio.Lock)
     _routes: Sequence[NodeRoute] = ()

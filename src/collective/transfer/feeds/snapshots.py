@@ -267,7 +267,6 @@ class SnapshotTaker:
             await asyncio.to_thread(snapshot_blocks.keep_blocks, *place, read_blocks(path), encrypted=encrypted)
         finally:
             path.unlink(missing_ok=True)
-            await source.close()
             await fetcher.close()
 
     def _own_ticket(self, layout: feed_pb2.Layout) -> control_pb2.OpenVersionReply:
