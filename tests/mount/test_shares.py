@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -16,7 +17,7 @@ from collective.core.layout import SEGMENT_BYTES, VersionLayout
 from collective.core.observe import SILENT
 from collective.core.sizes import KIB, MIB
 from collective.mount.library_interface import Sources
-from collective.mount.read.blocks import Blocks
+from collective.mount.read.contents import Content
 from collective.mount.read.read_ahead import RUN_BYTES, Stream
 from collective.mount.read.reader import ContentReader
 from collective.mount.read.shares import ACTIVE_SECONDS, Shares
@@ -26,14 +27,15 @@ from collective.mount.settings import MountSettings
 @given(st.integers(1, 40 * MIB), st.sampled_from([64 * KIB, MIB, 4 * MIB, 8 * MIB]))
 def test_blocks_cover_a_content_once_and_never_cross_a_chunk(size_bytes: int, chunk_bytes: int) -> None:
     layout = VersionLayout(size_bytes, chunk_bytes)
-    blocks = Blocks.of(layout)
+    content = Content(Mock(size_bytes=size_bytes), Mock(), 0)
+    content.use(Mock(layout=layout))
     covered = 0
     while covered < size_bytes:
-        index = covered // blocks.size_bytes
-        assert index * blocks.size_bytes == covered
-        chunk, segment = blocks.place(index, 0)
-        assert chunk * chunk_bytes + segment * SEGMENT_BYTES == covered
-        covered += blocks.size_of(index)
+        index = covered // content.block_bytes
+        assert index * content.block_bytes == covered
+        chunk, inside = divmod(covered, chunk_bytes)
+        assert inside % SEGMENT_BYTES == 0
+        covered += content.block_size(index)
         assert (covered - 1) // chunk_bytes == chunk
     assert covered == size_bytes
 

@@ -1,4 +1,4 @@
-"""The cache of plain bytes: a bounded pool of slots, one slot a block (`blocks`), valid segment by segment.
+"""The cache of plain bytes: a bounded pool of slots, one slot a block (`contents`), valid segment by segment.
 
 Theory: a slot is one reusable buffer (an anonymous mapping: fresh pages are the dearest part of a read path, so
 buffers are reused instead of freed). Its size is the block's, rounded up to a power of two, so small files do not cost

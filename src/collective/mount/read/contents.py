@@ -2,21 +2,28 @@
 
 Players open and close a file for each read; what a content learned about its readers (`readahead`) and the source of
 its bytes must outlive that. Idle contents go least recently used first.
+
+A content is divided into blocks, the units of the cache: one run each, never across the edge of a chunk. A whole chunk
+of 8 MiB in a slot would let sixteen films fill 128 MiB. Blocks begin where runs begin, so that demand and read-ahead
+fill the same ones.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Hashable
 from dataclasses import dataclass, field
 
 from collective.catalog.models import VersionReference
 from collective.core.bounded_map import BoundedMap
+from collective.core.errors import CollectiveError
+from collective.core.layout import SEGMENT_BYTES
 from collective.core.processes import program_name
 from collective.core.sizes import MIB
 from collective.mount.library_interface import Source
-from collective.mount.read.blocks import Blocks
+from collective.mount.read.cache import segment_mask
 from collective.mount.read.queues import COPY_PROGRAMS, FetchQueue
-from collective.mount.read.read_ahead import ReadAhead, Stream
+from collective.mount.read.read_ahead import RUN_BYTES, ReadAhead, Stream
 from collective.mount.read.retry import Outage
 from collective.mount.read.shares import ACTIVE_SECONDS
 from collective.mount.settings import MountSettings
@@ -31,7 +38,7 @@ def content_key(reference: VersionReference) -> tuple[bytes, bytes]:
 
 @dataclass(eq=False, slots=True)
 class Content:
-    """`users` are open handles and prefetches. The first read opens `source`, and finds out its `blocks`.
+    """`users` are open handles and prefetches. `opening` is the task that opens `source`, while it runs.
     `last_quarter`: where it begins, until a player was there. `thread` opened the handle that was read last; 0:
     unknown. What copies want counts in `copy_fetches`, not in `fetches`: a player does not wait behind it."""
 
@@ -43,7 +50,8 @@ class Content:
     fetches: FetchQueue = field(default_factory=FetchQueue)
     copy_fetches: FetchQueue = field(default_factory=FetchQueue)
     source: Source | None = None
-    blocks: Blocks | None = None
+    opening: asyncio.Task[CollectiveError | None] | None = None
+    block_bytes: int = RUN_BYTES
     outage: Outage = field(default_factory=Outage)
     key: Hashable = field(init=False)
     size_bytes: int = field(init=False)
@@ -51,6 +59,23 @@ class Content:
 
     def __post_init__(self) -> None:
         self.key, self.size_bytes = content_key(self.reference), self.reference.size_bytes
+
+    def use(self, source: Source) -> None:
+        """From now on its bytes come from this source."""
+        self.source = source
+        self.readahead.begin_with(source.first_ahead_bytes)
+        if source.layout.chunk_size_bytes % RUN_BYTES:
+            self.block_bytes = source.layout.chunk_size_bytes
+
+    def block_size(self, index: int) -> int:
+        """Bytes of one block; the last may be short."""
+        return min(self.block_bytes, self.size_bytes - index * self.block_bytes)
+
+    def segments(self, index: int, start: int, end: int) -> int:
+        """The mask of those segments of block `index` that have a part of the bytes `start` to `end`."""
+        base = index * self.block_bytes
+        first = max(0, start - base) // SEGMENT_BYTES
+        return segment_mask(first, -(-min(end - base, self.block_size(index)) // SEGMENT_BYTES) - first)
 
     def note_reader(self, stream: Stream) -> None:
         """`thread` just read in this stream. Its name is not looked up for a home nearby."""

@@ -25,7 +25,6 @@ from collective.core.errors import CollectiveError, Corrupt, Unreachable
 from collective.core.layout import SEGMENT_BYTES, stretches
 from collective.core.observe import Observer
 from collective.mount.library_interface import Source
-from collective.mount.read.blocks import Blocks
 from collective.mount.read.cache import Slot, SlotCache, segment_mask
 from collective.mount.read.contents import PLAYED_BYTES, Content
 from collective.mount.read.queues import Done, FetchQueue, Line
@@ -50,56 +49,48 @@ class _Fetch:
 
 
 class Fetches:
-    """All fetches of one mount. `start` runs a task that its owner ends; `shut` lets no new fetch begin."""
+    """All fetches of one mount. `start` runs a task that its owner ends; once `is_shut`, none begins."""
 
     def __init__(
         self,
         cache: SlotCache,
         settings: MountSettings,
         observer: Observer,
-        start: Callable[[Coroutine[object, object, None]], None],
+        start: Callable[[Coroutine[object, object, None]], object],
     ) -> None:
         self._cache = cache
         self._settings = settings
         self._observer = observer
         self._start = start
-        self._room: set[asyncio.Future[None]] = set()
+        self._unpinned = asyncio.Event()
         self._ahead_count = 0
         self._all = FetchQueue()
         self._lines: defaultdict[str, Line] = defaultdict(Line)
         self.count = 0
         """Under way now."""
         self._hungry: dict[Content, None] = {}
-        self._closing = False
-
-    def shut(self) -> None:
-        self._closing = True
-
-    @property
-    def is_shut(self) -> bool:
-        return self._closing
+        self.is_shut = False
 
     def check_open(self) -> None:
         """Raises: Unreachable once shut."""
-        if self._closing:
+        if self.is_shut:
             raise Unreachable("the mount is being unmounted")
 
     def fetch_ahead(self, content: Content) -> None:
         """Begin the fetches that the content's read-ahead asks for, as far as their number and the cache allow."""
-        source, blocks = content.source, content.blocks
-        if source is None or blocks is None or self._closing:
+        if (source := content.source) is None or self.is_shut:
             return
         if not content.readahead.wants_more:
             self._hungry.pop(content, None)
             return
         kinds = {stream.is_copy for stream in content.readahead.streams}
-        begun = [self._begin_ahead(content, source, blocks, is_copy=is_copy) for is_copy in sorted(kinds)]
+        begun = [self._begin_ahead(content, source, is_copy=is_copy) for is_copy in sorted(kinds)]
         if all(begun):
             self._hungry.pop(content, None)
         else:
             self._hungry[content] = None
 
-    def _begin_ahead(self, content: Content, source: Source, blocks: Blocks, *, is_copy: bool) -> bool:
+    def _begin_ahead(self, content: Content, source: Source, *, is_copy: bool) -> bool:
         """The same for its copies, or for its other readers. Whether all that they want was begun."""
         now = asyncio.get_running_loop().time()
         step = step_of(source)
@@ -115,21 +106,20 @@ class Fetches:
             span = content.readahead.take(now, step, is_copy=is_copy)
             if span is None:
                 return True
-            index = span.start // blocks.size_bytes
-            slot = self._cache.obtain((content.key, index), blocks.size_of(index), now, ahead=True)
+            index = span.start // content.block_bytes
+            slot = self._cache.obtain((content.key, index), content.block_size(index), now, ahead=True)
             if slot is None:
                 content.readahead.give_back(span)
                 break
             if not slot.valid and not slot.pending and not slot.pins:
                 slot.unread_since = now
-            self.launch(content, source, blocks, slot, index, span, ahead=True)
+            self.launch(content, source, slot, index, span, ahead=True)
         return False
 
     def launch(
         self,
         content: Content,
         source: Source,
-        blocks: Blocks,
         slot: Slot,
         index: int,
         span: Span,
@@ -144,7 +134,9 @@ class Fetches:
         queues = self._queues(content, source, is_copy=span.is_copy)
         queue, most_bytes = self._window(content, source, is_copy=span.is_copy)
         in_turn |= span.is_copy and self.beside_film(source) is not None
-        for first, count in stretches(slot.absent(_within(blocks, index, span)), step_of(source) // SEGMENT_BYTES):
+        chunk, inside = divmod(index * content.block_bytes, source.layout.chunk_size_bytes)
+        absent = slot.absent(content.segments(index, span.start, span.end))
+        for first, count in stretches(absent, step_of(source) // SEGMENT_BYTES):
             done: Done = asyncio.get_running_loop().create_future()
             after = queue.must_end(most_bytes - count * SEGMENT_BYTES) if in_turn else None
             turn = None if after is None else partial(queue.wait_for, after)
@@ -156,9 +148,8 @@ class Fetches:
                 counting.add(done, count * SEGMENT_BYTES)
             self._ahead_count += ahead
             self.count += 1
-            chunk, segment = blocks.place(index, first)
-            out = slot.segments(first, count)
-            self._start(self._fill_slot(content, slot, fetch, partial(source.fill, chunk, segment, count, out)))
+            fill = partial(source.fill, chunk, inside // SEGMENT_BYTES + first, count, slot.segments(first, count))
+            self._start(self._fill_slot(content, slot, fetch, fill))
 
     def _queues(self, content: Content, source: Source, *, is_copy: bool) -> list[FetchQueue]:
         """The queues in which a fetch counts that begins now."""
@@ -193,25 +184,19 @@ class Fetches:
             if error is not None and (not fetch.ahead or slot.abandoned):
                 raise error.bare()
 
-    async def make_room(self, content: Content, blocks: Blocks, index: int) -> Slot:
-        loop = asyncio.get_running_loop()
-        while True:
-            slot = self._cache.obtain((content.key, index), blocks.size_of(index), loop.time(), ahead=False)
-            if slot is not None:
-                return slot
-            room: asyncio.Future[None] = loop.create_future()
-            self._room.add(room)
-            try:
-                await room
-            finally:
-                self._room.discard(room)
+    async def pin(self, content: Content, index: int) -> Slot:
+        """The slot of a block, once the cache has room for it; it stays until `unpin`."""
+        now = asyncio.get_running_loop().time
+        while (slot := self._cache.obtain((content.key, index), content.block_size(index), now(), ahead=False)) is None:
+            self._unpinned.clear()
+            await self._unpinned.wait()
+        slot.pins += 1
+        return slot
 
     def unpin(self, slot: Slot) -> None:
         slot.pins -= 1
         if not slot.pins:
-            for room in self._room:
-                if not room.done():
-                    room.set_result(None)
+            self._unpinned.set()
 
     async def _fill_slot(
         self, content: Content, slot: Slot, fetch: _Fetch, fill: Callable[[], Awaitable[None]]
@@ -268,11 +253,3 @@ def unexpected(observer: Observer, doing: str, failure: Exception) -> Collective
     """What was not foreseen, reported and made an error of ours, of a kind that is not tried again."""
     observer.error("mount.unexpected", doing=doing, kind=type(failure).__name__, reason=str(failure))
     return Corrupt(f"{doing} failed: {failure}")
-
-
-def _within(blocks: Blocks, index: int, span: Span) -> int:
-    """The segments of block `index` that `span` covers."""
-    base = index * blocks.size_bytes
-    end = min(span.end - base, blocks.size_of(index))
-    first = max(0, span.start - base) // SEGMENT_BYTES
-    return segment_mask(first, -(-end // SEGMENT_BYTES) - first)

@@ -57,11 +57,6 @@ class ShortReadCache:
         block = self._kept.get((content.key, 0))
         return memoryview(b"") if block is None else block.buffer[: block.end]
 
-    def take_at_hand(self, content: Content, source: Source) -> None:
-        """Keep what came when the source was opened: it is read next."""
-        if source.at_hand_bytes:
-            self.fetch_beginning(content, source, min(source.at_hand_bytes, MOST_SHORT_BYTES))
-
     def fetch_beginning(self, content: Content, source: Source, size_bytes: int) -> asyncio.Future[bool] | None:
         """Fetch the first bytes, unless they are here or on their way, for who reads them later. None: nothing was
         begun."""
