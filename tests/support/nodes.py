@@ -173,12 +173,9 @@ class World:
     def is_far(self, domain: str) -> bool:
         return False
 
-    def issuer_ahead(self, version_id: bytes) -> str | None:
-        return next((node.domain for node in self.nodes.values() if node.member in self.ahead), None)
-
-    def take_ahead(self, holder: str, version_id: bytes) -> TicketAhead | None:
-        node = self.nodes[holder.split(".")[0]]
-        return TicketAhead(holder, math.inf, self.ticket(node), b"") if node.member in self.ahead else None
+    def take_ahead(self, version_id: bytes) -> TicketAhead | None:
+        node = next((node for node in self.nodes.values() if node.member in self.ahead), None)
+        return node and TicketAhead(node.domain, math.inf, self.ticket(node), b"")
 
     def ticket(self, node: RunningNode) -> control_pb2.OpenVersionReply:
         assert self.uploaded is not None

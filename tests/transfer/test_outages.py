@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 import os
 from collections import Counter
 from collections.abc import Awaitable, Callable
@@ -11,7 +10,6 @@ from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
-from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from support.clocks import ManualClock
 from support.nodes import CHUNK, CLOCK, Parts, World
 
@@ -23,9 +21,9 @@ from collective.net.data.requests import DataReply
 from collective.transfer.content.absences import Absences
 from collective.transfer.content.download import Fetcher
 from collective.transfer.content.holder import Holder
-from collective.transfer.content.routes import TicketedConnection
-from collective.transfer.content.short_reads import KnownChunk, ShortReads
+from collective.transfer.content.short_reads import ShortReads
 from collective.transfer.content.ticket_client import RpcTicketProvider
+from collective.transfer.content.version_pages import KnownChunk
 from collective.wire import control_pb2, lane_pb2
 
 TICKET_SECONDS = 600
@@ -130,9 +128,8 @@ async def test_a_ticket_may_be_renewed_or_given_up_while_a_read_is_under_way() -
     clock.advance(TICKET_SECONDS)
     with pytest.raises(Refused):
         await holder.read(chunk, 0, b"", 0, 1, into, hashes=False)
-    shown = TicketedConnection(None, connections, 0, math.inf)  # type: ignore[arg-type]
-    known = KnownChunk(chunk, 16, AESGCM(bytes(32)), b"", holder, shown, math.inf, 0, b"")
-    assert ShortReads(clock.monotonic, Counter(), lambda holder: None).begin(known, 0, into) is None
+    known = KnownChunk(0, chunk, bytes(32), 16, 0, b"")
+    assert ShortReads(clock.monotonic, Counter(), lambda holder: None).begin(holder, known, 0, into, None) is None
 
 
 async def test_a_ticket_from_before_the_nodes_registered_is_used_once() -> None:

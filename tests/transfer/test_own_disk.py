@@ -15,9 +15,8 @@ from collective.daemon.home_folder import HomeFolder
 from collective.daemon.own_disks import disk_reader, note_disk, note_limits
 from collective.transfer.content import own_disk
 from collective.transfer.content.own_disk import FOLDER_SECONDS, OwnDisk
-from collective.transfer.content.segment_runs import WantedRun
 
-WANTED = WantedRun(b"chunk", b"key", 1 << 20, 0, b"page", 0, 16)
+WANTED = b"chunk", 1 << 20, 0, 16
 CONTENT = os.urandom(2 * CHUNK + 70_001)
 
 

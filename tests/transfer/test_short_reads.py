@@ -163,7 +163,7 @@ async def test_an_answer_that_waits_behind_other_bytes_is_waited_for(
     out, other = memoryview(bytearray(SEGMENT_BYTES)), memoryview(bytearray(SEGMENT_BYTES))
     arriving = source.read_short(0, 3, out)
     assert arriving is not None
-    source._fetcher.short_reads._under_way.copy().pop().chunk.holder.latency_seconds = 0.0
+    next(iter(source._fetcher.short_reads.under_way)).holder.latency_seconds = 0.0
     until = asyncio.get_running_loop().time() + 0.2
     while asyncio.get_running_loop().time() < until:
         await source.fill(0, 5, 1, other)
@@ -222,8 +222,7 @@ async def test_a_holder_whose_nodes_are_away_has_no_short_way(world: World) -> N
     holder = source._holders.all()[0]
     assert holder.opened is not None
     del holder.opened.nodes[:]
-    holder._use(holder.opened)
-    source._known.clear()
+    holder.use(holder.opened)
     assert source.read_short(0, 3, memoryview(bytearray(SEGMENT_BYTES))) is None
     await close(source)
 

@@ -68,19 +68,19 @@ async def test_each_ticket_is_used_once_and_reported(monkeypatch: pytest.MonkeyP
     ahead.fetch(ALICE, STORE, [b"1", b"3"])
     await settled(ahead)
     assert [list(request.version_ids) for request in coordinator.asked] == [[b"1", b"2", b"gone"], [b"3"]]
-    taken = ahead.take(ALICE, b"1")
+    taken = ahead.take(b"1", ALICE)
     assert taken is not None
     assert (taken.ticket.signed_ticket, [node.address for node in taken.ticket.nodes]) == (b"for 1", ["node"])
     assert taken.encrypted == b"first bytes of 1"
-    assert ahead.take(ALICE, b"1") is None
-    assert ahead.take(ALICE, b"gone") is None
-    assert ahead.take("bob.media.collective", b"2") is None
+    assert ahead.take(b"1", ALICE) is None
+    assert ahead.take(b"gone", ALICE) is None
+    assert ahead.take(b"2", "bob.media.collective") is None
     opens(ahead, b"1", b"1", b"never asked for")
     while len(coordinator.asked) < 3:
         await asyncio.sleep(0)
     assert (list(coordinator.asked[2].opened), list(coordinator.asked[2].version_ids)) == ([b"1"], [])
-    assert ahead.take(ALICE, b"3") is not None
-    assert ahead.take(ALICE, b"2") is not None  # decrypted ahead, and no program opens it
+    assert ahead.take(b"3", ALICE) is not None
+    assert ahead.take(b"2", ALICE) is not None  # decrypted ahead, and no program opens it
     opens(ahead, b"3", b"gone")
     ahead.note_asked(ALICE, STORE, b"gone")
     await ahead.close()
@@ -102,12 +102,12 @@ async def test_a_home_that_is_away() -> None:
     ahead = TicketsAhead(coordinator.ask)
     ahead.fetch(ALICE, STORE, [b"1"])
     await settled(ahead)
-    assert ahead.take(ALICE, b"1") is not None
+    assert ahead.take(b"1", ALICE) is not None
     opens(ahead, b"1")
     coordinator.error = Unreachable("away")
     ahead.fetch(ALICE, STORE, [b"2"])
     await settled(ahead)
-    assert ahead.take(ALICE, b"2") is None
+    assert ahead.take(b"2", ALICE) is None
     coordinator.error = None
     await ahead.close()
     assert list(coordinator.asked[-1].opened) == [b"1"]

@@ -22,7 +22,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from collective.chunks.chunk_file import BrokenFileError, read_exactly, read_trailer, trailer_bytes, trailer_of
-from collective.chunks.encryption import HASH_BYTES, SegmentCipher, cipher_of, decrypt_segments
+from collective.chunks.encryption import HASH_BYTES, cipher_of, decrypt_segments
 from collective.core.errors import Corrupt
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, SEGMENT_BYTES, encrypted_size
 
@@ -173,11 +173,9 @@ class ReadCache:
         return self.folder.joinpath(PAGES, f"{name[0]:02x}", name.hex())
 
 
-def open_found(
-    run: CachedRun, key: bytes | SegmentCipher, hashes: bytes, encrypted: memoryview, out: memoryview
-) -> int:
+def open_found(run: CachedRun, key: bytes, hashes: bytes, encrypted: memoryview, out: memoryview) -> int:
     """Verify and decrypt into `out` what `ReadCache.load` found. The segments that are in `out` now, as a bit mask."""
-    cipher, found = cipher_of(key) if isinstance(key, bytes) else key, 0
+    cipher, found = cipher_of(key), 0
     for index in range(run.count):
         part = encrypted[
             index * ENCRYPTED_SEGMENT_BYTES : min((index + 1) * ENCRYPTED_SEGMENT_BYTES, run.encrypted_bytes)

@@ -5,9 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from collective.catalog import VersionReference
-from collective.core.layout import CHUNKS_PER_PAGE, ENCRYPTED_SEGMENT_BYTES, VersionLayout
-from collective.transfer.content.disk_cache import DiskCache, run_of
-from collective.transfer.content.version_pages import VersionPages
+from collective.chunks.read_cache import CachedRun
+from collective.core.errors import Corrupt
+from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, SEGMENT_BYTES, VersionLayout, segment_count
+from collective.core.sizes import MIB
+from collective.transfer.content.disk_cache import DiskCache
+from collective.transfer.content.version_pages import KnownChunk, VersionPages
+
+LARGE_FILE_BYTES = 64 * MIB
+EDGE_BYTES = 4 * MIB  # at both ends of a large file
 
 
 class CachedVersion:
@@ -16,44 +22,49 @@ class CachedVersion:
     def __init__(
         self, cache: DiskCache, reference: VersionReference, layout: VersionLayout, pages: VersionPages
     ) -> None:
-        self.cache = cache
+        self._cache = cache
         self._names = reference.key_pages
         self._layout = layout
         self._pages = pages
         self.is_empty = False
         """Whether the disk knew nothing of it when it was opened, and nothing was taken since."""
 
-    async def fill(
-        self,
-        chunk_index: int,
-        chunk_id: bytes,
-        key: bytes,
-        first: int,
-        count: int,
-        out: memoryview,
-        *,
-        is_last: bool = False,
-    ) -> int:
-        """Write into `out` those of the segments that are here; their bit mask. `is_last`: no holder can be asked."""
-        if self.is_empty and not is_last:
-            return 0
-        run = run_of(self._layout, chunk_index, chunk_id, first, count)
-        return await self.cache.fill(run, key, out, is_last=is_last)
+    async def load_page(self, index: int, *, is_last: bool = False) -> bool:
+        """Whether the page was here. `is_last`: no holder gave it, so a disk that sleeps is waited for."""
+        if (pages := await self._cache.pages(self._names[index], is_last=is_last)) is None:
+            return False
+        try:
+            self._pages.take(index, *pages)
+        except Corrupt:
+            self._cache.forget_pages(self._names[index])
+            return False
+        return True
+
+    def keep_page(self, index: int) -> None:
+        if (page := self._pages.known(index)) is not None:
+            self._cache.keep_pages(self._names[index], page.public, page.encrypted)
+
+    async def fill(self, chunk: KnownChunk, first: int, out: memoryview, *, is_last: bool = False) -> int:
+        """Write into `out` those of the segments that are here; returns the bit mask of the missing ones."""
+        count = segment_count(len(out))
+        missing = (1 << count) - 1
+        if is_last or not self.is_empty:
+            missing &= ~await self._cache.fill(self._run(chunk, first, count), chunk.key, out, is_last=is_last)
+        return missing
 
     def keep(
-        self,
-        chunk_index: int,
-        chunk_id: bytes,
-        first: int,
-        hashes: bytes,
-        encrypted: memoryview,
-        written: Callable[[], None] = lambda: None,
+        self, chunk: KnownChunk, first: int, encrypted: memoryview, written: Callable[[], None] = lambda: None
     ) -> None:
-        """Take the verified segments that a holder sent, from `first` on, and the chunk's hash list. `written` is
-        called once `encrypted` is not needed any more."""
+        """Take the verified segments that a holder sent, from `first` on. `written` is called once `encrypted` is not
+        needed any more."""
         self.is_empty = False
-        index = chunk_index // CHUNKS_PER_PAGE
-        if (page := self._pages.known(index)) is not None:
-            self.cache.keep_pages(self._names[index], page.public, page.encrypted)
-        run = run_of(self._layout, chunk_index, chunk_id, first, -(-len(encrypted) // ENCRYPTED_SEGMENT_BYTES))
-        self.cache.keep(run, hashes, encrypted, written)
+        self.keep_page(chunk.page_index)
+        run = self._run(chunk, first, -(-len(encrypted) // ENCRYPTED_SEGMENT_BYTES))
+        self._cache.keep(run, chunk.hashes, encrypted, written)
+
+    def _run(self, chunk: KnownChunk, first: int, count: int) -> CachedRun:
+        """These segments, as the cache names them."""
+        start = chunk.index * self._layout.chunk_size_bytes + first * SEGMENT_BYTES
+        is_edge = start < EDGE_BYTES or start + count * SEGMENT_BYTES > self._layout.size_bytes - EDGE_BYTES
+        is_large = self._layout.size_bytes > LARGE_FILE_BYTES
+        return CachedRun(chunk.id, chunk.size_bytes, first, count, is_edge and is_large)

@@ -13,14 +13,13 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 
-from collective.chunks import SegmentCipher
 from collective.chunks.cache_room import CacheRoom
 from collective.chunks.read_cache import CachedRun, ReadCache, open_found
 from collective.core.buffers import BufferPool
 from collective.core.clock import Clock
 from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError
-from collective.core.layout import SEGMENT_BYTES, VersionLayout, stretches
+from collective.core.layout import SEGMENT_BYTES, stretches
 from collective.core.observe import Observer
 from collective.core.sizes import MIB
 from collective.core.tasks import finish
@@ -31,16 +30,6 @@ QUEUE_BYTES = 32 * MIB
 READERS = 4
 ROOM_SECONDS = 60.0  # how often it is looked whether others filled the disk
 MOST_NAMES = 100_000  # of versions that are here: 10 MB
-LARGE_FILE_BYTES = 64 * MIB
-EDGE_BYTES = 4 * MIB  # at both ends of a large file
-
-
-def run_of(layout: VersionLayout, chunk_index: int, chunk_id: bytes, first: int, count: int) -> CachedRun:
-    """These segments of a version, as the cache names them."""
-    start = chunk_index * layout.chunk_size_bytes + first * SEGMENT_BYTES
-    is_edge = start < EDGE_BYTES or start + count * SEGMENT_BYTES > layout.size_bytes - EDGE_BYTES
-    is_edge = is_edge and layout.size_bytes > LARGE_FILE_BYTES
-    return CachedRun(chunk_id, layout.chunk_size(chunk_index), first, count, is_edge)
 
 
 class DiskCache:
@@ -82,7 +71,7 @@ class DiskCache:
 
     # ------------------------------------------------------------ reading
 
-    async def fill(self, run: CachedRun, key: bytes | SegmentCipher, out: memoryview, *, is_last: bool = False) -> int:
+    async def fill(self, run: CachedRun, key: bytes, out: memoryview, *, is_last: bool = False) -> int:
         """Write the plain bytes of those segments into `out` that are here. Their bit mask. `is_last`: no holder can be
         asked, so a slow disk is waited for."""
         if self._is_closed or (self._clock.monotonic() < self._not_before and not is_last):

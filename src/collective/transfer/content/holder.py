@@ -7,7 +7,6 @@ holder's bytes says `routes`.
 from __future__ import annotations
 
 import asyncio
-import weakref
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -65,12 +64,8 @@ class TicketProvider(Protocol):
         """Whether a question to this member takes so long that more is asked with it."""
         ...
 
-    def issuer_ahead(self, version_id: bytes) -> str | None:
-        """The member whose ticket of this version was fetched ahead, if one was."""
-        ...
-
-    def take_ahead(self, holder_domain: str, version_id: bytes) -> TicketAhead | None:
-        """That ticket, if it is this holder's; once."""
+    def take_ahead(self, version_id: bytes) -> TicketAhead | None:
+        """The ticket of this version that was fetched ahead, if one was; once."""
         ...
 
     async def fetch_pages(
@@ -118,16 +113,15 @@ class Holder:
     def shown(self, chunk_id: bytes, page_index: int) -> TicketedConnection | None:
         """A connection over which this chunk can be asked for at once; never one of a coordinator that relays."""
         route = self._route_of.get(chunk_id, self._route)
-        left = min(self._renew_at, self._ends()) - self.clock.wall()
-        if self.opened is None or route is None or left <= 0:
+        if self.opened is None or route is None or self.clock.wall() >= self._renew_at:
             return None
-        return route.shown(page_index, self.clock.monotonic() + left)
+        return route.shown(page_index)
 
     async def ready(self, *, with_content: bool = False) -> control_pb2.OpenVersionReply:
         """The ticket and what came with it, a first one `with_content`. It is renewed long before it ends; the old one
         is used while that fails."""
         async with self._opening:
-            if self.opened is not None and self.clock.wall() < min(self._renew_at, self._ends()):
+            if self.opened is not None and self.clock.wall() < self._renew_at:
                 return self.opened
             try:
                 opened = await self.provider.open(
@@ -136,37 +130,26 @@ class Holder:
             except Unreachable:
                 if self.opened is None or self._ends() <= self.clock.wall():
                     raise
-                self._renew_at = self.clock.wall() + RENEW_AGAIN_SECONDS
+                self._renew_at = min(self.clock.wall() + RENEW_AGAIN_SECONDS, self._ends())
                 return self.opened
-            return self._use(opened)
+            return self.use(opened)
 
-    def take_ahead(self) -> TicketAhead | None:
-        """The first ticket, if it was fetched ahead."""
-        ahead = self.provider.take_ahead(self.domain, self.version_id)
-        if ahead is not None:
-            self._use(ahead.ticket)
-        return ahead
-
-    def _use(self, opened: control_pb2.OpenVersionReply) -> control_pb2.OpenVersionReply:
+    def use(self, opened: control_pb2.OpenVersionReply) -> control_pb2.OpenVersionReply:
         """Show this ticket from now on."""
         del opened.nodes[NODES_PER_HOLDER:]
         self.opened = opened
-        now = self.clock.monotonic
-        weak = weakref.proxy(self)  # a reference cycle would keep this holder, and the bytes in its ticket, in memory
-        ticket, answered = partial(Holder.ticket, weak), partial(Holder.answered, weak)
-        self._routes = [NodeRoute(node, self.connections, ticket, now, answered) for node in opened.nodes]
+        self._routes = [NodeRoute(node, self.connections) for node in opened.nodes]
         self._route = next(iter(self._routes), None)
         self._route_of.clear()
-        left = opened.expires_milliseconds / 1000 - self.clock.wall()
-        self._renew_at = self.clock.wall() + max(left - RENEW_BEFORE_SECONDS, left / 2)
+        ends = opened.expires_milliseconds / 1000
+        self._renew_at = min(max(ends - RENEW_BEFORE_SECONDS, (self.clock.wall() + ends) / 2), self._ends())
         return opened
 
     def _all_routes(self, opened: control_pb2.OpenVersionReply) -> Iterator[NodeRoute | StreamRoute]:
         """Those to its nodes and its coordinator; then gRPC, where that may lead further."""
         yield from self._routes  # as they are now: a renewed ticket brings others
         if not self.connections.is_last_resort(opened.nodes[-1].address):
-            ask = partial(self.provider.read_segments, self.domain)
-            yield StreamRoute(ask, opened, self.clock.monotonic, partial(Holder.answered, weakref.proxy(self)))
+            yield StreamRoute(partial(self.provider.read_segments, self.domain), opened)
 
     def _ends(self) -> float:
         """When the ticket is no longer usable (wall clock)."""
@@ -191,7 +174,7 @@ class Holder:
         request = lane_pb2.ReadRequest(
             chunk_id=chunk_id, first_segment=first, segment_count=count, with_hashes=hashes, check=check
         )
-        wanted = WantedSegments(request, page_index, page, turn)
+        wanted = WantedSegments(request, page_index, page, turn, self.ticket)
         for _ in range(TICKETS_TRIED - 1):
             opened = await self.ready()
             with suppress(Refused):  # the ticket ended or was voided; whether the right did, the coordinator says
@@ -215,6 +198,7 @@ class Holder:
         for route in self._all_routes(opened):
             if route.stands_in and not unreached:
                 break  # the nodes themselves have answered
+            began = self.clock.monotonic()
             try:
                 got = await route.read(wanted, into)
             except (NotFound, Refused, Unreachable) as error:
@@ -224,6 +208,7 @@ class Holder:
                 if not isinstance(reasons[0], Refused):  # that node may be the one with the chunk
                     reasons = [error.bare()]
                 continue
+            self.answered(began)
             if opened is self.opened:
                 self._route = route if isinstance(route, NodeRoute) else None
                 self._route_of[wanted.request.chunk_id] = self._route

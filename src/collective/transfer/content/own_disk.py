@@ -19,8 +19,6 @@ from pathlib import Path
 from collective.chunks.disk_reader import DiskReader, read_run
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, NotFound, Unreachable
-from collective.core.layout import encrypted_size
-from collective.transfer.content.segment_runs import WantedRun
 
 NOT_ASKED_SECONDS = 1.0  # at least: to ask a node that is stopped takes longer than to read its disk
 ASKING_SHARE = 20  # one part in so many of a film's time: a suspended coordinator or node takes seconds to fail
@@ -42,7 +40,7 @@ class OwnDisk:
         self,
         node: str,
         ask_node: Callable[[], Awaitable[tuple[bytes, memoryview]]],
-        wanted: WantedRun,
+        run: tuple[bytes, int, int, int],  # the chunk's id and encrypted size, the first segment, how many
         memory: memoryview,
         *,
         hashes: bool,
@@ -51,7 +49,6 @@ class OwnDisk:
         home may read the DataStore, and gives `memory` up when it is cancelled. Raises: what `ask_node` raises."""
 
         async def read(folders: Sequence[Path]) -> tuple[bytes, memoryview]:
-            run = wanted.chunk_id, encrypted_size(wanted.size_bytes), wanted.first, wanted.count
             reading = partial(read_run, folders, *run, memory, hashes=hashes)
             return await asyncio.get_running_loop().run_in_executor(self._readers[tuple(folders)], reading)
 

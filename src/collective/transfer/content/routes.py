@@ -31,30 +31,39 @@ class WantedSegments:
     page_index: int
     page: bytes
     turn: int
+    ticket: Callable[[], lane_pb2.PresentRequest]
 
 
-@dataclass(frozen=True)
+@dataclass
 class TicketedConnection:
-    """An open connection to a node, on which `handle` opens the chunks of some page until `until` (monotonic); 0: the
-    first read has to present the ticket and the page, and its caller then calls `route.was_shown`."""
+    """What one connection was shown of this version: `handle` opens the chunks of `pages`; 0: nothing yet. `by_steps`:
+    ticket, page and reads each go in a call of its own."""
 
-    route: NodeRoute
     connection: DataConnection
-    handle: int
-    until: float
+    handle: int = 0
+    by_steps: bool = False
+    pages: set[int] = field(default_factory=set)
+    gate: asyncio.Lock = field(default_factory=asyncio.Lock)
+
+    @property
+    def opens_by_reading(self) -> bool:
+        """Whether ticket and page go with the next read."""
+        return not self.handle and not self.by_steps and self.connection.answers(OPEN_READ.number)
+
+    def opened(self, handle: int, page_index: int) -> None:
+        """Such a read was answered. Of several the first counts, since a page belongs to its handle."""
+        if self.opens_by_reading:
+            self.handle = handle
+            self.pages.add(page_index)
 
 
 @dataclass
 class NodeRoute:
-    """Data connections to one node, or to a coordinator that passes on what its nodes have. `answered` takes when the
-    question was asked (monotonic)."""
+    """Data connections to one node, or to a coordinator that passes on what its nodes have."""
 
     node: control_pb2.NodeLocation
     connections: ConnectionPool
-    ticket: Callable[[], lane_pb2.PresentRequest]
-    now: Callable[[], float]
-    answered: Callable[[float], None]
-    _shown: dict[int, _Shown] = field(default_factory=dict)  # by the connection's id
+    _shown: dict[DataConnection, TicketedConnection] = field(default_factory=dict)
 
     @property
     def stands_in(self) -> bool:
@@ -68,52 +77,40 @@ class NodeRoute:
         """
         get = self.connections.get if self.stands_in else self.connections.get_for_reads
         for left in reversed(range(PATHS_TRIED)):
-            began = self.now()
             try:
                 connection = await get(self.node, wanted.turn)
             except Refused as error:  # somebody else is there
                 raise Unreachable(error.message, error.hint) from error
             try:
-                got = await self._ask(connection, wanted, into, stays=not left)
+                return await self._ask(connection, wanted, into, stays=not left)
             except Unreachable:
                 if not left or not (connection.is_silent or connection.is_closed):
                     raise
-            else:
-                self.answered(began)
-                return got
         raise AssertionError("the loop ends by return or raise")
 
-    def shown(self, page_index: int, until: float) -> TicketedConnection | None:
+    def shown(self, page_index: int) -> TicketedConnection | None:
         """A connection over which the page's chunks can be asked for at once."""
         if self.stands_in:
             return None
-        for shown in self._shown.values():
-            if (
-                shown.handle
-                and page_index in shown.pages
-                and not shown.connection.is_closed
-                and not shown.connection.is_silent
-            ):
-                return TicketedConnection(self, shown.connection, shown.handle, until)
-        connection = self.connections.opened(self.node.address)
-        if connection is None or not connection.answers(OPEN_READ.number) or id(connection) in self._shown:
+        for connection, shown in self._shown.items():
+            if page_index in shown.pages and not connection.is_closed and not connection.is_silent:
+                return shown
+        if (opened := self.connections.opened(self.node.address)) is None:
             return None
-        return TicketedConnection(self, connection, 0, until)
+        shown = self._ticketed(opened)
+        return shown if shown.opens_by_reading else None
 
-    def was_shown(self, page_index: int, connection: DataConnection, handle: int) -> None:
-        """A read that began by `shown` has shown ticket and page."""
-        self._shown.setdefault(id(connection), _Shown(connection, handle)).pages.add(page_index)
+    def _ticketed(self, connection: DataConnection) -> TicketedConnection:
+        return self._shown.get(connection) or self._shown.setdefault(connection, TicketedConnection(connection))
 
     async def _ask(
         self, connection: DataConnection, wanted: WantedSegments, into: memoryview, *, stays: bool
     ) -> tuple[int, int]:
         """Read over one connection. What it has to be shown first goes with the first question."""
-        shown = self._shown.get(id(connection))
-        if shown is None or shown.connection is not connection:
-            shown = self._shown[id(connection)] = _Shown(connection)
-        if not shown.handle and not shown.by_steps and connection.answers(OPEN_READ.number):
+        shown = self._ticketed(connection)
+        if shown.opens_by_reading:
             # several at once, if need be: the beginning of a film does not wait until its first part is here
-            asked = lane_pb2.OpenReadRequest(present=self.ticket(), page_index=wanted.page_index, read=wanted.request)
+            asked = lane_pb2.OpenReadRequest(present=wanted.ticket(), page_index=wanted.page_index, read=wanted.request)
             try:
                 opened, got = await OPEN_READ.ask_into(
                     connection, asked, CALL_TIMEOUT_SECONDS, into, wanted.page, stays=stays
@@ -121,19 +118,17 @@ class NodeRoute:
             except BaseException:
                 shown.by_steps = True
                 raise
-            if not shown.handle:
-                shown.handle = opened.handle
-                shown.pages.add(wanted.page_index)
+            shown.opened(opened.handle, wanted.page_index)
             return opened.read.hash_bytes, got
         wanted.request.handle = await self._show(shown, wanted)
         reply, got = await READ.ask_into(connection, wanted.request, CALL_TIMEOUT_SECONDS, into, stays=stays)
         return reply.hash_bytes, got
 
-    async def _show(self, shown: _Shown, wanted: WantedSegments) -> int:
+    async def _show(self, shown: TicketedConnection, wanted: WantedSegments) -> int:
         """Show ticket and page on a connection once; returns the handle."""
         async with shown.gate:
             if shown.handle == 0:
-                shown.handle = (await PRESENT.ask(shown.connection, self.ticket(), CALL_TIMEOUT_SECONDS)).handle
+                shown.handle = (await PRESENT.ask(shown.connection, wanted.ticket(), CALL_TIMEOUT_SECONDS)).handle
             if wanted.page_index not in shown.pages:
                 request = lane_pb2.PresentPageRequest(handle=shown.handle, page_index=wanted.page_index)
                 await PRESENT_PAGE.ask(shown.connection, request, CALL_TIMEOUT_SECONDS, wanted.page)
@@ -147,8 +142,6 @@ class StreamRoute:
 
     ask: Callable[[control_pb2.ReadSegmentsRequest, memoryview], Awaitable[tuple[int, int]]]
     opened: control_pb2.OpenVersionReply
-    now: Callable[[], float]
-    answered: Callable[[float], None]
     stands_in: ClassVar[bool] = True
 
     async def read(self, wanted: WantedSegments, into: memoryview) -> tuple[int, int]:
@@ -164,18 +157,4 @@ class StreamRoute:
             with_hashes=wanted.request.with_hashes,
             check=wanted.request.check,
         )
-        began = self.now()
-        got = await self.ask(request, into)
-        self.answered(began)
-        return got
-
-
-@dataclass
-class _Shown:
-    """What one connection was shown of this version. `by_steps`: ticket, page and reads each in a call of its own."""
-
-    connection: DataConnection
-    handle: int = 0
-    by_steps: bool = False
-    pages: set[int] = field(default_factory=set)
-    gate: asyncio.Lock = field(default_factory=asyncio.Lock)
+        return await self.ask(request, into)

@@ -57,7 +57,7 @@ class RpcTicketProvider:
         """
         if with_content:
             await self.ahead.arrived(version_id)
-            if (ahead := self.take_ahead(holder_domain, version_id)) is not None:
+            if (ahead := self.ahead.take(version_id, holder_domain)) is not None:
                 self.ahead.note_opened(store_id, version_id)
                 ahead.ticket.sealed = ahead.encrypted
                 return ahead.ticket
@@ -99,13 +99,9 @@ class RpcTicketProvider:
         self._ping_seconds[domain] = asyncio.get_running_loop().time() - began
         return reply
 
-    def issuer_ahead(self, version_id: bytes) -> str | None:
+    def take_ahead(self, version_id: bytes) -> TicketAhead | None:
         """See `holder.TicketProvider`."""
-        return self.ahead.issuer(version_id)
-
-    def take_ahead(self, holder_domain: str, version_id: bytes) -> TicketAhead | None:
-        """See `holder.TicketProvider`."""
-        return self.ahead.take(holder_domain, version_id)
+        return self.ahead.take(version_id)
 
     def is_far(self, domain: str) -> bool:
         """See `holder.TicketProvider`. Only if tickets, the last ping and TCP all say so: a home that is near may have

@@ -77,20 +77,15 @@ class TicketsAhead:
         kept = self._tickets.get(version_id)
         return version_id in self._coming or (kept is not None and kept.issuer == domain)
 
-    def issuer(self, version_id: bytes) -> str | None:
-        """Whose ticket of this version is here; it may have ended."""
-        kept = self._tickets.get(version_id)
-        return None if kept is None else kept.issuer
-
     async def arrived(self, version_id: bytes) -> None:
         """Wait for the ticket, if it is on its way and comes soon."""
         if (coming := self._coming.get(version_id)) is not None:
             await asyncio.wait([coming], timeout=AWAITED_SECONDS)
 
-    def take(self, domain: str, version_id: bytes) -> TicketAhead | None:
-        """The ticket, if it is here; once."""
+    def take(self, version_id: bytes, issuer: str = "") -> TicketAhead | None:
+        """The ticket, if it is here, and of that member where one is named; once."""
         kept = self._tickets.get(version_id)
-        if kept is None or kept.issuer != domain:
+        if kept is None or issuer not in ("", kept.issuer):
             return None
         self._drop(version_id)
         return kept if kept.until >= asyncio.get_running_loop().time() else None

@@ -66,8 +66,10 @@ class VersionHolders:
         return self._known[domain]
 
     def use(self, holder: Holder) -> None:
-        """Take this one for the best, without looking it up."""
-        self._best = self._fetcher.clock.monotonic(), holder
+        """Take this one for the best without looking it up, unless it failed lately."""
+        now = self._fetcher.clock.monotonic()
+        if self._fetcher.backed_off.get(holder.domain, 0.0) <= now:
+            self._best = now, holder
 
     def domains(self) -> list[str]:
         """Of all that were known so far."""

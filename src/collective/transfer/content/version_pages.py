@@ -5,18 +5,25 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import Awaitable, Callable
+from dataclasses import dataclass
 from typing import NamedTuple
 
 from collective.catalog import VersionReference
-from collective.chunks import decrypt_key_page, page_name
+from collective.chunks import HASH_BYTES, decrypt_key_page, decrypt_segments, page_name, verify_hashes
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import Corrupt
-from collective.core.layout import CHUNKS_PER_PAGE, ChunkReference, VersionLayout, decode_page
+from collective.core.layout import (
+    CHUNKS_PER_PAGE,
+    ChunkReference,
+    VersionLayout,
+    decode_page,
+    encrypted_size,
+    segment_count,
+)
 from collective.wire import control_pb2, feed_pb2
 
 PAGES_KEPT = 16  # 35 KB each, 4 GiB of a version
-Fetch = Callable[[int, Callable[[bytes, bytes], None]], Awaitable[None]]
-"""(index, take) -> None: hand both pages of that index to `take`, which raises Corrupt for wrong ones."""
+CHUNKS_KEPT = 256  # with hash lists of 4 KiB: a gigabyte or two of film
 
 
 class Page(NamedTuple):
@@ -29,8 +36,35 @@ class Page(NamedTuple):
     keys: tuple[bytes | None, ...]
 
 
+@dataclass(eq=False, slots=True)
+class KnownChunk:
+    """Chunk `index` of a version, with the public page that lists it. `hashes` is its verified hash list, empty until a
+    holder has sent it."""
+
+    index: int
+    id: bytes
+    key: bytes
+    size_bytes: int
+    page_index: int
+    page: bytes
+    hashes: bytes = b""
+
+    def decrypt(self, hashes: bytes, first: int, encrypted: memoryview, out: memoryview) -> None:
+        """Verify a holder's answer, and fill `out` with its segments from `first` on. `hashes`: the hash list, if it
+        came with them. May run in a thread. Raises: Corrupt."""
+        if hashes:
+            verify_hashes(self.id, hashes, encrypted_size(self.size_bytes))
+            self.hashes = hashes
+        listed = self.hashes[first * HASH_BYTES : (first + segment_count(len(out))) * HASH_BYTES]
+        got = decrypt_segments(
+            self.key, encrypted, listed, first_segment=first, chunk_size_bytes=self.size_bytes, out=out
+        )
+        if got != len(out):
+            raise Corrupt("the answer has another length than was asked for")
+
+
 class VersionPages:
-    """The pages used last. `stored` returns a page of this home's catalogue."""
+    """The pages and chunks used last. `stored` returns a page of this home's catalogue."""
 
     def __init__(
         self,
@@ -43,15 +77,29 @@ class VersionPages:
         self._store_key = store_key
         self._layout = layout
         self._stored = stored
-        self._pages = BoundedMap[int, Page](PAGES_KEPT)
+        self._pages: dict[int, Page] = BoundedMap(PAGES_KEPT)
+        self._chunks: dict[int, KnownChunk] = BoundedMap(CHUNKS_KEPT)
         self._fetching = asyncio.Lock()
 
     def known(self, index: int) -> Page | None:
         """The page, if it is here already."""
         return self._pages.get(index)
 
-    async def get(self, index: int, fetch: Fetch) -> Page:
-        """`fetch` asks the holders. Raises: Unreachable, Corrupt."""
+    def chunk(self, index: int) -> KnownChunk | None:
+        """The chunk, if its page is here, and it has an id and a key."""
+        if (known := self._chunks.get(index)) is not None:
+            return known
+        page_index, inside = divmod(index, CHUNKS_PER_PAGE)
+        if (page := self._pages.get(page_index)) is None:
+            return None
+        listed, key = page.chunks[inside], page.keys[inside]
+        if listed.id is None or key is None:
+            return None
+        known = self._chunks[index] = KnownChunk(index, listed.id, key, listed.size_bytes, page_index, page.public)
+        return known
+
+    async def get(self, index: int, fetch: Callable[[int], Awaitable[None]]) -> Page:
+        """`fetch` asks the holders, and calls `take`. Raises: Unreachable, Corrupt."""
         if (found := self._pages.get(index)) is not None:
             return found
         async with self._fetching:
@@ -62,7 +110,7 @@ class VersionPages:
             if public is not None and encrypted is not None:
                 self.take(index, public, encrypted)
             else:
-                await fetch(index, lambda public, encrypted: self.take(index, public, encrypted))
+                await fetch(index)
             return self._pages[index]
 
     def learn(self, opened: control_pb2.OpenVersionReply) -> None:
