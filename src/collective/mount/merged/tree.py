@@ -449,14 +449,13 @@ class MergedTree:
         counter = self.change_counter()
         if self._not_found.get(ino) == counter:
             return
-        searching = partial(next, self._walk(ino), None)
-        places = await asyncio.get_running_loop().run_in_executor(self._thread, searching)
+        places = await asyncio.get_running_loop().run_in_executor(self._thread, self._walk, ino)
         if places is None:
             self._not_found[ino] = counter
         else:
             self._places.update(places)
 
-    def _walk(self, wanted: int) -> Iterator[dict[int, tuple[int, bytes]]]:
+    def _walk(self, wanted: int) -> dict[int, tuple[int, bytes]] | None:
         """The places of an inode and the folders above it. In a thread."""
         above: dict[int, tuple[int, bytes]] = {}
         waiting = [(ROOT_INO, self._plan(ROOT_INO))]
@@ -471,11 +470,11 @@ class MergedTree:
                         while parent != ROOT_INO:
                             places[parent] = above[parent]
                             parent = above[parent][0]
-                        yield places
-                        return
+                        return places
                     if entry.kind == stat.S_IFDIR and len(plan.place) < MAX_DEPTH:
                         above[ino] = parent, key
                         waiting.append((ino, self._plan_of(ino, entry.name, (*plan.place, key), entry.inos)))
+        return None
 
 
 def _file_node(ino: int, first: Node) -> Node:

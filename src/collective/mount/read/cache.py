@@ -74,18 +74,9 @@ class SlotCache:
 
     def __init__(self, capacity_bytes: int) -> None:
         self._capacity_bytes = capacity_bytes
-        self._allocated_bytes = 0
+        self.allocated_bytes = 0  # buffers in use and spare; never more than the capacity
         self._slots: OrderedDict[Hashable, Slot] = OrderedDict()  # least recently used first
         self._spare: dict[int, list[mmap.mmap]] = {}
-
-    @property
-    def capacity_bytes(self) -> int:
-        return self._capacity_bytes
-
-    @property
-    def allocated_bytes(self) -> int:
-        """Buffers in use and spare; never more than the capacity."""
-        return self._allocated_bytes
 
     def __len__(self) -> int:
         return len(self._slots)
@@ -117,7 +108,7 @@ class SlotCache:
         slot.abandoned = True
         if self._slots.get(slot.key) is slot:
             del self._slots[slot.key]
-            self._allocated_bytes -= len(slot.buffer)
+            self.allocated_bytes -= len(slot.buffer)
 
     def peek(self, key: Hashable) -> Slot | None:
         """The slot of this block, without using it."""
@@ -128,8 +119,8 @@ class SlotCache:
         while True:
             if spare := self._spare.get(wanted):
                 return spare.pop()
-            if self._allocated_bytes + wanted <= self._capacity_bytes:
-                self._allocated_bytes += wanted
+            if self.allocated_bytes + wanted <= self._capacity_bytes:
+                self.allocated_bytes += wanted
                 return fresh_buffer(wanted, large_pages=False)  # most are asked for a few segments at first
             if self._free_spare():
                 continue
@@ -142,7 +133,7 @@ class SlotCache:
         """Give back one spare buffer of whatever size (the right size was looked for before)."""
         for buffers in self._spare.values():
             if buffers:
-                self._allocated_bytes -= len(buffers.pop())
+                self.allocated_bytes -= len(buffers.pop())
                 return True
         return False
 

@@ -71,11 +71,7 @@ class ReadAhead:
         self._size_bytes = size_bytes
         self._maximum_bytes = maximum_bytes
         self._first_bytes = 0
-        self._streams: list[Stream] = []
-
-    @property
-    def streams(self) -> tuple[Stream, ...]:
-        return tuple(self._streams)
+        self.streams: list[Stream] = []
 
     def observe(self, offset: int, length: int, now: float) -> Stream:
         """Take notice of a read request; the stream it belongs to."""
@@ -94,21 +90,21 @@ class ReadAhead:
     def begin_with(self, first_bytes: int) -> None:
         """Fetch so much at once for those who will probably read on."""
         self._first_bytes = min(first_bytes, self._maximum_bytes)
-        for stream in self._streams:
+        for stream in self.streams:
             self._expect_more(stream, stream.frontier - stream.proven)
 
     def expect(self, start: int, end: int, now: float) -> None:
         """A reader will go from the first byte to `end` at least; what lies before `start` is fetched already."""
-        if not self._streams:
-            self._streams.append(Stream(frontier=0, scheduled=0, began=now))
-        stream, end = self._streams[0], min(end, self._maximum_bytes)
+        if not self.streams:
+            self.streams.append(Stream(frontier=0, scheduled=0, began=now))
+        stream, end = self.streams[0], min(end, self._maximum_bytes)
         stream.scheduled, stream.seen = max(stream.scheduled, start), now
         stream.first_end = max(stream.first_end, end)
 
     @property
     def proven_bytes(self) -> int:
         """The most that one reader has read without a gap."""
-        return max((stream.proven for stream in self._streams), default=0)
+        return max((stream.proven for stream in self.streams), default=0)
 
     def _expect_more(self, stream: Stream, start: int) -> None:
         if self._first_bytes and self._reads_on(start):
@@ -123,13 +119,13 @@ class ReadAhead:
     @property
     def wants_more(self) -> bool:
         """False when `take` would certainly return nothing."""
-        return any(stream.scheduled < self._limit(stream) for stream in self._streams)
+        return any(stream.scheduled < self._limit(stream) for stream in self.streams)
 
     def take(self, now: float, step_bytes: int = RUN_BYTES, *, is_copy: bool = False) -> Span | None:
         """The next bytes to fetch ahead, up to an edge of steps, the most recent reader first among the copies, or
         among the others; None when there is nothing to do."""
-        since = max((now - IDLE_SECONDS, *(stream.began for stream in self._streams)))
-        for stream in sorted(self._streams, key=lambda stream: -stream.seen):
+        since = max((now - IDLE_SECONDS, *(stream.began for stream in self.streams)))
+        for stream in sorted(self.streams, key=lambda stream: -stream.seen):
             if stream.seen >= since and stream.is_copy == is_copy and (span := self._next(stream, step_bytes)):
                 stream.scheduled = span.end
                 return span
@@ -137,18 +133,18 @@ class ReadAhead:
 
     def give_back(self, span: Span) -> None:
         """The span just taken could not be begun; it is offered again."""
-        for stream in self._streams:
+        for stream in self.streams:
             if stream.scheduled == span.end:
                 stream.scheduled = max(stream.frontier, span.start)
 
     def passed(self, start: int, end: int) -> bool:
         """Whether a proven reader read all of `start` to `end` and is beyond it: those bytes may go first."""
-        return any(stream.frontier >= end and stream.frontier - stream.proven <= start for stream in self._streams)
+        return any(stream.frontier >= end and stream.frontier - stream.proven <= start for stream in self.streams)
 
     def expected(self, offset: int) -> float | None:
         """When a reader in order was last seen that goes on at `offset`; None: no reader is expected there."""
         return max(
-            (stream.seen for stream in self._streams if stream.window and stream.frontier >= offset), default=None
+            (stream.seen for stream in self.streams if stream.window and stream.frontier >= offset), default=None
         )
 
     def demand(self, stream: Stream, start: int, end: int, step_bytes: int = RUN_BYTES) -> Span:
@@ -160,7 +156,7 @@ class ReadAhead:
 
     def _nearest(self, offset: int, end: int) -> Stream | None:
         best, best_distance = None, REACH_BYTES + 1
-        for stream in self._streams:
+        for stream in self.streams:
             distance = abs(offset - stream.frontier)
             if distance > REACH_FACTOR * stream.proven:
                 continue
@@ -171,17 +167,17 @@ class ReadAhead:
         return best
 
     def _begin(self, offset: int, end: int, now: float) -> Stream:
-        if len(self._streams) >= MAXIMUM_STREAMS:
-            self._streams.remove(self._least_proven(now))
+        if len(self.streams) >= MAXIMUM_STREAMS:
+            self.streams.remove(self._least_proven(now))
         stream = Stream(frontier=end, scheduled=end, proven=end - offset, began=now)
         self._expect_more(stream, offset)
-        self._streams.append(stream)
+        self.streams.append(stream)
         return stream
 
     def _least_proven(self, now: float) -> Stream:
         """The one that goes: an idle one if there is any."""
-        idle = [stream for stream in self._streams if now - stream.seen > IDLE_SECONDS]
-        return min(idle or self._streams, key=_BY_PROOF)
+        idle = [stream for stream in self.streams if now - stream.seen > IDLE_SECONDS]
+        return min(idle or self.streams, key=_BY_PROOF)
 
     def _limit(self, stream: Stream) -> int:
         limit = stream.frontier + stream.window if stream.proven >= RUN_BYTES else stream.first_end

@@ -17,8 +17,7 @@ from collective.core.sizes import MIB
 from collective.mount.library_interface import Source
 from collective.mount.read.contents import Content
 
-BLOCK_SEGMENTS = 2  # 64 KiB at any place lie in two
-MOST_SHORT_BYTES = BLOCK_SEGMENTS * SEGMENT_BYTES
+MOST_SHORT_BYTES = 2 * SEGMENT_BYTES  # 64 KiB at any place lie in two
 FRESH_BYTES = 2 * MIB
 LEAST_KEPT_BYTES = 4 * MIB
 KEPT_SHARE = 8  # of the cache, beside it: what is fetched ahead in a dozen folders that are copied at once
@@ -100,16 +99,14 @@ class ShortReadCache:
     def _begin(
         self, content: Content, source: Source, start: int, end: int
     ) -> tuple[_Block, asyncio.Future[bool]] | None:
-        chunk_bytes = source.layout.chunk_size_bytes
-        first, last = start // SEGMENT_BYTES, (end - 1) // SEGMENT_BYTES
-        index = start // chunk_bytes
-        if last - first >= BLOCK_SEGMENTS or (end - 1) // chunk_bytes != index:
+        """Begin to read the segments in which these bytes lie, if they are few and of one chunk."""
+        base = start // SEGMENT_BYTES * SEGMENT_BYTES
+        stop = min(-(-end // SEGMENT_BYTES) * SEGMENT_BYTES, content.size_bytes)
+        index, inside = divmod(base, source.layout.chunk_size_bytes)
+        if stop - base > MOST_SHORT_BYTES or inside + stop - base > source.layout.chunk_size_bytes:
             return None
-        base = first * SEGMENT_BYTES
-        stop = min((last + 1) * SEGMENT_BYTES, content.size_bytes)
         buffer = self._take_buffer()
-        segment = (base - index * chunk_bytes) // SEGMENT_BYTES
-        arriving = source.read_short(index, segment, buffer[: stop - base])
+        arriving = source.read_short(index, inside // SEGMENT_BYTES, buffer[: stop - base])
         if arriving is None:
             self._unused.append(buffer)
             return None

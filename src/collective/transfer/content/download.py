@@ -91,7 +91,7 @@ class Fetcher:
         self._checks = Tasks()
 
     def ask_in_background(self, asking: Coroutine[object, object, None]) -> asyncio.Task[None]:
-        """Fetch a ticket whose reader may go on without it."""
+        """Run a request for a ticket. The reader goes on as soon as any holder has answered."""
         if len(self._asking) >= MOST_ASKING:
             self._asking.popleft().cancel()
         self._asking.append(asyncio.create_task(asking))
@@ -173,7 +173,7 @@ class Fetcher:
 
 
 class VersionSource:
-    """One version, read from its holders. `mount.library_interface.Source` describes its public members."""
+    """One version, read from its holders. `mount.library_interface.Source` describes what mounts use of it."""
 
     def __init__(self, fetcher: Fetcher, reference: VersionReference, store_key: bytes) -> None:
         self._fetcher = fetcher

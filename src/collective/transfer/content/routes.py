@@ -37,7 +37,7 @@ class WantedSegments:
 @dataclass
 class TicketedConnection:
     """What one connection was shown of this version: `handle` opens the chunks of `pages`; 0: nothing yet. `by_steps`:
-    ticket, page and reads each go in a call of its own."""
+    ticket, page and reads go in separate calls."""
 
     connection: DataConnection
     handle: int = 0
