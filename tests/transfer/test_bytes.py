@@ -145,6 +145,19 @@ async def test_a_silent_coordinator_does_not_hold_up_the_opening(world: World) -
     await fetcher.close()
 
 
+async def test_requests_to_a_silent_second_holder_do_not_pile_up(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("collective.transfer.content.download.MOST_ASKING", 4)
+    await world.put(await world.node("alice"), os.urandom(30_000))
+    await world.node("bob")
+    world.silent.add("bob")
+    fetcher, before = world.fetcher(), asyncio.all_tasks()
+    for _ in range(10):
+        await fetcher.open(world.reference())
+    assert 0 < len(asyncio.all_tasks() - before) <= 4
+    await fetcher.close()
+    assert asyncio.all_tasks() <= before
+
+
 @pytest.mark.parametrize("segment", [0, 7, 15])
 async def test_a_broken_byte_is_never_given_out(world: World, segment: int) -> None:
     """With a second copy the right bytes come; without, an error that names the holder, and that no waiting mends."""

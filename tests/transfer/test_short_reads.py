@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import random
 from collections.abc import Sequence
@@ -82,6 +83,16 @@ async def test_with_a_ticket_at_hand_nothing_is_waited_for(world: World) -> None
     await another.fill(0, 2, 1, out[:SEGMENT_BYTES])
     assert out[:SEGMENT_BYTES] == content[2 * SEGMENT_BYTES :]
     await close(another)
+
+
+async def test_a_prefetched_ticket_does_not_put_a_failed_holder_first(world: World) -> None:
+    alice, bob = await world.node("alice"), await world.node("bob")
+    await world.put(alice, os.urandom(SEGMENT_BYTES))
+    fetcher, world.ahead = world.fetcher(), {"alice"}
+    fetcher.backed_off[alice.domain] = math.inf
+    source = fetcher.open_at_once(world.reference())
+    assert source._holders.best(fetcher.clock.monotonic()).domain == bob.domain
+    await fetcher.close()
 
 
 async def test_many_at_once(world: World) -> None:
