@@ -78,9 +78,7 @@ class Content:
         return segment_mask(first, -(-min(end - base, self.block_size(index)) // SEGMENT_BYTES) - first)
 
     def note_reader(self, stream: Stream) -> None:
-        """`thread` just read in this stream. Its name is not looked up for a home nearby."""
-        if self.source is not None and self.source.distant_home is None:
-            return
+        """`thread` just read in this stream."""
         if self._program[0] != self.thread:
             self._program = self.thread, program_name(self.thread)
         if self._program[1] not in COPY_PROGRAMS:

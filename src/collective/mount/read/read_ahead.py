@@ -33,6 +33,7 @@ REQUEST_BYTES = 256 * KIB  # of the kernel's read-ahead
 INDEX_BYTES = 4 * MIB  # of a film of three hours
 MAXIMUM_STREAMS = 8  # readers distinguished in one content
 IDLE_SECONDS = 20.0  # a paced player comes back within a few seconds; afterwards the reader has stopped
+_PROVEN = attrgetter("proven")
 _BY_PROOF = attrgetter("proven", "seen")
 
 
@@ -104,7 +105,7 @@ class ReadAhead:
     @property
     def proven_bytes(self) -> int:
         """The most that one reader has read without a gap."""
-        return max((stream.proven for stream in self.streams), default=0)
+        return max(map(_PROVEN, self.streams), default=0)
 
     def _expect_more(self, stream: Stream, start: int) -> None:
         if self._first_bytes and self._reads_on(start):
@@ -168,16 +169,12 @@ class ReadAhead:
 
     def _begin(self, offset: int, end: int, now: float) -> Stream:
         if len(self.streams) >= MAXIMUM_STREAMS:
-            self.streams.remove(self._least_proven(now))
+            idle = [stream for stream in self.streams if now - stream.seen > IDLE_SECONDS]
+            self.streams.remove(min(idle or self.streams, key=_BY_PROOF))
         stream = Stream(frontier=end, scheduled=end, proven=end - offset, began=now)
         self._expect_more(stream, offset)
         self.streams.append(stream)
         return stream
-
-    def _least_proven(self, now: float) -> Stream:
-        """The one that goes: an idle one if there is any."""
-        idle = [stream for stream in self.streams if now - stream.seen > IDLE_SECONDS]
-        return min(idle or self.streams, key=_BY_PROOF)
 
     def _limit(self, stream: Stream) -> int:
         limit = stream.frontier + stream.window if stream.proven >= RUN_BYTES else stream.first_end

@@ -218,7 +218,8 @@ class ContentReader:
         self.check_right(content.reference, RIGHT_OF_OPEN_SECONDS)
         now = self._now()
         stream = content.readahead.observe(offset, length, now)
-        content.note_reader(stream)
+        if content.source is None or content.source.distant_home is not None:  # a near home has no line to share
+            content.note_reader(stream)
         if stream.window:
             stream.window = min(stream.window, self._shares.window(stream, now))
             if content.size_bytes >= PLAYED_BYTES and stream.proven >= MIB:  # scanners read less

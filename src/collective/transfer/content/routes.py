@@ -57,25 +57,21 @@ class TicketedConnection:
             self.pages.add(page_index)
 
 
-@dataclass
 class NodeRoute:
-    """Data connections to one node, or to a coordinator that passes on what its nodes have."""
+    """Data connections to one node, or to a coordinator that `stands_in` for nodes that cannot be reached."""
 
-    node: control_pb2.NodeLocation
-    connections: ConnectionPool
-    _shown: dict[DataConnection, TicketedConnection] = field(default_factory=dict)
-
-    @property
-    def stands_in(self) -> bool:
-        """Whether it is only for nodes that cannot be reached."""
-        return self.node.address.startswith(COORDINATOR)
+    def __init__(self, node: control_pb2.NodeLocation, connections: ConnectionPool) -> None:
+        self.node = node
+        self.stands_in = node.address.startswith(COORDINATOR)
+        self._connections = connections
+        self._shown: dict[DataConnection, TicketedConnection] = {}
 
     async def read(self, wanted: WantedSegments, into: memoryview) -> tuple[int, int]:
         """Encrypted segments into `into`, the hash list before them when asked for: (hash bytes, all bytes).
 
         Raises: Unreachable, NotFound (the chunk is not there), Refused (the ticket has ended).
         """
-        get = self.connections.get if self.stands_in else self.connections.get_for_reads
+        get = self._connections.get if self.stands_in else self._connections.get_for_reads
         for left in reversed(range(PATHS_TRIED)):
             try:
                 connection = await get(self.node, wanted.turn)
@@ -95,7 +91,7 @@ class NodeRoute:
         for connection, shown in self._shown.items():
             if page_index in shown.pages and not connection.is_closed and not connection.is_silent:
                 return shown
-        if (opened := self.connections.opened(self.node.address)) is None:
+        if (opened := self._connections.opened(self.node.address)) is None:
             return None
         shown = self._ticketed(opened)
         return shown if shown.opens_by_reading else None
