@@ -625,3 +625,23 @@ async def test_nothing_is_remembered_of_a_removed_file_that_could_not_be_sent(wo
         await until(lambda: mount.replay.trouble)
         mount.replay.forget(world.ino(number))
         assert (contents.problems, contents._under_way, contents.is_sending()) == ({}, {}, False)
+
+
+@pytest.mark.parametrize("has_name", [True, False])
+async def test_many_tiny_writes_do_not_gather(world: World, has_name: bool, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Another file stays in the middle of its change."""
+    monkeypatch.setattr(pipeline, "GATHERED_RECORDS", 300)
+    async with mounted(world) as mount:
+        busy, other = mount.create(b"busy"), mount.create(b"other")
+        for number in (busy, other):
+            mount.opened(number)
+            await mount.write(number, 0, b"begun")
+        if not has_name:
+            mount.unlink(busy, b"busy")
+            mount.replay.orphan(world.ino(busy))
+        for count in range(400):
+            await mount.write(busy, 0, b"%05d" % count)
+        await mount.replay.tick(mount.clock.monotonic())
+        await until(lambda: mount.journal.unsettled_count < 10 and b"other" in world.listing())
+        assert (world.read(b"busy") if has_name else mount.pending_content(busy)) == b"00399"
+        assert world.read(b"other") == b""

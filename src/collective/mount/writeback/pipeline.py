@@ -54,6 +54,8 @@ which waits for it."""
 BUSY_SECONDS = 0.001  # between two looks whether a write that was under way is sent too
 GATHERED_BYTES = 64 * MIB  # of one file, before what is complete of it is sent; a share of a large file's size …
 GATHERED_MOST_BYTES = 512 * MIB  # … since each time the list of all its chunks is sent, but never more than this
+GATHERED_RECORDS = 250_000  # of all files: each write takes 300 bytes of memory, however small it is
+FEW_RECORDS = 256  # a file with fewer is not sent early for that
 
 FOLLOWED_SECONDS = 5.0
 """A file that programs add to without a pause (a recording, a log) is sent this often, for those who follow it
@@ -94,6 +96,7 @@ class WriteBack:
         self._closing: dict[int, None] = {}  # closed, and not released yet
         self._replaced: dict[DirtyFile, float] = {}  # until when their uploads go on, by the event loop's clock
         self._next_sync = 0.0
+        self._fewest_records = 0  # in the journal, since GATHERED_RECORDS was last exceeded
         self._pace = Pace(lambda: journal.space.half_full)
         self._timing = SendTiming(may_rest)
         uploads = Uploads(journal, committer, open_source, self._pace, author)
@@ -477,6 +480,10 @@ class WriteBack:
             if not (file.writers and file.in_place and self.journal_of(file.ino) is not None):
                 self._contents.ask(file, last=not file.writers)
         self._timing.tidy(now)
+        self._fewest_records = min(self._fewest_records, self.journal.unsettled_count)
+        if self.journal.unsettled_count > self._fewest_records + GATHERED_RECORDS:
+            self._relieve(FEW_RECORDS)
+            self._fewest_records = self.journal.unsettled_count
         for queue in self._queues.values():
             queue.pass_contents(HOLD_SECONDS)
         if now >= self._next_sync or self.journal.gains_by_sync:
@@ -497,12 +504,12 @@ class WriteBack:
             if self.dirty.get(file.ino) is file:
                 self.discard(file)
 
-    def _relieve(self) -> None:
-        """A writer waits for space in the journal: send whatever there is."""
+    def _relieve(self, least_records: int = 0) -> None:
+        """The journal takes too much disk or memory: send whatever there is."""
         for file in self.dirty:
             if file.unowned:
                 self.journal.settle(file.take_overwritten())
-            elif not self._contents.is_under_way(file.ino):
+            elif len(file.records) >= least_records and not self._contents.is_under_way(file.ino):
                 self._contents.ask(file)
 
     def _queue(self, store_id: bytes) -> StoreQueue:
