@@ -118,7 +118,7 @@ class Care:
         self._mender._not_before = self.chunk_repair._compare_at = 0.0
         await self._mender.tick(now)
         for _ in range(3):
-            self.chunk_repair._pauses.clear()
+            self.chunk_repair._pause.until = 0.0
             await self.chunk_repair.tick(now)
 
     async def take_copies(self) -> None:

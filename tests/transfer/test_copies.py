@@ -655,3 +655,14 @@ async def test_a_node_that_stores_nothing_is_not_blamed_on_the_holders(
     store = AsyncMock(side_effect=Unreachable("node-01 does not answer"))
     with pytest.raises(Unreachable, match=r"^node-01"):
         await anext(world.maker().elsewhere.bring(film, pages, chunks_of_pages(pages), store))
+
+
+async def test_a_host_that_is_back_gets_its_copies_at_once(world: World) -> None:
+    alice, maker = world.federation.catalogs["alice"], world.maker()
+    a_film(world, [ALICE, BOB])
+    world.away.add(BOB)
+    await world.rounds(maker, 10)
+    world.away.clear()
+    maker.present = {BOB}
+    await world.rounds(maker, 1)
+    assert copies_to_send(alice) == []

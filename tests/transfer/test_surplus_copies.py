@@ -7,7 +7,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, patch
 
 import pytest
 from simulation.disks import Disk
@@ -16,7 +16,7 @@ from support.memory import tmp_path as tmp_path
 
 from collective.catalog import Catalog, datastores, holdings
 from collective.catalog.hosted import hosted_here, note_arrived, room_to_state
-from collective.catalog.recovery.missing_pages import end_search, pages_wanted
+from collective.catalog.recovery.missing_pages import end_search, pages_wanted, want_pages
 from collective.catalog.retention import overflow, pins, popular
 from collective.catalog.retention.needed_chunks import Unneeded, find_unneeded
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
@@ -763,3 +763,54 @@ async def test_the_report_gives_only_reasons_of_files_that_are_being_repaired(wo
     holdings.hold(world.alice.writer, world.store, [whole])
     repaired, _ = lost_file_findings(world.alice.writer, care.reasons)
     assert [reason for reason in reasons.values() if reason in str(repaired)] == ["bob is away"]
+
+
+async def resting(world: World) -> Repair:
+    """Alice's at second 70, in a rest of many minutes: no home has a copy of what she lost."""
+    versions = put_versions(world.alice, world.store, 20, [ALICE])
+    holdings.lose(world.alice.writer, [(world.store, version) for version in versions])
+    care = repair(world)
+    with patch("collective.transfer.replicas.chunk_repair.REST_PER_FAILURE_SECONDS", 100):
+        for now in (0, 1, 3, 7, 15, 31, 70):
+            await care.tick(now)
+    return care
+
+
+async def test_a_loss_that_adoption_or_page_recovery_states_ends_the_rest(world: World) -> None:
+    care, version = await resting(world), (world.store, world.versions[0])
+    holdings.lose(world.alice.writer, [version])
+    await care.tick(130)
+    assert version not in holdings.versions_lost(world.alice.writer)
+
+
+async def test_recovered_pages_end_the_rest(world: World) -> None:
+    want_pages(world.alice.writer)
+    care = await resting(world)
+    end_search(world.alice.writer, pages_wanted(world.alice.reader))
+    care._pull = pull = AsyncMock(side_effect=Unreachable("no holder answers"))
+    await care.tick(130)
+    assert pull.call_count == 20
+
+
+async def test_repair_goes_on_as_soon_as_a_member_is_back(world: World) -> None:
+    care = await resting(world)
+    care._pull = pull = AsyncMock()
+    await care.tick(71)
+    pull.assert_not_called()
+    care.present = {BOB}
+    await care.tick(72)
+    assert holdings.versions_lost(world.alice.writer) == []
+
+
+async def test_samples_that_time_out_hold_up_no_other_sample(world: World) -> None:
+    care, asked = await resting(world), set()
+
+    def time_out(version: tuple[bytes, bytes], *unused: object) -> None:
+        asked.add(version)
+        world.federation.clock.advance(60)
+        raise Unreachable("no answer in time")
+
+    care._pull = AsyncMock(side_effect=time_out)
+    for minute in range(3, 8):
+        await care.tick(60 * minute)
+    assert len(asked) == 5

@@ -54,10 +54,11 @@ class Storage:
         provider = RpcTicketProvider(coordinators)
         holder_connections = ConnectionPool(context.dial, clock, context.paths)  # closed by `chunk_repair`
         elsewhere = Elsewhere(catalog, provider, holder_connections, context.dial)
+        present = context.book.present
+        self.chunk_repair = ChunkRepair(catalog, nodes, tickets, elsewhere, context.guard, present)
         self.copies = ReplicaSender(
-            catalog, nodes, coordinators, elsewhere, lambda: context.copy_rate.now(clock.wall())
+            catalog, nodes, coordinators, elsewhere, lambda: context.copy_rate.now(clock.wall()), present=present
         )
-        self.chunk_repair = ChunkRepair(catalog, nodes, tickets, elsewhere, context.guard)
         self.copies.on_incomplete = self.chunk_repair.check_soon
         self.withdrawal = NodeWithdrawal(catalog, nodes, self.chunk_repair, self.drain)
         self.kept_copies = KeptCopies(catalog, self.chunk_repair, pages.fetch)
@@ -76,9 +77,7 @@ class Storage:
         self.overflow = Overflow(
             catalog,
             nodes,
-            MemberChooser(
-                catalog, nodes, own_domain, context.book.present, context.history.often_away, surely_room=True
-            ),
+            MemberChooser(catalog, nodes, own_domain, present, context.history.often_away, surely_room=True),
             self.examiner.shows_every_chunk,
             gossip.in_step,
             self.deletion.soon,

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter, deque
-from collections.abc import Iterable
+from collections.abc import Iterable, Set
 from dataclasses import dataclass, field
 
 from collective.catalog import Catalog, holdings
@@ -41,6 +41,7 @@ TOGETHER_SECONDS = 2.0  # the files fetched within it share a journal entry
 LOSSES_SECONDS = 60.0  # between two looks at the same missing chunks
 COMPARE_SLICE_SECONDS = 1.0  # then broken chunks have their turn
 REST_PER_FAILURE_SECONDS, LONGEST_REST_SECONDS = 0.2, 6 * 3600.0  # between two passes; a failure costs 1 to 2 ms
+COUNT_PAUSE_FACTOR = 50  # the lost versions are counted again after so many times as long as that took, at least
 LOGGED_FAILURES, KEPT_FAILURES = 10, 256  # of a pass
 
 
@@ -51,14 +52,11 @@ class _Pass:
 
     waiting: deque[Version] = field(default_factory=deque)
     is_listed: bool = False  # no version follows those that wait
-    has_new_losses: bool = False  # since its beginning: they wait for no rest
     failures: int = 0
     samples: list[Version] = field(default_factory=list)  # each holder's first failure; the 1st, 2nd, 4th … of all
     sampled_holders: set[str] = field(default_factory=set)
-    next_at: float = 0.0  # monotonic seconds
 
-    def note_failure(self, version: Version, holders: list[str], now: float) -> None:
-        self.next_at = now + min(LONGEST_REST_SECONDS, self.failures * REST_PER_FAILURE_SECONDS)
+    def note_failure(self, version: Version, holders: list[str]) -> None:
         self.failures += 1
         if not self.sampled_holders.issuperset(holders):
             self.sampled_holders.update(holders)
@@ -76,14 +74,17 @@ class ChunkRepair:
     tickets: TicketIssuer
     elsewhere: Elsewhere
     guard: ChunkGuard = field(default_factory=ChunkGuard)
+    present: Set[str] = frozenset()  # members that answer now
     reasons: dict[Version, str] = field(default_factory=lambda: BoundedMap(KEPT_FAILURES))  # why each failed last
     _reported: set[Version] = field(default_factory=set)  # by `check_soon`
     _affected: dict[bytes, set[Version]] = field(default_factory=dict)  # missing chunk -> versions that list it
     _repaired: dict[FederatedAddress, set[bytes]] = field(default_factory=dict)  # missing there, and on another node
-    _pauses: dict[bytes, Backoff] = field(default_factory=lambda: BoundedMap(KEPT_FAILURES))  # by version
-    _losses: object = None  # the missing chunks of each node, and the change counter, at the last look …
-    _losses_due: float = 0.0  # … which holds until then, in monotonic seconds
-    _pass: _Pass = field(default_factory=_Pass)
+    _losses_pause: Backoff = field(default_factory=lambda: Backoff(LOSSES_SECONDS))
+    _losses: int = 0  # how often this has stated some
+    _pass: _Pass = field(default_factory=lambda: _Pass(is_listed=True))
+    _rest: Backoff = field(default_factory=Backoff)  # between two passes
+    _pause: Backoff = field(default_factory=lambda: Backoff(1.0, 60.0))  # between two attempts at the same version
+    _samples: deque[Version] = field(default_factory=deque)  # that are due
     _none_lost_at: int = -1  # the catalogue's change counter
     _compared: Version = (b"", b"")  # up to there in this round of comparing
     _compare_at: float = 0.0  # monotonic seconds
@@ -100,9 +101,9 @@ class ChunkRepair:
             return  # nothing can be stated now
         missing = [node.missing for node in self.nodes.all()]
         losses = missing, any(missing) and self.catalog.reader.change_counter()
-        if self._reported or losses != self._losses or now >= self._losses_due:
+        if self._losses_pause.is_over(now, losses) or self._reported:
             await self._state_losses()
-            self._losses, self._losses_due = losses, now + LOSSES_SECONDS
+            self._losses_pause.begin(now)
         stand = chains(self.catalog.writer)
         if stand != self._chains or (self._lacked_lists and not missing_pages.pages_wanted(self.catalog.reader)):
             self._chains = stand
@@ -120,11 +121,8 @@ class ChunkRepair:
         if counter == self._none_lost_at:
             return
         if current.is_listed and not current.waiting:
-            rests = now < current.next_at and not current.has_new_losses
-            if rests and not await self._make_some_whole(_Pass(deque(current.samples)), now):
+            if not await self._is_pass_due(now):
                 return
-            if rests:
-                self._pauses.clear()  # the cause of the failures may be gone
             self._pass = current = _Pass()
         if not current.waiting:
             lost = await asyncio.to_thread(holdings.versions_lost, self.catalog.writer, current.failures)
@@ -133,40 +131,50 @@ class ChunkRepair:
             if not lost and not current.failures:
                 self._none_lost_at = counter
                 self.reasons.clear()
-        await self._make_some_whole(current, now)
+        await self._make_some_whole(current)
+        self._rest.begin(now, min(LONGEST_REST_SECONDS, current.failures * REST_PER_FAILURE_SECONDS))
 
-    async def _make_some_whole(self, current: _Pass, now: float) -> bool:
+    async def _is_pass_due(self, now: float) -> bool:
+        """Whether the rest is over, or its cause may be: the catalogue shows that, or a sample succeeds."""
+        if not self._pass.failures:
+            self._pause.reset()
+        if self._pause.is_over(now, (self._losses, frozenset(self.present))) or not self._pass.failures:
+            began = self.catalog.clock.monotonic()
+            # counted there, since adoption, page recovery and placement add to what is lost too
+            held_by_others, *_ = await asyncio.to_thread(holdings.count_lost, self.catalog.writer, 0)
+            self._pause.begin(now, COUNT_PAUSE_FACTOR * (self.catalog.clock.monotonic() - began))
+            if self._rest.is_over(now, (self._losses, held_by_others, missing_pages.pages_wanted(self.catalog.reader))):
+                return True
+            self._samples = self._samples or deque(self._pass.samples)
+        return await self._make_some_whole(_Pass(self._samples))
+
+    async def _make_some_whole(self, current: _Pass) -> bool:
         """Fetch versions for a moment; whether any is whole now. They are stated together: a home that lost a disk
         with a hundred thousand photos would else write as many entries."""
         began, whole = self.catalog.clock.monotonic(), list[Version]()
         async with contextlib.AsyncExitStack() as needing:
             while current.waiting and self.catalog.clock.monotonic() - began < TOGETHER_SECONDS:
                 version = current.waiting.popleft()
-                if version[1] in self._pauses and now < self._pauses[version[1]].until:
-                    current.note_failure(version, self.catalog.reader.holders(*version), now)
-                elif holdings.is_missing_here(self.catalog.writer, version):  # the list may be days old
+                if holdings.is_missing_here(self.catalog.writer, version):  # the list may be days old
                     try:
                         await self._fetch(version, needing)
                         whole.append(version)
+                        self.reasons.pop(version, None)
                     except CollectiveError as error:
-                        self._failed(current, version, error.message, now)
+                        self._failed(current, version, error.message)
             await self._state_whole(whole)
-        for version in whole:
-            self.reasons.pop(version, None)
-            self._pauses.pop(version[1], None)
         return bool(whole)
 
-    def _failed(self, current: _Pass, version: Version, reason: str, now: float) -> None:
-        current.note_failure(version, self.catalog.reader.holders(*version), now)
+    def _failed(self, current: _Pass, version: Version, reason: str) -> None:
+        reader = self.catalog.reader
+        current.note_failure(version, reader.holders(*version) or reader.partial_holders(*version))
         if self.reasons.get(version) != reason and current.failures <= LOGGED_FAILURES:
             self.catalog.observer.warning("refetch.failed", version=version[1].hex(), reason=reason)
         self.reasons[version] = reason
-        self._pauses[version[1]] = pause = self._pauses.get(version[1]) or Backoff(1.0, 60.0)
-        pause.begin(now)
 
     async def _lose(self, versions: list[Version]) -> None:
         await self.catalog.change(holdings.lose, versions)
-        self._pass.has_new_losses = True
+        self._losses += 1
 
     def check_soon(self, version: Version) -> None:
         """Chunks of it were not found. The last comparison has missed that if its change was still queued."""

@@ -12,7 +12,7 @@ from __future__ import annotations
 import asyncio
 import heapq
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence, Set
 from dataclasses import dataclass, field
 from itertools import accumulate, groupby
 
@@ -126,6 +126,7 @@ class ReplicaSender:
     elsewhere: Elsewhere  # sends on what is not here any more
     rate: Callable[[], int] = lambda: 0  # bytes per second that all copies together may take; 0: no limit
     on_incomplete: Callable[[Version], None] = lambda version: None  # called when own nodes lack chunks of one
+    present: Set[str] = frozenset()  # members that answer now
     reasons: dict[str, str] = field(default_factory=dict)  # member domain -> why its last copy failed
     sent: defaultdict[str, SentBytes] = field(default_factory=lambda: defaultdict(SentBytes))  # by member domain
     _progress: dict[tuple[str, bool], _Progress] = field(default_factory=dict)  # by member, and whether of small ones
@@ -141,7 +142,7 @@ class ReplicaSender:
             del self.reasons[member]
         for key in [(member, small) for member in lacking for small in (True, False)]:
             progress = self._progress.setdefault(key, _Progress(small=key[1]))
-            if key not in self._busy and progress.silence.until <= now:
+            if key not in self._busy and progress.silence.is_over(now, key[0] in self.present):
                 self._busy[key] = asyncio.get_running_loop().create_task(self._work(key, progress), name="copies")
 
     async def close(self) -> None:
