@@ -8,7 +8,9 @@ import json
 import os
 import threading
 from collections.abc import Callable
+from contextlib import AbstractContextManager
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from support.poor_machine import needs_io_flags
@@ -436,3 +438,39 @@ async def test_errors_of_the_disk_are_counted(
     assert (status.disk_errors, "input/output error" in status.last_disk_error) == (1, True)
     assert not await store.put(chunk.id, chunk.encrypted)
     assert store.status().disk_errors == 1
+
+
+def opening_fails(number: int) -> AbstractContextManager[object]:
+    return patch("collective.chunks.chunk_file.OpenFile.__init__", side_effect=OSError(number, os.strerror(number)))
+
+
+@pytest.mark.parametrize("number", [errno.EIO, errno.EUCLEAN, errno.EACCES])
+async def test_a_chunk_is_missing_for_as_long_as_its_file_cannot_be_opened(
+    tmp_path: Path, make_chunk: MakeChunk, number: int
+) -> None:
+    """Also after a restart. Its file stays in place: it may be the only copy, behind a loose cable."""
+    chunk, store = make_chunk(1, 1000), ChunkStore.open(tmp_path, capacity_bytes=1 << 30)
+    await store.put(chunk.id, chunk.encrypted)
+    with opening_fails(number):
+        with pytest.raises(Corrupt):
+            store.check(chunk.id)
+        store.look()
+        assert (store.has(chunk.id), store.missing(b"", 9), store.status().disk_errors) == (False, [chunk.id], 1)
+        await store.close()
+        store = ChunkStore.open(tmp_path, capacity_bytes=1 << 30)
+        assert (store.has(chunk.id), store.missing(b"", 9)) == (False, [chunk.id])
+    store.look()
+    assert (read_all(store, chunk.id), store.missing(b"", 9)) == (chunk.encrypted, [])
+    await store.close()
+
+
+async def test_no_chunk_is_blamed_for_a_failure_of_the_whole_disk_or_process(
+    store: ChunkStore, make_chunk: MakeChunk
+) -> None:
+    chunk = make_chunk(1, 1000)
+    await store.put(chunk.id, chunk.encrypted)
+    with opening_fails(errno.EMFILE), pytest.raises(Misconfigured):
+        store.check(chunk.id)
+    with opening_fails(errno.EIO), patch("os.fsync", side_effect=OSError(errno.EIO, "")), pytest.raises(Misconfigured):
+        store.check(chunk.id)
+    assert (read_all(store, chunk.id), store.missing(b"", 9)) == (chunk.encrypted, [])

@@ -442,3 +442,28 @@ async def test_a_file_is_repaired_onto_nodes_that_have_room_only_together(home: 
     repair = ChunkRepair(Mock(own_domain=OWN), home.nodes, home.first.office, Mock(bring=bring))
     await repair._pull((b"store", b"version"), [(chunk.id, len(chunk.encrypted)) for chunk in chunks], [])
     assert [store.status().chunk_count for store in stores] == [2, 2]
+
+
+async def test_a_check_leaves_out_the_chunk_that_cannot_be_opened_and_a_move_replaces_it(home: Home) -> None:
+    await fill(home.first, 2)
+    (bad, path), (whole, _) = (await fill(home.second, 2)).items()
+    path.unlink()
+    path.symlink_to(path)
+    await home.nodes.refresh()
+    (first, second), chunks = home.nodes.all(), [(id_, home.first.store.size_of(id_)) for id_ in (bad, whole)]
+    assert await home.nodes.present_on(second, b"", chunks, check=True) == {whole}
+    await home.drain.move(first, chunks, [second], second)
+    home.second.store.check(bad)
+
+
+async def test_a_chunk_that_one_disk_refuses_is_repaired_onto_another(home: Home) -> None:
+    """A file with a broken inode cannot be replaced either."""
+    chunk = encrypt_chunk(bytes(32), bytes(1000))
+
+    async def bring(version: object, pages: object, lacking: object, store: Any) -> AsyncIterator[None]:
+        yield await store(chunk.id, chunk.encrypted)
+
+    home.nodes.store_chunk = store = AsyncMock(side_effect=[Misconfigured("the disk fails"), None])
+    repair = ChunkRepair(Mock(own_domain=OWN), home.nodes, home.first.office, Mock(bring=bring))
+    await repair._pull((b"store", b"version"), [(chunk.id, len(chunk.encrypted))], [])
+    assert len({call.args[0].address for call in store.call_args_list}) == 2

@@ -12,6 +12,7 @@ from collective.core.errors import CollectiveError, Misconfigured
 
 FOLDERS = 256  # by the first byte of a chunk's id
 GONE = "it is gone"  # why a chunk is set aside of which nothing is left
+UNREADABLE = "its file cannot be read"  # why one is set aside that may be whole
 NOT_WRITTEN, NOT_DELETED = "cannot be written to", "does not delete"  # said of an object store, before the cause
 
 OnFound = Callable[[bytes, int], None]  # takes a chunk's id and encrypted size
@@ -92,7 +93,7 @@ class Backend(Protocol):
         """Why a chunk is gone or broken, as far as that shows without scrubbing; else "". Raises: Unreachable."""
 
     def set_aside(self, id_: bytes, size_bytes: int, reason: str) -> None:
-        """Move a broken chunk to the quarantine, unless it is missing or the disk is read-only."""
+        """Move a broken chunk to the quarantine, unless it is missing or UNREADABLE, or the disk is read-only."""
 
     def set_aside_ids(self) -> set[bytes]:
         """The ids of all chunks that were ever set aside, also those that were gone."""

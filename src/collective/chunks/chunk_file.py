@@ -144,6 +144,11 @@ class OpenFile:
         self.users = 0
         self.dropped = False
 
+    def close(self) -> None:
+        """As soon as it is unused."""
+        self.dropped = True
+        self.close_if_unused()
+
     def close_if_unused(self) -> None:
         if self.dropped and self.users == 0:
             os.close(self.descriptor)
@@ -315,17 +320,17 @@ class Descriptors:
         """The file at this chunk's path is not the one it was."""
         with self._lock:
             if id_ in self._files:
-                self._drop(id_)
+                self._files.pop(id_).close()
 
     def close(self) -> None:
         with self._lock:
             for id_ in list(self._files):
-                self._drop(id_)
+                self._files.pop(id_).close()
 
     def _take(self, id_: bytes) -> OpenFile | None:
         """A file that is open. After a while it is looked up again: a descriptor reads what was deleted long ago."""
         if id_ in self._files and time.monotonic() - self._files[id_].opened_at > OPEN_SECONDS:
-            self._drop(id_)
+            self._files.pop(id_).close()
         return self._files.pop(id_, None)
 
     def _keep(self, id_: bytes, file: OpenFile) -> None:
@@ -333,14 +338,9 @@ class Descriptors:
         self._files[id_] = file
         file.users += 1
         while len(self._files) > self._limit:
-            self._drop(next(iter(self._files)))
+            self._files.popitem(last=False)[1].close()
 
     def _leave(self, file: OpenFile) -> None:
         with self._lock:
             file.users -= 1
             file.close_if_unused()
-
-    def _drop(self, id_: bytes) -> None:
-        file = self._files.pop(id_)
-        file.dropped = True
-        file.close_if_unused()

@@ -17,15 +17,17 @@ import fcntl
 import json
 import os
 import secrets
+import time
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 
-from collective.chunks.backend import FOLDERS, NewChunk, OnFound, OnLost, ReadOnlyDisk
-from collective.chunks.chunk_file import Descriptors, OpenFile, write_chunk
+from collective.chunks.backend import FOLDERS, UNREADABLE, NewChunk, OnFound, OnLost, ReadOnlyDisk
+from collective.chunks.chunk_file import BrokenFileError, Descriptors, OpenFile, write_chunk
 from collective.chunks.file_sync import sync_everything, syncs_as_one
 from collective.chunks.group_commit import GroupCommitter, WrittenFile
 from collective.chunks.heads import FeedHeads
+from collective.core.backoff import Backoff
 from collective.core.disk_errors import disk_error, lacks_inodes
 from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.layout import CHUNK_ID_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
@@ -78,6 +80,9 @@ class Disk:
         self._quarantine = directory / "quarantine"
         self.heads = FeedHeads(directory / "heads", self.ensure_ours)
         self._files = Descriptors(OPEN_FILES)
+        self._unreadable: dict[bytes, int] = {}  # id -> encrypted size, in the order in which they are tried again
+        self._were_unreadable: set[bytes] = set()  # before this opening
+        self._retry = Backoff(10.0, 3600.0)  # a bad sector stalls the disk for seconds
         self._committer = GroupCommitter(directory)
         self.is_local = syncs_as_one(lock_descriptor)  # FUSE and network file systems have their own ideas of O_DIRECT
 
@@ -96,6 +101,7 @@ class Disk:
             try:
                 with _unless_read_only():
                     disk._prepare()
+                disk._were_unreadable = disk.set_aside_ids(UNREADABLE)
             except BaseException:
                 disk.close()
                 raise
@@ -156,13 +162,25 @@ class Disk:
         return ""
 
     def look(self, found: OnFound, lost: OnLost) -> list[CollectiveError]:
-        """Nobody else changes a disk's chunks."""
+        """Take back unreadable chunks that pass their check. The first that fails ends the attempt, and goes last."""
+        began = time.monotonic()
+        for id_, size_bytes in self._unreadable.copy().items() if self._retry.is_over(began) else ():
+            try:
+                with contextlib.closing(OpenFile(chunk_file(self.directory, id_, size_bytes), size_bytes)) as file:
+                    file.check(id_)
+            except (BrokenFileError, OSError):
+                self._unreadable[id_] = self._unreadable.pop(id_, size_bytes)
+                self._retry.begin(began)
+                break
+            self._retry.reset()
+            if self._unreadable.pop(id_, None):  # else it was replaced and deleted meanwhile
+                found(id_, size_bytes)
         return []
 
     # ------------------------------------------------------------ chunk files
 
     def load(self, folder: int) -> Iterator[tuple[bytes, int]]:
-        """(id, encrypted size) of every chunk in one of the 256 folders, by names alone. Raises: OSError."""
+        """(id, encrypted size) of every chunk in one of the 256 folders, by their names. Raises: OSError."""
         for name in os.listdir(self._chunks / f"{folder:02x}"):  # whatever else lies there is not ours
             id_hex, _, size_text = name.partition("-")
             try:
@@ -171,7 +189,12 @@ class Disk:
                 continue
             canonical = name == f"{id_.hex()}-{size_bytes}" and len(id_) == CHUNK_ID_BYTES and id_[0] == folder
             if canonical and 0 < size_bytes <= MAX_ENCRYPTED_CHUNK_BYTES:
-                yield id_, size_bytes
+                try:
+                    if id_ in self._were_unreadable:
+                        OpenFile(chunk_file(self.directory, id_, size_bytes), size_bytes).close()
+                    yield id_, size_bytes
+                except OSError:
+                    self._unreadable[id_] = size_bytes
 
     def write(self, chunks: Iterable[NewChunk]) -> None:
         """Write temporary files, and leave them to the committer together."""
@@ -214,10 +237,12 @@ class Disk:
         except OSError as error:
             raise disk_error(error, "a chunk cannot be deleted") from error
         self._files.forget(id_)
+        self._unreadable.pop(id_, None)
         return partial(going.unlink, missing_ok=True)
 
     def set_aside(self, id_: bytes, size_bytes: int, reason: str) -> None:
-        """Move a chunk file to the quarantine, its reason beside it if there is room.
+        """Move a chunk file to the quarantine, its reason beside it if there is room. An UNREADABLE one stays in
+        place for `look`; the sync of its reason shows that the disk as a whole works.
 
         Raises: Misconfigured, OSError; the chunk is where it was, or only its reason could not be written.
         """
@@ -229,7 +254,8 @@ class Disk:
             kept = self._quarantine / f"{path.name}-{secrets.token_hex(4)}"
         with contextlib.suppress(FileNotFoundError), _unless_read_only():
             self._quarantine.mkdir(mode=0o700, exist_ok=True)
-            path.rename(kept)
+            if reason != UNREADABLE:
+                path.rename(kept)
         self._files.forget(id_)
         line = json.dumps({"chunk": kept.name, "reason": reason}).encode() + b"\n"
         with _unless_read_only(errno.ENOSPC, errno.EDQUOT), (self._quarantine / REASONS).open("a+b") as log:
@@ -239,19 +265,19 @@ class Disk:
             log.write(b"\n" + line if torn else line)
             log.flush()
             os.fsync(log.fileno())
+        if reason == UNREADABLE:
+            self._unreadable[id_] = size_bytes
 
-    def set_aside_ids(self) -> set[bytes]:
-        """The ids of all chunks that were ever set aside here, also those whose file was gone. Raises: OSError."""
+    def set_aside_ids(self, reason: str = "") -> set[bytes]:
+        """The ids of all chunks that were ever set aside here, or only for this reason. Raises: OSError."""
         try:
             lines = (self._quarantine / REASONS).read_text(errors="replace").splitlines()
         except FileNotFoundError:
             return set()
         ids = set()
-        for line in lines:
-            try:
+        for line in (line for line in lines if reason in line):
+            with contextlib.suppress(ValueError, KeyError, TypeError, AttributeError):  # a power loss tore the line
                 ids.add(bytes.fromhex(json.loads(line)["chunk"].partition("-")[0]))
-            except (ValueError, KeyError, TypeError, AttributeError):
-                continue  # a line that a power loss tore
         return {id_ for id_ in ids if len(id_) == CHUNK_ID_BYTES}
 
     def set_aside_count(self) -> int:

@@ -62,8 +62,7 @@ def read_run(
         except (BrokenFileError, OSError) as error:
             raise Corrupt(f"a stored chunk cannot be read: {error}") from error
         finally:
-            file.dropped = True
-            file.close_if_unused()
+            file.close()
     raise NotFound("no disk of this machine has that chunk")
 
 

@@ -10,6 +10,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
 import threading
 from collections.abc import Iterable, Iterator, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
@@ -18,7 +19,15 @@ from pathlib import Path
 
 from typing_extensions import Buffer
 
-from collective.chunks.backend import FOLDERS, Backend, NewChunk, ReadOnlyDisk, StoredChunk, refuses_only_changes
+from collective.chunks.backend import (
+    FOLDERS,
+    UNREADABLE,
+    Backend,
+    NewChunk,
+    ReadOnlyDisk,
+    StoredChunk,
+    refuses_only_changes,
+)
 from collective.chunks.chunk_file import BrokenFileError, trailer_bytes
 from collective.chunks.disk import Disk
 from collective.chunks.encryption import chunk_id, hash_segments, range_of
@@ -315,7 +324,10 @@ class ChunkStore:
             refusal = disk_error(error, "a stored chunk cannot be read")
             with self._lock:
                 self._note(refusal)
-            raise refusal from error
+            if error.errno in (errno.EMFILE, errno.ENFILE, errno.ENOMEM):  # these say nothing about the file
+                raise refusal from error
+            self.quarantine(id_, UNREADABLE)
+            raise Corrupt(refusal.message) from error
 
     # ------------------------------------------------------------ care
 
@@ -343,8 +355,9 @@ class ChunkStore:
 
     def _found(self, id_: bytes, size_bytes: int) -> None:
         with self._lock:
-            self._index.add(id_, size_bytes)
-            self._missing.remove(id_)
+            if id_ not in self._arriving or not self.is_scrubbed:  # else the new file may not be durable yet
+                self._index.add(id_, size_bytes)
+                self._missing.remove(id_)
 
     def quarantine(self, id_: bytes, reason: str) -> None:
         """Set a chunk aside with its reason: from then on it counts as absent. An unknown chunk is ignored.

@@ -27,7 +27,7 @@ from collective.chunks.index import ChunkIndex
 from collective.core.address import FederatedAddress
 from collective.core.backoff import Backoff
 from collective.core.bounded_map import BoundedMap
-from collective.core.errors import CollectiveError, Corrupt, Full, Refused
+from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, Refused
 from collective.transfer.nodes.absent_nodes import absent_nodes
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages, known_chunks, list_chunks
@@ -327,7 +327,7 @@ class ChunkRepair:
 
         async def store(id_: bytes, encrypted: memoryview) -> None:
             while len(nodes) > 1:
-                with contextlib.suppress(Full):
+                with contextlib.suppress(Full, Misconfigured):  # a broken inode cannot be replaced
                     return await self.nodes.store_chunk(nodes[0], signed, id_, encrypted)
                 del nodes[0]
             return await self.nodes.store_chunk(nodes[0], signed, id_, encrypted)
