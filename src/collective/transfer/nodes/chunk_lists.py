@@ -24,6 +24,16 @@ def known_chunks(reader: Reader, version: tuple[bytes, bytes]) -> Chunks:
     return chunks_of_pages(reader.pages_of(reader.layout(*version)))
 
 
+def lacks_pages(reader: Reader, version: tuple[bytes, bytes]) -> bool:
+    """Whether a version may have more than its `known_chunks`."""
+    return any(reader.page(name) is None for name in reader.layout(*version).pages)
+
+
+def unlisted_chunks(reader: Reader, version: tuple[bytes, bytes], listing: ChunkIndex) -> Chunks:
+    """Those of a version's `known_chunks` that a listing of nodes lacks."""
+    return [(id_, size) for id_, size in known_chunks(reader, version) if listing.size_of(id_) != size]
+
+
 def distinct(chunks: Iterable[tuple[bytes, int]]) -> Chunks:
     """Each id once, in order."""
     return list(dict(chunks).items())

@@ -30,7 +30,14 @@ from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, Refused
 from collective.transfer.nodes.absent_nodes import absent_nodes
 from collective.transfer.nodes.chunk_guard import ChunkGuard
-from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages, known_chunks, list_chunks
+from collective.transfer.nodes.chunk_lists import (
+    Chunks,
+    chunks_of_pages,
+    distinct,
+    lacks_pages,
+    list_chunks,
+    unlisted_chunks,
+)
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.replicas.forwarding import Elsewhere
@@ -66,6 +73,19 @@ class _Pass:
 
 
 @dataclass
+class _Comparison:
+    """Compares what this home says it holds with its nodes. A new one replaces it when its results are void."""
+
+    chains: object = None  # the epochs at its beginning: a new one may bring back what was given up
+    due_at: float = 0.0  # of its next round, in monotonic seconds
+    after: Version = (b"", b"")  # how far the round has come
+    listing: ChunkIndex | None = None  # of all nodes, during a round
+    checked: Counter[bytes] = field(default_factory=Counter)  # placed versions that were compared, by DataStore
+    is_complete: bool = False  # a round came to its end
+    lacked_lists: bool = False  # of versions that counted as whole for want of them
+
+
+@dataclass
 class ChunkRepair:
     """Looks after what own nodes lost. One chunk at a time is in memory; nothing here deletes anything."""
 
@@ -86,14 +106,7 @@ class ChunkRepair:
     _pause: Backoff = field(default_factory=lambda: Backoff(1.0, 60.0))  # between two attempts at the same version
     _samples: deque[Version] = field(default_factory=deque)  # that are due
     _none_lost_at: int = -1  # the catalogue's change counter
-    _compared: Version = (b"", b"")  # up to there in this round of comparing
-    _compare_at: float = 0.0  # monotonic seconds
-    _chains: object = None  # the epochs that it was compared at: a new one may bring back what was given up
-    _beginnings: int = 0  # how often comparing began anew
-    _is_compared: bool = False  # everything, since then
-    _listing: ChunkIndex | None = None  # of all nodes, while comparing
-    _checked: Counter[bytes] = field(default_factory=Counter)  # placed versions compared in this pass, by DataStore
-    _lacked_lists: bool = False  # of versions that counted as whole for want of them
+    _comparison: _Comparison = field(default_factory=_Comparison)
 
     async def tick(self, now: float) -> None:
         """One round, `now` in monotonic seconds. Raises: Unreachable while a node that may have it does not answer."""
@@ -104,13 +117,12 @@ class ChunkRepair:
         if self._losses_pause.is_over(now, losses) or self._reported:
             await self._state_losses()
             self._losses_pause.begin(now)
-        stand = chains(self.catalog.writer)
-        if stand != self._chains or (self._lacked_lists and not missing_pages.pages_wanted(self.catalog.reader)):
-            self._chains = stand
-            self._begin_comparing(now)
+        has_new_lists = self._comparison.lacked_lists and not missing_pages.pages_wanted(self.catalog.reader)
+        if has_new_lists or self._comparison.chains != chains(self.catalog.writer):
+            self.compare_soon()
         began = self.catalog.clock.monotonic()
-        while now >= self._compare_at and self._all_nodes_answer():
-            await self._compare_some(now)
+        while now >= self._comparison.due_at and self._all_nodes_answer():
+            await self._compare_some(self._comparison, now)
             if self.catalog.clock.monotonic() - began >= COMPARE_SLICE_SECONDS:
                 break
         await self._repair_some(now)
@@ -151,18 +163,19 @@ class ChunkRepair:
     async def _make_some_whole(self, current: _Pass) -> bool:
         """Fetch versions for a moment; whether any is whole now. They are stated together: a home that lost a disk
         with a hundred thousand photos would else write as many entries."""
-        began, whole = self.catalog.clock.monotonic(), list[Version]()
+        began, whole = self.catalog.clock.monotonic(), dict[bytes, list[bytes]]()  # by DataStore
         async with contextlib.AsyncExitStack() as needing:
             while current.waiting and self.catalog.clock.monotonic() - began < TOGETHER_SECONDS:
                 version = current.waiting.popleft()
                 if holdings.is_missing_here(self.catalog.writer, version):  # the list may be days old
                     try:
                         await self._fetch(version, needing)
-                        whole.append(version)
+                        whole.setdefault(version[0], []).append(version[1])
                         self.reasons.pop(version, None)
                     except CollectiveError as error:
                         self._failed(current, version, error.message)
-            await self._state_whole(whole)
+            for store_id, version_ids in whole.items():
+                await self.catalog.change(holdings.hold, store_id, version_ids)
         return bool(whole)
 
     def _failed(self, current: _Pass, version: Version, reason: str) -> None:
@@ -172,17 +185,19 @@ class ChunkRepair:
             self.catalog.observer.warning("refetch.failed", version=version[1].hex(), reason=reason)
         self.reasons[version] = reason
 
-    async def _lose(self, versions: list[Version]) -> None:
-        await self.catalog.change(holdings.lose, versions)
-        self._losses += 1
+    async def _lose(self, versions: list[Version], **logged: int) -> None:
+        if versions:
+            await self.catalog.change(holdings.lose, versions)
+            self.catalog.observer.error("refetch.lost", versions=len(versions), **logged)
+            self._losses += 1
 
     def check_soon(self, version: Version) -> None:
         """Chunks of it were not found. The last comparison has missed that if its change was still queued."""
         self._reported.add(version)
 
     def compare_soon(self) -> None:
-        """Compare from the beginning again, because a node is gone for good."""
-        self._begin_comparing(0.0)
+        """Compare from the beginning again, as when a node is gone for good."""
+        self._comparison = _Comparison(chains(self.catalog.writer))
 
     def has_compared(self) -> bool:
         """Whether what this home says it holds was compared with its nodes, since the start and since the last epoch:
@@ -191,22 +206,16 @@ class ChunkRepair:
         return self._was_compared() and self._all_nodes_answer()
 
     def _was_compared(self) -> bool:
-        return self._is_compared and not self._lacked_lists and chains(self.catalog.writer) == self._chains
+        last = self._comparison
+        return last.is_complete and not last.lacked_lists and last.chains == chains(self.catalog.writer)
 
     def unchecked(self) -> dict[bytes, int]:
         """DataStore -> how many versions count as held here and were not compared yet; {} once all were."""
         if self._was_compared():
             return {}
         held = copy_totals(self.catalog.reader, "feed_id", domain=self.catalog.own_domain)
-        left = {store: copies.held - self._checked[store] for store, copies in held.items()}
+        left = {store: copies.held - self._comparison.checked[store] for store, copies in held.items()}
         return {store: count for store, count in left.items() if count > 0}
-
-    def _begin_comparing(self, at: float) -> None:
-        self._compared, self._compare_at = (b"", b""), at
-        self._listing = None
-        self._checked.clear()
-        self._beginnings += 1
-        self._is_compared = self._lacked_lists = False
 
     def _all_nodes_answer(self) -> bool:
         """Whether all nodes of this home answer, so that a chunk that none of them has is lost."""
@@ -226,74 +235,46 @@ class ChunkRepair:
         if reported and self._all_nodes_answer():
             suspects |= reported
         held = await asyncio.to_thread(self._held_among, suspects) if suspects else []
-        lost = [version for version in held if await self._lacking(version)]
-        if lost:
-            await self._lose(lost)
-            self.catalog.observer.error("refetch.lost", versions=len(lost), chunks=len(missing))
+        await self._lose([version for version in held if await self._lacking(version)], chunks=len(missing))
         waiting = await asyncio.to_thread(holdings.all_lost_here, self.catalog.writer) if suspects else set()
         self.nodes.unrepaired = {id_ for id_, versions in self._affected.items() if versions & waiting}
 
     def _held_among(self, versions: Iterable[Version]) -> list[Version]:
         return sorted(one for one in versions if self.catalog.own_domain in self.catalog.reader.holders(*one))
 
-    async def _compare_some(self, now: float) -> None:
+    async def _compare_some(self, current: _Comparison, now: float) -> None:
         """A portion of what this home says it holds; what is not on its nodes is stated as lost."""
-        beginning = self._beginnings
-        if self._listing is None:
-            listing = await self._list()
-            if beginning != self._beginnings:
-                return  # it has chunks of a node that was withdrawn meanwhile
-            self._listing = listing
-        versions = await asyncio.to_thread(
-            holdings.versions_stated_here, self.catalog.writer, self._compared, COMPARED_AT_ONCE
-        )
-        absent, without_list = await asyncio.to_thread(self._compare, versions, self._listing)
-        by_store: dict[bytes, dict[bytes, int]] = {}
-        for version, listed in absent.items():
-            by_store.setdefault(version[0], {}).update(listed)
-        # asked again: it may have arrived after the listing
-        there = {store: await self.nodes.holding(store, list(wanted.items())) for store, wanted in by_store.items()}
-        lost = [version for version, listed in absent.items() if any(id_ not in there[version[0]] for id_, _ in listed)]
-        lacks_lists = bool(without_list)
+        reader, writer = self.catalog.reader, self.catalog.writer
+        if current.listing is None:
+            try:
+                current.listing = await list_chunks(self.nodes, self.nodes.all())
+            except Refused:  # a node of an earlier release lists nothing, so it is asked for each chunk
+                current.listing = ChunkIndex()
+        versions = await asyncio.to_thread(holdings.versions_stated_here, writer, current.after, COMPARED_AT_ONCE)
+        absent, without_list = await asyncio.to_thread(self._compare, versions, current.listing)
+        # asked again: they may have arrived after the listing
+        wanted = distinct(chunk for chunks in absent.values() for chunk in chunks)
+        there = await self.nodes.holding(b"", wanted) if wanted else {}
+        lost = [version for version, chunks in absent.items() if any(id_ not in there for id_, _ in chunks)]
         # released once, and a later epoch took that back; or, looked at when all others were, lost and not had back yet
-        wants_lists = lacks_lists or (not versions and await asyncio.to_thread(self._lost_one_has_no_list))
-        if wants_lists and not missing_pages.pages_wanted(self.catalog.reader):
+        wants_lists = without_list or (not versions and await asyncio.to_thread(self._lost_one_has_no_list))
+        if wants_lists and not missing_pages.pages_wanted(reader):
             await self.catalog.change(missing_pages.want_pages)
-        if lost:
-            await self._lose(lost)
-            self.catalog.observer.error("refetch.lost", versions=len(lost))
-        if beginning != self._beginnings:
-            return  # a node was withdrawn meanwhile, and may be among those that answered
-        self._lacked_lists = self._lacked_lists or lacks_lists
-        whole, own = set(versions) - without_list - set(lost), self.catalog.own_domain
-        self._checked.update(version[0] for version in whole if own in self.catalog.reader.placed_members(*version))
-        if versions:
-            self._compared = versions[-1]
-        else:
-            self._compared, self._compare_at, self._is_compared = (b"", b""), now + COMPARE_SECONDS, True
-            self._listing = None
+        await self._lose(lost)
+        current.lacked_lists |= bool(without_list)
+        whole = set(versions) - without_list - set(lost)
+        current.checked.update(version[0] for version in whole if reader.own_domain in reader.placed_members(*version))
+        current.after = versions[-1] if versions else (b"", b"")
+        if not versions:
+            current.due_at, current.listing, current.is_complete = now + COMPARE_SECONDS, None, True
 
-    async def _list(self) -> ChunkIndex:
-        """All chunks on own nodes; of a node of a version that cannot tell none, so that it is asked for each."""
-        try:
-            return await list_chunks(self.nodes, self.nodes.all())
-        except Refused:
-            return ChunkIndex()
-
-    def _compare(self, versions: Iterable[Version], listing: ChunkIndex) -> tuple[dict[Version, Chunks], set[Version]]:
-        """(version -> its chunks, where one is not in the listing; versions whose chunks are not known here)."""
-        absent = {}
-        for version in versions:
-            listed = known_chunks(self.catalog.reader, version)
-            if any(listing.size_of(id_) != size for id_, size in listed):
-                absent[version] = listed
-        return absent, set(filter(self._has_no_list, versions))
+    def _compare(self, versions: list[Version], listing: ChunkIndex) -> tuple[dict[Version, Chunks], set[Version]]:
+        """(version -> its chunks that are not in the listing; versions whose chunks are not all known here)."""
+        absent = {version: unlisted_chunks(self.catalog.reader, version, listing) for version in versions}
+        return absent, {version for version in versions if lacks_pages(self.catalog.reader, version)}
 
     def _lost_one_has_no_list(self) -> bool:
-        return any(map(self._has_no_list, holdings.versions_lost(self.catalog.writer)))
-
-    def _has_no_list(self, version: Version) -> bool:
-        return any(self.catalog.reader.page(name) is None for name in self.catalog.reader.layout(*version).pages[:1])
+        return any(lacks_pages(self.catalog.reader, version) for version in holdings.versions_lost(self.catalog.writer))
 
     async def _lacking(self, version: Version) -> list[tuple[bytes, int]]:
         """(id, encrypted size) of the version's chunks that none of our nodes has. Notes those that were repaired."""
@@ -309,7 +290,7 @@ class ChunkRepair:
         Unreachable, Full and others."""
         async with contextlib.AsyncExitStack() as needing:
             await self._fetch(version, needing)
-            await self._state_whole([version])
+            await self.catalog.change(holdings.hold, version[0], [version[1]])
 
     async def _fetch(self, version: Version, needing: contextlib.AsyncExitStack) -> None:
         """The chunks of a version that own nodes lack; none of it is deleted here while `needing` is open."""
@@ -334,13 +315,6 @@ class ChunkRepair:
 
         async for _ in self.elsewhere.bring(version, pages, lacking, store):
             pass
-
-    async def _state_whole(self, versions: Iterable[Version]) -> None:
-        by_store: dict[bytes, list[bytes]] = {}
-        for store_id, version_id in versions:
-            by_store.setdefault(store_id, []).append(version_id)
-        for store_id, version_ids in by_store.items():
-            await self.catalog.change(holdings.hold, store_id, version_ids)
 
     def _pages(self, version: Version) -> list[bytes]:
         pages = [self.catalog.reader.page(name) for name in self.catalog.reader.layout(*version).pages]

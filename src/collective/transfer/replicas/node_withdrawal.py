@@ -13,13 +13,12 @@ from collective.chunks.index import ChunkIndex
 from collective.core.errors import CollectiveError, Refused, Unreachable
 from collective.net.calls import NODE_STATUS
 from collective.transfer.nodes.absent_nodes import absent_nodes, nodes_on_record
-from collective.transfer.nodes.chunk_lists import known_chunks, list_chunks
+from collective.transfer.nodes.chunk_lists import lacks_pages, list_chunks, unlisted_chunks
 from collective.transfer.nodes.directory import NodeDirectory
-from collective.transfer.replicas.chunk_repair import ChunkRepair
+from collective.transfer.replicas.chunk_repair import COMPARED_AT_ONCE, ChunkRepair
 from collective.transfer.replicas.node_drain import NodeDrain
 from collective.wire import control_pb2, lane_pb2
 
-COMPARED_AT_ONCE = 256
 NAMED_AT_MOST = 5
 
 
@@ -94,7 +93,4 @@ class NodeWithdrawal:
             yield [version for version in versions if not self._is_whole(version, there)]
 
     def _is_whole(self, version: tuple[bytes, bytes], there: ChunkIndex) -> bool:
-        reader = self.catalog.reader
-        if any(reader.page(name) is None for name in reader.layout(*version).pages):
-            return False
-        return all(there.size_of(id_) is not None for id_, _ in known_chunks(reader, version))
+        return not (lacks_pages(self.catalog.reader, version) or unlisted_chunks(self.catalog.reader, version, there))
