@@ -28,6 +28,7 @@ from collective.catalog.retention.popular import forget_longest_unread, lacking_
 from collective.catalog.retention.release import GivenUp, Rule
 from collective.catalog.retention.running_time import endings_of, note_running
 from collective.catalog.retention.surplus_copies import give_up
+from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Conflict
 from collective.core.full_seconds import sleep_about
 from collective.transfer.nodes.absent_nodes import absent_nodes
@@ -99,8 +100,7 @@ class Deletion:
     _noted_at: float = math.nan  # monotonic seconds
     _next_at: float = math.inf  # a round that is due before its day
     _last_at: float = -math.inf
-    _not_before: float = -math.inf
-    _pause_seconds: float = LOOK_SECONDS  # after a round that had to stop
+    _pause: Backoff = field(default_factory=lambda: Backoff(2 * LOOK_SECONDS, RETRY_SECONDS))  # after a round stopped
     _short_until: float = -math.inf
     _placed: int = 0  # versions on this home at the last look
     _gate: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -108,16 +108,16 @@ class Deletion:
     async def run(self) -> None:
         """For ever. Ends by cancellation."""
         self._noted_at = self.catalog.clock.monotonic()
-        self._not_before = self._noted_at + START_SECONDS
+        self._pause.until = self._noted_at + START_SECONDS
         while True:
             await sleep_about(LOOK_SECONDS)
             now = self.catalog.clock.monotonic()
             try:
                 await self._note_running(now)
                 self._note_releases(now)
-                if now >= self._not_before:
+                if self._pause.is_over(now):
                     await self.tick(now)
-                    self._pause_seconds = LOOK_SECONDS
+                    self._pause.reset()
             except CollectiveError as error:
                 self.pause(error, now)
 
@@ -127,10 +127,9 @@ class Deletion:
         if error.message != self.stopped_by:
             self.catalog.observer.warning("deletion.stopped", reason=error.message)
         self.stopped_by = error.message
-        self._pause_seconds = min(max(2 * self._pause_seconds, PAUSE_FACTOR * (now - began)), RETRY_SECONDS)
-        self._not_before = now + self._pause_seconds
-        self._next_at = min(self._next_at, self._not_before)
-        return self._pause_seconds
+        self._pause.begin(now, min(PAUSE_FACTOR * (now - began), RETRY_SECONDS))
+        self._next_at = min(self._next_at, self._pause.until)
+        return self._pause.until - now
 
     async def _note_running(self, now: float) -> None:
         if now - self._noted_at >= NOTE_SECONDS:

@@ -15,6 +15,7 @@ from collective.catalog import Catalog, DataStore
 from collective.catalog.recovery.missing_pages import missing_pages
 from collective.catalog.retention import popular
 from collective.catalog.retention.pins import missing_versions, pinned
+from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.rare_events import RareEvents
 from collective.transfer.nodes.directory import NodeDirectory
@@ -36,8 +37,7 @@ class KeptCopies:
     reasons: dict[bytes, str] = field(default_factory=dict)  # version -> why it is not here yet
     _not_before: dict[bytes, float] = field(default_factory=dict)
     _whole: object = None  # the library's state and the pins at which nothing lacked
-    _searched: object = None  # the pins of the last search
-    _search_at: float = 0.0
+    _search_pause: Backoff = field(default_factory=Backoff)
 
     def __post_init__(self) -> None:
         self._failures = RareEvents(self.catalog.observer, self.catalog.clock)
@@ -49,20 +49,17 @@ class KeptCopies:
         counter, pins = self.catalog.reader.change_counter(), await asyncio.to_thread(pinned, self.catalog.writer)
         inodes = [(one.store.feed_id, one.number) for one in pins]
         state = counter, inodes
-        if state == self._whole or (inodes == self._searched and now < self._search_at):
+        if state == self._whole or not self._search_pause.is_over(now, inodes):
             return
-        self._searched, self._search_at = inodes, now
-        lacking = 0
-        for one in pins:
-            began = self.catalog.clock.monotonic()
-            versions = await asyncio.to_thread(missing_versions, self.catalog.writer, one)
-            self._search_at += SEARCH_PAUSE_FACTOR * (self.catalog.clock.monotonic() - began)
-            lacking += len(versions)
+        began = self.catalog.clock.monotonic()
+        lacking = [await asyncio.to_thread(missing_versions, self.catalog.writer, one) for one in pins]
+        self._search_pause.begin(now, SEARCH_PAUSE_FACTOR * (self.catalog.clock.monotonic() - began))
+        for one, versions in zip(pins, lacking, strict=True):
             for version_id, _ in versions:
                 if now >= self._not_before.get(version_id, 0.0):
                     await self.fetch(one.store.feed_id, version_id)
                     await asyncio.sleep(0)  # a fetch may fail without waiting for anything
-        if not lacking:
+        if not any(lacking):
             self._whole = state
             self.reasons.clear()
             self._not_before.clear()

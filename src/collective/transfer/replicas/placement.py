@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import math
 from collections import deque
 from collections.abc import Callable, Container, Mapping, Sequence, Set
 from dataclasses import dataclass, field, replace
@@ -19,6 +18,7 @@ from collective.catalog.queries.reader import Reader
 from collective.catalog.retention.surplus_copies import members_to_keep
 from collective.catalog.state.stores import SNAPSHOT_COPIES
 from collective.chunks import CandidateMember, PlacementInput, place_members, rank_hosts
+from collective.core.backoff import Backoff
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.wire import feed_pb2
 
@@ -144,12 +144,12 @@ class PlacementRetry:
     _left: deque[bytes] = field(default_factory=deque)  # DataStores still to be gone through
     _after: bytes = b""  # the version reached in the first of them
     _full: Set[str] = frozenset()  # members that take nothing now
-    _defined: tuple[object, ...] = ()  # the counter of definitions and members, who was gone, full and silent …
-    _looked: float = -LOOK_SECONDS  # … at the last look
+    _looked: float = -LOOK_SECONDS  # when the last search began
+    _pause: Backoff = field(default_factory=lambda: Backoff(LOOK_SECONDS))
     _futile_seconds: float = 0.0  # spent in the last search on versions that stayed where they were
     _has_placed: bool = False  # in that search
     _with_surplus: bool = True
-    _surplus_looked: float = -SURPLUS_SECONDS
+    _surplus_pause: Backoff = field(default_factory=lambda: Backoff(SURPLUS_SECONDS))
 
     async def tick(self, now: float) -> bool:
         """One portion, `now` in monotonic seconds; whether anything was placed."""
@@ -157,15 +157,13 @@ class PlacementRetry:
         defined = self.catalog.reader.counters().joined, gone, self._full, frozenset(self.silent)
         if not self._left:
             rest = 0.0 if self._has_placed else min(PAUSE_FACTOR * self._futile_seconds, SURPLUS_SECONDS)
-            pause = LEAST_SECONDS if defined != self._defined else max(LOOK_SECONDS, rest)
-            if now - self._looked < pause:
+            self._pause.begin(self._looked, rest)
+            if now - self._looked < LEAST_SECONDS or not self._pause.is_over(now, defined):
                 return False
-            is_due = defined != self._defined or now - self._surplus_looked >= SURPLUS_SECONDS
-            self._with_surplus = is_due and self.own_is_compared()
-            if is_due:
-                self._surplus_looked = now if self._with_surplus else -math.inf
-            self._defined, self._looked = defined, now
-            self._futile_seconds, self._has_placed = 0.0, False
+            self._with_surplus = self._surplus_pause.is_over(now, defined) and self.own_is_compared()
+            if self._with_surplus:
+                self._surplus_pause.begin(now)
+            self._looked, self._futile_seconds, self._has_placed = now, 0.0, False
             self._left.extend(store.feed_id for store in self.catalog.reader.own_datastores())
         most_seconds = self._futile_seconds + SLICE_SECONDS
         while self._left and self._futile_seconds < most_seconds:
