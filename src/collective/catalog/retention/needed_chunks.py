@@ -160,29 +160,23 @@ class _Search:
         lists = map(ids_in_page, self._writer.reader.pages_of(layout))
         return [id_ for ids in lists for id_ in ids if self._chunks.size_of(id_) is not None]
 
-    def _ids(self, page: bytes, *, must_be_here: bool) -> list[bytes]:
-        """The chunks that a page lists; none when it is not here. Raises: NotFound, Corrupt."""
-        found = self._writer.reader.page(page)
-        if found is None:
-            if must_be_here:
-                raise NotFound(
-                    "of a file that was written here, or is held here, the list of chunks was lost with a database",
-                    "files that cannot be read whole are to be stored again, or removed for good: see `status`",
-                )
-            return []
-        return ids_in_page(found)
-
     def _keep(
         self, store_id: bytes, layout: feed_pb2.Layout, *, must_be_here: bool = False, needs_chunks: bool = True
     ) -> int:
-        """The bytes of those of its chunks that nothing needed before."""
+        """The bytes of those of its chunks that nothing needed before. Raises: as `find_unneeded`."""
         if self._pages:
             self._pages.difference_update(layout.pages, layout.key_pages)
         before = self._chunks.total_bytes
-        for page in layout.pages if needs_chunks else ():
+        for page in map(self._writer.reader.page, layout.pages) if needs_chunks else ():
             try:
-                for id_ in self._ids(page, must_be_here=must_be_here):
-                    self._chunks.remove(id_)
+                if page is not None:
+                    for id_ in ids_in_page(page):
+                        self._chunks.remove(id_)
+                elif must_be_here:
+                    raise NotFound(
+                        "of a file that was written here, or is held here, the list of chunks was lost with a database",
+                        "files that cannot be read whole are to be stored again, or removed for good: see `status`",
+                    )
             except (NotFound, Corrupt):
                 if store_id in self._own:
                     raise

@@ -10,7 +10,6 @@ from __future__ import annotations
 
 import time
 from collections.abc import Collection, Iterable, Mapping, Sequence
-from sqlite3 import Connection
 from typing import NamedTuple
 
 from collective.catalog.feeds.writer import FeedWriter
@@ -77,7 +76,7 @@ def note_read(writer: FeedWriter, read: Mapping[bytes, float], stores: Collectio
         for version_id, now in read.items():
             files = writer.database.rows("SELECT store, number FROM inodes WHERE version_id = ?", version_id)
             if place := next((f"{store} {number}" for store, number in files if store in shown), None):
-                _note(connection, place, int(now))
+                _note(writer, place, int(now))
         oldest = int(max(read.values())) - REMEMBERED_SECONDS
         connection.execute(f"DELETE FROM meta WHERE {_keys(_READ)} AND value < ?", (oldest,))
         for kind in (_READ, POPULAR):
@@ -90,15 +89,13 @@ def keep_newest(writer: FeedWriter, kind: str, count: int) -> None:
     writer.database.execute(f"DELETE FROM meta WHERE key IN ({older})", count)
 
 
-def _note(connection: Connection, place: str, now: int) -> None:
-    if connection.execute("UPDATE meta SET value = ? WHERE key = ?", (now, POPULAR + place)).rowcount:
-        return
-    first = connection.execute("SELECT value FROM meta WHERE key = ?", (_READ + place,)).fetchone()
-    if first is not None and is_later_day(first[0], now):
-        connection.execute("DELETE FROM meta WHERE key = ?", (_READ + place,))
-        connection.execute("INSERT INTO meta VALUES (?, ?)", (POPULAR + place, now))
-    else:
-        connection.execute("INSERT OR IGNORE INTO meta VALUES (?, ?)", (_READ + place, now))
+def _note(writer: FeedWriter, place: str, now: int) -> None:
+    first = writer.database.meta(_READ + place)
+    if writer.database.meta(POPULAR + place) is not None or (first is not None and is_later_day(first, now)):
+        _forget(writer, [_READ + place])
+        writer.database.set_meta(POPULAR + place, now)
+    elif first is None:
+        writer.database.set_meta(_READ + place, now)
 
 
 def _keys(kind: str) -> str:

@@ -30,11 +30,8 @@ class Leaving:
     running_seconds: int
 
 
-def note_found(
-    writer: FeedWriter, left: Iterable[tuple[bytes, int]], chunks: Chunks, found: Unneeded
-) -> Iterator[None]:
-    """Keep what a search left over: (id, encrypted size) in any order, and the same as `chunks`. One change each
-    step."""
+def note_found(writer: FeedWriter, chunks: Chunks, found: Unneeded) -> Iterator[None]:
+    """Keep what a search left over. One change each step."""
     now = running_seconds(writer)
     after = b""
     while rows := writer.database.rows(
@@ -47,7 +44,7 @@ def note_found(
         if needed:
             writer.database.execute_many("DELETE FROM unneeded_chunks WHERE chunk_id = ?", needed)
         yield
-    unneeded = ((id_, now, size_bytes, id_ in found.listed) for id_, size_bytes in left)
+    unneeded = ((id_, now, size_bytes, id_ in found.listed) for id_, size_bytes in chunks)
     while batch := list(islice(unneeded, ROWS_PER_SLICE)):
         writer.database.execute_many(
             "INSERT INTO unneeded_chunks (chunk_id, since, size_bytes, was_listed) VALUES (?, ?, ?, ?)"
@@ -137,18 +134,14 @@ def note_done(writer: FeedWriter, found: Unneeded, is_kept: Callable[[bytes], bo
 def keep_chunks(writer: FeedWriter, chunks: Chunks, versions: Iterable[tuple[bytes, bytes]]) -> None:
     """Versions (store, version) that are needed after all: take theirs out of what a search left over."""
     for version in versions:
-        for id_ in _ids(writer, *version):
+        for id_ in chunks_of(writer, [version]):
             chunks.remove(id_)
 
 
 def chunks_of(writer: FeedWriter, versions: Iterable[tuple[bytes, bytes]]) -> set[bytes]:
     """The chunks that these versions (store, version) list."""
-    return {id_ for version in versions for id_ in _ids(writer, *version)}
-
-
-def _ids(writer: FeedWriter, store_id: bytes, version_id: bytes) -> Iterator[bytes]:
-    for page in writer.reader.pages_of(writer.reader.committed_layout(store_id, version_id)):
-        yield from ids_in_page(page)
+    layouts = (writer.reader.committed_layout(*version) for version in versions)
+    return {id_ for layout in layouts for page in writer.reader.pages_of(layout) for id_ in ids_in_page(page)}
 
 
 def note_long_uploads(writer: FeedWriter, ends_milliseconds: Iterable[int], now_wall: float) -> None:

@@ -14,7 +14,6 @@ import asyncio
 import math
 from collections.abc import Callable, Set
 from dataclasses import dataclass, field
-from functools import partial
 
 from collective.catalog import Catalog
 from collective.catalog.adopted_datastores import release_replaced
@@ -247,7 +246,7 @@ class Deletion:
                 found.listed |= await asyncio.to_thread(unneeded.chunks_of, self.catalog.writer, at_once)
                 await asyncio.to_thread(unneeded.keep_chunks, self.catalog.writer, chunks, staying)
                 self.catalog.notifier.notify()
-            await in_slices(self.catalog.write, unneeded.note_found(self.catalog.writer, chunks, chunks, found))
+            await in_slices(self.catalog.write, unneeded.note_found(self.catalog.writer, chunks, found))
             freed = await self._delete_due(before, bases)
             await in_slices(self.catalog.write, unneeded.note_done(self.catalog.writer, found, self.guard.is_kept))
             await self.catalog.change(note_round)
@@ -265,8 +264,7 @@ class Deletion:
         freed = 0
         while True:
             now, is_full = self.catalog.clock.wall(), self.is_full()
-            look = partial(unneeded.due, self.catalog.writer, now, is_full=is_full)
-            ids = await asyncio.to_thread(look, DELETED_AT_ONCE)
+            ids = await asyncio.to_thread(unneeded.due, self.catalog.writer, now, DELETED_AT_ONCE, is_full=is_full)
             if not ids:
                 return freed
             async with self.guard.deleting(ids) as going:
