@@ -44,33 +44,21 @@ class NodeHeads(FolderHeadKeeper):
 
     def keep(self, feed_id: bytes, position: feed_pb2.Position) -> None:
         """Called on the catalogue's writer thread. Raises: because of the folders, never of a node."""
-        sending = self._begin_sending(feed_id, position)
+        known = self._nodes.all() if self._nodes is not None else []
+        separate = [node for node in known if str(node.address) not in self._local_nodes]
+        connected = [node for node in separate if node.connection is not None and not node.connection.is_closed]
+        if not connected or self._loop is None or self._loop.is_closed():
+            super().keep(feed_id, position)
+            return
+        sending = asyncio.run_coroutine_threadsafe(self._send(connected, feed_id, position), self._loop)
         try:
             super().keep(feed_id, position)
         finally:
-            if sending is not None:
-                self._wait(sending)
-
-    def _begin_sending(self, feed_id: bytes, position: feed_pb2.Position) -> concurrent.futures.Future[None] | None:
-        if self._nodes is None or self._loop is None or self._loop.is_closed():
-            return None
-        connected = [
-            node
-            for node in self._nodes.all()
-            if node.connection is not None
-            and not node.connection.is_closed
-            and str(node.address) not in self._local_nodes
-        ]
-        if not connected:
-            return None
-        return asyncio.run_coroutine_threadsafe(self._send(connected, feed_id, position), self._loop)
-
-    def _wait(self, sending: concurrent.futures.Future[None]) -> None:
-        try:
-            sending.result(WAIT_SECONDS)
-        except (concurrent.futures.TimeoutError, concurrent.futures.CancelledError):
-            sending.cancel()
-            self._observer.warning("heads.node_late", seconds=WAIT_SECONDS)
+            try:
+                sending.result(WAIT_SECONDS)
+            except (concurrent.futures.TimeoutError, concurrent.futures.CancelledError):
+                sending.cancel()
+                self._observer.warning("heads.node_late", seconds=WAIT_SECONDS)
 
     async def _send(self, connected: list[NodeRecord], feed_id: bytes, position: feed_pb2.Position) -> None:
         assert self._nodes is not None
