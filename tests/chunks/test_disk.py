@@ -89,31 +89,31 @@ async def test_a_folder_that_cannot_be_used_is_misconfigured(tmp_path: Path) -> 
 async def test_heads_are_kept_replaced_and_found_again(tmp_path: Path) -> None:
     store = ChunkStore.open(tmp_path, capacity_bytes=1)
     one, two = b"1" * 32, b"2" * 32
-    store.keep_head(one, b"old")
-    store.keep_head(two, b"other")
-    store.keep_head(one, b"new")
-    assert store.heads() == {one: b"new", two: b"other"}
+    store.heads.keep(one, b"old")
+    store.heads.keep(two, b"other")
+    store.heads.keep(one, b"new")
+    assert store.heads.all() == {one: b"new", two: b"other"}
     await store.close()
     (tmp_path / "heads" / f".{one.hex()}.from-node").write_bytes(b"half")  # killed while it wrote the next
     for name in ("contacts", "recovered"):  # the coordinator keeps its heads in the same folder
         (tmp_path / "heads" / name).write_text("alice.media.collective")
     again = ChunkStore.open(tmp_path, capacity_bytes=1)
-    assert again.heads() == {one: b"new", two: b"other"}
+    assert again.heads.all() == {one: b"new", two: b"other"}
     (tmp_path / "heads" / "33".zfill(64)).mkdir()  # a disk that cannot be read
     with pytest.raises(Misconfigured):
-        again.heads()
+        again.heads.all()
     await again.close()
 
 
 async def test_heads_kept_at_once_from_threads_are_whole(tmp_path: Path) -> None:
     store = ChunkStore.open(tmp_path, capacity_bytes=1)
     heads = [bytes([number]) * 500 for number in range(12)]
-    threads = [threading.Thread(target=store.keep_head, args=(b"f" * 32, head)) for head in heads]
+    threads = [threading.Thread(target=store.heads.keep, args=(b"f" * 32, head)) for head in heads]
     for thread in threads:
         thread.start()
     for thread in threads:
         thread.join()
-    assert store.heads()[b"f" * 32] in heads
+    assert store.heads.all()[b"f" * 32] in heads
     await store.close()
 
 

@@ -231,9 +231,9 @@ async def test_a_disk_in_the_place_of_the_open_one_is_left_alone(tmp_path: Path,
     with pytest.raises(Misconfigured, match="was swapped"):
         store.delete([shared.id])
     with pytest.raises(Misconfigured, match="was swapped"):
-        store.keep_head(bytes(32), b"head")
+        store.heads.keep(bytes(32), b"head")
     with pytest.raises(Misconfigured, match="was swapped"):
-        store.heads()
+        store.heads.all()
     assert store.has(own.id)
     assert sorted(store.directory.rglob("*")) == before
     await store.close()

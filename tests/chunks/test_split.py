@@ -7,8 +7,7 @@ import itertools
 from hypothesis import given
 from hypothesis import strategies as st
 
-from collective.chunks import runs_of
-from collective.core.layout import SEGMENT_BYTES, VersionLayout
+from collective.core.layout import SEGMENT_BYTES, VersionLayout, runs_of
 
 CHUNK = 4 * SEGMENT_BYTES
 

@@ -32,7 +32,6 @@ from collective.chunks.placement import (
 )
 from collective.chunks.scrub import Scrubber
 from collective.chunks.store import ChunkStore
-from collective.core.layout import runs_of
 
 __all__ = [
     "HASH_BYTES",
@@ -61,6 +60,5 @@ __all__ = [
     "rank_hosts",
     "rank_nodes",
     "room_for",
-    "runs_of",
     "verify_hashes",
 ]

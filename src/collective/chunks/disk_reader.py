@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import os
 from collections.abc import Callable, Sequence
-from contextlib import ExitStack, suppress
+from contextlib import ExitStack, closing, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from collective.chunks.chunk_file import BrokenFileError, OpenFile, read_trailer
+from collective.chunks.chunk_file import BrokenFileError, OpenFile
 from collective.chunks.disk import chunk_file
 from collective.chunks.encryption import range_of
 from collective.core.errors import Corrupt, NotFound
@@ -28,21 +28,13 @@ class DiskReader:
         for what no disk here has whole. The disks read all of them at the same time. Blocks."""
         folders = self.folders()
         with ExitStack() as opened:
-            files = [self._begin(opened, folders, *one) for one in wanted]
+            files: list[OpenFile | None] = [None] * len(wanted)
+            for index, (id_, size_bytes, segments) in enumerate(wanted):
+                with suppress(NotFound, OSError):
+                    files[index] = file = opened.enter_context(_open(folders, id_, size_bytes))
+                    os.posix_fadvise(file.descriptor, 0, segments * ENCRYPTED_SEGMENT_BYTES, os.POSIX_FADV_WILLNEED)
+                    file.prefetch_hash_list()
             return [None if file is None else _beginning(file, *one) for file, one in zip(files, wanted, strict=True)]
-
-    def _begin(
-        self, opened: ExitStack, folders: Sequence[Path], id_: bytes, size_bytes: int, segments: int
-    ) -> int | None:
-        """The chunk's file, of which the disk reads what is wanted from now on; closed with `opened`."""
-        for folder in folders:
-            with suppress(OSError):
-                file = os.open(chunk_file(folder, id_, size_bytes), os.O_RDONLY | os.O_CLOEXEC)
-                opened.callback(os.close, file)
-                os.posix_fadvise(file, 0, segments * ENCRYPTED_SEGMENT_BYTES, os.POSIX_FADV_WILLNEED)
-                os.posix_fadvise(file, size_bytes, 0, os.POSIX_FADV_WILLNEED)
-                return file
-        return None
 
 
 def read_run(
@@ -50,26 +42,25 @@ def read_run(
 ) -> tuple[bytes, memoryview]:
     """The hash list of a chunk of this encrypted size, if asked for, and encrypted segments, in `memory` as
     `ChunkStore.read_segments` puts them there. Blocks. Raises: NotFound (no folder has it), Corrupt."""
-    for folder in folders:
+    with _open(folders, id_, size_bytes) as file:
         try:
-            file = OpenFile(chunk_file(folder, id_, size_bytes), size_bytes)
-        except OSError:  # not there, or the disk is not
-            continue
-        try:
-            return file.hash_list(id_) if hashes else b"", file.read(
-                memory, *range_of(size_bytes, first, count, memory)
-            )
+            start, wanted = range_of(size_bytes, first, count, memory)
+            return file.hash_list(id_) if hashes else b"", file.read(memory, start, wanted)
         except (BrokenFileError, OSError) as error:
             raise Corrupt(f"a stored chunk cannot be read: {error}") from error
-        finally:
-            file.close()
+
+
+def _open(folders: Sequence[Path], id_: bytes, size_bytes: int) -> closing[OpenFile]:
+    for folder in folders:
+        with suppress(OSError):  # not there, or the disk is not
+            return closing(OpenFile(chunk_file(folder, id_, size_bytes), size_bytes))
     raise NotFound("no disk of this machine has that chunk")
 
 
-def _beginning(file: int, id_: bytes, size_bytes: int, segments: int) -> tuple[bytes, bytes] | None:
+def _beginning(file: OpenFile, id_: bytes, size_bytes: int, segments: int) -> tuple[bytes, bytes] | None:
     wanted = min(segments * ENCRYPTED_SEGMENT_BYTES, size_bytes)
     try:
-        encrypted = os.pread(file, wanted, 0)
-        return (read_trailer(file, id_, size_bytes), encrypted) if len(encrypted) == wanted else None
+        encrypted = os.pread(file.descriptor, wanted, 0)
+        return (file.hash_list(id_), encrypted) if len(encrypted) == wanted else None
     except (BrokenFileError, OSError):
         return None

@@ -16,12 +16,19 @@ from __future__ import annotations
 
 import os
 import struct
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import Callable, Iterator
+from contextlib import closing, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 
-from collective.chunks.chunk_file import BrokenFileError, read_exactly, read_trailer, trailer_bytes, trailer_of
+from collective.chunks.chunk_file import (
+    BrokenFileError,
+    OpenFile,
+    read_exactly,
+    read_trailer,
+    trailer_bytes,
+    trailer_of,
+)
 from collective.chunks.encryption import HASH_BYTES, cipher_of, decrypt_segments
 from collective.core.errors import Corrupt
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, SEGMENT_BYTES, encrypted_size
@@ -71,20 +78,12 @@ class ReadCache:
         size = encrypted_size(run.size_bytes)
         for area in CHUNK_AREAS:
             path = self._path(area, run.chunk_id, size)
-            try:
-                file = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
-            except OSError:
-                continue
-            try:
-                hashes = read_trailer(file, run.chunk_id, size)
-                read_exactly(file, into[: run.encrypted_bytes], run.first * ENCRYPTED_SEGMENT_BYTES)
+            with suppress(BrokenFileError, OSError), closing(OpenFile(str(path), size)) as file:
+                hashes = file.hash_list(run.chunk_id)
+                read_exactly(file.descriptor, into[: run.encrypted_bytes], run.first * ENCRYPTED_SEGMENT_BYTES)
                 if any(into[:_TAG_BYTES]):
-                    self._used(file, path, area, run)
+                    self._used(file.descriptor, path, area, run)
                 return hashes
-            except (BrokenFileError, OSError):
-                continue
-            finally:
-                os.close(file)
         return b""
 
     def write(self, run: CachedRun, hashes: bytes, encrypted: memoryview) -> int:
@@ -94,8 +93,7 @@ class ReadCache:
         paths = {area: self._path(area, run.chunk_id, size) for area in CHUNK_AREAS}
         fresh = KEPT if self._keeps else EDGES if run.is_edge else NEW
         path = next((path for path in paths.values() if path.exists()), paths[fresh])
-        file = _open_to_write(path)
-        try:
+        with self._writing(path) as file:
             before = os.fstat(file)
             if before.st_size != size + trailer_bytes(size):
                 os.ftruncate(file, size + trailer_bytes(size))
@@ -104,8 +102,17 @@ class ReadCache:
             except BrokenFileError:
                 _write_all(file, trailer_of(hashes), size)
             _write_all(file, encrypted, run.first * ENCRYPTED_SEGMENT_BYTES)
-            os.utime(file, (self._now(), self._now()))
             return (os.fstat(file).st_blocks - before.st_blocks) * BLOCK_BYTES
+
+    @contextmanager
+    def _writing(self, path: Path) -> Iterator[int]:
+        """The descriptor of a file that is made if need be, and counts as used afterwards."""
+        if not path.parent.exists():
+            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+        file = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+        try:
+            yield file
+            os.utime(file, (self._now(), self._now()))
         finally:
             os.close(file)
 
@@ -147,15 +154,11 @@ class ReadCache:
 
     def write_pages(self, name: bytes, public: bytes, encrypted: bytes) -> int:
         """How many bytes were written. Raises: OSError."""
-        file = _open_to_write(self._page_path(name))
-        try:
+        with self._writing(self._page_path(name)) as file:
             whole = _LENGTH.pack(len(public)) + public + encrypted
             _write_all(file, whole, 0)
             os.ftruncate(file, len(whole))
-            os.utime(file, (self._now(), self._now()))
             return len(whole)
-        finally:
-            os.close(file)
 
     def page_names(self, most: int) -> set[bytes]:
         """Of versions' pages that are here, `most` at most."""
@@ -194,15 +197,6 @@ def open_found(run: CachedRun, key: bytes, hashes: bytes, encrypted: memoryview,
             )
             found |= 1 << index
     return found
-
-
-def _open_to_write(path: Path) -> int:
-    flags = os.O_RDWR | os.O_CREAT | os.O_CLOEXEC
-    try:
-        return os.open(path, flags, 0o600)
-    except FileNotFoundError:
-        path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
-        return os.open(path, flags, 0o600)
 
 
 def _write_all(file: int, data: bytes | memoryview, offset: int) -> None:

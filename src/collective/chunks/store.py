@@ -48,6 +48,7 @@ class ChunkStore:
     def __init__(self, backend: Backend, capacity_bytes: int, reserve_bytes: int = 0) -> None:
         self.directory = backend.directory
         self.marker = backend.marker
+        self.heads = backend.heads
         self.is_scrubbed = backend.is_scrubbed
         self._backend = backend
         self._capacity_bytes = capacity_bytes
@@ -435,14 +436,6 @@ class ChunkStore:
         if isinstance(error, Misconfigured | Unreachable):
             self._disk_errors += 1
             self._last_disk_error = error.bare()
-
-    def keep_head(self, feed_id: bytes, head: bytes) -> None:
-        """Keep a signed feed head, synced, in place of the one before. Raises: Full, Misconfigured."""
-        self._backend.heads.keep(feed_id, head)
-
-    def heads(self) -> dict[bytes, bytes]:
-        """Feed id -> the head kept. Raises: Misconfigured."""
-        return self._backend.heads.all()
 
 
 def were_there(found: list[bool | CollectiveError]) -> list[bool]:

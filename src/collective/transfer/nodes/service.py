@@ -386,14 +386,14 @@ class NodeService:
             raise Refused("a feed id has 32 bytes")
         position = feed_pb2.Position.FromString(request.head)
         async with self._heads_gate:
-            kept = _position((await asyncio.to_thread(self.store.heads)).get(request.feed_id, b""))
+            kept = _position((await asyncio.to_thread(self.store.heads.all)).get(request.feed_id, b""))
             # never back: an older head may have been overtaken on the way, or be signed over a database put back
             if (position.epoch_number, position.seq) > (kept.epoch_number, kept.seq):
-                await asyncio.to_thread(self.store.keep_head, request.feed_id, request.head)
+                await asyncio.to_thread(self.store.heads.keep, request.feed_id, request.head)
         return lane_pb2.KeepHeadReply()
 
     async def heads(self, caller: DataCaller, request: lane_pb2.HeadsRequest) -> lane_pb2.HeadsReply:
-        heads = await asyncio.to_thread(self.store.heads)
+        heads = await asyncio.to_thread(self.store.heads.all)
         rows = [
             feed_pb2.FeedHead(feed_id=feed_id, head=_position(kept)).SerializeToString()
             for feed_id, kept in heads.items()
