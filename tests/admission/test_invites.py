@@ -573,3 +573,20 @@ async def test_joining_goes_on_as_it_is_typed_again(world: World) -> None:
     assert _interrupted(home, keys, "carol", []) is None
     pending.places.insert(0, "127.0.0.1:2")
     assert _interrupted(home, keys, "bob", ["127.0.0.1:2"]) == joining.kept_request(home) == pending
+
+
+@pytest.mark.parametrize("via", ["127.0.0.1;8002", "127.0.0.1:2"])
+async def test_a_wrong_address_does_not_cost_the_kept_request(
+    world: World, monkeypatch: pytest.MonkeyPatch, via: str
+) -> None:
+    """A typing error, or a home that does not know the invite. The request may have used the invite up."""
+    home = Home(world.folder / "bob")
+    keys, pending = await begun(world, home)
+    monkeypatch.setattr(joining, "ask_first_as_guest", AsyncMock(side_effect=NotFound("not known here")))
+    with pytest.raises((Misconfigured, NotFound)):
+        await joining.finish_joining(home, _interrupted(home, keys, "", [via]), world.federation.clock, print)
+    reply = await world.service().answer(admission_pb2.GuestRequest(join=pending.join).SerializeToString())
+    monkeypatch.setattr(joining, "ask_first_as_guest", AsyncMock(return_value=read_reply(reply)))
+    monkeypatch.setattr("os.sync", lambda: None)  # it waits for all disks of the machine
+    await joining.finish_joining(home, _interrupted(home, keys, "", []), world.federation.clock, print)
+    assert home.is_made

@@ -68,7 +68,7 @@ def join_by_invite(
 
 def _interrupted(home: Home, keys: InviteKeys, member: str, places: Sequence[str]) -> admission_pb2.PendingJoin | None:
     """The request that an interrupted attempt sent with this code and this name, if there is one. It also goes to
-    `places` when all of them are new: the inviter's address may have changed."""
+    `places` when all of them are new: the inviter's address may have changed. Raises: Misconfigured."""
     pending = kept_request(home)
     if pending is None:
         return None
@@ -77,6 +77,8 @@ def _interrupted(home: Home, keys: InviteKeys, member: str, places: Sequence[str
     if asked.invite.invite_id != keys.id or not same_name:
         return None
     if set(places).isdisjoint(pending.places):
+        for place in places:  # a typing error is not kept
+            parse_host_port(place, DEFAULT_PORT + 1)
         pending.places[:] = [*places, *pending.places]
         keep_request(home, pending)
     return pending

@@ -131,14 +131,16 @@ async def finish_joining(
     """Ask until this home is admitted, then create it; returns the bundle that admitted it. `waiting` is called once
     with the member whose home has to agree.
 
-    Raises: what the others refused with; then the request is forgotten.
+    Raises: what the others refused with; then the request is forgotten, unless an address that was added later may
+    lead to a stranger.
     """
     try:
         raw = await _admission(pending, waiting)
     except Unreachable:
         raise
-    except CollectiveError:
-        (home.path / "joining").unlink(missing_ok=True)
+    except CollectiveError as error:
+        if len(pending.places) == 1 or not isinstance(error, NotFound | Corrupt):
+            (home.path / "joining").unlink(missing_ok=True)
         raise
     check_bundle(pending.join, raw)
     reach = Reachability(pending.endpoints if pending.endpoints_told else None, pending.open_ports)
