@@ -9,6 +9,7 @@ import pytest
 from click.testing import CliRunner
 from support.memory import tmp_path as tmp_path
 
+from collective.cli.founding import next_start
 from collective.cli.main import collective
 from collective.core.errors import Corrupt, Misconfigured
 from collective.daemon.home import Home
@@ -76,3 +77,14 @@ def test_a_recovery_code_can_be_pasted_into_a_shell(monkeypatch: pytest.MonkeyPa
     reply = admission_pb2.CreateInviteReply(code="CODE", places=["[::1]:8002"])
     monkeypatch.setattr("collective.cli.recovery.call", lambda *arguments, **named: reply)
     assert "recover --code 'CODE@[::1]:8002'" in type_at("alice", "recovery allow bob")
+
+
+@pytest.mark.parametrize(("listen", "start_line"), [("127.0.0.1:8011", ""), ("", "sudo systemctl start collective")])
+def test_the_start_line_leaves_a_configured_address_and_a_service_alone(listen: str, start_line: str) -> None:
+    """A recovered home keeps both."""
+    home = Home(Path("home"))
+    home.path.mkdir(0o700)
+    settings = {"network": {"endpoints": ["lan:127.0.0.1:8011"]}, "coordinator": {"listen": listen}}
+    home.config_path.write_text(json.dumps(settings))
+    home.note_start(start_line)
+    assert "--listen" not in next_start(home)

@@ -22,6 +22,7 @@ from collective.core.errors import Conflict, Corrupt, Misconfigured, NotFound
 from collective.core.whole_files import replacing_file
 from collective.daemon.founding import DEFAULT_DATASTORES, Reachability, admitted_home, found_home, request_bundle
 from collective.daemon.home import Home
+from collective.daemon.home_folder import SERVICE_COMMANDS
 from collective.daemon.runtime import SystemClock
 from collective.net.endpoints import DEFAULT_PORT, parse_endpoint, parse_host_port
 from collective.wire import control_pb2, feed_pb2
@@ -236,9 +237,13 @@ def _new_file(path: Path) -> Iterator[IO[bytes]]:
 
 def next_start(home: Home) -> str:
     """The line that tells how to start a new home's coordinator at the port that its endpoints name."""
-    endpoints = home.config().network.endpoints or ()
+    config = home.config()
+    endpoints = config.network.endpoints or ()
     ports = {parse_host_port(one.address)[1] for one in endpoints if one.type != "direct"}  # no router is between
-    has_own_port = ports and DEFAULT_PORT not in ports and " --listen " not in home.start_line
+    is_set = (
+        config.coordinator.listen or " --listen " in home.start_line or home.start_line.startswith(SERVICE_COMMANDS)
+    )
+    has_own_port = ports and DEFAULT_PORT not in ports and not is_set
     listen = f" --listen 0.0.0.0:{min(ports)}" if has_own_port else ""
     return f"Next, and leave it running: {home.start_line}{listen}"
 
