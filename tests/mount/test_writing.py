@@ -1296,3 +1296,17 @@ async def test_a_discarded_change_does_not_return_after_a_crash(home: Home, appe
     assert appended.writing.stuck.discard(appended.writing.unsent(1)[0].number)
     shutil.copytree(home.folder / "journals-1", home.folder / "journals-2")
     assert not (await home.mount()).writing.unsent(1)
+
+
+async def test_a_file_that_is_removed_while_its_chmod_is_throttled_is_not_found(home: Home) -> None:
+    one, two = await home.mount(), await home.mount()
+    ino = (await create(two, top(two), b"file")).ino
+    await two.settled()
+
+    async def meanwhile(store_id: bytes) -> None:
+        await two.files.unlink(top(two), b"file")
+        await two.settled()
+
+    with patch.object(one.writing.write_back, "throttle", meanwhile), pytest.raises(NotFound):
+        await one.files.set_attributes(ino, AttributeChange(mode=0o600))
+    assert not one.writing.journal.unsettled_count

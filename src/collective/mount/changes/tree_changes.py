@@ -263,6 +263,7 @@ class TreeChanges:
             return
 
         def plan() -> Planned:
+            self._view.get(ino)  # another mount may have removed it while this change waited
             now = self._wall_ns()
             change = feed_pb2.SetAttributes(
                 inode=node.number,
