@@ -361,3 +361,22 @@ def test_an_open_file_keeps_its_size_when_another_homes_changes(homes: Homes, mo
     root = tree.root().ino
     for node in (tree.get(film), tree.lookup(root, b"Up.mkv"), tree.list(root)[0][1]):
         assert node.size_bytes == tree.content(node).size_bytes == 5000
+
+
+async def test_the_tree_is_not_searched_for_a_file_that_was_removed(
+    homes: Homes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """An NFS client asks for its handle, and no folder can be opened during a search. The file may come back."""
+    put(homes.carol, b"/media/film")
+    film = homes.ino("film")
+    homes.federation.clock.advance(1)
+    removal = control_pb2.RemovePath(path=b"/media/film")
+    commit_path(homes.carol, operation_id(), removal, "client@carol.media.collective")
+    with pytest.raises(NotFound):
+        homes.tree.get(film)
+    monkeypatch.setattr(homes.tree, "_walk", walk := Mock(return_value=None))
+    await homes.tree.prepare(film)
+    walk.assert_not_called()
+    homes.federation.clock.advance(1)
+    put(homes.carol, b"/media/film")
+    assert homes.tree.get(film).ino == film

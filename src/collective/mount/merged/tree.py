@@ -117,6 +117,7 @@ class MergedTree:
         self._thread = ThreadPoolExecutor(1, "merged-names")
         self._thread.submit(reader.change_counter)  # opens the database now: later another file may stand there
         self._not_found = BoundedMap[int, int](MOST_NOT_FOUND)  # ino -> the change counter when its search failed
+        self._forgotten = BoundedMap[int, tuple[int, bytes]](MOST_NOT_FOUND)  # the latest places: they spare a search
         self.change_counter = reader.change_counter
 
     def close(self) -> None:
@@ -294,8 +295,9 @@ class MergedTree:
         again. It cannot do so for what programs hold: open files, and folders."""
         self._names_kept -= len(folder.names)
         for key, ino in zip(folder.keys, folder.numbers, strict=True):
-            if key not in staying and ino not in self._open and folder.entries[key].kind != stat.S_IFDIR:
-                self._places.pop(ino, None)
+            stays = key in staying or ino in self._open or folder.entries[key].kind == stat.S_IFDIR
+            if not stays and ino in self._places:
+                self._forgotten[ino] = self._places.pop(ino)
 
     def _plan(self, ino: int) -> _Plan:
         """What a folder is made of now. Raises: NotFound, Refused."""
@@ -446,6 +448,9 @@ class MergedTree:
 
     async def _find(self, ino: int) -> None:
         """Search the whole tree, once, for a number that an NFS server knows from an earlier mount."""
+        if ino in self._forgotten:
+            self._places[ino] = self._forgotten.pop(ino)
+            return
         counter = self.change_counter()
         if self._not_found.get(ino) == counter:
             return
