@@ -474,3 +474,30 @@ async def test_no_chunk_is_blamed_for_a_failure_of_the_whole_disk_or_process(
     with opening_fails(errno.EIO), patch("os.fsync", side_effect=OSError(errno.EIO, "")), pytest.raises(Misconfigured):
         store.check(chunk.id)
     assert (read_all(store, chunk.id), store.missing(b"", 9)) == (chunk.encrypted, [])
+
+
+async def test_a_broken_inode_does_not_delay_the_return_of_other_chunks(
+    tmp_path: Path, make_chunk: MakeChunk, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """They return in time slices: a node that stops waits for `look`, and a whole disk takes hours to check."""
+    store = ChunkStore.open(tmp_path, capacity_bytes=1 << 30)
+    bad, *whole = (make_chunk(number, 1000) for number in range(4))
+    for chunk in (bad, *whole):
+        await store.put(chunk.id, chunk.encrypted)
+    (path,) = tmp_path.glob(f"chunks/*/{bad.id.hex()}-*")
+    path.unlink()
+    path.symlink_to(path)
+    store.set_aside_broken([bad.id])
+    store.look()
+    with opening_fails(errno.EACCES):
+        store.set_aside_broken(chunk.id for chunk in whole)
+    store.look()
+    assert store.missing(b"", 9) == [bad.id]
+    path.unlink()
+    with opening_fails(errno.EACCES):
+        store.set_aside_broken(chunk.id for chunk in whole)
+    monkeypatch.setattr("collective.chunks.disk.LOOK_SECONDS", 0.0)
+    for missing in (4, 3, 2, 1):
+        store.look()
+        assert len(store.missing(b"", 9)) == missing
+    await store.close()

@@ -36,6 +36,7 @@ from collective.core.whole_files import text_or_empty
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 MARKER = "collective-disk"
 REASONS = "reasons.jsonl"
+LOOK_SECONDS = 2.0  # a node that stops waits for `look`
 OPEN_FILES = 128  # descriptors kept open for reading; a film being played needs one or two
 
 
@@ -81,6 +82,7 @@ class Disk:
         self.heads = FeedHeads(directory / "heads", self.ensure_ours)
         self._files = Descriptors(OPEN_FILES)
         self._unreadable: dict[bytes, int] = {}  # id -> encrypted size, in the order in which they are tried again
+        self._unreadable_changes = 0  # each ends the pause
         self._were_unreadable: set[bytes] = set()  # before this opening
         self._retry = Backoff(10.0, 3600.0)  # a bad sector stalls the disk for seconds
         self._committer = GroupCommitter(directory)
@@ -162,19 +164,28 @@ class Disk:
         return ""
 
     def look(self, found: OnFound, lost: OnLost) -> list[CollectiveError]:
-        """Take back unreadable chunks that pass their check. The first that fails ends the attempt, and goes last."""
+        """Take back unreadable chunks that pass their check, for LOOK_SECONDS. Those that fail go last."""
         began = time.monotonic()
-        for id_, size_bytes in self._unreadable.copy().items() if self._retry.is_over(began) else ():
+        if not self._retry.is_over(began, self._unreadable_changes):
+            return []
+        self._retry.begin(began)
+        for id_, size_bytes in self._unreadable.copy().items():
+            path = chunk_file(self.directory, id_, size_bytes)
             try:
-                with contextlib.closing(OpenFile(chunk_file(self.directory, id_, size_bytes), size_bytes)) as file:
+                with contextlib.closing(OpenFile(path, size_bytes)) as file:
                     file.check(id_)
-            except (BrokenFileError, OSError):
-                self._unreadable[id_] = self._unreadable.pop(id_, size_bytes)
-                self._retry.begin(began)
+            except (BrokenFileError, OSError) as error:
+                if isinstance(error, FileNotFoundError) and os.path.isdir(os.path.dirname(path)):
+                    self._unreadable.pop(id_, None)
+                    self._unreadable_changes += 1
+                elif self._unreadable.pop(id_, None):
+                    self._unreadable[id_] = size_bytes
+            else:
+                self._unreadable_changes += 1
+                if self._unreadable.pop(id_, None):  # else it was replaced and deleted meanwhile
+                    found(id_, size_bytes)
+            if time.monotonic() - began >= LOOK_SECONDS:
                 break
-            self._retry.reset()
-            if self._unreadable.pop(id_, None):  # else it was replaced and deleted meanwhile
-                found(id_, size_bytes)
         return []
 
     # ------------------------------------------------------------ chunk files
@@ -266,6 +277,7 @@ class Disk:
             log.flush()
             os.fsync(log.fileno())
         if reason == UNREADABLE:
+            self._unreadable_changes += 1
             self._unreadable[id_] = size_bytes
 
     def set_aside_ids(self, reason: str = "") -> set[bytes]:
