@@ -467,3 +467,18 @@ async def test_a_chunk_that_one_disk_refuses_is_repaired_onto_another(home: Home
     repair = ChunkRepair(Mock(own_domain=OWN), home.nodes, home.first.office, Mock(bring=bring))
     await repair._pull((b"store", b"version"), [(chunk.id, len(chunk.encrypted))], [])
     assert len({call.args[0].address for call in store.call_args_list}) == 2
+
+
+async def test_a_node_is_not_empty_while_it_has_a_chunk_that_cannot_be_opened(home: Home) -> None:
+    """It may be whole and the only copy, and the owner wipes a disk that is said to be empty."""
+    (path,) = (await fill(home.first, 1)).values()
+    path.unlink()
+    path.symlink_to(path)
+    home.drain.begin("node-01")
+    await home.drain.tick(0.0)
+    withdrawal = NodeWithdrawal(Mock(), home.nodes, Mock(), home.drain)
+    with pytest.raises(Refused, match="not empty"):
+        await withdrawal.withdraw_empty(f"node-01@{OWN}")
+    path.unlink()
+    home.first.store.look()
+    await withdrawal.withdraw_empty(f"node-01@{OWN}")

@@ -98,6 +98,9 @@ class Backend(Protocol):
     def set_aside_ids(self) -> set[bytes]:
         """The ids of all chunks that were ever set aside, also those that were gone."""
 
+    def unreadable_count(self) -> int:
+        """Chunks that were set aside as UNREADABLE, and that `look` may take back."""
+
     def set_aside_count(self) -> int:
         """Broken chunks that are still kept."""
 

@@ -311,6 +311,10 @@ class Bucket:
     def set_aside_ids(self) -> set[bytes]:
         return self._index.set_aside_ids()
 
+    def unreadable_count(self) -> int:
+        """An object that the store does not give stays in the index."""
+        return 0
+
     def set_aside_count(self) -> int:
         """Without those that are here again: nobody empties a quarantine in a bucket."""
         return self._index.broken_count()

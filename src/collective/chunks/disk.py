@@ -292,6 +292,9 @@ class Disk:
                 ids.add(bytes.fromhex(json.loads(line)["chunk"].partition("-")[0]))
         return {id_ for id_ in ids if len(id_) == CHUNK_ID_BYTES}
 
+    def unreadable_count(self) -> int:
+        return len(self._unreadable)
+
     def set_aside_count(self) -> int:
         with contextlib.suppress(OSError):  # the disk's owner may have removed the folder
             return sum(name != REASONS for name in os.listdir(self._quarantine))

@@ -416,7 +416,8 @@ class ChunkStore:
                 capacity_bytes=min(self._capacity_bytes, used + disk_room),
                 used_bytes=used,
                 free_bytes=self._free_bytes(free_on_disk),
-                chunk_count=len(self._index),
+                # 0 tells the owner that the disk may be wiped, and an unreadable chunk may be the only copy
+                chunk_count=len(self._index) or self._backend.unreadable_count(),
                 quarantined_count=quarantined_count,
                 reserve_bytes=self._reserve_bytes,
                 disk_room_bytes=disk_room,
