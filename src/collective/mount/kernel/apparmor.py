@@ -24,6 +24,6 @@ def advice(directory: Path, profiles: Path = PROFILES) -> str:
     )
     return (
         "AppArmor lets users mount below /home, /mnt, /media and /tmp alone. Mount there, or allow this folder:"
-        f" echo {shlex.quote(rules)} | sudo tee -a {profiles}/local/fusermount3"
+        f" echo {shlex.quote(rules)} | sudo tee -a {shlex.quote(str(profiles))}/local/fusermount3"
         f" && sudo apparmor_parser -r {profiles}/fusermount3"
     )
