@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from support.catalogs import TestFederation, put_versions
@@ -11,6 +12,7 @@ from support.memory import tmp_path as tmp_path
 
 from collective.catalog import datastores, holdings
 from collective.catalog.recovery import missing_pages
+from collective.core.errors import Unreachable
 from collective.transfer.feeds.page_recovery import PageRecovery
 from collective.wire import feed_pb2
 
@@ -41,6 +43,11 @@ async def test_lists_come_back_also_of_files_that_were_repaired_once(tmp_path: P
     federation.sync()
     assert not alice.writer.unverified_feeds()
     assert not any(alice.reader.page(name) for name in names)
+    assert holdings.versions_lost(alice.writer) == [(store, versions[0])]
+
+    away = Mock(fetch_pages=AsyncMock(side_effect=Unreachable("bob is off")))
+    await PageRecovery(alice, away).tick(0.0)
+    assert away.fetch_pages.await_count == 1, "once a round, however many files wait"
     assert holdings.versions_lost(alice.writer) == [(store, versions[0])]
 
     class Provider:

@@ -39,11 +39,12 @@ class PageRecovery:
         missing = fetched = 0
         lost: list[tuple[bytes, bytes]] = []
         after = (b"", b"")
+        absent: set[str] = set()
         while versions := versions_stated_here(self.catalog.writer, after, VERSIONS_PER_SLICE, with_lost=True):
             after = versions[-1]
             for version in versions:
                 names = missing_pages.missing_pages(self.catalog.reader, *version)
-                found = [await self.fetch(*version, some) for some in by_count(names, PAGES_PER_CALL)]
+                found = [await self.fetch(*version, some, absent) for some in by_count(names, PAGES_PER_CALL)]
                 fetched += sum(answer is True for answer in found)
                 if False in found and may_give_up:
                     lost.append(version)
@@ -55,9 +56,12 @@ class PageRecovery:
             await self.catalog.change(missing_pages.end_search, requests)
         self.catalog.observer.info("waking.pages", fetched=fetched, missing=missing, lost=len(lost))
 
-    async def fetch(self, store_id: bytes, version_id: bytes, names: list[bytes]) -> bool | None:
+    async def fetch(
+        self, store_id: bytes, version_id: bytes, names: list[bytes], absent: set[str] | None = None
+    ) -> bool | None:
         """Get pages of a version from the first member that has them all. False: no member has them; None: one that may
-        have them was not reached."""
+        have them was not reached. The members in `absent` are not asked; those that do not answer are added."""
+        absent = set() if absent is None else absent
         reached = True
         reader, version = self.catalog.reader, (store_id, version_id)
         removed = reader.removed_members()
@@ -65,11 +69,16 @@ class PageRecovery:
         for other in dict.fromkeys([*stated, reader.store(store_id).owner, *reader.placed_members(*version)]):
             if other == self.catalog.own_domain or other in removed:
                 continue
+            if other in absent:
+                reached = False
+                continue
             try:
                 pages = await self.provider.fetch_pages(other, store_id, version_id, names)
             except CollectiveError as error:
                 self.catalog.observer.warning("waking.pages_failed", holder=other, reason=error.message)
-                reached = reached and not isinstance(error, Unreachable)
+                if isinstance(error, Unreachable):
+                    reached = False
+                    absent.add(other)
                 continue
             if [page_name(page) for page in pages] == names:
                 await self.catalog.change(holdings.put_pages, dict(zip(names, pages, strict=True)))
