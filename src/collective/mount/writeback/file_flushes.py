@@ -190,6 +190,7 @@ class Contents:
             if flush.is_awaited:
                 if flush.task is not None:
                     flush.task.cancel()
+                    flush.task = None  # its traceback refers back to the flush
                 flush.drop()
                 file.thaw()
             elif flush.frozen is not None and flush.is_in_create:
