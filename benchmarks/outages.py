@@ -1,10 +1,10 @@
 """What homes use while they wait for an outage to end, with many files waiting.
 
-    python benchmarks/outages.py [CASE ...] [--files 10000] [--settle 90] [--seconds 60] [--folder DIR]
+    python benchmarks/outages.py [CASE ...] [--files 10000] [--size 30000] [--settle 90] [--seconds 60] [--folder DIR]
 
 alice owns a DataStore with two copies, in which bob may write. Each case brings about its outage and lets the homes
-settle. It prints each home's share of one core, the bytes that it logs, and how long the homes take to have
-two copies of each file once the outage is over.
+settle. It prints each home's share of one core, the bytes that it logs, the peak memory of its largest process, and
+how long the homes take to have two copies of each file once the outage is over.
 """
 
 from __future__ import annotations
@@ -20,18 +20,18 @@ from contextlib import closing, contextmanager
 from pathlib import Path
 
 import checkout  # noqa: F401  # first: it finds everything below
-from processes import cpu_seconds, tree
+from processes import cpu_seconds, peak_bytes, tree
 from support.homes import Federation, Home, is_shown, wait_for
 
-FILE_BYTES, FILES_PER_FOLDER = 30_000, 100
+FILES_PER_FOLDER = 100
 LONGEST_SECONDS = 900.0
 
 
 class Outages:
     """Each case is a generator that yields during its outage."""
 
-    def __init__(self, federation: Federation, files: int) -> None:
-        self.files = files
+    def __init__(self, federation: Federation, files: int, size_bytes: int) -> None:
+        self.files, self.size_bytes = files, size_bytes
         self.alice, self.bob = federation.found("alice", storage="20GB"), federation.join("bob", storage="20GB")
         for home in (self.alice, self.bob):
             home.prefix = ["env"]  # fresh interpreters: restarting a child process has its real cost
@@ -51,7 +51,7 @@ class Outages:
         for number in range(self.files):
             folder = store / str(number // FILES_PER_FOLDER)
             folder.mkdir(exist_ok=True)
-            (folder / str(number)).write_bytes(os.urandom(FILE_BYTES))
+            (folder / str(number)).write_bytes(os.urandom(self.size_bytes))
 
     def wait_for_copies(self) -> None:
         def are_made() -> bool:
@@ -144,19 +144,24 @@ CASES: dict[str, Callable[[Outages], Iterator[None]]] = {
 }
 
 
-def use_of(home: Home) -> tuple[float, int]:
-    """Processor seconds and logged bytes so far, of ended children too."""
+def use_of(home: Home) -> tuple[float, int, int]:
+    """Processor seconds and logged bytes so far, of ended children too; the largest peak of memory."""
     assert home.coordinator is not None
     mounts = [int(record.stem) for record in home.path.glob("mounts/*.json")]
     logged = sum(log.stat().st_size for log in home.path.glob("*.log*"))
-    return cpu_seconds(tree([home.coordinator.pid, *mounts])), logged
+    processes = tree([home.coordinator.pid, *mounts])
+    return cpu_seconds(processes), logged, max(map(peak_bytes, processes))
 
 
 def watch(homes: list[Home], seconds: float) -> dict[str, object]:
     before = [use_of(home) for home in homes]
     time.sleep(seconds)
     return {
-        home.name: {"percent_of_a_core": round(100 * (new[0] - old[0]) / seconds, 1), "logged_bytes": new[1] - old[1]}
+        home.name: {
+            "percent_of_a_core": round(100 * (new[0] - old[0]) / seconds, 1),
+            "logged_bytes": new[1] - old[1],
+            "peak_bytes": new[2],
+        }
         for home, old, new in zip(homes, before, map(use_of, homes), strict=True)
     }
 
@@ -165,13 +170,14 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("cases", nargs="*", metavar="CASE", help=", ".join(CASES))
     parser.add_argument("--files", type=int, default=10_000)
+    parser.add_argument("--size", type=int, default=30_000, help="bytes of each file")
     parser.add_argument("--settle", type=float, default=90.0)
     parser.add_argument("--seconds", type=float, default=60.0)
     parser.add_argument("--folder", type=Path)
     options = parser.parse_args()
     for name in options.cases or CASES:
         with tempfile.TemporaryDirectory(dir=options.folder) as folder, closing(Federation(Path(folder))) as federation:
-            outages = Outages(federation, options.files)
+            outages = Outages(federation, options.files, options.size)
             with contextmanager(CASES[name])(outages):
                 time.sleep(options.settle)
                 running = [home for home in federation.homes.values() if home.coordinator is not None]
