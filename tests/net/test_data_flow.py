@@ -8,6 +8,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from collective.net.data.flow_control import Window
+from collective.net.data.frames import FrameHeader, FrameKind
+from collective.net.data.requests import AskingHalf
 from collective.net.data.send_queue import JOINED_BYTES, SLICE_BYTES, Outbox, OutgoingFrame, as_views
 
 
@@ -74,6 +76,22 @@ def test_giving_up():
         pipe.drain(1)
     assert pipe.taken == b"1" * 16 + b"a" * 600_000
     assert not outbox.give_up(begun)
+
+
+async def test_a_request_that_is_answered_too_soon_sends_nothing_more_from_the_callers_memory():
+    """The peer answers what it has not read. It must not get what the caller puts into that memory next."""
+    outbox = Outbox()
+    pipe = Pipe(outbox, 1)
+    outbox.attach(pipe.write)
+    asking, body = AskingHalf(outbox, str), bytearray(b"a" * 100_000)
+    calls = [asyncio.create_task(asking.call(1, b"", as_views(body), None, 5)) for _ in ("begun", "queued")]
+    await asyncio.sleep(0)
+    for call_id in (1, 2):
+        asking.answered(FrameHeader(0, 0, 1, FrameKind.REPLY, 1, call_id), b"", None)
+    await asyncio.gather(*calls)
+    body[:] = b"x" * len(body)
+    pipe.drain(1_000_000)
+    assert (pipe.taken.count(b"a"), pipe.taken.count(b"x")) == (len(body), 0)
 
 
 def test_frames_wait_for_the_transport_and_leave_with_it():

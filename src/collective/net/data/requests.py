@@ -65,7 +65,7 @@ class DataReply:
 class _Call:
     """One call. `destination` is set once the reply's body begins to arrive."""
 
-    __slots__ = ("destination", "future", "into", "size_bytes", "stays")
+    __slots__ = ("destination", "frame", "future", "into", "size_bytes", "stays")
 
     def __init__(
         self, future: asyncio.Future[DataReply], into: memoryview | None, size_bytes: int, *, stays: bool
@@ -74,6 +74,7 @@ class _Call:
         self.into = into
         self.size_bytes = size_bytes
         self.destination: Destination | None = None
+        self.frame: OutgoingFrame | None = None
         self.stays = stays
 
     @property
@@ -186,7 +187,7 @@ class AskingHalf:
         call_id = self._next_id()
         call = self._asked[call_id] = _Call(self._loop.create_future(), into, size, stays=stays)
         self.last_was_short = False
-        frame = self._outbox.send(FrameKind.REQUEST, method, call_id, head, views)
+        frame = call.frame = self._outbox.send(FrameKind.REQUEST, method, call_id, head, views)
         timer = self._loop.call_at(deadline, lambda: call.fail(self._late(timeout_seconds)))
         try:
             return await call.future
@@ -268,6 +269,8 @@ class AskingHalf:
         call = self._asked.pop(header.call_id, None) or self._given_up.pop(header.call_id, None)
         if call is None:
             raise Corrupt("an answer to nothing that was asked")
+        if call.frame is not None and call.frame.views:  # answered unread: the caller will use its memory again
+            self._outbox.give_up(call.frame)
         self._window.leave(call.size_bytes)
         if header.kind == FrameKind.ERROR:
             call.fail(remote_error(head))
