@@ -35,7 +35,7 @@ from collective.net.data.frames import (
     FrameReader,
 )
 from collective.net.data.limits import ConnectionLimits
-from collective.net.data.requests import AskingHalf, DataReply, ShortAnswer, ShortCall, remote_error
+from collective.net.data.requests import AskingHalf, Call, DataReply, Receiver, remote_error
 from collective.net.data.responses import AnsweringHalf, DataCaller, DataHandler, error_head
 from collective.net.data.send_queue import Outbox, as_views
 from collective.net.data.silence import SilenceWatch, report_of
@@ -155,7 +155,7 @@ class DataConnection(asyncio.BufferedProtocol):
         self._silence.begin()
         return await self._asking.call(method, head, views, into, timeout_seconds, stays=stays)
 
-    def begin_short(self, method: int, head: bytes, body: bytes, answer: ShortAnswer) -> ShortCall | None:
+    def begin_short(self, method: int, head: bytes, body: bytes, answer: Receiver) -> Call | None:
         """Begin a call without a task or timeout; `answer` takes up to SHORT_ANSWER_BYTES. None: not possible now."""
         self._silence.begin()
         return self._asking.begin_short(method, head, body, answer)
@@ -169,9 +169,9 @@ class DataConnection(asyncio.BufferedProtocol):
         if self._reason is None:
             self._silence.probe()
 
-    def give_up_short(self, call: ShortCall) -> None:
+    def give_up_short(self, call: Call) -> None:
         """The answer is no longer wanted; `answer` is not called. May be called after the answer arrived."""
-        self._asking.give_up_short(call)
+        self._asking.give_up(call)
 
     async def close(self) -> None:
         """Close the connection and wait until its handlers have ended. Pending calls fail with Unreachable at once."""

@@ -62,81 +62,52 @@ class DataReply:
     body: memoryview
 
 
-class _Call:
-    """One call. `destination` is set once the reply's body begins to arrive."""
-
-    __slots__ = ("destination", "frame", "future", "into", "size_bytes", "stays")
-
-    def __init__(
-        self, future: asyncio.Future[DataReply], into: memoryview | None, size_bytes: int, *, stays: bool
-    ) -> None:
-        self.future = future
-        self.into = into
-        self.size_bytes = size_bytes
-        self.destination: Destination | None = None
-        self.frame: OutgoingFrame | None = None
-        self.stays = stays
-
-    @property
-    def is_over(self) -> bool:
-        return self.future.done()
-
-    def finish(self, head: bytes, body: memoryview) -> None:
-        if not self.future.done():
-            self.future.set_result(DataReply(head, body))
-
-    def fail(self, error: CollectiveError) -> None:
-        if not self.future.done():
-            self.future.set_exception(error)
-
-    def let_go(self) -> None:
-        """The caller's memory is no longer written to: the rest of the reply is discarded."""
-        self.into = None
-        if self.destination is not None:
-            self.destination.view = None
-
-
-class ShortAnswer(Protocol):
-    """The caller of a short call. One of the two is called, once, unless the call is given up."""
+class Receiver(Protocol):
+    """Takes the answer to a call. One of the two is called, once, unless the call is given up."""
 
     def arrived(self, head: bytes, body: memoryview) -> None:
-        """`body` is good until this returns."""
-        ...
+        """The `body` of a short call is good until this returns."""
 
     def failed(self, error: CollectiveError) -> None: ...
 
 
-class ShortCall:
-    """One short call under way."""
+@dataclass(slots=True)
+class _Awaited:
+    """The receiver for a task that waits, and may have been cancelled."""
 
-    __slots__ = ("answer", "call_id", "destination", "frame", "into", "size_bytes")
-    stays = False
+    future: asyncio.Future[DataReply]
 
-    def __init__(self, call_id: int, answer: ShortAnswer, into: memoryview, size_bytes: int) -> None:
-        self.call_id = call_id
-        self.answer: ShortAnswer | None = answer
-        self.into = into
-        self.size_bytes = size_bytes
-        self.destination: Destination | None = None
-        self.frame: OutgoingFrame | None = None
+    def arrived(self, head: bytes, body: memoryview) -> None:
+        if not self.future.done():
+            self.future.set_result(DataReply(head, body))
 
-    @property
-    def is_over(self) -> bool:
-        return self.answer is None
+    def failed(self, error: CollectiveError) -> None:
+        if not self.future.done():
+            self.future.set_exception(error)
 
-    def finish(self, head: bytes, body: memoryview) -> None:
-        answer, self.answer = self.answer, None
-        if answer is not None:
-            answer.arrived(head, body)
+
+@dataclass(slots=True, eq=False)
+class Call:
+    """One call under way."""
+
+    call_id: int
+    receiver: Receiver | None  # None once it has had its answer, or wants none
+    into: memoryview | None
+    size_bytes: int
+    stays: bool = False
+    frame: OutgoingFrame | None = None  # the request, unless it was written at once
+    destination: Destination | None = None  # once the reply's body begins to arrive
 
     def fail(self, error: CollectiveError) -> None:
-        answer, self.answer = self.answer, None
-        if answer is not None:
-            answer.failed(error)
+        if (receiver := self.let_go()) is not None:
+            receiver.failed(error)
 
-    def let_go(self) -> None:
-        """The rest of the reply is discarded."""
-        self.answer = None
+    def let_go(self) -> Receiver | None:
+        """The caller's memory is no longer written to: the rest of the reply is discarded. Returns who still waited."""
+        receiver, self.receiver, self.into = self.receiver, None, None
+        if self.destination is not None:
+            self.destination.view = None
+        return receiver
 
 
 class AskingHalf:
@@ -150,8 +121,8 @@ class AskingHalf:
         self._ids = itertools.count(1)
         self._window = Window(CALLS_IN_FLIGHT - 1)  # and a ping
         self._ping_id = 0  # on its way, else 0
-        self._asked: dict[int, _Call | ShortCall] = {}
-        self._given_up: dict[int, _Call | ShortCall] = {}
+        self._asked: dict[int, Call] = {}
+        self._given_up: dict[int, Call] = {}
         self._short_memory = memoryview(b"")
         self.knows_ping: asyncio.Future[bool] = self._loop.create_future()
         """Whether the other side does; set with its first answer to one, or when the connection ends."""
@@ -184,27 +155,25 @@ class AskingHalf:
         if self._failure is not None:
             self._window.leave(size)
             raise self._failure.bare()
-        call_id = self._next_id()
-        call = self._asked[call_id] = _Call(self._loop.create_future(), into, size, stays=stays)
+        call_id, awaited = self._next_id(), _Awaited(self._loop.create_future())
+        call = self._asked[call_id] = Call(call_id, awaited, into, size, stays)
         self.last_was_short = False
-        frame = call.frame = self._outbox.send(FrameKind.REQUEST, method, call_id, head, views)
+        call.frame = self._outbox.send(FrameKind.REQUEST, method, call_id, head, views)
         timer = self._loop.call_at(deadline, lambda: call.fail(self._late(timeout_seconds)))
         try:
-            return await call.future
+            return await awaited.future
         finally:
             timer.cancel()
-            call.let_go()
-            if self._asked.pop(call_id, None) is not None:
-                self._give_up(call_id, call, frame)
+            self.give_up(call)
 
-    def begin_short(self, method: int, head: bytes, body: bytes, answer: ShortAnswer) -> ShortCall | None:
+    def begin_short(self, method: int, head: bytes, body: bytes, answer: Receiver) -> Call | None:
         """See DataConnection.begin_short."""
         if self._failure is not None or not self._window.try_enter(len(body)):
             return None
         if not self._short_memory:  # one for all: bodies arrive one after the other
             self._short_memory = memoryview(bytearray(SHORT_ANSWER_BYTES))
         call_id = self._next_id()
-        call = self._asked[call_id] = ShortCall(call_id, answer, self._short_memory, len(body))
+        call = self._asked[call_id] = Call(call_id, answer, self._short_memory, len(body))
         self.last_was_short = True
         if self._outbox.is_free:
             front = pack_header(FrameKind.REQUEST, DATA_PROTOCOL.newest, method, call_id, len(head), len(body))
@@ -213,11 +182,16 @@ class AskingHalf:
             call.frame = self._outbox.send(FrameKind.REQUEST, method, call_id, head, as_views(body))
         return call
 
-    def give_up_short(self, call: ShortCall) -> None:
-        """See DataConnection.give_up_short."""
+    def give_up(self, call: Call) -> None:
+        """The answer is no longer wanted, or has arrived."""
         call.let_go()
-        if self._asked.pop(call.call_id, None) is not None:
-            self._give_up(call.call_id, call, call.frame)
+        if self._asked.pop(call.call_id, None) is None:
+            return
+        if (call.frame is not None and self._outbox.give_up(call.frame)) or self._failure is not None:
+            self._window.leave(call.size_bytes)
+        else:
+            self._given_up[call.call_id] = call
+            self._outbox.send(FrameKind.CANCEL, 0, call.call_id, b"", [])
 
     def ping(self) -> None:
         """Ask for a sign of life. Any answer is one, also from a home that does not know this call."""
@@ -230,14 +204,6 @@ class AskingHalf:
         for call in [call for call in self._asked.values() if not call.stays]:
             call.fail(Unreachable(f"nothing comes from {self._who()}"))
 
-    def _give_up(self, call_id: int, call: _Call | ShortCall, frame: OutgoingFrame | None) -> None:
-        """`frame`: what asks, if it may not be written yet."""
-        if (frame is not None and self._outbox.give_up(frame)) or self._failure is not None:
-            self._window.leave(call.size_bytes)
-            return
-        self._given_up[call_id] = call
-        self._outbox.send(FrameKind.CANCEL, 0, call_id, b"", [])
-
     def _next_id(self) -> int:
         while True:
             call_id = next(self._ids) & 0xFFFFFFFF
@@ -247,7 +213,7 @@ class AskingHalf:
     def body_destination(self, header: FrameHeader) -> Destination:
         """Where the body of a reply goes: the asker's memory, fresh memory, nowhere when it is not wanted."""
         call = self._asked.get(header.call_id)
-        if call is None or call.is_over:
+        if call is None or call.receiver is None:
             return Destination(None)
         if call.into is None:
             view = memoryview(bytearray(header.body_bytes))
@@ -256,7 +222,7 @@ class AskingHalf:
         else:
             call.fail(Corrupt(f"{self._who()} answered with more than was asked for"))
             return Destination(None)
-        call.destination = Destination(view, in_place=isinstance(call, ShortCall))
+        call.destination = Destination(view, in_place=call.into is self._short_memory)
         return call.destination
 
     def answered(self, header: FrameHeader, head: bytes, body: memoryview | None) -> None:
@@ -274,15 +240,14 @@ class AskingHalf:
         self._window.leave(call.size_bytes)
         if header.kind == FrameKind.ERROR:
             call.fail(remote_error(head))
-        else:
-            call.finish(head, memoryview(b"") if body is None else body)
+        elif (receiver := call.let_go()) is not None:
+            receiver.arrived(head, memoryview(b"") if body is None else body)
 
     def fail_all(self, reason: CollectiveError) -> None:
         """The connection has ended: all calls fail, also those that wait for the window."""
         self._failure = reason
-        for call in (*self._asked.values(), *self._given_up.values()):
+        for call in list(self._asked.values()):
             call.fail(reason.bare())
-            call.let_go()
         self._given_up.clear()
         self._window.open_wide()
         if not self.knows_ping.done():

@@ -25,7 +25,7 @@ from google.protobuf.message import DecodeError
 from collective.core.errors import CollectiveError
 from collective.core.layout import SEGMENT_BYTES
 from collective.net.calls import OPEN_READ, READ
-from collective.net.data.requests import ShortCall
+from collective.net.data.requests import Call
 from collective.transfer.content.cached_version import CachedVersion
 from collective.transfer.content.holder import HEDGE_MOST_SECONDS, Holder
 from collective.transfer.content.routes import TicketedConnection
@@ -85,7 +85,7 @@ class ShortReads:
         self.served = served
         self._now = now
         self._on_silence = on_silence
-        self.under_way: dict[_Read, ShortCall] = {}
+        self.under_way: dict[_Read, Call] = {}
         self._timer: asyncio.TimerHandle | None = None
 
     def begin(
