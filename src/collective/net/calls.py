@@ -13,7 +13,7 @@ from collective.net.decoding import decoded
 from collective.wire import admission_pb2, control_pb2, gossip_pb2, lane_pb2, submit_pb2
 
 if TYPE_CHECKING:
-    from collective.net.data.requests import Asker
+    from collective.net.data.connection import DataConnection
     from collective.net.data.responses import DataCaller, DataHandler
 
 _Request = TypeVar("_Request", bound=Message)
@@ -30,7 +30,13 @@ class DataMethod(Generic[_Request, _Reply]):
     in_body: ClassVar[bool] = False
 
     async def ask(
-        self, connection: Asker, request: _Request, timeout_seconds: float, body: Buffer = b"", *, stays: bool = True
+        self,
+        connection: DataConnection,
+        request: _Request,
+        timeout_seconds: float,
+        body: Buffer = b"",
+        *,
+        stays: bool = True,
     ) -> _Reply:
         """See `DataConnection.call`; without the bytes beside the reply."""
         raw = request.SerializeToString()
@@ -41,7 +47,7 @@ class DataMethod(Generic[_Request, _Reply]):
 
     async def ask_into(
         self,
-        connection: Asker,
+        connection: DataConnection,
         request: _Request,
         timeout_seconds: float,
         into: memoryview,

@@ -102,8 +102,7 @@ class DataConnection(asyncio.BufferedProtocol):
         self._timer: asyncio.TimerHandle | None = None  # for the greeting, then for `_check`, then for the goodbye
         self._chain: Chain | None = None
         self._caller: DataCaller | None = None  # the peer, once it is let in
-        self._hello: asyncio.Future[None] = self._loop.create_future()
-        self._hello.add_done_callback(lambda future: future.cancelled() or future.exception())
+        self._hello = asyncio.Event()  # the peer's HELLO has come, or the connection has ended
         self._methods: frozenset[int] = frozenset()  # that the other side answers
         self._reason: CollectiveError | None = None  # why it has ended
 
@@ -216,7 +215,7 @@ class DataConnection(asyncio.BufferedProtocol):
         """
         if self._reason is None:
             self._asking.ping()
-        await asyncio.shield(self._hello)
+        await self._hello.wait()
         if not self._methods:
             knows_ping = await asyncio.shield(self._asking.knows_ping)
             if self._reason is not None:
@@ -282,7 +281,7 @@ class DataConnection(asyncio.BufferedProtocol):
 
     def connection_lost(self, exc: Exception | None) -> None:
         # a timeout of TCP or a broken record also comes here, as another error
-        was_open = self._reason is None and self._hello.done()
+        was_open = self._reason is None and self._hello.is_set()
         self.was_closed_by_peer = was_open and (exc is None or isinstance(exc, ConnectionError))
         self._fail(Unreachable(f"the connection to {self._who()} was lost"))
         self._transport = None  # with what TLS reads into: 256 KiB
@@ -301,8 +300,7 @@ class DataConnection(asyncio.BufferedProtocol):
         if self._reason is not None:
             return
         self._reason = reason
-        if not self._hello.done():
-            self._hello.set_exception(reason.bare())
+        self._hello.set()
         self._asking.fail_all(reason)
 
     # ------------------------------------------------------------ trust and time
@@ -378,7 +376,7 @@ class DataConnection(asyncio.BufferedProtocol):
             self._greet(head)
         elif kind == FrameKind.ERROR and not header.call_id:
             self.abort(remote_error(head))
-        elif not self._hello.done() or self._caller is None:
+        elif not self._hello.is_set() or self._caller is None:
             raise Corrupt("the peer did not greet first")
         elif kind == FrameKind.REQUEST:
             self._answering.serve(self._caller, header, head, memoryview(b"") if body is None else body)
@@ -389,7 +387,7 @@ class DataConnection(asyncio.BufferedProtocol):
 
     def _greet(self, head: bytes) -> None:
         hello = decoded(lane_pb2.LaneHello, head, "the greeting")
-        if self._hello.done():
+        if self._hello.is_set():
             raise Corrupt("a second greeting")
         try:
             DATA_PROTOCOL.check(hello.version, hello.oldest_version)
@@ -399,7 +397,7 @@ class DataConnection(asyncio.BufferedProtocol):
             return
         self._reader.open_wide()
         self._methods = frozenset(hello.methods)
-        self._hello.set_result(None)
+        self._hello.set()
         self._restart_timer(0.0, self._check)
 
     def _who(self) -> str:

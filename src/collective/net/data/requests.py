@@ -11,12 +11,11 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
 
 from google.protobuf.message import DecodeError
-from typing_extensions import Buffer
 
 from collective.core.errors import CollectiveError, Corrupt, Unreachable, error_named
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
@@ -29,29 +28,6 @@ from collective.net.versions import DATA_PROTOCOL
 from collective.wire import lane_pb2
 
 SHORT_ANSWER_BYTES = 2 * ENCRYPTED_SEGMENT_BYTES + 4 * KIB  # 64 KiB read at any place lie in two segments; a hash list
-
-
-class Asker(Protocol):
-    """What a handler needs of a connection, to call back and to know when it ends; see DataConnection."""
-
-    async def call(
-        self,
-        method: int,
-        head: bytes,
-        body: Buffer | Sequence[Buffer] = b"",
-        *,
-        into: memoryview | None = None,
-        timeout_seconds: float,
-        stays: bool = True,
-    ) -> DataReply: ...
-
-    def refuse(self, reason: CollectiveError) -> None: ...
-
-    @property
-    def closed(self) -> asyncio.Event: ...
-
-    @property
-    def was_closed_by_peer(self) -> bool: ...
 
 
 @dataclass(frozen=True)

@@ -14,7 +14,7 @@ import mmap
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from google.protobuf.message import DecodeError
 from typing_extensions import Buffer
@@ -27,11 +27,14 @@ from collective.identity import PeerIdentity
 from collective.net.calls import PING_CONNECTION
 from collective.net.data.flow_control import CALLS_IN_FLIGHT, REQUEST_BYTES_IN_FLIGHT
 from collective.net.data.frames import MAX_BODY_BYTES, MAX_HEAD_BYTES, Destination, FrameHeader, FrameKind, pack_header
-from collective.net.data.requests import SHORT_ANSWER_BYTES, Asker
+from collective.net.data.requests import SHORT_ANSWER_BYTES
 from collective.net.data.send_queue import Outbox, as_views
 from collective.net.request_memory import ConnectionShare
 from collective.net.versions import DATA_PROTOCOL
 from collective.wire import lane_pb2
+
+if TYPE_CHECKING:
+    from collective.net.data.connection import DataConnection
 
 REPLY_BACKLOG_BYTES = 16 * MIB  # while more waits to be sent, nothing more takes memory: a slow reader waits alone
 ERROR_TEXT_CHARACTERS = 4096
@@ -47,7 +50,7 @@ class DataCaller:
     """
 
     peer: PeerIdentity
-    connection: Asker
+    connection: DataConnection
     memory: Callable[[int], Awaitable[memoryview]]
     seen_address: str = ""  # HOST:PORT from which the connection comes
     state: dict[str, Any] = field(default_factory=dict)

@@ -18,9 +18,10 @@ import struct
 from collections.abc import Callable
 from dataclasses import dataclass
 from enum import Enum
-from typing import Any, Protocol
+from typing import Any
 
 from collective.core.errors import CollectiveError, Unreachable
+from collective.net.data.requests import AskingHalf
 
 PING_SECONDS = 0.5
 SILENT_SECONDS = 1.0
@@ -108,22 +109,13 @@ class Silence:
         return Step.WAIT, max(0.01, min(LOOK_SECONDS, self._pinged_at + LOST_SECONDS - now))
 
 
-class Waiting(Protocol):
-    """The calls that wait for answers over a connection."""
-
-    @property
-    def is_idle(self) -> bool: ...
-
-    def ping(self) -> None: ...
-
-
 class SilenceWatch:
     """Keeps the time for one connection's `Silence`, only while a call or a probe waits. It calls `silent` when
     the connection falls silent, and `lost` to end it."""
 
     def __init__(
         self,
-        waiting: Waiting,
+        waiting: AskingHalf,
         received_at: Callable[[], float],
         silent: Callable[[], object],
         lost: Callable[[CollectiveError], None],

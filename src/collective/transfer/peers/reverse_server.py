@@ -32,7 +32,7 @@ from collective.core.observe import Observer
 from collective.core.tasks import Tasks, end_all
 from collective.net.calls import CALL_BACK, FORWARD, PUNCH_HOLE, PUNCH_HOLE_BACK, WAIT, DataMethod
 from collective.net.data.arrivals import Arrival, Arrivals
-from collective.net.data.requests import Asker
+from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataCaller, DataHandler
 from collective.net.paths.connector import join
 from collective.net.paths.hole_punching import send_address
@@ -50,7 +50,7 @@ _Serve = Callable[[socket.socket, socket.socket], Awaitable[None]]  # the asker'
 class _Waiting:
     """A member's reverse connection. `over` is set when the member has replaced it with another one."""
 
-    connection: Asker
+    connection: DataConnection
     over: asyncio.Event = field(default_factory=asyncio.Event)
 
 

@@ -25,7 +25,7 @@ from collective.core.observe import Observer
 from collective.core.rare_events import RareEvents
 from collective.core.tasks import Tasks
 from collective.net.calls import CLAIM, LEASE_DIRECTORY, RECALL, RENEW
-from collective.net.data.requests import Asker
+from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataCaller, DataHandler
 from collective.transfer.nodes.free_space import StorageSpace
 from collective.transfer.writes.lease_table import REST_TERM_SECONDS, TERM_SECONDS, Directory, LeaseTable
@@ -69,7 +69,7 @@ class LeaseService:
         self._doubt_until = clock.monotonic() + TERM_SECONDS if out_before else 0.0
         self.table = LeaseTable(self._doubt_until)
         self._numbers = itertools.count(1)
-        self._connections: dict[int, Asker] = {}
+        self._connections: dict[int, DataConnection] = {}
         self._waiting: dict[int, int] = {}  # session -> bytes that its mount will bring to the nodes
         self._bases: dict[int, frozenset[bytes] | None] = {}  # session -> versions that its contents build on
         self._recalls: dict[tuple[int, Directory], asyncio.Task[None]] = {}
@@ -278,7 +278,7 @@ class LeaseService:
         finally:
             self._wake()
 
-    async def _ask_back(self, connection: Asker, session: int, directory: Directory) -> None:
+    async def _ask_back(self, connection: DataConnection, session: int, directory: Directory) -> None:
         """Recall the lease over the holder's connection. A holder that does not give it up is disconnected."""
         request = lane_pb2.RecallRequest(store_id=directory[0], inode=directory[1])
         call = asyncio.ensure_future(RECALL.ask(connection, request, RECALL_SECONDS))
@@ -299,7 +299,7 @@ class LeaseService:
                 call.cancel()
                 await asyncio.wait({call})
 
-    async def _watch(self, session: int, connection: Asker) -> None:
+    async def _watch(self, session: int, connection: DataConnection) -> None:
         """End the session with its connection."""
         await connection.closed.wait()
         self._connections.pop(session, None)
