@@ -18,7 +18,7 @@ from typing_extensions import Buffer
 from collective.core.errors import Misconfigured, Refused
 from collective.identity import ComponentKind, PeerIdentity
 from collective.net import calls
-from collective.net.data.responses import DataCaller, DataHandler, QuickHandler, ShortReply
+from collective.net.data.responses import DataCaller, DataHandler, QuickHandler, QuickReply
 
 
 class Who(Flag):
@@ -367,10 +367,9 @@ def _guarded(handler: DataHandler, callers: Who, own_domain: str) -> DataHandler
 
     if not isinstance(handler, QuickHandler):
         return answer
-    quick = handler
 
-    def at_once(caller: DataCaller, head: bytes, body: memoryview, room: memoryview) -> ShortReply | object:
+    def at_once(caller: DataCaller, head: bytes, body: memoryview, room: memoryview) -> QuickReply:
         judge(caller)
-        return quick.at_once(caller, head, body, room)
+        return handler.at_once(caller, head, body, room)
 
-    return QuickHandler(at_once, answer)  # type: ignore[arg-type]  # it returns what it is given
+    return QuickHandler(at_once, answer)

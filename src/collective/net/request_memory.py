@@ -21,7 +21,6 @@ class RequestMemory:
         self._member_bytes = member_bytes
         self._shared_bytes = shared_bytes
         self._taken: Counter[str] = Counter()
-        self._shared = 0  # of `_taken`, what is beyond each one's own
         self.waiting: dict[ConnectionShare, tuple[int, Callable[[], None]]] = {}  # for how much, and whom to call
 
     def share(self, member: str) -> ConnectionShare:
@@ -31,19 +30,16 @@ class RequestMemory:
     def try_take(self, member: str, size_bytes: int) -> bool:
         before = self._taken[member]
         after = before + size_bytes
-        more_shared = max(0, after - self._own_bytes) - max(0, before - self._own_bytes)
-        if before and more_shared and (after > self._member_bytes or self._shared + more_shared > self._shared_bytes):
-            return False
+        if before and after > max(before, self._own_bytes):
+            others = sum(max(0, taken - self._own_bytes) for name, taken in self._taken.items() if name != member)
+            if after > self._member_bytes or others + after - self._own_bytes > self._shared_bytes:
+                return False
         self._taken[member] = after
-        self._shared += more_shared
         return True
 
     def give_back(self, member: str, size_bytes: int) -> None:
-        before = self._taken[member]
-        after = before - size_bytes
-        self._shared -= max(0, before - self._own_bytes) - max(0, after - self._own_bytes)
-        self._taken[member] = after
-        if not after:
+        self._taken[member] -= size_bytes
+        if not self._taken[member]:
             del self._taken[member]
         for share, (wanted, taken) in list(self.waiting.items()):
             if share in self.waiting and share.try_take(wanted):

@@ -61,6 +61,7 @@ DataHandler = Callable[[DataCaller, bytes, memoryview], Awaitable[tuple[bytes, S
 
 
 ShortReply = tuple[bytes, int]  # the head, and how much of the room is the body
+QuickReply = ShortReply | Callable[[], ShortReply] | None
 
 
 @dataclass(frozen=True)
@@ -68,21 +69,21 @@ class QuickHandler:
     """A handler with a short way. `at_once` gets (caller, head, body, room for SHORT_ANSWER_BYTES), never waits, and
     returns the answer, or a function that makes it in a thread; None leaves the call to `otherwise`."""
 
-    at_once: Callable[[DataCaller, bytes, memoryview, memoryview], ShortReply | Callable[[], ShortReply] | None]
+    at_once: Callable[[DataCaller, bytes, memoryview, memoryview], QuickReply]
     otherwise: DataHandler
 
     def __call__(self, caller: DataCaller, head: bytes, body: memoryview) -> Awaitable[tuple[bytes, Sequence[Buffer]]]:
         return self.otherwise(caller, head, body)
 
 
+@dataclass(slots=True)
 class _Question:
-    """A question from its arrival until its answer is written."""
+    """A request that is here whole."""
 
-    __slots__ = ("size_bytes", "task")
-
-    def __init__(self, size_bytes: int) -> None:
-        self.size_bytes = size_bytes
-        self.task: asyncio.Task[None] | None = None
+    caller: DataCaller
+    header: FrameHeader
+    head: bytes
+    body: memoryview
 
 
 class AnsweringHalf:
@@ -95,7 +96,7 @@ class AnsweringHalf:
         self._outbox = outbox
         self._memory = memory
         self._observer = observer
-        self._questions: dict[int, _Question] = {}
+        self._questions: dict[int, asyncio.Task[None] | None] = {}  # until answered; -> its handler, if any
         self._question_bytes = 0
         self._tasks: set[asyncio.Task[None]] = set()
         self._lent: dict[asyncio.Task[None], mmap.mmap] = {}  # memory of running handlers
@@ -136,69 +137,51 @@ class AnsweringHalf:
             raise Corrupt("more bytes are on the way than the connection allows")
         if len(self._questions) >= CALLS_IN_FLIGHT:
             raise Corrupt("more calls are on the way than the connection allows")
-        self._questions[header.call_id] = _Question(header.body_bytes)
+        self._questions[header.call_id] = None
         self._question_bytes += header.body_bytes
 
     def serve(self, caller: DataCaller, header: FrameHeader, head: bytes, body: memoryview) -> None:
         """Start the handler of a question that is here whole. Raises: as `_admit`."""
         if not header.body_bytes:
             self._admit(header)
-        handler = self._handlers.get(header.method)
+        question, handler = _Question(caller, header, head, body), self._handlers.get(header.method)
         if isinstance(handler, QuickHandler) and self._outbox.is_free:
-            self._serve_at_once(handler, caller, header, head, body)
+            buffer = self._memory.take(FRONT_BYTES + SHORT_ANSWER_BYTES)
+            room = memoryview(buffer)[FRONT_BYTES : FRONT_BYTES + SHORT_ANSWER_BYTES]
+            self._serve_at_once(question, buffer, partial(handler.at_once, caller, head, body, room))
         else:
-            self._serve_by_task(caller, header, head, body)
+            self._serve_by_task(question)
 
-    def _serve_by_task(self, caller: DataCaller, header: FrameHeader, head: bytes, body: memoryview) -> None:
-        question = self._questions[header.call_id]
-        task = asyncio.get_running_loop().create_task(self._answer(caller, header, head, body))
-        question.task = task
+    def _serve_by_task(self, question: _Question) -> None:
+        task = self._questions[question.header.call_id] = asyncio.get_running_loop().create_task(self._answer(question))
         self._tasks.add(task)
-        task.add_done_callback(lambda done: self._handler_ended(done, header))
-
-    def _serve_at_once(
-        self, handler: QuickHandler, caller: DataCaller, header: FrameHeader, head: bytes, body: memoryview
-    ) -> None:
-        buffer = self._memory.take(FRONT_BYTES + SHORT_ANSWER_BYTES)
-        room = memoryview(buffer)[FRONT_BYTES : FRONT_BYTES + SHORT_ANSWER_BYTES]
-        self._finish((caller, header, head, body), buffer, partial(handler.at_once, caller, head, body, room))
+        task.add_done_callback(partial(self._handler_ended, question.header))
 
     # Methods, not functions that refer to each other: those would keep each buffer until the garbage collector comes.
 
-    def _finish(
-        self,
-        call: tuple[DataCaller, FrameHeader, bytes, memoryview],
-        buffer: mmap.mmap,
-        made: Callable[[], ShortReply | Callable[[], ShortReply] | None],
-    ) -> None:
-        header = call[1]
+    def _serve_at_once(self, question: _Question, buffer: mmap.mmap, made: Callable[[], QuickReply]) -> None:
         try:
             answer = made()
         except CollectiveError as error:
-            self._fail(header, error)
+            self._fail(question.header, error)
         except Exception:  # the ordinary handler meets the same error, and reports it
-            self._serve_by_task(*call)
+            self._serve_by_task(question)
         else:
             if callable(answer):
                 reading = asyncio.get_running_loop().run_in_executor(None, answer)
-                reading.add_done_callback(partial(self._thread_ended, call, buffer))
+                reading.add_done_callback(partial(self._thread_ended, question, buffer))
                 return
             if answer is not None:
-                self._reply_whole(header, buffer, *answer)
+                self._reply_whole(question.header, buffer, *answer)
                 return
-            self._serve_by_task(*call)
+            self._serve_by_task(question)
         self._memory.give_back(buffer)
 
-    def _thread_ended(
-        self,
-        call: tuple[DataCaller, FrameHeader, bytes, memoryview],
-        buffer: mmap.mmap,
-        done: asyncio.Future[ShortReply],
-    ) -> None:
+    def _thread_ended(self, question: _Question, buffer: mmap.mmap, done: asyncio.Future[ShortReply]) -> None:
         if done.cancelled():
             return
         if not self._closed:
-            self._finish(call, buffer, done.result)
+            self._serve_at_once(question, buffer, done.result)
         else:
             done.exception()  # looked at, or asyncio reports it as forgotten
 
@@ -212,13 +195,12 @@ class AnsweringHalf:
         start = FRONT_BYTES - len(front) - len(reply_head)
         frame[start:FRONT_BYTES] = front + reply_head
         self._outbox.write_at_once(frame[start:])
-        self._dismiss(header.call_id, buffer)
+        self._dismiss(header, buffer)
 
     def cancel(self, call_id: int) -> None:
         """The peer no longer wants this answer. It gets one all the same, so that both sides count alike."""
-        question = self._questions.get(call_id)
-        if question is not None and question.task is not None and not question.task.done():
-            question.task.cancel()
+        if (task := self._questions.get(call_id)) is not None:
+            task.cancel()
 
     async def memory(self, size_bytes: int) -> memoryview:
         """Wait until the handler we are called from may take memory for an answer; kept for it until it ends."""
@@ -246,9 +228,10 @@ class AnsweringHalf:
         if others := [task for task in self._tasks if task is not asyncio.current_task()]:
             await asyncio.wait(others)
 
-    async def _answer(self, caller: DataCaller, header: FrameHeader, head: bytes, body: memoryview) -> None:
+    async def _answer(self, question: _Question) -> None:
+        header = question.header
         try:
-            reply_head, views = await self._handle(caller, header, head, body)
+            reply_head, views = await self._handle(question)
         except CollectiveError as error:
             self._fail(header, error)
         except DecodeError:
@@ -260,24 +243,23 @@ class AnsweringHalf:
             task = asyncio.current_task()
             self._reply(FrameKind.REPLY, header, reply_head, views, self._lent.get(task) if task else None)
 
-    async def _handle(
-        self, caller: DataCaller, header: FrameHeader, head: bytes, body: memoryview
-    ) -> tuple[bytes, list[memoryview]]:
-        if header.method == PING_CONNECTION:
+    async def _handle(self, question: _Question) -> tuple[bytes, list[memoryview]]:
+        method = question.header.method
+        if method == PING_CONNECTION:
             return b"", []
-        handler = self._handlers.get(header.method)
+        handler = self._handlers.get(method)
         if handler is None:
             raise Refused("this component does not answer that call")
         while self._outbox.backlog_bytes > REPLY_BACKLOG_BYTES:
             self._backlog_fell.clear()
             await self._backlog_fell.wait()
-        reply_head, bodies = await handler(caller, head, body)
+        reply_head, bodies = await handler(question.caller, question.head, question.body)
         views = as_views(bodies)
         if len(reply_head) > MAX_HEAD_BYTES or sum(map(len, views)) > MAX_BODY_BYTES:
-            raise ValueError(f"the answer to method {header.method} is over the connection's limits")
+            raise ValueError(f"the answer to method {method} is over the connection's limits")
         return reply_head, views
 
-    def _handler_ended(self, task: asyncio.Task[None], header: FrameHeader) -> None:
+    def _handler_ended(self, header: FrameHeader, task: asyncio.Task[None]) -> None:
         """Answer also when the handler was cancelled, perhaps before its first step."""
         self._tasks.discard(task)
         if self._lent.pop(task, None) is not None:
@@ -300,16 +282,14 @@ class AnsweringHalf:
         """`buffer`: memory of the answer that is free once it is written. (That of a handler that failed may still be
         written to by a thread of its.)"""
         if not self._closed:
-            self._outbox.send(
-                kind, header.method, header.call_id, head, views, lambda: self._dismiss(header.call_id, buffer)
-            )
+            self._outbox.send(kind, header.method, header.call_id, head, views, lambda: self._dismiss(header, buffer))
 
-    def _dismiss(self, call_id: int, buffer: mmap.mmap | None) -> None:
+    def _dismiss(self, header: FrameHeader, buffer: mmap.mmap | None) -> None:
         """The answer is written: the call is over."""
-        size_bytes = self._questions.pop(call_id).size_bytes
-        self._question_bytes -= size_bytes
-        if size_bytes and self.share is not None:
-            self.share.give_back(size_bytes)
+        del self._questions[header.call_id]
+        self._question_bytes -= header.body_bytes
+        if header.body_bytes and self.share is not None:
+            self.share.give_back(header.body_bytes)
         if buffer is not None:
             self._memory.give_back(buffer)
         if self._outbox.backlog_bytes <= REPLY_BACKLOG_BYTES:
