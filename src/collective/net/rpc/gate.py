@@ -11,6 +11,7 @@ not trusted may call for some seconds, with little, to be told why.
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import secrets
 import socket
@@ -102,36 +103,30 @@ class Gate:
             raise Refused("no certificate was shown")
         if transport.is_closing():
             raise Unreachable("the caller has left")
-        outer = _End()
-        transport.set_protocol(outer)
-        outer.connection_made(transport)
         caller = GateCaller(chain, address.removeprefix("::ffff:"))
         name = f"collective-{secrets.token_hex(16)}"
-        loop = asyncio.get_running_loop()
+        tunnel = self._tunnels[name] = _Tunnel(caller, transport, self._events, lambda: self._tunnels.pop(name, None))
+        self._judge(tunnel)
+        await self._connect(name, tunnel.inner)
+        tunnel.begin()
+        await tunnel.greeted.wait()  # who is not trusted stays among the greetings
+
+    async def _connect(self, name: str, inner: _End) -> None:
+        """Connect to the server under a name, which the library tells with each call."""
         inside = socket.socket(socket.AF_UNIX)
         try:
             inside.setblocking(False)
-            inside.bind(f"\0{name}")  # unique, and the library tells it with each call
+            inside.bind(f"\0{name}")
             while True:
                 try:
                     inside.connect(f"/proc/self/fd/{self._inner}")
                     break
                 except BlockingIOError:  # more are waiting than the server takes at once
                     await asyncio.sleep(BACKLOG_PAUSE_SECONDS)
-            tunnel = _Tunnel(caller, outer, self._events, lambda: self._tunnels.pop(name))
-            self._tunnels[name] = tunnel
-            try:
-                await loop.create_connection(lambda: tunnel.inner, sock=inside)
-                self._judge(tunnel)
-            except BaseException:
-                tunnel.cut()
-                tunnel.end()
-                raise
+            await asyncio.get_running_loop().create_connection(lambda: inner, sock=inside)
         except BaseException:
             inside.close()
             raise
-        tunnel.begin()
-        await tunnel.greeted.wait()  # who is not trusted stays among the greetings
 
     def _judge(self, tunnel: _Tunnel) -> None:
         """Give the connection what its member may take, or only some seconds. Raises: Full."""
@@ -168,84 +163,74 @@ class Gate:
 
 
 class _End(asyncio.Protocol):
-    """One end of a joined connection. What comes before it is joined is kept; that is little, since reading pauses."""
+    """One end of a tunnel: shows what arrives to `frames`, and writes it to the `other` end."""
 
-    def __init__(self) -> None:
+    other: _End
+
+    def __init__(self, frames: FrameFinder, lost: Callable[[], None]) -> None:
         self.transport: asyncio.Transport | None = None
-        self.other: _End | None = None
-        self.seen: Callable[[bytes], None] = lambda data: None
-        self.lost: Callable[[], None] = lambda: None
-        self._early = b""
-
-    def join(self, other: _End, seen: Callable[[bytes], None], lost: Callable[[], None]) -> None:
-        """Carry bytes to the other end from now on; `seen` gets them too."""
-        self.other, self.seen, self.lost = other, seen, lost
-        if self._early:
-            self.data_received(self._early)
-        if self.transport is not None:
-            self.transport.resume_reading()
+        self._frames = frames
+        self._lost = lost
 
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         self.transport = cast(asyncio.Transport, transport)
-        self.transport.pause_reading()
 
     def data_received(self, data: bytes) -> None:
-        if self.other is None:
-            self._early += data
-            return
-        self.seen(data)
+        self._frames.take(data)
         if self.other.transport is not None:
             self.other.transport.write(data)
 
     def pause_writing(self) -> None:
-        if self.other is not None and self.other.transport is not None:
+        if self.other.transport is not None:
             self.other.transport.pause_reading()
 
     def resume_writing(self) -> None:
-        if self.other is not None and self.other.transport is not None:
+        if self.other.transport is not None:
             self.other.transport.resume_reading()
 
     def connection_lost(self, exc: Exception | None) -> None:
         self.transport = None
-        if self.other is not None and self.other.transport is not None:
+        if self.other.transport is not None:
             self.other.transport.close()  # when all is written
-        self.lost()
+        self._lost()
 
 
 class _Tunnel:
     """A caller's connection, joined to the server. `member` "": it is not trusted."""
 
-    def __init__(self, caller: GateCaller, outer: _End, events: RareEvents, left: Callable[[], object]) -> None:
+    def __init__(
+        self, caller: GateCaller, outer: asyncio.Transport, events: RareEvents, left: Callable[[], object]
+    ) -> None:
         self.caller = caller
         self.member = ""
         self.share: ConnectionShare | None = None
         self.greeted = asyncio.Event()  # the caller was let in, or has left
         self.ended = asyncio.Event()
-        self.inner = _End()
-        self._outer = outer
+        self.inner = _End(FrameFinder(self._answered), self._one_lost)
+        self._outer = _End(FrameFinder(self._asked, after_preface=True), self._one_lost)
+        self.inner.other, self._outer.other = self._outer, self.inner
+        self._outer.connection_made(outer)
+        outer.set_protocol(self._outer)
         self._events = events
         self._left = left
         self._requests: dict[int, int] = {}  # stream -> what it holds
         self._last_stream = 0
-        self._taken_bytes = 0
-        self._is_restricted = False
+        self._allowed_bytes = math.inf  # what is left to a caller that is not trusted
 
     def begin(self) -> None:
-        """Carry bytes both ways until one side ends."""
-        outer, inner = self._outer, self.inner
-        outer.join(inner, FrameFinder(self._asked, after_preface=True).take, self._one_lost)
-        inner.join(outer, FrameFinder(self._answered).take, self._one_lost)
-        if outer.transport is None or inner.transport is None:  # one has ended already
+        """The server is connected: read what the caller sends."""
+        if self._outer.transport is None or self.inner.transport is None:  # one has ended already
             self.cut()
-            self._one_lost()
+        else:
+            self._outer.transport.resume_reading()
 
     def restrict(self) -> None:
         """The caller is not trusted: from now on it may send little."""
-        self._is_restricted, self._taken_bytes = True, 0
+        self._allowed_bytes = REFUSED_BYTES
 
     def let_in(self) -> None:
         """The caller is trusted: from now on it may send what its share allows."""
-        self._is_restricted = False
+        self._allowed_bytes = math.inf
         self.greeted.set()
 
     def cut(self) -> None:
@@ -256,13 +241,8 @@ class _Tunnel:
 
     def _one_lost(self) -> None:
         if self._outer.transport is None and self.inner.transport is None:
-            self.end()
-
-    def end(self) -> None:
-        """Count it out. Doing so twice is fine."""
-        if self.share is not None:
-            self.share.close()
-        if not self.ended.is_set():
+            if self.share is not None:
+                self.share.close()
             self.greeted.set()
             self.ended.set()
             self._left()
@@ -278,13 +258,11 @@ class _Tunnel:
             size_bytes += CALL_BYTES
         elif frame.kind != DATA or frame.stream not in self._requests:  # the server drops what follows its answer
             return
-        self._taken_bytes += size_bytes
+        self._allowed_bytes -= size_bytes
         fits = self.share is None or self.share.try_take(size_bytes)
-        if self._is_restricted and self._taken_bytes > REFUSED_BYTES:
-            fits = False
         self._requests[frame.stream] = self._requests.get(frame.stream, 0) + size_bytes
-        if not fits:
-            why = "it is refused, and goes on calling" if self._is_restricted else "its requests are too large"
+        if not fits or self._allowed_bytes < 0:
+            why = "it is refused, and goes on calling" if fits else "its requests are too large"
             self._events.warning("rpc.cut", peer=self.member or self.caller.address, reason=why)
             self.cut()
 
