@@ -152,6 +152,10 @@ class ConnectionPark:
         self.server_trust = self.federation.trust("alice")
         self.client_trust = self.federation.trust("bob")
 
+    def connection_count(self, server: DataServer) -> int:
+        """Those in the middle of their handshake included."""
+        return len(server._open) + server._acceptor.greeting_count
+
     async def serve(
         self,
         handlers: Mapping[int, DataHandler],

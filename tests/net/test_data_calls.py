@@ -356,7 +356,7 @@ async def test_a_stopped_server_is_unreachable(park):
     await server.stop()
     with pytest.raises(Unreachable):
         await call
-    assert server.connection_count == 0
+    assert park.connection_count(server) == 0
     with pytest.raises(Unreachable, match="nothing listens"):
         await park.connect(port)
 
@@ -387,7 +387,7 @@ async def test_a_lane_that_has_ended_weighs_little(park):
             await connection.call(BYTES, b"100000", timeout_seconds=5)
             await connection.close()
             kept.append(connection)
-        await until(lambda: server.connection_count == 1)
+        await until(lambda: park.connection_count(server) == 1)
         each = (tracemalloc.get_traced_memory()[0] - before) / 20
     finally:
         tracemalloc.stop()

@@ -357,7 +357,7 @@ async def test_violations_end_the_connection(park, raw, recorder, what):
     assert reason in (await recorder.seen("lane.broken"))["reason"]
     await peer.close()
     await still_answers(park, port)
-    assert server.connection_count == 1
+    assert park.connection_count(server) == 1
 
 
 async def test_cancelling_what_is_not_there(park, raw):
@@ -388,7 +388,7 @@ async def test_half_open_peers_are_closed(park, raw, said):
         peer.send(hello(), b"" if said == "greeting" else REQUEST[:10])
     await peer.goodbye()
     async with asyncio.timeout(5):
-        while server.connection_count:
+        while park.connection_count(server):
             await asyncio.get_running_loop().run_in_executor(None, os.sched_yield)
 
 

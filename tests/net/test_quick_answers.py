@@ -80,7 +80,7 @@ async def test_an_error_after_the_connection_ended_is_no_news(park):
     try:
         await connection.close()
         async with asyncio.timeout(20):
-            while server.connection_count:
+            while park.connection_count(server):
                 await asyncio.sleep(0)
         go_on.set()
         with pytest.raises(Unreachable):

@@ -7,6 +7,7 @@ import contextlib
 import socket
 from collections.abc import AsyncIterator
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 from hypothesis import given
@@ -149,6 +150,7 @@ async def test_a_home_is_asked_again_when_its_router_forgot_the_line(port: DataP
 
 async def test_two_homes_are_joined(port: DataPort, alice: ReverseServer) -> None:
     """carol asks, bob is called back, and what either says reaches the other; the end does too."""
+    alice.pace = AsyncMock()
     line = BobsConnection(port)
     await alice.wait(caller(f"coord@{BOB}", line), lane_pb2.WaitRequest())
     asked = lane_pb2.OpenLineRequest(member=BOB, port=lane_pb2.LINE_DATA)
@@ -161,7 +163,7 @@ async def test_two_homes_are_joined(port: DataPort, alice: ReverseServer) -> Non
         assert await received(hers, 100) == b"welcome"
         line.opened[0].close()
         assert await received(hers, 100) == b""
-    assert alice.pace.passed_bytes == len(HELLO) + len(b"welcome")
+    assert sum(call.args[0] for call in alice.pace.await_args_list) == len(HELLO) + len(b"welcome")
 
 
 async def test_who_may_not_ask(port: DataPort, alice: ReverseServer) -> None:

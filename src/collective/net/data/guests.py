@@ -48,7 +48,7 @@ class GuestService:
         self._answer = answer
         self._clock = clock
         self._observer = RareEvents(observer, clock)
-        self._open: Counter[str] = Counter()
+        self.open: dict[asyncio.Transport, str] = {}  # -> the address that it comes from
         self._asked: Counter[str] = Counter()  # questions in this minute
         self._minute = 0
         self._tasks = Tasks()
@@ -61,8 +61,8 @@ class GuestService:
             self._observer.warning("guest.refused", reason=reason, address=address)
             transport.abort()
             return
-        self._open[address] += 1
-        transport.set_protocol(_GuestConnection(transport, self._serve, lambda: self._leave(address)))
+        self.open[transport] = address
+        transport.set_protocol(_GuestConnection(transport, self))
 
     async def close(self) -> None:
         """End what is being answered."""
@@ -77,16 +77,11 @@ class GuestService:
         self._asked[address] += 1
         if self._asked[address] > QUESTIONS_PER_MINUTE:
             return "too many questions from there"
-        if self._open.total() >= MAX_CONNECTIONS or self._open[address] >= MAX_CONNECTIONS_PER_ADDRESS:
+        if len(self.open) >= MAX_CONNECTIONS or list(self.open.values()).count(address) >= MAX_CONNECTIONS_PER_ADDRESS:
             return "too many connections"
         return ""
 
-    def _leave(self, address: str) -> None:
-        self._open[address] -= 1
-        if not self._open[address]:
-            del self._open[address]
-
-    def _serve(self, transport: asyncio.Transport, question: bytes) -> None:
+    def serve(self, transport: asyncio.Transport, question: bytes) -> None:
         self._tasks.start(self._reply(transport, question))
 
     async def _reply(self, transport: asyncio.Transport, question: bytes) -> None:
@@ -99,15 +94,9 @@ class GuestService:
 class _GuestConnection(asyncio.Protocol):
     """Reads one question; a connection that takes too long is cut."""
 
-    def __init__(
-        self,
-        transport: asyncio.Transport,
-        serve: Callable[[asyncio.Transport, bytes], None],
-        left: Callable[[], None],
-    ) -> None:
+    def __init__(self, transport: asyncio.Transport, service: GuestService) -> None:
         self._transport = transport
-        self._serve = serve
-        self._left = left
+        self._service = service
         self._received = bytearray()
         self._timer = asyncio.get_running_loop().call_later(QUESTION_SECONDS, transport.abort)
 
@@ -121,11 +110,11 @@ class _GuestConnection(asyncio.Protocol):
         elif len(self._received) == LENGTH.size + length:
             self._timer.cancel()
             self._timer = asyncio.get_running_loop().call_later(ANSWER_SECONDS, self._transport.abort)
-            self._serve(self._transport, bytes(self._received[LENGTH.size :]))
+            self._service.serve(self._transport, bytes(self._received[LENGTH.size :]))
 
     def connection_lost(self, exc: Exception | None) -> None:
         self._timer.cancel()
-        self._left()
+        del self._service.open[self._transport]
 
 
 async def ask_as_guest(host: str, port: int, question: bytes) -> tuple[bytes, Chain]:

@@ -59,11 +59,6 @@ class DataServer:
         events, memory = RareEvents(observer, clock), BufferPool(SPARE_BYTES)
         self._side = Side(trust, clock, limits, events, handlers, memory, self._admit, self._open.pop)
 
-    @property
-    def connection_count(self) -> int:
-        """Connections now, those in the middle of their handshake included."""
-        return len(self._open) + self._acceptor.greeting_count
-
     async def start(self, host: str, port: int) -> int:
         """Listen, at a further port if called again; the port bound. Raises: Misconfigured (in use, not ours)."""
         return await self._acceptor.open(host, port)

@@ -59,7 +59,6 @@ class Pace:
 
     def __init__(self, bytes_per_second: int, clock: Clock) -> None:
         self.bytes_per_second = bytes_per_second
-        self.passed_bytes = 0
         self._clock = clock
         self._free_at = 0.0
 
@@ -68,7 +67,6 @@ class Pace:
         now = self._clock.monotonic()
         burst_seconds = SMALLEST_BURST_BYTES / self.bytes_per_second
         self._free_at = max(self._free_at, now - burst_seconds) + size_bytes / self.bytes_per_second
-        self.passed_bytes += size_bytes
         if (wait := self._free_at - now) > 0:
             await asyncio.sleep(wait)
 
