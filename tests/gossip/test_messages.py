@@ -14,6 +14,7 @@ from simulation.world import stand_in_sign, stand_in_verify
 
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Refused
+from collective.core.versions import Spoken
 from collective.gossip import LAN, Deliver, Engine, Head, Persist, Self, Send
 from collective.gossip.announcements import STAMP_BLOCK
 from collective.gossip.messages import (
@@ -22,7 +23,6 @@ from collective.gossip.messages import (
     MAX_STATEMENT_BYTES,
     WINDOW,
     ReplayWindow,
-    Versions,
     sign_message,
     verify_heartbeat,
     verify_statement,
@@ -177,13 +177,13 @@ def test_messages_are_bounded() -> None:
 
 def test_versions_are_negotiated(monkeypatch: pytest.MonkeyPatch) -> None:
     """N speaks with N-1; two that share no version refuse each other."""
-    now, before, after, later = Versions(2, 1), Versions(1, 1), Versions(3, 2), Versions(4, 3)
-    assert now.agreed(before.newest, before.oldest) == 1
-    assert now.agreed(after.newest, after.oldest) == 2
+    now, before, after, later = (Spoken("gossip", *pair) for pair in ((2, 1), (1, 1), (3, 2), (4, 3)))
+    now.check(before.newest, before.oldest)
+    now.check(after.newest, after.oldest)
     for one, other in ((before, after), (after, before), (now, later)):
         with pytest.raises(Refused, match="update the older"):
-            one.agreed(other.newest, other.oldest)
-    monkeypatch.setattr("collective.gossip.messages.VERSIONS", Versions(3, 2))
+            one.check(other.newest, other.oldest)
+    monkeypatch.setattr("collective.gossip.messages.GOSSIP", after)
     bob = an_engine(BOB)
     bob.start(b"", [ALICE], {}, 0.0)
     with pytest.raises(Refused):

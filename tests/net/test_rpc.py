@@ -24,6 +24,7 @@ from support.relays import Relay
 from collective.core.disk_errors import disk_error
 from collective.core.errors import ERROR_CODES, CollectiveError, Corrupt, Full, Misconfigured, Refused, Unreachable
 from collective.core.sizes import MIB
+from collective.core.versions import Spoken
 from collective.identity import ComponentKind, Credentials, fingerprint, generate_leaf_key
 from collective.net.data.dial import Dialer
 from collective.net.data.server import DataServer
@@ -33,7 +34,6 @@ from collective.net.rpc.calls import LocalChannel, call_unary
 from collective.net.rpc.client import Channels
 from collective.net.rpc.server import MESSAGE_LIMIT_BYTES, RpcServer, contract_methods
 from collective.net.tls import client_context, peer_chain
-from collective.net.versions import Spoken
 from collective.wire import control_pb2, submit_pb2
 
 PING = "/collective.v1.Federation/Ping"

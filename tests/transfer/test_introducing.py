@@ -16,10 +16,10 @@ from support.writing import Events
 from collective.catalog import datastores, maintenance
 from collective.core.address import FederatedAddress
 from collective.core.errors import Refused, Unreachable
+from collective.core.versions import Spoken
 from collective.identity import ComponentKind, PeerIdentity
 from collective.net.calls import PEER_CONNECT, PeerMethod
 from collective.net.methods import Caller
-from collective.net.versions import Spoken
 from collective.transfer.peers.directory import PeerDirectory
 from collective.transfer.peers.handshake import Handshakes
 from collective.wire import control_pb2, feed_pb2

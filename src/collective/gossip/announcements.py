@@ -16,11 +16,11 @@ from google.protobuf.message import DecodeError
 
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Corrupt, Misconfigured
+from collective.core.versions import GOSSIP
 from collective.gossip.messages import (
     MAX_DATASTORES,
     MAX_ENDPOINTS,
     MAX_STATEMENT_BYTES,
-    VERSIONS,
     Sign,
     Verified,
     Verify,
@@ -122,7 +122,7 @@ class Statements:
 
     def fill(self, message: GossipMessage) -> GossipMessage:
         """What every message of this member says."""
-        message.version, message.oldest_version = VERSIONS.newest, VERSIONS.oldest
+        message.version, message.oldest_version = GOSSIP.newest, GOSSIP.oldest
         message.source = str(self.own.address)
         message.incarnation = self.incarnation
         message.lamport = self.next_stamp()

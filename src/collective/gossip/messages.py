@@ -5,8 +5,6 @@
 JOIN, UPDATE and LEAVE are statements of a member about itself, and any member may relay them. A HEARTBEAT goes one hop
 to one recipient and carries statements, suspicions, news and comparisons. A message that does not verify, is too large,
 is for another member or of an unknown version is refused whole. Stamps seen before are ignored (`ReplayWindow`).
-
-Versions: a message names the newest and oldest its source speaks; the newest that both speak is used.
 """
 
 from __future__ import annotations
@@ -19,6 +17,7 @@ from google.protobuf.message import DecodeError
 
 from collective.core.address import parse_address
 from collective.core.errors import CollectiveError, Corrupt, Refused
+from collective.core.versions import GOSSIP
 from collective.wire.gossip_pb2 import HEARTBEAT, JOIN, LEAVE, UPDATE, GossipMessage, SignedGossip
 
 TAG = b"collective gossip 1\0"
@@ -34,27 +33,6 @@ MOST_LEAP = 1 << 40  # a Lamport stamp further ahead than that was not counted u
 Sign = Callable[[bytes], bytes]
 # (member domain, what was signed, signature, certificates the message brought); raises Refused
 Verify = Callable[[str, bytes, bytes, Sequence[bytes]], None]
-
-
-@dataclass(frozen=True)
-class Versions:
-    """The protocol versions spoken: N and, while members are updated one by one, N-1."""
-
-    newest: int = 1
-    oldest: int = 1
-
-    def agreed(self, newest: int, oldest: int) -> int:
-        """The newest that both speak. Raises: Refused when there is none."""
-        common = min(self.newest, newest)
-        if common < max(self.oldest, oldest, 1):
-            raise Refused(
-                f"gossip of versions {oldest}-{newest} came, this member speaks {self.oldest}-{self.newest}",
-                "update the older of the two",
-            )
-        return common
-
-
-VERSIONS = Versions()
 
 
 @dataclass(frozen=True)
@@ -124,7 +102,7 @@ def _verify(raw: bytes, limit: int, verify: Verify) -> Verified:
         domain = parse_address(message.source).domain
     except CollectiveError as error:
         raise Refused(f"a gossip message without a sender: {error.message}") from error
-    VERSIONS.agreed(message.version, message.oldest_version)
+    GOSSIP.check(message.version, message.oldest_version)
     verify(domain, TAG + signed.message, signed.signature, list(message.certificates))
     if len(message.endpoints) > MAX_ENDPOINTS or len(message.datastores) > MAX_DATASTORES:
         raise Refused(f"the statement of {domain} names too many endpoints or DataStores")

@@ -4,7 +4,6 @@
   (`data/server`).
 - **frame**: one header, one head (a small message), one body (raw bytes) on a data connection (`data/frames`).
 - **channel**: the client's end of gRPC calls (`rpc/client`).
-- **spoken**: the versions of a protocol that one side supports (`versions`).
 - **endpoint**: a place to dial, `HOST:PORT`, or `TYPE:HOST:PORT` with its path kind (`endpoints`).
 - **path**: one of several ways to a component; which is used is chosen in one place (`paths`).
 
@@ -21,4 +20,4 @@ os.environ.setdefault("GRPC_VERBOSITY", "ERROR")
 # 1.2 it leaves one that needs an RSA certificate, which no home has, so that a 1.2 handshake finds no common one.
 os.environ["GRPC_SSL_CIPHER_SUITES"] = "ECDHE-RSA-AES256-GCM-SHA384"
 
-__all__ = ["data", "dns", "endpoints", "paths", "rpc", "tls", "versions"]
+__all__ = ["data", "dns", "endpoints", "paths", "rpc", "tls"]

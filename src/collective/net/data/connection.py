@@ -25,6 +25,7 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, Refused, Unreachable
 from collective.core.observe import Observer
 from collective.core.sizes import KIB
+from collective.core.versions import DATA_PROTOCOL
 from collective.identity import PeerIdentity, TrustStore
 from collective.net.data.frames import (
     MAX_BODY_BYTES,
@@ -43,7 +44,6 @@ from collective.net.decoding import decoded
 from collective.net.methods import answered_by_release
 from collective.net.request_memory import ConnectionShare
 from collective.net.tls import Chain, TrustWatch, limit_rate, peer_chain, peer_place
-from collective.net.versions import DATA_PROTOCOL
 from collective.wire import lane_pb2
 
 WRITE_BUFFER_BYTES = 512 * KIB  # encrypted and not yet taken by the kernel

@@ -20,11 +20,11 @@ from google.protobuf.message import DecodeError
 from collective.core.errors import CollectiveError, Corrupt, Unreachable, error_named
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 from collective.core.sizes import KIB
+from collective.core.versions import DATA_PROTOCOL
 from collective.net.calls import PING_CONNECTION
 from collective.net.data.flow_control import CALLS_IN_FLIGHT, Window
 from collective.net.data.frames import Destination, FrameHeader, FrameKind, pack_header
 from collective.net.data.send_queue import Outbox, OutgoingFrame, as_views
-from collective.net.versions import DATA_PROTOCOL
 from collective.wire import lane_pb2
 
 SHORT_ANSWER_BYTES = 2 * ENCRYPTED_SEGMENT_BYTES + 4 * KIB  # 64 KiB read at any place lie in two segments; a hash list

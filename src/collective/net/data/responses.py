@@ -23,6 +23,7 @@ from collective.core.buffers import BufferPool
 from collective.core.errors import CollectiveError, Corrupt, Refused, Unreachable, kind_name
 from collective.core.observe import Observer
 from collective.core.sizes import MIB
+from collective.core.versions import DATA_PROTOCOL
 from collective.identity import PeerIdentity
 from collective.net.calls import PING_CONNECTION
 from collective.net.data.flow_control import CALLS_IN_FLIGHT, REQUEST_BYTES_IN_FLIGHT
@@ -30,7 +31,6 @@ from collective.net.data.frames import MAX_BODY_BYTES, MAX_HEAD_BYTES, Destinati
 from collective.net.data.requests import SHORT_ANSWER_BYTES
 from collective.net.data.send_queue import Outbox, as_views
 from collective.net.request_memory import ConnectionShare
-from collective.net.versions import DATA_PROTOCOL
 from collective.wire import lane_pb2
 
 if TYPE_CHECKING:

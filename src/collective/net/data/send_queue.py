@@ -13,8 +13,8 @@ from collections.abc import Callable, Sequence
 from typing_extensions import Buffer
 
 from collective.core.sizes import KIB
+from collective.core.versions import DATA_PROTOCOL
 from collective.net.data.frames import FrameKind, pack_header
-from collective.net.versions import DATA_PROTOCOL
 
 SLICE_BYTES = 64 * KIB  # at once: the reader decrypts one while the next is encrypted (1 MiB: +20 % over 256 KiB)
 JOINED_BYTES = 16 * KIB  # up to one TLS record a frame is written in one piece

@@ -26,13 +26,13 @@ from collective.core.errors import CollectiveError, Full, Misconfigured, Refused
 from collective.core.observe import SILENT, Observer
 from collective.core.sizes import MIB
 from collective.core.unix_sockets import socket_address
+from collective.core.versions import CONTROL
 from collective.identity import TrustStore
 from collective.net.decoding import decoded
 from collective.net.methods import RPC, Caller, Handler, Who, check_caller
 from collective.net.rpc.calls import ERROR_KEY, MESSAGE_LIMIT_BYTES, OPTIONS, VERSIONS_KEY
 from collective.net.rpc.gate import Gate
 from collective.net.rpc.quiet_threads import SERVER_SLACK_SECONDS, quiet_threads, settle_clock
-from collective.net.versions import CONTROL
 from collective.wire import control_pb2
 
 CALLS_AT_ONCE = 2048  # of all; each member has a limit of its own (`gate`)

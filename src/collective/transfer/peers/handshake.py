@@ -21,9 +21,9 @@ from collective.catalog import Catalog
 from collective.catalog.feeds import contacts
 from collective.core.address import parse_address
 from collective.core.errors import CollectiveError, Refused, Unreachable
+from collective.core.versions import CONTROL
 from collective.net.calls import PEER_CONNECT
 from collective.net.methods import Caller
-from collective.net.versions import CONTROL
 from collective.transfer.peers.client import PeerCalls
 from collective.transfer.peers.directory import PeerDirectory
 from collective.wire import control_pb2, feed_pb2

@@ -1,8 +1,8 @@
 """The versions of a protocol that one side speaks: N and, while homes are updated one by one, N-1.
 
-On a data connection they are in the greeting, in gRPC calls in the metadata (`collective-versions: 1-1`, oldest and
-newest; a peer that sends none speaks the first). What is new in a version is used when both speak it. Unknown fields
-and kinds are ignored, as their format defines.
+On a data connection they are in the greeting, in gossip in every message, in gRPC calls in the metadata
+(`collective-versions: 1-1`, oldest and newest; a peer that sends none speaks the first). What is new in a version is
+used when both speak it. Unknown fields and kinds are ignored, as their format defines.
 """
 
 from __future__ import annotations
@@ -44,3 +44,4 @@ class Spoken:
 
 DATA_PROTOCOL = Spoken("lane")
 CONTROL = Spoken("control")
+GOSSIP = Spoken("gossip")
