@@ -14,6 +14,7 @@ Comparisons without progress are spaced out up to 5 s.
 
 from __future__ import annotations
 
+from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
 from dataclasses import dataclass, field
 from typing import NamedTuple
@@ -80,7 +81,7 @@ class AntiEntropy:
     own: str
     heads: dict[bytes, Head] = field(default_factory=dict)
     pulling: dict[str, frozenset[bytes]] = field(default_factory=dict)  # from whom -> feeds
-    _turns: dict[str, _Turn] = field(default_factory=dict)
+    _turns: dict[str, _Turn] = field(default_factory=lambda: defaultdict(_Turn))
     _waiting: dict[str, float] = field(default_factory=dict)  # who has what is being pulled from another -> since when
     _rests: dict[str, float] = field(default_factory=dict)  # who broke off -> until when others come first
     _disputes: dict[tuple[str, bytes], bytes] = field(default_factory=dict)  # (peer, feed) -> the hash it has there
@@ -90,7 +91,7 @@ class AntiEntropy:
 
     def want(self, peer: str, now: float) -> None:
         """Compare with a peer as soon as its back-off allows."""
-        turn = self._turns.setdefault(peer, _Turn())
+        turn = self._turns[peer]
         turn.due, turn.unanswered = max(now, turn.not_before), 0
 
     def due(self) -> float:
@@ -100,7 +101,7 @@ class AntiEntropy:
 
     def look_again(self, peer: str, now: float) -> None:
         """A difference was seen once: the peer is to see soon whether it lasts, and not only by the next heartbeat."""
-        turn = self._turns.setdefault(peer, _Turn())
+        turn = self._turns[peer]
         turn.look_at = turn.look_at or now + self.settings.second_look_seconds
 
     def take_looks(self, now: float) -> list[str]:
@@ -124,11 +125,6 @@ class AntiEntropy:
                 retry = turn.unanswered < ASK_TIMES
                 turn.due = max(turn.not_before, now + 2 * self.settings.probe_seconds) if retry else None
         return peers
-
-    def answered(self, peer: str) -> None:
-        """The peer's side of a comparison came."""
-        if turn := self._turns.get(peer):
-            turn.due, turn.unanswered = None, 0
 
     def progressed(self, peer: str) -> None:
         """Something came of it: the next comparison need not wait."""
@@ -155,7 +151,7 @@ class AntiEntropy:
         """Take note of a peer's summary. True when it differs; seen twice the same, or `again` at a second look, it is
         compared: a difference seen once is mostly news on its way.
         """
-        turn = self._turns.setdefault(peer, _Turn())
+        turn = self._turns[peer]
         if ours == theirs:
             self._waiting.pop(peer, None)
             self._turns[peer] = _Turn(same=(now, ours))
@@ -190,6 +186,8 @@ class AntiEntropy:
 
     def compare(self, peer: str, digest: Digest, complete: bool) -> Difference:
         """What is missing on either side. `complete`: what the digest's range does not name, the peer has not."""
+        if turn := self._turns.get(peer):  # it has answered
+            turn.due, turn.unanswered = None, 0
         missing_here: list[bytes] = []
         missing_there: list[tuple[bytes, Head]] = []
         theirs = {sent.feed_id: head_of(sent) for sent in digest.heads}
@@ -220,13 +218,13 @@ class AntiEntropy:
             return []
         if (rested := self._rests.pop(peer, 0.0)) > now and any(other != peer for other in self._waiting):
             self._rests[peer] = rested
-            self._turns.setdefault(peer, _Turn()).due_by(rested)
+            self._turns[peer].due_by(rested)
             return []
         free = [feed for feed in feeds if not self.is_pulled(feed)]
         if len(free) < len(feeds):
             enough = self._waiting.setdefault(peer, now) + WAIT_SECONDS * min(len(self._waiting), MOST_WAITING)
             if now < enough:
-                self._turns.setdefault(peer, _Turn()).due_by(enough)
+                self._turns[peer].due_by(enough)
             else:
                 free = list(feeds)
         if len(free) == len(feeds):

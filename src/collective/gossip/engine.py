@@ -26,7 +26,7 @@ from collective.gossip.dissemination import (
     divide,
 )
 from collective.gossip.effects import Deliver, Effect, Learned, Persist, Pull, Send
-from collective.gossip.membership import REACHABLE, Action, Membership, Peer, SendProbe, State, StateChanged
+from collective.gossip.membership import Action, Membership, Peer, SendProbe, State, StateChanged
 from collective.gossip.message_batch import Outbox
 from collective.gossip.messages import MAX_REPEATED, MOST_LEAP, Sign, Verified, Verify, sign_message, verify_heartbeat
 from collective.gossip.settings import GossipSettings
@@ -185,7 +185,7 @@ class Engine:
                 del self._arriving[feed]
         if progress:
             self.entropy.progressed(peer)
-        if complete or self._is_live(peer):
+        if complete or self.membership.is_live(peer):
             self.entropy.want(peer, now)
         return self._finish()
 
@@ -302,8 +302,8 @@ class Engine:
                 self.membership.doubt()
                 self._spread(self.statements.state_myself(UPDATE, suspicion.incarnation + 1), now)
             return
-        fresh, actions = self.membership.accused(suspicion.member, suspicion.incarnation, suspicion.accusers, now)
-        if not fresh:
+        actions = self.membership.accused(suspicion.member, suspicion.incarnation, suspicion.accusers, now)
+        if not actions:
             self.dissemination.note_duplicate(("suspicion", suspicion.member), peer.domain, is_compared=False)
         self._do(actions, now)
 
@@ -399,7 +399,6 @@ class Engine:
             peer.known[sent.feed_id] = head_of(sent).place
         peer.compared = True
         difference = self.entropy.compare(peer.domain, digest, complete)
-        self.entropy.answered(peer.domain)
         self._pull(peer.domain, [feed for feed in difference.missing_here if not self._is_handed(feed)], now)
         newer, older = self.statements.differing(digest.stamps, complete and not digest.from_feed.strip(b"\0"))
         for domain in sorted({*newer, *digest.wanted}):
@@ -486,10 +485,6 @@ class Engine:
         arriving = self._arriving.get(feed)
         return arriving is not None and not arriving.pulled
 
-    def _is_live(self, peer: str) -> bool:
-        known = self.membership.peers.get(peer)
-        return known is not None and known.state in REACHABLE
-
     def _followers(self, feed: bytes) -> list[str]:
         return [domain for domain in self.membership.live() if self._may_follow(domain, feed)]
 
@@ -501,7 +496,7 @@ class Engine:
         if thought is not None and thought.state in (State.SUSPECT, State.DEAD) and thought.incarnation:
             # it is the first that should know what is thought of it
             message.suspicions.add(member=peer, incarnation=thought.incarnation, accusers=[self.own])
-        if peer in self._introduce or not self._is_live(peer):
+        if peer in self._introduce or not self.membership.is_live(peer):
             message.certificates.extend(self.statements.own.certificates)
             self._introduce.discard(peer)
         return sign_message(self.statements.fill(message), self.statements.sign)

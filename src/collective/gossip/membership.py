@@ -26,6 +26,7 @@ from dataclasses import dataclass, field
 from enum import StrEnum
 from random import Random
 
+from collective.core.backoff import Backoff
 from collective.gossip.dissemination import Place
 from collective.gossip.messages import MAX_ACCUSERS, ReplayWindow
 from collective.gossip.settings import GossipSettings
@@ -54,6 +55,7 @@ class Peer:
     """Another member as it looks from here. Times are monotonic seconds; `known` is how far each feed is there."""
 
     domain: str
+    backoff: Backoff  # between dials while it is away
     state: State = State.UNKNOWN
     incarnation: int = 0
     last_seen: float | None = None
@@ -61,7 +63,6 @@ class Peer:
     accusers: set[str] = field(default_factory=set)
     suspected_at: float = 0.0
     look_at: float = 0.0  # the next second look, or the next dialling
-    backoff: float = 0.0
     window: ReplayWindow = field(default_factory=ReplayWindow)
     known: dict[bytes, Place] = field(default_factory=dict)
     compared: bool = False  # whether heads were ever compared with it
@@ -130,8 +131,8 @@ class Membership:
             del self.peers[domain]
             self._looked_at.discard(domain)
         for domain in sorted(wanted - self.peers.keys()):
-            peer = self.peers[domain] = Peer(domain, suspected_at=now, look_at=now)
-            peer.backoff = self._settings.first_backoff_seconds
+            pauses = Backoff(self._settings.first_backoff_seconds, self._settings.last_backoff_seconds)
+            self.peers[domain] = Peer(domain, pauses, suspected_at=now, look_at=now)
             self._looked_at.add(domain)
         self._ring = None
 
@@ -140,6 +141,9 @@ class Membership:
         if self._ring is None:
             self._ring = sorted(domain for domain, peer in self.peers.items() if peer.state in REACHABLE)
         return self._ring
+
+    def is_live(self, domain: str) -> bool:
+        return domain in self.peers and self.peers[domain].state in REACHABLE
 
     # ------------------------------------------------------------ what members send
 
@@ -150,7 +154,7 @@ class Membership:
             return []
         peer.last_seen = now
         peer.incarnation = max(peer.incarnation, incarnation)
-        peer.backoff = self._settings.first_backoff_seconds
+        peer.backoff.reset()
         return self._become(peer, State.ALIVE, now)
 
     def vouched(self, domain: str, incarnation: int, now: float) -> list[Action]:
@@ -172,17 +176,17 @@ class Membership:
         peer.incarnation = incarnation
         return self._become(peer, State.LEFT, now)
 
-    def accused(self, domain: str, incarnation: int, accusers: Iterable[str], now: float) -> tuple[bool, list[Action]]:
-        """Others suspect a member. Whether that is news, and what follows."""
+    def accused(self, domain: str, incarnation: int, accusers: Iterable[str], now: float) -> list[Action]:
+        """Others suspect a member. Nothing follows unless that is news."""
         peer = self.peers.get(domain)
         if peer is None or incarnation < peer.incarnation or peer.state not in REACHABLE:
-            return False, []
+            return []
         fresh = {name for name in accusers if name in self.peers or name == self.own} - peer.accusers
         if peer.state is State.SUSPECT:
             room = MAX_ACCUSERS - len(peer.accusers)
             peer.accusers.update(sorted(fresh)[:room])
-            return False, []
-        return True, self._suspect(peer, sorted(fresh)[:MAX_ACCUSERS], now)
+            return []
+        return self._suspect(peer, sorted(fresh)[:MAX_ACCUSERS], now)
 
     def answered(self, nonce: int, source: str) -> list[Action]:
         """An ACK came from the target or from a helper. It is passed on when the probe was made for another member."""
@@ -252,8 +256,7 @@ class Membership:
             if peer.state is State.SUSPECT:
                 peer.look_at = now + self._settings.second_look_seconds
             else:
-                peer.look_at = now + peer.backoff * self._random.uniform(0.8, 1.0)
-                peer.backoff = min(peer.backoff * 2, self._settings.last_backoff_seconds)
+                peer.look_at = now + peer.backoff.next() * self._random.uniform(0.8, 1.0)
         return actions
 
     def _heartbeat(self, now: float) -> list[Action]:
@@ -300,26 +303,22 @@ class Membership:
             if not self._turns:
                 self._turns = self._random.sample(ring, len(ring))
             drawn = self._turns.pop()
-            if drawn not in targets and drawn in self.peers and self.peers[drawn].state in REACHABLE:
+            if drawn not in targets and self.is_live(drawn):
                 targets.append(drawn)
         return targets
 
     def _probe(self, target: str, now: float, *, counts: bool, asker: str = "", asker_nonce: int = 0) -> SendProbe:
         nonce = self._random.getrandbits(63)
-        if target in self.peers:
-            self.peers[target].last_probed = now
+        self.peers[target].last_probed = now
         due = now + self._settings.probe_seconds * (1 if asker else 1 + self.health)
         self._probes[nonce] = _Probe(target, due, counts, asker=asker, asker_nonce=asker_nonce)
         return SendProbe(target, Probe.PING, nonce)
 
     def _silent(self, nonce: int, probe: _Probe, now: float) -> list[Action]:
         peer = self.peers.get(probe.target)
-        if probe.asker:
-            del self._probes[nonce]
-            return [SendProbe(probe.asker, Probe.NACK, probe.asker_nonce)]
         if peer is None or not probe.counts or peer.state is not State.ALIVE:
             del self._probes[nonce]
-            return []
+            return [SendProbe(probe.asker, Probe.NACK, probe.asker_nonce)] if probe.asker else []
         if not probe.asked:
             others = [domain for domain in self.live() if domain != probe.target]
             helpers = self._random.sample(others, min(self._settings.helpers, len(others)))

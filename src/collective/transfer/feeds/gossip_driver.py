@@ -129,7 +129,7 @@ class GossipDriver:
         return {domain: state.endpoint for domain, state in self.states().items() if state.connected}
 
     def in_step(self) -> frozenset[str]:
-        """The members that are connected and have everything that this one has, as it has theirs."""
+        """The members that are connected and have no entries that this one lacks."""
         return frozenset(domain for domain, state in self.states().items() if state.connected and state.caught_up)
 
     def life(self, domain: str) -> int:
@@ -179,13 +179,12 @@ class GossipDriver:
     def _start(self) -> None:
         parts, engine = self._parts, self._engine
         now = self._clock.monotonic()
-        heads = read_heads(self._catalog.reader)
         try:
-            effects = engine.start(parts.load(), self._member_list(), heads, now)
+            effects = engine.start(parts.load(), self._member_list(), self._seen, now)
         except Misconfigured as error:
             # nothing is lost with it but a round of questions: others know this member's incarnation
             self._observer.error("gossip.state_broken", reason=error.message)
-            effects = engine.start(b"", self._member_list(), heads, now)
+            effects = engine.start(b"", self._member_list(), self._seen, now)
         self._carry_out(effects)
         self._carry_out(engine.describe(engine.statements.own.endpoints, parts.keys.view.datastores, now))
 
