@@ -65,9 +65,9 @@ class ReadSide:
     def data_paths(self) -> dict[str, str]:
         """By member that bytes come from: the kind of path in use, and where it leads."""
         return {
-            ways.peer.domain: f"{ways.kind_in_use} {ways.in_use}"
+            ways.peer.domain: f"{path.kind} {path.place}"
             for ways in self.paths.all()
-            if ways.in_use and ways.peer.domain != self.credentials.identity.member_domain
+            if (path := ways.choice.in_use) and ways.peer.domain != self.credentials.identity.member_domain
         }
 
     async def open(self, reference: VersionReference) -> VersionSource:

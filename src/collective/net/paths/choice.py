@@ -85,7 +85,6 @@ class PathChoice:
         self._random = random
         self._rules = rules or PathRules()
         self._paths: tuple[Path, ...] = ()  # as they were reported last, in order
-        self._kinds: dict[str, str] = {}
         self._records: dict[str, _Record] = {}
         self._used = ""  # the place in use
         self._since = -math.inf
@@ -95,17 +94,13 @@ class PathChoice:
         """The path that works now, None while none is known to."""
         return next((path for path in self._paths if path.place == self._used), None)
 
-    def kind_of(self, place: str) -> str:
-        """The kind of a known path, else ""."""
-        return self._kinds.get(place, "")
-
     def order(self, paths: Iterable[Path], now: float, blocked: Container[str] = ()) -> list[Path]:
         """The paths to dial, the best first: that in use, others that are not known to fail, those that rest.
         None is of a `blocked` kind."""
         ranked = self._take(paths, blocked)
         if self._is_away():
             return ranked
-        return sorted(ranked, key=lambda path: (path.place != self._used, self._rests(path, now)))
+        return sorted(ranked, key=lambda path: (path.place != self._used, self._record(path.place).rests_until > now))
 
     def answered(self, place: str, now: float, latency_seconds: float | None = None) -> None:
         """A verified answer came over this path. It is used from now on, unless another one is. An indirect one
@@ -198,9 +193,6 @@ class PathChoice:
         if not self._rules.fallback:
             sorted_paths = [path for path in sorted_paths if path.kind == sorted_paths[0].kind]
         self._paths = tuple(path for path in sorted_paths if path.kind not in blocked)[:MAX_PATHS]
-        if len(self._kinds) > 2 * MAX_PATHS:
-            self._kinds.clear()
-        self._kinds |= {path.place: path.kind for path in self._paths}
         if self.in_use is None:
             self._used = ""
         return list(self._paths)
@@ -221,10 +213,6 @@ class PathChoice:
     def _is_away(self) -> bool:
         """Whether every path failed when it was last dialled: then it is the home that is away, not a line."""
         return all(self._record(path.place).works is False for path in self._paths)
-
-    def _rests(self, path: Path, now: float) -> bool:
-        record = self._records.get(path.place)
-        return record is not None and record.rests_until > now
 
     def _record(self, place: str) -> _Record:
         if place not in self._records and len(self._records) >= 2 * MAX_PATHS:

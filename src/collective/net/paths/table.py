@@ -89,7 +89,7 @@ class Paths:
     def network_changed(self) -> None:
         """This machine has other addresses than before."""
         for ways in self._ways.values():
-            ways.forgive()
+            ways.choice.forgive()
 
     def to_members(self) -> list[tuple[str, PathView]]:
         """(member domain, path) for every path to a coordinator that was called so far."""
@@ -107,46 +107,36 @@ class Ways:
 
     _table: Paths
     peer: FederatedAddress
-    _choice: PathChoice
+    choice: PathChoice
 
     def order(self, places: Sequence[str]) -> list[str]:
         """The places to dial, the best first; none of a kind that is out of use."""
-        known = self._table.kinds_of(self.peer.domain)
         blocked = frozenset(self._table.blocked(self.peer.domain))
-        paths = []
-        for place in places:
-            host = host_of(place)
-            kind, preference = known.get(host) or (indirect_kind(place) or kind_of_address(host), 0)
-            paths.append(Path(kind, place, preference))
-        return [path.place for path in self._choice.order(paths, self._now(), blocked)]
+        return [path.place for path in self.choice.order(map(self._path, places), self._now(), blocked)]
 
     def answered(self, place: str, latency_seconds: float | None = None) -> None:
         """The component answered at this place, with its certificate."""
-        self._choice.answered(place, self._now(), latency_seconds)
+        self.choice.answered(place, self._now(), latency_seconds)
 
     def failed(self, place: str) -> None:
         """There was no answer at that place, or the connection broke."""
         was_used = place == self.in_use
-        self._choice.failed(place, self._now())
+        self.choice.failed(place, self._now())
         if was_used:
             self._table.lost(self.peer.domain)
 
     def faltered(self, place: str) -> bool:
         """The place was silent for a moment; True when that happens too often, and counts as a failure."""
-        return self._choice.faltered(place, self._now())
-
-    def forgive(self) -> None:
-        """Places that failed are tried next."""
-        self._choice.forgive()
+        return self.choice.faltered(place, self._now())
 
     def due(self) -> str | None:
         """A better place than the one in use that is to be tried now; to be called periodically while data flow."""
-        path = self._choice.due(self._now())
+        path = self.choice.due(self._now())
         return None if path is None else path.place
 
     def tried(self, place: str, latency_seconds: float | None) -> bool:
         """The result of that, None: no answer. True when the place is the one in use from now on."""
-        return self._choice.tried(place, self._now(), latency_seconds)
+        return self.choice.tried(place, self._now(), latency_seconds)
 
     def is_indirect(self, place: str) -> bool:
         """Whether other homes help to open each connection to this place."""
@@ -160,23 +150,22 @@ class Ways:
     def is_blocked(self, place: str) -> bool:
         """Whether it is of a kind that is out of use now."""
         blocked = self._table.blocked(self.peer.domain)
-        return bool(blocked) and self._choice.kind_of(place) in blocked
+        return bool(blocked) and self._path(place).kind in blocked
 
     @property
     def in_use(self) -> str:
         """The place that carries now, "" when none is known to."""
-        path = self._choice.in_use
+        path = self.choice.in_use
         return "" if path is None else path.place
-
-    @property
-    def kind_in_use(self) -> str:
-        """Its kind, "" when none is."""
-        path = self._choice.in_use
-        return "" if path is None else path.kind
 
     def view(self) -> list[PathView]:
         """All paths in order, for people and metrics."""
-        return self._choice.view(self._now())
+        return self.choice.view(self._now())
+
+    def _path(self, place: str) -> Path:
+        host, known = host_of(place), self._table.kinds_of(self.peer.domain)
+        kind, preference = known.get(host) or (indirect_kind(place) or kind_of_address(host), 0)
+        return Path(kind, place, preference)
 
     def _now(self) -> float:
         return self._table.clock.monotonic()
