@@ -219,9 +219,10 @@ async def test_half_open_connections_have_a_limit() -> None:
         for _ in range(EXPECTED_AT_ONCE):
             open_now.enter_context(arrivals.expect(BOB))
         with pytest.raises(Full):
-            arrivals.expect(BOB)
-        arrivals.expect(CAROL)
-    arrivals.expect(BOB)
+            open_now.enter_context(arrivals.expect(BOB))
+        open_now.enter_context(arrivals.expect(CAROL))
+    with arrivals.expect(BOB):
+        pass
 
 
 async def test_forwarding_keeps_to_its_rate(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -10,9 +10,10 @@ TLS inside does.
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import secrets
 import socket
-from typing import Self
+from collections.abc import Iterator
 
 from collective.core.errors import Full, Unreachable
 
@@ -33,11 +34,19 @@ class Arrivals:
     def __init__(self) -> None:
         self._expected: dict[bytes, Arrival] = {}  # by token
 
-    def expect(self, member: str) -> Arrival:
-        """Expect a connection that this member will open, or have opened. Raises: Full."""
+    @contextlib.contextmanager
+    def expect(self, member: str) -> Iterator[Arrival]:
+        """Inside, expect a connection that this member will open, or have opened. Raises: Full."""
         if sum(arrival.member == member for arrival in self._expected.values()) >= EXPECTED_AT_ONCE:
             raise Full(f"too many connections are under way for {member}", "try again in some seconds")
-        return Arrival(member, self._expected)
+        arrival = Arrival(member)
+        self._expected[arrival.token] = arrival
+        try:
+            yield arrival
+        finally:
+            self._expected.pop(arrival.token, None)
+            if not arrival.opened.empty():  # it came when no call waited any more
+                arrival.opened.get_nowait().close()
 
     async def claim(self, arrived: socket.socket) -> bool:
         """Give a fresh connection to the request that expects it, or close it; False when it is an ordinary one.
@@ -50,39 +59,25 @@ class Arrivals:
             if not part:
                 break
             received += part
-        arrival = self._expected.get(received.removeprefix(MARK))
-        if arrival is None or arrival.opened.done() or not received.startswith(MARK):
-            arrived.close()
+        if received.startswith(MARK) and (arrival := self._expected.pop(received.removeprefix(MARK), None)):
+            arrival.opened.put_nowait(arrived)
         else:
-            arrival.opened.set_result(arrived)
+            arrived.close()
         return True
 
 
 class Arrival:
-    """One expected connection. A context manager: nothing is expected after it has ended."""
+    """One expected connection."""
 
-    def __init__(self, member: str, expected: dict[bytes, Arrival]) -> None:
+    def __init__(self, member: str) -> None:
         self.member = member
         self.token = secrets.token_bytes(TOKEN_BYTES)
-        self.opened: asyncio.Future[socket.socket] = asyncio.get_running_loop().create_future()
-        self._expected = expected
-        self._taken = False
-
-    def __enter__(self) -> Self:
-        self._expected[self.token] = self
-        return self
-
-    def __exit__(self, *_: object) -> None:
-        del self._expected[self.token]
-        if not self.opened.cancel() and not self._taken:
-            self.opened.result().close()  # it came when no call waited any more
+        self.opened = asyncio.Queue[socket.socket](1)
 
     async def connection(self) -> socket.socket:
         """Wait for the connection. Raises: Unreachable."""
         try:
             async with asyncio.timeout(ARRIVAL_SECONDS):
-                opened = await asyncio.shield(self.opened)
+                return await self.opened.get()
         except TimeoutError:
             raise Unreachable(f"{self.member} was asked to connect, and did not") from None
-        self._taken = True
-        return opened

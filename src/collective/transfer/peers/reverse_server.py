@@ -169,18 +169,15 @@ class ReverseServer:
             self._joined[asker] += 1
             held.callback(self._joined.subtract, [asker])
             other = held.enter_context(await self._asked_for(member, method, back))
-            arrival = self.arrivals.expect(asker)
+            arrival = held.enter_context(self.arrivals.expect(asker))
             self._tasks.start(_serve_pair(arrival, other, serve, held.pop_all()))
         return arrival.token
 
 
 async def _serve_pair(arrival: Arrival, other: socket.socket, serve: _Serve, held: contextlib.ExitStack) -> None:
     """Wait for the asker's connection and serve both; release what is `held` afterwards."""
-    with held, contextlib.suppress(CollectiveError, OSError):
-        with arrival:
-            opened = await arrival.connection()
-        with opened:
-            await serve(opened, other)
+    with held, contextlib.suppress(CollectiveError, OSError), await arrival.connection() as opened:
+        await serve(opened, other)
 
 
 async def _introduce(one: socket.socket, other: socket.socket) -> None:
