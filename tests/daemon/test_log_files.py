@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import io
 import json
 import os
@@ -14,6 +15,8 @@ from click.testing import CliRunner
 from support.clocks import ManualClock
 
 from collective.cli.logs import logs
+from collective.cli.main import collective
+from collective.core.errors import Misconfigured
 from collective.daemon import log_files
 from collective.daemon.log_files import LogFile, LogTail, last_error
 from collective.daemon.mount.journal_upload import open_log
@@ -162,3 +165,17 @@ def test_a_mount_logs_what_many_files_meet_once_a_minute(tmp_path: Path, event: 
         clock.advance(1)
     lines = (tmp_path / "mount.log").read_text().splitlines()
     assert [json.loads(line).get("times") for line in lines] == [None, 60, 60]
+
+
+@pytest.mark.parametrize("words", [["coordinator"], ["node"], ["mount", "--foreground", "."]])
+def test_the_error_that_ends_a_process_is_in_its_log(
+    tmp_path: Path, words: list[str], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Under a service manager stderr goes to the journal, which `collective logs` does not read."""
+    monkeypatch.setattr("collective.cli.mounts.run", asyncio.run)  # these two change settings of the whole process
+    monkeypatch.setattr("collective.cli.mounts.raise_memory_thresholds", lambda: None)
+    (tmp_path / "identity").mkdir()
+    error = CliRunner().invoke(collective, ["--home", str(tmp_path), *words]).exception
+    assert isinstance(error, Misconfigured)
+    (line,) = shown(tmp_path, "--level", "error", "--since", "1h", "--process", words[0])
+    assert line.endswith(f"process.failed  reason={error.message}  hint={error.hint}")

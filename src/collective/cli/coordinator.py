@@ -25,6 +25,7 @@ from collective.daemon.runtime import (
     LogObserver,
     SystemClock,
     die_with_parent,
+    logging_failure,
     raise_memory_thresholds,
     run,
     until_stopped,
@@ -119,32 +120,36 @@ def coordinator(
     if parent:
         die_with_parent(parent)
     home = current_home(config_file)
-    if (pending := kept_request(home)) is not None:
-        joined = run(finish_joining(home, pending, SystemClock(), print_waiting))
-        note(f"this home is {joined.member_domain} now")
-    elif founded := found_by_environment(home, SystemClock(), home.storage_path(storage_path)):
-        note(f"there was no home at {home.path}: founded that of {founded}, as FEDERATION_DOMAIN and MEMBER_DOMAIN say")
-    if not home.is_made:
-        home.check()
-    config = home.config()
-    section = config.coordinator
-    grpc_address = _place(listen or section.listen or (EVERYWHERE_BY_DEFAULT if federation else "127.0.0.1"))
-    settings = CoordinatorSettings(
-        listen=grpc_address,
-        lane=_beside(grpc_address, 1, lane or section.lane),
-        node_lane=_beside(grpc_address, 2, node_lane),
-        storage_bytes=parse_size(storage) if storage else section.storage_capacity,
-        pledge_bytes=section.pledge if pledge is None else parse_size(pledge),
-        storage_path=home.storage_path(storage_path),
-        without=without,
-        come_back=come_back,
-        http=http_place(http) or section.http,
-        open_ports=config.network.open_ports if open_ports is None else open_ports,
-        start_line=_start_line(context),
-        bwlimit=bwlimit,
-    )
-    raise_memory_thresholds()
-    run(_coordinate(home, settings, debug))
+    with logging_failure(home.path, "coordinator"):
+        if (pending := kept_request(home)) is not None:
+            joined = run(finish_joining(home, pending, SystemClock(), print_waiting))
+            note(f"this home is {joined.member_domain} now")
+        elif founded := found_by_environment(home, SystemClock(), home.storage_path(storage_path)):
+            note(
+                f"there was no home at {home.path}: founded that of {founded},"
+                " as FEDERATION_DOMAIN and MEMBER_DOMAIN say"
+            )
+        if not home.is_made:
+            home.check()
+        config = home.config()
+        section = config.coordinator
+        grpc_address = _place(listen or section.listen or (EVERYWHERE_BY_DEFAULT if federation else "127.0.0.1"))
+        settings = CoordinatorSettings(
+            listen=grpc_address,
+            lane=_beside(grpc_address, 1, lane or section.lane),
+            node_lane=_beside(grpc_address, 2, node_lane),
+            storage_bytes=parse_size(storage) if storage else section.storage_capacity,
+            pledge_bytes=section.pledge if pledge is None else parse_size(pledge),
+            storage_path=home.storage_path(storage_path),
+            without=without,
+            come_back=come_back,
+            http=http_place(http) or section.http,
+            open_ports=config.network.open_ports if open_ports is None else open_ports,
+            start_line=_start_line(context),
+            bwlimit=bwlimit,
+        )
+        raise_memory_thresholds()
+        run(_coordinate(home, settings, debug))
 
 
 def _start_line(context: click.Context) -> str:

@@ -13,7 +13,7 @@ from collective.cli.calls import place_of
 from collective.cli.printing import say, say_lines
 from collective.core.sizes import parse_size
 from collective.daemon.mount.mounting import mount_in_background, unmount
-from collective.daemon.runtime import SystemClock, die_with_parent, raise_memory_thresholds, run
+from collective.daemon.runtime import SystemClock, die_with_parent, logging_failure, raise_memory_thresholds, run
 from collective.mount import MountSettings, real_directory
 
 MEMORY_CACHE, DISK_CACHE = "128MiB", "50GiB"
@@ -121,7 +121,9 @@ def mount(
         from collective.daemon.mount.process import run_mounter  # all that reads and writes the library
 
         raise_memory_thresholds()
-        run(run_mounter(current_home(), settings, SystemClock(), ready_descriptor))
+        home = current_home()
+        with logging_failure(home.path, "mount"):
+            run(run_mounter(home, settings, SystemClock(), ready_descriptor))
     else:
         mount_in_background(current_folder(), settings)
         where = directory.absolute()

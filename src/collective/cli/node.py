@@ -30,6 +30,7 @@ from collective.daemon.runtime import (
     LogObserver,
     SystemClock,
     die_with_parent,
+    logging_failure,
     raise_memory_thresholds,
     run,
     until_parent_stops,
@@ -111,31 +112,32 @@ def node(
     if parent:
         die_with_parent(parent)
     home = current_folder()
-    given = NodeSettings(
-        name=name,
-        coordinator=coordinator_lane or coordinator_endpoint,  # a coordinator of an earlier release passes both
-        lane=lane,
-        storage_path=storage_place(storage_path, home.path / "storage"),
-        storage_bytes=parse_size(storage) if storage else 0,
-        labels=parse_labels(labels),
-    )
-    if embedded:
-        # a coordinator of an earlier release that is still running does not pass them
-        figures = json.loads(limits) if limits else current_home(config_file).config().performance.limits
-        settings = replace(
-            given, name=name or CARRIED_NODE, lane=lane or NODE_DATA_ADDRESS, limits=NodeLimits(*figures)
+    with logging_failure(home.path, "node"):
+        given = NodeSettings(
+            name=name,
+            coordinator=coordinator_lane or coordinator_endpoint,  # a coordinator of an earlier release passes both
+            lane=lane,
+            storage_path=storage_place(storage_path, home.path / "storage"),
+            storage_bytes=parse_size(storage) if storage else 0,
+            labels=parse_labels(labels),
         )
-    else:
-        settings = _with_configuration(given, home, config_file, has_path=bool(storage_path))
-    if not settings.storage_bytes:
-        raise Misconfigured(
-            "the node does not know how much it may hold", "say it with --storage 20TB, or STORAGE_CAPACITY=20TB"
-        )
-    raise_memory_thresholds()
-    # nor does it give its node a stdin to wait for
-    has_pipe = parent and not stat.S_ISCHR(os.fstat(0).st_mode)
-    port_option = "--node-lane" if embedded else "--lane"
-    run(_serve_node(home, settings, until_parent_stops if has_pipe else until_stopped, port_option))
+        if embedded:
+            # a coordinator of an earlier release that is still running does not pass them
+            figures = json.loads(limits) if limits else current_home(config_file).config().performance.limits
+            settings = replace(
+                given, name=name or CARRIED_NODE, lane=lane or NODE_DATA_ADDRESS, limits=NodeLimits(*figures)
+            )
+        else:
+            settings = _with_configuration(given, home, config_file, has_path=bool(storage_path))
+        if not settings.storage_bytes:
+            raise Misconfigured(
+                "the node does not know how much it may hold", "say it with --storage 20TB, or STORAGE_CAPACITY=20TB"
+            )
+        raise_memory_thresholds()
+        # nor does it give its node a stdin to wait for
+        has_pipe = parent and not stat.S_ISCHR(os.fstat(0).st_mode)
+        port_option = "--node-lane" if embedded else "--lane"
+        run(_serve_node(home, settings, until_parent_stops if has_pipe else until_stopped, port_option))
 
 
 def parse_labels(pairs: Iterable[str]) -> dict[str, str]:

@@ -13,7 +13,7 @@ import signal
 import sys
 import time
 from asyncio.subprocess import DEVNULL, PIPE
-from collections.abc import Callable, Coroutine, Iterator, Sequence
+from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import IO, TypeVar
@@ -59,15 +59,33 @@ class LogObserver(Observer):
     def event(self, name: str, severity: Severity, **fields: Field) -> None:
         if self._quiet and severity == "debug":
             return
-        now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
-        text = json.dumps({"time": now, "event": name, **fields, "severity": severity}, default=str)
+        text = _event_line(name, severity, fields)
         with contextlib.suppress(OSError):  # a full disk loses lines and nothing else
             if not self._for_people:
                 print(text, file=self._stream, flush=True)
             elif severity in ("warning", "error"):
-                print(f"{severity}: {printable(Logged(now, '', name, fields).text)}", file=self._stream, flush=True)
+                print(f"{severity}: {printable(Logged('', '', name, fields).text)}", file=self._stream, flush=True)
         if self._kept is not None:
             self._kept.write(text)
+
+
+@contextlib.contextmanager
+def logging_failure(home: Path, process: str) -> Iterator[None]:
+    """Log the error that ends a process: the command prints it to stderr, which `collective logs` may not see."""
+    try:
+        yield
+    except Exception as error:
+        if os.path.isdir(home / "identity"):  # a folder that is no home gets no log
+            why = {"reason": f"{type(error).__name__}: {error}"}
+            if isinstance(error, CollectiveError):
+                why = {"reason": error.message, "hint": error.hint}
+            LogFile(home / f"{process}.log", sys.stderr).write(_event_line("process.failed", "error", why))
+        raise
+
+
+def _event_line(name: str, severity: Severity, fields: Mapping[str, Field]) -> str:
+    now = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime())
+    return json.dumps({"time": now, "event": name, **fields, "severity": severity}, default=str)
 
 
 class Writer:
