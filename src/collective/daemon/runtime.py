@@ -22,7 +22,7 @@ from collective.core.errors import CollectiveError
 from collective.core.observe import Field, Observer, Severity
 from collective.core.printable import printable
 from collective.daemon.log_files import LogFile, Logged
-from collective.daemon.service_manager import notify_service_manager, watched
+from collective.daemon.service_manager import feed_watchdog, notify_service_manager
 from collective.net.event_loop import EventLoop
 
 RUN_MODULE = (sys.executable, "-P", "-m")  # -P: import nothing from the working directory
@@ -156,20 +156,14 @@ async def output_of(module: str, arguments: Sequence[str], given: bytes, timeout
 
 def first_error(error: BaseException) -> BaseException:
     """What a person should read of a group of failures: the first that is one of our kinds, else the first."""
-    leaves: list[BaseException] = []
-    waiting = [error]
-    while waiting:
-        one = waiting.pop(0)
-        if isinstance(one, BaseExceptionGroup):
-            waiting = [*one.exceptions, *waiting]
-        else:
-            leaves.append(one)
-    return next((leaf for leaf in leaves if isinstance(leaf, CollectiveError)), leaves[0])
+    while isinstance(error, BaseExceptionGroup):
+        error = (error.subgroup(CollectiveError) or error).exceptions[0]
+    return error
 
 
 @contextlib.contextmanager
-def until_stopped() -> Iterator[asyncio.Event]:
-    """An event that SIGTERM, SIGINT and SIGHUP (except under `nohup`) set, for as long as the context lasts."""
+def until_stopped(delay_seconds: float = 0.0) -> Iterator[asyncio.Event]:
+    """An event that SIGTERM, SIGINT and SIGHUP (except under `nohup`) set after the delay, while the context lasts."""
     stop = asyncio.Event()
     loop = asyncio.get_running_loop()
     signals = [signal.SIGTERM, signal.SIGINT]
@@ -178,15 +172,16 @@ def until_stopped() -> Iterator[asyncio.Event]:
 
     def stopping() -> None:
         notify_service_manager("STOPPING=1")
-        stop.set()
+        loop.call_later(delay_seconds, stop.set)
 
     notify_service_manager("", "starting")
     for number in signals:
         loop.add_signal_handler(number, stopping)
+    watchdog = loop.create_task(feed_watchdog())
     try:
-        with watched(loop):
-            yield stop
+        yield stop
     finally:
+        watchdog.cancel()
         for number in signals:
             loop.remove_signal_handler(number)
 
@@ -199,25 +194,17 @@ def until_parent_stops() -> Iterator[asyncio.Event]:
     put away what its mounts hand in. So a signal alone counts only after `SIGNAL_GRACE_SECONDS`.
     """
     loop, stdin = asyncio.get_running_loop(), sys.stdin.fileno()
-    with until_stopped() as signalled:
-        stop = asyncio.Event()
+    with until_stopped(SIGNAL_GRACE_SECONDS) as stop:
 
         def parent_spoke() -> None:
             if not os.read(stdin, 1024):
                 loop.remove_reader(stdin)
                 stop.set()
 
-        async def give_in() -> None:
-            await signalled.wait()
-            await asyncio.sleep(SIGNAL_GRACE_SECONDS)
-            stop.set()
-
         loop.add_reader(stdin, parent_spoke)
-        giving_in = loop.create_task(give_in())
         try:
             yield stop
         finally:
-            giving_in.cancel()
             loop.remove_reader(stdin)
 
 

@@ -7,11 +7,9 @@ sd_watchdog_enabled(3).
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import shlex
 import socket
-from collections.abc import Iterator
 from functools import cache
 from pathlib import Path
 
@@ -48,24 +46,13 @@ def unit_start_line(cgroup: Path = OWN_CGROUP) -> str:
     return ""
 
 
-@contextlib.contextmanager
-def watched(loop: asyncio.AbstractEventLoop) -> Iterator[None]:
-    """While it lasts, tell the manager at half its watchdog's time that the event loop turns."""
+async def feed_watchdog() -> None:
+    """Tell the manager at half its watchdog's time that the event loop turns. Returns at once if it has none."""
     period = int(os.environ.pop("WATCHDOG_USEC", "0")) / 2e6
-    if not period or os.environ.pop("WATCHDOG_PID", str(os.getpid())) != str(os.getpid()):
-        yield
-        return
-
-    async def tell() -> None:
+    if period and os.environ.pop("WATCHDOG_PID", str(os.getpid())) == str(os.getpid()):
         while True:
             notify_service_manager("WATCHDOG=1")
             await asyncio.sleep(period)
-
-    telling = loop.create_task(tell(), name="watchdog")
-    try:
-        yield
-    finally:
-        telling.cancel()
 
 
 @cache
