@@ -196,10 +196,10 @@ async def test_a_mount_that_stands_still_loses_its_leases_after_the_term(
     resumed = asyncio.Event()
     renew = CoordinatorClient._renew
 
-    async def stuck(self: CoordinatorClient, holder: Any, *, first: bool = False) -> None:
+    async def stuck(self: CoordinatorClient, *arguments: Any, first: bool = False) -> None:
         if self is standing:
             await resumed.wait()
-        await renew(self, holder, first=first)
+        await renew(self, *arguments, first=first)
 
     async def never(store_id: bytes, inode: int) -> None:
         await resumed.wait()

@@ -10,7 +10,8 @@ import pytest
 from support.clocks import ManualClock
 
 from collective.core.errors import CollectiveError, NotFound, Refused, Unreachable
-from collective.daemon.mount.owners_names import OwnersNames
+from collective.core.observe import SILENT
+from collective.daemon.mount.coordinator_client import CoordinatorClient
 from collective.net.data.requests import DataReply
 from collective.net.paths.table import Paths
 from collective.transfer.peers.client import PeerCalls
@@ -36,7 +37,7 @@ class Owner:
         ]
         book = SimpleNamespace(endpoints=lambda domain: places)
         calls = PeerCalls(cast(Any, None), cast(Any, book), Paths(ManualClock()), cast(Any, self))
-        self.names = OwnersNames(cast(Any, SimpleNamespace(coordinators=calls)))
+        self.names = CoordinatorClient(cast(Any, SimpleNamespace(coordinators=calls)), 1, ManualClock(), SILENT)
 
     async def soon(
         self, address: str, places: Callable[[], Sequence[str]], patience_seconds: float, turn: object
@@ -60,13 +61,13 @@ class Owner:
 
 async def test_the_owner_decides() -> None:
     owner = Owner()
-    assert await owner.names.reserve(STORE, OPERATION)
+    assert await owner.names.reserve_name(STORE, OPERATION)
     owner.answer = False
-    assert not await owner.names.reserve(STORE, OPERATION)
-    await owner.names.reserve(STORE, OPERATION, given_up=True)
+    assert not await owner.names.reserve_name(STORE, OPERATION)
+    await owner.names.reserve_name(STORE, OPERATION, given_up=True)
     owner.taken = True
     with pytest.raises(FileExistsError):
-        await owner.names.reserve(STORE, OPERATION)
+        await owner.names.reserve_name(STORE, OPERATION)
     assert [one.given_up for one in owner.asked] == [False, False, True, False]
     assert {(one.store_id, one.operation.create.name) for one in owner.asked} == {(b"store", b"name")}
 
@@ -74,7 +75,7 @@ async def test_the_owner_decides() -> None:
 async def test_without_a_connection_nobody_is_asked() -> None:
     owner = Owner()
     owner.connected = False
-    assert not await owner.names.reserve(STORE, OPERATION)
+    assert not await owner.names.reserve_name(STORE, OPERATION)
     assert not owner.asked
 
 
@@ -83,7 +84,7 @@ async def test_a_failure_is_no_reservation(failure: CollectiveError) -> None:
     """And a home of a release that does not know the call is not asked."""
     owner = Owner()
     owner.answer = failure
-    assert not await owner.names.reserve(STORE, OPERATION)
+    assert not await owner.names.reserve_name(STORE, OPERATION)
     owner.is_of_today = False
-    assert not await owner.names.reserve(STORE, OPERATION)
+    assert not await owner.names.reserve_name(STORE, OPERATION)
     assert len(owner.asked) == 1

@@ -18,6 +18,7 @@ A mount that rests has given all its leases back, and renews rarely: two process
 from __future__ import annotations
 
 import asyncio
+import errno
 from collections.abc import Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
@@ -34,7 +35,6 @@ from collective.core.layout import MAX_ENCRYPTED_CHUNK_BYTES
 from collective.core.observe import Observer
 from collective.core.sizes import MIB
 from collective.daemon.library_client import ReadSide, dial_own_coordinator
-from collective.daemon.mount.owners_names import OwnersNames
 from collective.daemon.mount.uploads import Uploader
 from collective.mount.coordinator_interface import EncryptedContent, LeaseHolder, PlainContent
 from collective.mount.library_interface import Space
@@ -46,6 +46,7 @@ from collective.net.calls import (
     LEASE_OWN_NUMBERS,
     RECALL,
     RENEW,
+    RESERVE_NAME,
     SUBMIT_TO_OWN,
     BodyMethod,
 )
@@ -60,6 +61,7 @@ USABLE_PART = 2 / 3  # of the term; the rest is for clocks that drift and a proc
 OPEN_SECONDS = 2.0  # a call waits this long for a connection that is being dialled
 SUBMIT_TIMEOUT_SECONDS = 60.0  # recalls, two syncs, and an owner at the other end of a thin connection
 CALL_TIMEOUT_SECONDS = 10.0
+RESERVE_SECONDS = 2.0  # then the change itself is sent, and takes longer
 LEVEL_GRACE_SECONDS = 5.0
 PORTION_BYTES = 4 * MIB  # of operations in one call
 MOST_BASES = 2048  # 18 bytes each in the head of a call; with more nothing is deleted until some are sent
@@ -80,7 +82,7 @@ class CoordinatorClient:
         self._connection: DataConnection | None = None
         self._opened = asyncio.Event()
         self._tried = asyncio.Event()
-        self._session = 0
+        self.session = 0
         self._valid_until = 0.0
         self._usable_seconds = 0.0  # of a term, from when its renewal was sent
         self._may_rest = False  # the coordinator knows what that is
@@ -89,7 +91,6 @@ class CoordinatorClient:
         self._calls = 0  # under way
         self._called_at = clock.monotonic()  # when the last one ended
         self._space = Space(0, 0)
-        self._owners_names = OwnersNames(side)
         self._uploader = Uploader(side, self._begin_upload, clock)
 
     async def run(self, holder: LeaseHolder) -> None:
@@ -103,7 +104,7 @@ class CoordinatorClient:
                     pause.reset()
                     while True:
                         await self._pause(connection)
-                        await self._renew(holder)
+                        await self._renew(connection, holder)
                 except CollectiveError as error:
                     self._observer.debug("committing.broken", reason=error.message)
                 except Exception as error:  # a mistake of ours, which must not take the mount away from its programs
@@ -138,11 +139,23 @@ class CoordinatorClient:
             outcomes += reply.outcomes
         return outcomes
 
-    async def reserve_name(self, store: DataStore, operation: feed_pb2.TreeOperation) -> bool:
-        return await self._owners_names.reserve(store, operation)
+    async def reserve_name(
+        self, store: DataStore, operation: feed_pb2.TreeOperation, *, given_up: bool = False
+    ) -> bool:
+        """Asks the owner, over a connection that the mount reads by. False also where none is open yet."""
+        request = submit_pb2.ReserveNameRequest(store_id=store.feed_id, operation=operation, given_up=given_up)
+        try:
+            reply = await self._side.coordinators.call_if_connected(store.owner, RESERVE_NAME, request, RESERVE_SECONDS)
+        except CollectiveError:
+            return False
+        if reply is None:
+            return False
+        if reply.taken:
+            raise FileExistsError(errno.EEXIST, "another program is making that name right now")
+        return reply.granted
 
     async def give_up_name(self, store: DataStore, operation: feed_pb2.TreeOperation) -> None:
-        await self._owners_names.reserve(store, operation, given_up=True)
+        await self.reserve_name(store, operation, given_up=True)
 
     async def lease_numbers(self, store_id: bytes, count: int) -> range:
         request = submit_pb2.LeaseNumbersRequest(store_id=store_id, count=count)
@@ -159,10 +172,6 @@ class CoordinatorClient:
             with _closing_as_outage(connection):
                 reply = await LEASE_DIRECTORY.ask(connection, request, CALL_TIMEOUT_SECONDS)
         return reply.term_milliseconds / 1000 if reply.granted and connection is self._connection else None
-
-    @property
-    def session(self) -> int:
-        return self._session
 
     def leases_valid_until(self) -> float:
         return self._valid_until
@@ -242,17 +251,10 @@ class CoordinatorClient:
 
     async def _connect(self, holder: LeaseHolder) -> DataConnection:
         handlers: Mapping[int, DataHandler] = {RECALL.number: RECALL.answered_by(partial(self._recalled, holder))}
-        connection = await dial_own_coordinator(self._side, handlers)
-        self._connection = connection
-        self._session += 1
-        self._valid_until = 0.0
-        try:
-            await self._claim(connection, list(holder.to_claim()))
-            await self._renew(holder, first=True)
-        except BaseException:
-            self._connection = None
-            await connection.close()
-            raise
+        self._connection = connection = await dial_own_coordinator(self._side, handlers)
+        self.session += 1
+        await self._claim(connection, list(holder.to_claim()))
+        await self._renew(connection, holder, first=True)
         self._opened.set()
         return connection
 
@@ -290,7 +292,7 @@ class CoordinatorClient:
     def _begin_rest(self) -> None:
         """All leases are void from now on; the coordinator is about to take them back."""
         if self._resting is None:
-            self._session += 1
+            self.session += 1
         self._resting = asyncio.get_running_loop().create_future()
         self._roused.clear()
 
@@ -313,10 +315,9 @@ class CoordinatorClient:
                 return
         await sleep_about(RENEW_SECONDS)
 
-    async def _renew(self, holder: LeaseHolder, *, first: bool = False) -> None:
+    async def _renew(self, connection: DataConnection, holder: LeaseHolder, *, first: bool = False) -> None:
         """Another term. Raises: Unreachable when it comes too late, or the coordinator does not answer."""
-        connection = self._connection
-        if connection is None or connection.is_closed:
+        if connection.is_closed:
             raise Unreachable("the connection to this home's coordinator was lost")
         sent = self._clock.monotonic()
         if not first and sent >= self._valid_until:
@@ -347,7 +348,7 @@ class CoordinatorClient:
         self._resting, self._may_rest = None, False
         connection, self._connection = self._connection, None
         if connection is not None:
-            self._session += 1
+            self.session += 1
             self._valid_until = 0.0
             await connection.close()
 
