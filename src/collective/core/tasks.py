@@ -40,6 +40,15 @@ async def finish(work: asyncio.Future[T]) -> T:
         del work  # see `end_all`
 
 
+async def is_set_within(event: asyncio.Event, seconds: float | None) -> bool:
+    """Wait for the event, for so long at most; whether it came."""
+    try:
+        async with asyncio.timeout(seconds):
+            return await event.wait()
+    except TimeoutError:
+        return False
+
+
 class Tasks:
     """What an object does in the background. The event loop itself keeps no reference to a task."""
 

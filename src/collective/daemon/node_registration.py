@@ -19,6 +19,7 @@ from collective.core.address import FederatedAddress
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, Unreachable
 from collective.core.observe import Observer
+from collective.core.tasks import is_set_within
 from collective.daemon.certificates import renew_if_ended, take_renewed
 from collective.daemon.coordinator_calls import over_network
 from collective.identity import Credentials, TrustStore, can_renew, is_due
@@ -93,11 +94,8 @@ class Registration:
                     self._report("node.not_reachable", f"its coordinator cannot reach it at {host}", hint)
             registered = True
             try:
-                async with asyncio.timeout(REGISTER_SECONDS):
-                    await connection.closed.wait()
-            except TimeoutError:
-                pass  # a new connection shows the present certificate
-            finally:
+                await is_set_within(connection.closed, REGISTER_SECONDS)
+            finally:  # a new connection shows the present certificate
                 connection.abort(Unreachable("the node registers again"))
 
     async def _registered(

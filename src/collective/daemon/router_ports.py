@@ -19,6 +19,7 @@ from dataclasses import dataclass, field
 from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Corrupt, Refused, Unreachable
 from collective.core.observe import Observer
+from collective.core.tasks import is_set_within
 from collective.daemon.home import Home
 from collective.daemon.runtime import output_of
 from collective.net.endpoints import join_host_port
@@ -102,9 +103,7 @@ class RouterPorts:
                 await self._renew()
                 if self._opened:
                     pauses = Backoff(FIRST_PAUSE_SECONDS, RENEW_SECONDS)
-                with contextlib.suppress(TimeoutError):
-                    async with asyncio.timeout(RENEW_SECONDS if self._opened else pauses.next()):
-                        await self._soon.wait()
+                await is_set_within(self._soon, RENEW_SECONDS if self._opened else pauses.next())
         finally:
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(WITHDRAW_SECONDS):

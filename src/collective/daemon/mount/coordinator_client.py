@@ -34,6 +34,7 @@ from collective.core.full_seconds import IDLE_SECONDS, sleep_about, up_to
 from collective.core.layout import MAX_ENCRYPTED_CHUNK_BYTES
 from collective.core.observe import Observer
 from collective.core.sizes import MIB
+from collective.core.tasks import is_set_within
 from collective.daemon.library_client import ReadSide, dial_own_coordinator
 from collective.daemon.mount.uploads import Uploader
 from collective.mount.coordinator_interface import EncryptedContent, LeaseHolder, PlainContent
@@ -119,9 +120,7 @@ class CoordinatorClient:
     async def first_try(self) -> None:
         """Return when it is connected, or could not connect: until then a mount gets no leases, and what it changes may
         not fit to what others changed."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(OPEN_SECONDS):
-                await self._tried.wait()
+        await is_set_within(self._tried, OPEN_SECONDS)
 
     # ------------------------------------------------------------ the protocol
 
@@ -237,14 +236,10 @@ class CoordinatorClient:
 
     async def _open_connection(self) -> DataConnection:
         """The connection, waited for a moment. Raises: Unreachable."""
-        if self._connection is None:
-            try:
-                async with asyncio.timeout(OPEN_SECONDS):
-                    await self._opened.wait()
-            except TimeoutError:
-                raise Unreachable(
-                    "this home's coordinator does not answer", "`collective status` shows the line that starts it"
-                ) from None
+        if self._connection is None and not await is_set_within(self._opened, OPEN_SECONDS):
+            raise Unreachable(
+                "this home's coordinator does not answer", "`collective status` shows the line that starts it"
+            )
         if self._connection is None:
             raise Unreachable("the connection to this home's coordinator was lost")
         return self._connection

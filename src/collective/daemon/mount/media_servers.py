@@ -13,6 +13,7 @@ import re
 import threading
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import PurePosixPath
@@ -23,6 +24,7 @@ from collective.catalog import Reader
 from collective.catalog.queries.changed_folders import ChangedFolders
 from collective.core.errors import CollectiveError, Refused
 from collective.core.observe import Observer
+from collective.core.tasks import is_set_within
 from collective.daemon.config_notify import MediaServerConfig
 from collective.daemon.web_requests import WebAnswer, call_web, read_secret
 from collective.mount import MountSettings
@@ -73,15 +75,12 @@ class MediaServers:
 
     async def _gather(self, *, has_owed: bool) -> None:
         """Return some time after a change, or when a server is to be asked again."""
-        try:
-            async with asyncio.timeout(AGAIN_SECONDS if has_owed else None):
-                await self._changed.wait()
+        await is_set_within(self._changed, AGAIN_SECONDS if has_owed else None)
+        with suppress(TimeoutError):
             async with asyncio.timeout(MOST_SECONDS):
                 while self._changed.is_set():
                     self._changed.clear()
                     await asyncio.sleep(QUIET_SECONDS)
-        except TimeoutError:
-            pass
 
     def _shown(self, folders: ChangedFolders) -> Iterable[str]:
         """The changed folders, as paths within the mount."""

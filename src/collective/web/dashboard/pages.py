@@ -11,6 +11,7 @@ from jinja2 import DictLoader, Environment, StrictUndefined
 from markupsafe import Markup
 
 from collective.core.errors import CollectiveError
+from collective.core.tasks import is_set_within
 from collective.web.dashboard.access import brings_cookie, greet
 from collective.web.dashboard.speeds import Speeds
 from collective.web.dashboard.view import View, make_view
@@ -80,12 +81,8 @@ class Dashboard:
                 shown = sections
                 # also when nothing changed: a visitor who left is noticed by it
                 await stream.write(f"event: sections\ndata: {json.dumps(changed)}\n\n".encode())
-                try:
-                    async with asyncio.timeout(LOOK_SECONDS):
-                        await self._closing.wait()
+                if await is_set_within(self._closing, LOOK_SECONDS):
                     return stream
-                except TimeoutError:
-                    continue
             await stream.write(b"event: reload\ndata:\n\n")
         except ConnectionError:  # the visitor left
             pass
