@@ -18,11 +18,11 @@ import pytest
 from support.writing import Events
 from zeroconf import DNSAddress, DNSOutgoing, DNSPointer, DNSService, DNSText  # type: ignore[attr-defined]
 
+from collective.core.observe import SILENT
 from collective.daemon.mdns import (
     MAX_ADDRESSES,
     MAX_PLACES,
     SERVICE,
-    Announcement,
     LocalDiscovery,
     is_wanted,
     own_interfaces,
@@ -34,8 +34,8 @@ RESPONSE, IN, FLUSH, A, SRV, TXT, PTR = 0x8400, 1, 0x8000, 1, 33, 16, 12
 FOR_EVER = 2**31 - 1
 
 
-def announcement(name: str, port: int, root: str = ROOT) -> Announcement:
-    return Announcement(f"{name}.media.collective", root, "127.0.0.1", port, port + 1)
+def discovery(name: str, root: str = ROOT) -> LocalDiscovery:
+    return LocalDiscovery(f"{name}.media.collective", root, SILENT)
 
 
 class Child:
@@ -68,22 +68,22 @@ class Child:
 
 
 @asynccontextmanager
-async def running(own: Announcement) -> AsyncIterator[Child]:
+async def running(name: str, port: int) -> AsyncIterator[Child]:
     process = await asyncio.create_subprocess_exec(
         sys.executable,
         "-m",
         "collective.cli.main",
         "mdns",
         "--member",
-        own.member,
+        f"{name}.media.collective",
         "--root",
-        own.root,
+        ROOT,
         "--host",
-        own.host,
+        "127.0.0.1",
         "--port",
-        str(own.port),
+        str(port),
         "--lane",
-        str(own.lane),
+        str(port + 1),
         stdin=asyncio.subprocess.PIPE,
         stdout=asyncio.subprocess.PIPE,
     )
@@ -139,10 +139,10 @@ async def meanwhile(work: Any) -> AsyncIterator[None]:
 
 def test_the_name_of_a_member() -> None:
     """Everybody of a federation computes the same, as docs/protocol/discovery has it, and it is one DNS label."""
-    here = announcement("alice", 8001)
+    here = discovery("alice")
     assert here.instance("bob.media.collective") == "bob-79a8915ffa2cca89"
-    assert announcement("carol", 1).instance("bob.media.collective") == here.instance("bob.media.collective")
-    other = announcement("alice", 8001, root="5b" * 32)
+    assert discovery("carol").instance("bob.media.collective") == here.instance("bob.media.collective")
+    other = discovery("alice", root="5b" * 32)
     assert other.instance("bob.media.collective") != here.instance("bob.media.collective"), "another federation"
     assert len(here.instance(f"{'b' * 63}.media.collective")) <= 63
 
@@ -189,13 +189,13 @@ def test_container_networks_do_not_hide_the_homes_own(monkeypatch: pytest.Monkey
 @pytest.mark.long
 async def test_found_by_name_and_gone_on_time(multicast: None) -> None:
     """Asked and answered between two processes; one that ends says so; somebody else is nobody."""
-    async with running(announcement("alice", 18001)) as alice, running(announcement("bob", 18101)) as bob:
+    async with running("alice", 18001) as alice, running("bob", 18101) as bob:
         assert await alice.ask("bob") == ["127.0.0.1:18101"]
         assert await bob.ask("alice") == ["127.0.0.1:18001"]
         assert await alice.ask("carol") == []
         assert await bob.end() == 0
         assert await alice.ask("bob") == []
-        async with running(announcement("bob", 18102)):
+        async with running("bob", 18102):
             assert await alice.ask("bob") == ["127.0.0.1:18102"], "the same member, at another place"
         alice.process.send_signal(signal.SIGTERM)
         assert await alice.process.wait() == 0
@@ -205,8 +205,8 @@ async def test_found_by_name_and_gone_on_time(multicast: None) -> None:
 async def test_a_liar_hides_nobody_and_sends_nobody_away(multicast: None) -> None:
     """Others' answers for a member come beside its own, as places on this network alone."""
     away = ("8.8.8.8", "224.0.0.1", "0.0.0.0", "255.255.255.255", "192.168.1.66")
-    async with running(announcement("alice", 18001)) as alice, running(announcement("bob", 18101)):
-        instance = announcement("alice", 1).instance("bob.media.collective")
+    async with running("alice", 18001) as alice, running("bob", 18101):
+        instance = discovery("alice").instance("bob.media.collective")
         async with meanwhile(repeating([lie(instance, 666, "127.0.0.66", *away), lie(instance, 22)], 0.02)):
             for _ in range(3):
                 found = await alice.ask("bob")
@@ -222,7 +222,7 @@ async def test_a_liar_hides_nobody_and_sends_nobody_away(multicast: None) -> Non
 @pytest.mark.long
 async def test_a_flood_is_survived(multicast: None) -> None:
     """Tens of thousands of announcements and broken packets: memory stays bounded, and members are found after it."""
-    async with running(announcement("alice", 18001)) as alice, running(announcement("bob", 18101)):
+    async with running("alice", 18001) as alice, running("bob", 18101):
         await alice.ask("bob")
         before = alice.resident_bytes()
         with sender() as sending:
@@ -246,7 +246,7 @@ async def test_the_asking_side(multicast: None) -> None:
     events = Events()
     alice = LocalDiscovery("alice.media.collective", ROOT, events)
     assert await alice.places("bob.media.collective") == []
-    async with running(announcement("bob", 18101)), meanwhile(alice.run("127.0.0.1", 18001, 18002)):
+    async with running("bob", 18101), meanwhile(alice.run("127.0.0.1", 18001, 18002)):
         assert await alice.places("bob.media.collective") == ["127.0.0.1:18101"]
         both = await asyncio.gather(alice.places("bob.media.collective"), alice.places("bob.media.collective"))
         assert both == [["127.0.0.1:18101"]] * 2

@@ -16,7 +16,6 @@ import ipaddress
 import logging
 import random
 import socket
-from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -56,23 +55,6 @@ SEARCH_SECONDS = 1.5
 MAX_HOMES = 16
 
 
-@dataclass(frozen=True)
-class Announcement:
-    """Who is where: `host` as it is listened on, `port` gRPC's, `root` 64 hex digits of the root's SHA-256."""
-
-    member: str
-    root: str
-    host: str
-    port: int
-    lane: int
-
-    def instance(self, member: str) -> str:
-        """The name under which a member of the same federation is announced; no member has to be trusted to compute
-        it."""
-        digest = blake3(f"{self.root} {member}".encode(), derive_key_context=INSTANCE_CONTEXT).hexdigest(8)
-        return f"{member.partition('.')[0][:NAME_CHARACTERS]}-{digest}"
-
-
 def is_wanted(configured: bool | None, host: str) -> bool:
     """Whether to announce a home that listens on `host`: as configured, else when others can reach it there."""
     if configured is not None:
@@ -97,25 +79,26 @@ class LocalDiscovery:
         self._member = member
         self._root = root_sha256
         self._observer = observer
-        self._own: Announcement | None = None
-        self._network: _Network | None = None
-        self._settled = asyncio.Event()  # announced, or known to be impossible
+        self._zeroconf: Zeroconf | None = None  # while this home is announced …
+        self._here: list[Interface] = []  # … on these
+        self._settled = asyncio.Event()  # clear only during the first attempt to announce it
+        self._settled.set()
         self._unavailable = ""
+
+    def instance(self, member: str) -> str:
+        """The name under which a member of this federation is announced; nobody has to be trusted to compute it."""
+        digest = blake3(f"{self._root} {member}".encode(), derive_key_context=INSTANCE_CONTEXT).hexdigest(8)
+        return f"{member.partition('.')[0][:NAME_CHARACTERS]}-{digest}"
 
     async def run(self, host: str, port: int, lane: int) -> None:
         """Announce this home, which listens on `host`, gRPC on `port`. Ends only by cancellation.
 
         Anew when this machine's addresses change, and again and again where there is no multicast.
         """
-        self._own = own = Announcement(self._member, self._root, host, port, lane)
+        self._settled.clear()
         while True:
             try:
-                here = own_interfaces(host)
-                async with _announced(own, here) as self._network:
-                    self._unavailable = ""
-                    self._observer.info("mdns.announced", addresses=", ".join(str(one.ip) for one in here))
-                    self._settled.set()
-                    await _address_changed(host, here)
+                await self._announce(host, port, lane)
             except (OSError, RuntimeError, Error, Unreachable) as error:
                 if str(error) != self._unavailable:  # reported once
                     self._unavailable = str(error)
@@ -123,54 +106,63 @@ class LocalDiscovery:
                     self._observer.warning("mdns.unavailable", reason=str(error), hint=hint)
                 self._settled.set()
                 await asyncio.sleep(RETRY_SECONDS)
-            finally:
-                self._network = None
+
+    async def _announce(self, host: str, port: int, lane: int) -> None:
+        """Until this machine's addresses change. Raises: OSError, Unreachable (no multicast)."""
+        self._here = here = own_interfaces(host)
+        if not here:
+            raise Unreachable("this machine has no address but its own loopback")
+        logging.getLogger("zeroconf").setLevel(logging.CRITICAL)  # what matters is reported here, in our words
+        old = [str(interface.ip) for interface in here if interface.version == 4]
+        zeroconf = AsyncZeroconf(interfaces=old or [str(interface.ip) for interface in here])
+        try:
+            await zeroconf.zeroconf.async_wait_for_start()
+            if not zeroconf.zeroconf.engine.senders:
+                raise Unreachable("no network interface takes multicast")
+            instance = self.instance(self._member)
+            info = AsyncServiceInfo(
+                SERVICE,
+                f"{instance}.{SERVICE}",
+                port=port,
+                properties={"address": f"coord@{self._member}", "root": self._root, "lane": str(lane)},
+                server=_host_of(instance),
+                parsed_addresses=[str(interface.ip) for interface in here],
+            )
+            # not asked first whether the name is taken: it would be this member, or a liar who cannot prove it
+            await (await zeroconf.async_register_service(info, cooperating_responders=True))
+            self._zeroconf, self._unavailable = zeroconf.zeroconf, ""
+            self._observer.info("mdns.announced", addresses=", ".join(str(one.ip) for one in here))
+            self._settled.set()
+            await _address_changed(host, here)
+        finally:
+            self._zeroconf = None
+            await zeroconf.async_close()
 
     async def places(self, domain: str) -> list[str]:
         """HOST:PORT of the gRPC ports of all devices that claim to be this member now."""
-        if self._own is None:
-            return []
         with contextlib.suppress(TimeoutError, Error):  # an `Error`: the network was left meanwhile
             async with asyncio.timeout(ANSWER_SECONDS):
                 await self._settled.wait()
-                if self._network is not None:
-                    return await self._network.places(self._own.instance(domain))
+                if self._zeroconf is not None:
+                    return await self._ask(self._zeroconf, self.instance(domain))
         return []
 
-
-async def _address_changed(host: str, here: list[Interface]) -> None:
-    with contextlib.closing(NetworkNews()) as news:
-        is_due = True  # it may have changed before there was news
-        while True:
-            await sleep_about(LOOK_SECONDS)
-            if (news.came() or is_due) and own_interfaces(host) != here:
-                return
-            is_due = not _is_address(host)  # what a name stands for changes without news
-
-
-class _Network:
-    """The own network while it is listened to."""
-
-    def __init__(self, zeroconf: AsyncZeroconf, here: list[Interface]) -> None:
-        self._zeroconf = zeroconf.zeroconf
-        self._here = here
-
-    async def places(self, instance: str) -> list[str]:
+    async def _ask(self, zeroconf: Zeroconf, instance: str) -> list[str]:
         """HOST:PORT of all devices that claim to be this instance, own networks first, at most `MAX_PLACES`.
 
         Asked anew each time: earlier answers may be stale, or false ones with a long lifetime.
         """
-        name, host, cache = f"{instance}.{SERVICE}", _host_of(instance), self._zeroconf.cache
+        name, host, cache = f"{instance}.{SERVICE}", _host_of(instance), zeroconf.cache
         for known in (name, host):
             cache.async_remove_records(cache.async_entries_with_name(known))
         answers = _Answers(name, host)
-        self._zeroconf.async_add_listener(answers, None)
+        zeroconf.async_add_listener(answers, None)
         try:
             # by multicast: an answer to this address alone may reach another responder of this machine, like avahi
-            ask = AsyncServiceInfo(SERVICE, name).async_request(self._zeroconf, ASK_SECONDS * 1000, DNSQuestionType.QM)
+            ask = AsyncServiceInfo(SERVICE, name).async_request(zeroconf, ASK_SECONDS * 1000, DNSQuestionType.QM)
             await asyncio.gather(ask, asyncio.sleep(ASK_SECONDS))  # the first to answer may be a liar
         finally:
-            self._zeroconf.async_remove_listener(answers)
+            zeroconf.async_remove_listener(answers)
         found = [place for place in answers.places if self._may_be(place[0])]
         some = random.sample(found, min(len(found), MAX_PLACES))
         some.sort(key=lambda place: not self._is_near(place[0]))
@@ -188,6 +180,16 @@ class _Network:
 
     def _is_near(self, address: Address) -> bool:
         return any(address in interface.network for interface in self._here)
+
+
+async def _address_changed(host: str, here: list[Interface]) -> None:
+    with contextlib.closing(NetworkNews()) as news:
+        is_due = True  # it may have changed before there was news
+        while True:
+            await sleep_about(LOOK_SECONDS)
+            if (news.came() or is_due) and own_interfaces(host) != here:
+                return
+            is_due = not _is_address(host)  # what a name stands for changes without news
 
 
 class _Answers(RecordUpdateListener):
@@ -213,34 +215,6 @@ class _Answers(RecordUpdateListener):
 def _host_of(instance: str) -> str:
     """The machine's name for this service alone; the one it has elsewhere does not matter here."""
     return f"{instance}.local."
-
-
-@contextlib.asynccontextmanager
-async def _announced(own: Announcement, here: list[Interface]) -> AsyncIterator[_Network]:
-    """Multicast on these interfaces, with this home announced. Raises: OSError, Unreachable (no multicast)."""
-    if not here:
-        raise Unreachable("this machine has no address but its own loopback")
-    logging.getLogger("zeroconf").setLevel(logging.CRITICAL)  # what matters is reported here, in our words
-    old = [str(interface.ip) for interface in here if interface.version == 4]
-    zeroconf = AsyncZeroconf(interfaces=old or [str(interface.ip) for interface in here])
-    try:
-        await zeroconf.zeroconf.async_wait_for_start()
-        if not zeroconf.zeroconf.engine.senders:
-            raise Unreachable("no network interface takes multicast")
-        instance = own.instance(own.member)
-        info = AsyncServiceInfo(
-            SERVICE,
-            f"{instance}.{SERVICE}",
-            port=own.port,
-            properties={"address": f"coord@{own.member}", "root": own.root, "lane": str(own.lane)},
-            server=_host_of(instance),
-            parsed_addresses=[str(interface.ip) for interface in here],
-        )
-        # not asked first whether the name is taken: it would be this member, or a liar who cannot prove it
-        await (await zeroconf.async_register_service(info, cooperating_responders=True))
-        yield _Network(zeroconf, here)
-    finally:
-        await zeroconf.async_close()
 
 
 def own_interfaces(host: str) -> list[Interface]:
