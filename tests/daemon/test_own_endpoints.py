@@ -2,13 +2,12 @@
 
 from __future__ import annotations
 
-from unittest.mock import Mock
+from unittest.mock import Mock, patch
 
 from support.clocks import ManualClock
 
 from collective.core.observe import SILENT
 from collective.daemon.coordinator.inbound_paths import InboundPaths
-from collective.daemon.coordinator.own_endpoints import AddressWatch
 from collective.net.port_mapping.gateways import Gateway
 from collective.net.port_mapping.packets import OpenedPort
 from collective.wire.feed_pb2 import Endpoint
@@ -16,23 +15,27 @@ from collective.wire.feed_pb2 import Endpoint
 
 def test_a_new_address_is_told_and_what_the_router_opened_stays() -> None:
     old, new = Endpoint(type="lan", grpc="192.168.1.10:8001"), Endpoint(type="lan", grpc="192.168.1.23:8001")
-    opened = Endpoint(type="direct", grpc="203.0.113.7:8001")
-    told, found, rung = [old], [old], []
-    watch = AddressWatch(lambda: found, told, lambda: rung.append(1), SILENT)
-    told.append(opened)
-    watch.tick()
+    opened = Endpoint(type="direct", grpc="203.0.113.7:8001", lane="203.0.113.7:8002")
+    inbound = with_open_ports({}, old)
+    inbound.reached_at("bob", opened.grpc)
+    told, rung = inbound.context.endpoints, []
+    inbound.context.catalog.notifier.notify = lambda: rung.append(1)
+    move(inbound, old)
     assert (told, rung) == ([old, opened], [])
-    found = []
-    watch.tick()
+    move(inbound)
     assert told == [old, opened], "without any address the others keep what they know"
-    found = [new]
-    watch.tick()
+    move(inbound, new)
     assert (told, rung) == ([new, opened], [1])
 
 
-def with_open_ports(connected: dict[str, str]) -> InboundPaths:
+def move(inbound: InboundPaths, *found: Endpoint) -> None:
+    with patch("collective.daemon.coordinator.inbound_paths.own_endpoints", return_value=list(found)):
+        inbound.moved()
+
+
+def with_open_ports(connected: dict[str, str], *own: Endpoint) -> InboundPaths:
     """Of a home whose router does not know the public address."""
-    context = Mock(endpoints=[], clock=ManualClock(), observer=SILENT)
+    context = Mock(endpoints=list(own), clock=ManualClock(), observer=SILENT)
     context.home_keys.chunk_secret, context.config.network.forward_rate = bytes(32), 0
     inbound = InboundPaths(context, lambda: connected)
     inbound.router._opened[Gateway("192.0.2.1", "192.0.2.2")] = [OpenedPort(one, one, "", 900) for one in (8001, 8002)]
@@ -53,12 +56,11 @@ def test_members_that_are_gone_do_not_outvote_a_new_public_address() -> None:
 
 def test_the_routers_endpoint_changes_after_the_machine_had_the_same_for_a_while() -> None:
     """As a machine without an IPv4 address has its IPv6 address, for which the router opens its firewall."""
-    inbound, found = with_open_ports({}), []
+    inbound = with_open_ports({})
     published = inbound.context.endpoints
-    watch = AddressWatch(lambda: found, published, lambda: None, SILENT)
     inbound.reached_at("bob", "203.0.113.7:8001")
     for endpoint in (published[0], Endpoint(type="lan", grpc="192.168.1.10:8001")):
-        found[:] = [endpoint]
-        watch.tick()
+        move(inbound, endpoint)
+    assert [end.grpc for end in published] == ["192.168.1.10:8001", "203.0.113.7:8001"]
     inbound.reached_at("bob", "203.0.113.8:8001")
     assert [end.grpc for end in published] == ["192.168.1.10:8001", "203.0.113.8:8001"]

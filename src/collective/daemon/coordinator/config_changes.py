@@ -97,7 +97,7 @@ def _will_not_start(error: Misconfigured, kind: str) -> Finding:
     return Finding("warning", f"the coordinator will not start again: {error.message}", error.hint, kind)
 
 
-def start_warnings(context: HomeContext, settings: CoordinatorSettings) -> Iterator[str]:
+def start_warnings(context: HomeContext) -> Iterator[str]:
     """A sentence for each setting that has no effect, contradicts the home's certificates, or locks members out."""
     yield from config_warnings(context.config)
     section, own = context.config.federation, context.own
@@ -113,7 +113,7 @@ def start_warnings(context: HomeContext, settings: CoordinatorSettings) -> Itera
     members = [member.domain for member in context.catalog.reader.members() if not member.removed]
     if left_out := [domain for domain in members if not context.trust.is_trusted(domain)]:
         yield f"this home does not deal with {', '.join(left_out)}: federation.trusted_domains does not name them"
-    yield from _listening_warnings(context, settings)
+    yield from _listening_warnings(context, context.settings)
 
 
 def _differs_from(root: x509.Certificate, named: str) -> str:

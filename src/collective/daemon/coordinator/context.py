@@ -65,8 +65,7 @@ class CoordinatorSettings:
 
 @dataclass(frozen=True)
 class HomeContext:
-    """An opened home. `storage_bytes` is the configured storage, 0 for none; `pledged_bytes` the part that others may
-    use, None for all. `node_disk`: the folder of the coordinator's own node, if it has one on a disk."""
+    """An opened home. `node_disk`: the folder of the coordinator's own node, if it has one on a disk."""
 
     home: Home
     config: CoordinatorConfig
@@ -76,14 +75,12 @@ class HomeContext:
     catalog: Catalog
     clock: Clock
     observer: Observer
-    storage_bytes: int
-    pledged_bytes: int | None
+    settings: CoordinatorSettings
     copy_rate: RateSchedule  # of all copies that leave this home
     trust: TrustStore
     paths: Paths
     book: PeerDirectory
-    connections: ConnectionPool  # to other members' coordinators, and to own nodes
-    coordinators: PeerCalls
+    coordinators: PeerCalls  # its connections also lead to own nodes
     dial: Dialer
     nodes: NodeDirectory
     tickets: TicketIssuer
@@ -96,9 +93,9 @@ class HomeContext:
 
     def pledge(self) -> int:
         """What this home stores for others at most: the configured pledge, or all that its nodes may hold."""
-        if self.pledged_bytes is not None:
-            return self.pledged_bytes
-        return self.storage_bytes or sum(node.capacity_bytes for node in self.nodes.all())
+        if self.settings.pledge_bytes is not None:
+            return self.settings.pledge_bytes
+        return self.settings.storage_bytes or sum(node.capacity_bytes for node in self.nodes.all())
 
     @property
     def own(self) -> PeerIdentity:
@@ -161,7 +158,7 @@ class HomeContext:
 
     async def close(self) -> None:
         """To be closed last of all parts."""
-        await self.connections.close()
+        await self.coordinators.connections.close()
         await self.coordinators.channels.close()
         await self.paths.connector.close()
         await self.nodes.close()
@@ -198,7 +195,6 @@ def open_context(
     nodes.awaited = catalog.reader.own_member_record().nodes
     carried = node_disk is not None and node_disk.is_dir()
     heads.attach(nodes, frozenset({f"{CARRIED_NODE}@{own_domain}"} if carried else ()))
-    connections = ConnectionPool(dial, clock, paths)
     book = PeerDirectory(catalog.reader, without_indirect(home.saved_peers()), home.save_peers)
     paths.known, paths.is_current = book.kinds, book.is_current
     paths.blocked = PathBlocks(home.path, clock).kinds
@@ -212,14 +208,12 @@ def open_context(
         catalog=catalog,
         clock=clock,
         observer=observer,
-        storage_bytes=settings.storage_bytes,
-        pledged_bytes=settings.pledge_bytes,
+        settings=settings,
         copy_rate=parse_schedule(settings.bwlimit or config.network.bwlimit),
         trust=trust,
         paths=paths,
         book=book,
-        connections=connections,
-        coordinators=open_peer_calls(dial, book, connections),
+        coordinators=open_peer_calls(dial, book, ConnectionPool(dial, clock, paths)),
         dial=dial,
         nodes=nodes,
         tickets=TicketIssuer(own_domain, home_keys.keys.signing_key, clock, catalog.reader.policy_epoch()),

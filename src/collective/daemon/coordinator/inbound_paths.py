@@ -1,18 +1,18 @@
-"""How homes elsewhere reach this one: the ports that its router opened, and connections through other homes."""
+"""How others reach this home: its addresses, the ports that its router opened, and connections through other homes."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
 import hashlib
-import socket
 from collections.abc import Callable, Mapping, Sequence
-from dataclasses import dataclass, field
 
 from collective.core.errors import Misconfigured
 from collective.daemon.coordinator.context import HomeContext
+from collective.daemon.coordinator.own_endpoints import own_endpoints
 from collective.daemon.router_ports import RouterPorts
 from collective.net.data.arrivals import Arrivals
+from collective.net.data.server import DataServer
 from collective.net.endpoints import parse_host_port
 from collective.net.port_mapping.packets import NONCE_BYTES
 from collective.transfer.peers.nat_traversal import NatTraversal, is_indirect
@@ -20,55 +20,41 @@ from collective.transfer.peers.path_checks import PathProbes
 from collective.transfer.peers.reverse_client import ReverseClient
 from collective.transfer.peers.reverse_server import Pace, ReverseServer
 from collective.transfer.peers.seen_address import SeenAddresses
-from collective.wire import feed_pb2
 
 BOOK_SECONDS = 60.0  # until the peer directory is saved again after a failure, when nothing changes
 BOOK_REST_SECONDS = 1.0  # between two looks at it: the catalogue may change dozens of times a second
 
 
-@dataclass
 class InboundPaths:
     """`places`: the members that are there now, each with the place where it answered, "" when it called."""
 
-    context: HomeContext
-    places: Callable[[], Mapping[str, str]]
-    arrivals: Arrivals = field(default_factory=Arrivals)
-    router: RouterPorts = field(init=False)
-    waiting: ReverseServer = field(init=False)
-    adopt: Callable[[socket.socket, str], None] = field(init=False)  # the data port takes over a connection
-    _added: list[feed_pb2.Endpoint] = field(default_factory=list)
-
-    def __post_init__(self) -> None:
+    def __init__(self, context: HomeContext, places: Callable[[], Mapping[str, str]]) -> None:
+        self.context, self.places = context, places
+        self._own = list(context.endpoints)  # without what the router opened
         # the same at each start, so that the router takes a renewal for one; no other host can withdraw the ports
         nonce = hashlib.blake2b(
-            key=self.context.home_keys.chunk_secret[:64], digest_size=NONCE_BYTES, person=b"router ports"
+            key=context.home_keys.chunk_secret[:64], digest_size=NONCE_BYTES, person=b"router ports"
         ).digest()
-        self.router = RouterPorts(nonce, self.context.observer, self._publish, self.context.home, connected=self.places)
-        pace = Pace(self.context.config.network.forward_rate, self.context.clock)
-        self.waiting = ReverseServer(self.arrivals, pace, self.context.observer)
+        self.router = RouterPorts(nonce, context.observer, self._publish, context.home, connected=places)
+        self.arrivals = Arrivals()
+        pace = Pace(context.config.network.forward_rate, context.clock)
+        self.waiting = ReverseServer(self.arrivals, pace, context.observer)
 
-    async def run(self, to_open: Sequence[int], own_ports: Mapping[int, str]) -> None:
+    async def run(self, to_open: Sequence[int], own_ports: Mapping[int, str], server: DataServer) -> None:
         """Keep the paths open until cancelled. `to_open`: the ports that the router is to open, those of calls and data
-        first; when empty it opens none. `own_ports`: where indirect connections end that `adopt` does not take."""
-        context = self.context
+        first; when empty it opens none. `own_ports`: where indirect connections end that `server` does not adopt."""
+        context, clock, notifier = self.context, self.context.clock, self.context.catalog.notifier
         self.router.ports = to_open
-        seen = SeenAddresses(context.coordinators, self.places, self.router.seen_at, context.clock)
-        client = ReverseClient(context.dial, self._data_ports, own_ports, self.adopt, context.clock, context.observer)
-        probes = PathProbes(context.dial, context.paths, self.places, context.clock)
+        seen = SeenAddresses(context.coordinators, self.places, self.router.seen_at, clock)
+        client = ReverseClient(context.dial, self._data_ports, own_ports, server.adopt, clock, context.observer)
+        probes = PathProbes(context.dial, context.paths, self.places, clock)
         context.paths.on_lost += [seen.lost, lambda domain: client.check()]
-        context.book.traversal = NatTraversal(context.paths.connector, self.waiting, client, context.clock)
+        context.book.traversal = NatTraversal(context.paths.connector, self.waiting, client, clock)
         try:
             async with asyncio.TaskGroup() as group:
-                group.create_task(self.router.run(), name="router ports")
-                group.create_task(seen.run(), name="seen addresses")
-                group.create_task(client.run(), name="reverse connections")
-                group.create_task(probes.run(), name="path probes")
-                group.create_task(
-                    context.catalog.notifier.rounds(
-                        self._keep_book, idle_seconds=BOOK_SECONDS, rest_seconds=BOOK_REST_SECONDS
-                    ),
-                    name="peer directory",
-                )
+                for work in (self.router.run(), seen.run(), client.run(), probes.run()):
+                    group.create_task(work)
+                await notifier.rounds(self._keep_book, idle_seconds=BOOK_SECONDS, rest_seconds=BOOK_REST_SECONDS)
         finally:
             context.book.traversal = None
             await self.waiting.close()
@@ -90,9 +76,17 @@ class InboundPaths:
         with contextlib.suppress(Misconfigured):
             self.router.seen_at(member, parse_host_port(place)[0])
 
+    def moved(self) -> None:
+        """This machine's addresses may have changed. While it has none at all, others keep the last ones."""
+        context = self.context
+        context.paths.network_changed()
+        found = own_endpoints(context.config, context.catalog.reader, context.settings.listen, context.settings.lane)
+        if found and found != self._own:
+            self._own = found
+            context.observer.info("endpoints.changed", endpoints=", ".join(f"{end.type}:{end.grpc}" for end in found))
+            self._publish()
+
     def _publish(self) -> None:
-        published = self.context.endpoints  # one list, shared with all services that send it to others
-        published[:] = [endpoint for endpoint in published if endpoint not in self._added]
-        self._added = [endpoint for endpoint in self.router.endpoints() if endpoint not in published]
-        published.extend(self._added)
+        """In the one list that all services share which send it to others."""
+        self.context.endpoints[:] = [*self._own, *(end for end in self.router.endpoints() if end not in self._own)]
         self.context.catalog.notifier.notify()

@@ -151,8 +151,9 @@ class Maintenance:
             known = {card.address for card in cards} | self._nodes.withdrawn
             cards += [copy(card) for card in published.nodes if card.address not in known]
         self._mark_silent(cards, published)
-        offered = self._context.storage_bytes or sum(card.capacity_bytes for card in cards)
-        pledge = offered if self._context.pledged_bytes is None else self._context.pledged_bytes
+        settings = self._context.settings
+        offered = settings.storage_bytes or sum(card.capacity_bytes for card in cards)
+        pledge = offered if settings.pledge_bytes is None else settings.pledge_bytes
         if any(node.status is not None and _takes_chunks(node.status) for node in self._nodes.all()):
             self._no_room_since = None
         else:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import math
-from collections.abc import Callable, Coroutine, Mapping
+from collections.abc import Coroutine, Iterator, Mapping
 from contextlib import suppress
 from functools import partial
 
@@ -17,10 +17,8 @@ from collective.core.observe import Observer
 from collective.daemon.child_processes import NodeChild, keep_recovering_journals
 from collective.daemon.coordinator.background import at_changes, guarded, periodically
 from collective.daemon.coordinator.config_changes import start_warnings
-from collective.daemon.coordinator.context import CoordinatorSettings, open_context
+from collective.daemon.coordinator.context import CoordinatorSettings, HomeContext, open_context
 from collective.daemon.coordinator.health_watch import HealthWatch
-from collective.daemon.coordinator.maintenance import Maintenance
-from collective.daemon.coordinator.own_endpoints import AddressWatch, own_endpoints
 from collective.daemon.coordinator.wiring import CoordinatorServices
 from collective.daemon.dashboard_link import dashboard_token, make_dashboard_token
 from collective.daemon.home import Home
@@ -32,7 +30,7 @@ from collective.daemon.service_manager import unit_start_line
 from collective.health.access_document import access_document
 from collective.net.data.guests import GuestService
 from collective.net.data.server import DataServer
-from collective.net.endpoints import NetworkEndpoint, parse_host_port, reached_from_here
+from collective.net.endpoints import join_host_port, parse_host_port, reached_from_here
 from collective.net.listeners import ports_named_by
 from collective.net.rpc.server import RpcServer
 from collective.web import SharedReport, Sources
@@ -42,7 +40,7 @@ NODE_START_SECONDS = 20.0
 STOP_GRACE_SECONDS = 2.0
 HOME_CHECK_SECONDS = 4.0
 
-Jobs = dict[str, Callable[[], Coroutine[object, object, None]]]  # by name, for as long as the coordinator runs
+Job = Coroutine[object, object, None]  # runs for as long as the coordinator
 
 
 async def run_coordinator(
@@ -56,14 +54,13 @@ async def run_coordinator(
         context = open_context(home, clock, observer, settings)
         context.catalog.writer.member_responses.excused.update(settings.without)
         parts = CoordinatorServices(context, stop.set)
-        for warning in start_warnings(context, settings):
+        for warning in start_warnings(context):
             observer.warning("config.warning", message=warning)
-        credentials = context.home_keys.coordinator
         handlers = parts.handlers()
         grpc_server = RpcServer(handlers, context.trust, clock, observer)
         guests = GuestService(parts.membership.guests.answer, clock, observer)
         server = DataServer(
-            credentials,
+            context.home_keys.coordinator,
             context.trust,
             parts.data_handlers(handlers),
             clock=clock,
@@ -87,8 +84,7 @@ async def run_coordinator(
             )
             home.note_listening(here)
             await grpc_server.start_unix(home.socket)
-            parts.inbound.adopt = server.adopt
-            await _serve(parts, settings, here, _sources(parts, grpc_server), stop)
+            await _serve(parts, server, here, _sources(parts, grpc_server), stop)
         finally:
             await parts.storage.stop()
             await grpc_server.stop(STOP_GRACE_SECONDS)
@@ -100,23 +96,19 @@ async def run_coordinator(
 
 
 async def _serve(
-    parts: CoordinatorServices,
-    settings: CoordinatorSettings,
-    here: feed_pb2.Endpoint,
-    sources: Sources,
-    stop: asyncio.Event,
+    parts: CoordinatorServices, server: DataServer, here: feed_pb2.Endpoint, sources: Sources, stop: asyncio.Event
 ) -> None:
     """`here`: the ports that are listened on, as this machine reaches them."""
-    context, leases = parts.context, parts.writing.leases
+    context, settings, leases = parts.context, parts.context.settings, parts.writing.leases
     async with asyncio.TaskGroup() as group:
         tasks: list[asyncio.Task[None]] = []
 
-        def begin(jobs: Jobs) -> None:
-            tasks.extend(group.create_task(work(), name=name) for name, work in jobs.items())
+        def begin(*jobs: Job) -> None:
+            tasks.extend(map(group.create_task, jobs))
 
         async def start() -> None:
             if settings.storage_bytes:
-                begin({"node": _own_node(parts, settings, here).run})
+                begin(_own_node(context, here).run())
                 if await context.nodes.wait_registered(NODE_START_SECONDS):
                     await context.nodes.refresh()
                 else:  # a slow disk, a clock that is not set yet: it goes on trying, and the rest works meanwhile
@@ -124,20 +116,18 @@ async def _serve(
                     context.observer.warning("node.late", seconds=NODE_START_SECONDS, log=log)
             maintenance = parts.maintenance()
             await maintenance.begin()
-            begin(_network_jobs(parts, settings, here))
-            begin(_library_jobs(parts, maintenance))
+            begin(*_network_jobs(parts, server, here), maintenance.run(), *_library_jobs(parts))
             if context.nodes.all() or not settings.storage_bytes:
                 context.home.note_start(unit_start_line() or settings.start_line)
-            ready(f"ready: {context.own.address} on {_listening(settings, here).address}")
+            place = join_host_port(parse_host_port(settings.listen)[0], parse_host_port(here.grpc)[1])
+            ready(f"ready: {context.own.address} on {place}")
 
         begin(
-            {
-                "certificates": partial(context.certificates.run, parts.gossip.states, context.book),
-                "http": partial(parts.http.run, settings.http, context.config.coordinator.http_names, sources),
-                "home": partial(_watch_home, context.home, context.catalog),
-                "heirs": partial(keep_recovering_journals, context.home.path, leases, context.clock, context.observer),
-                "start": start,  # a task, so that the wait for the node delays no stop
-            }
+            context.certificates.run(parts.gossip.states, context.book),
+            parts.http.run(settings.http, context.config.coordinator.http_names, sources),
+            _watch_home(context.home, context.catalog),
+            keep_recovering_journals(context.home.path, leases, context.clock, context.observer),
+            start(),  # a task, so that the wait for the node delays no stop
         )
         await stop.wait()
         await leases.close()  # mounts hand in what they have while the node still runs
@@ -145,14 +135,9 @@ async def _serve(
             task.cancel()
 
 
-def _listening(settings: CoordinatorSettings, here: feed_pb2.Endpoint) -> NetworkEndpoint:
-    """The port for calls, at the address that was asked for."""
-    return NetworkEndpoint("lan", parse_host_port(settings.listen)[0], parse_host_port(here.grpc)[1])
-
-
-def _own_node(parts: CoordinatorServices, settings: CoordinatorSettings, here: feed_pb2.Endpoint) -> NodeChild:
+def _own_node(context: HomeContext, here: feed_pb2.Endpoint) -> NodeChild:
     """The storage node that this coordinator starts; the directory of nodes knows what it is to be called."""
-    context, log = parts.context, parts.context.home.path / "node.log"
+    settings, log = context.settings, context.home.path / "node.log"
     arguments = ["--home", str(context.home.path), "node", "--embedded", "--coordinator", here.grpc]
     arguments += ["--storage", str(settings.storage_bytes), "--storage-path", settings.storage_path]
     arguments += ["--limits", json.dumps(context.config.performance.limits), "--lane", settings.node_lane]
@@ -163,64 +148,51 @@ def _own_node(parts: CoordinatorServices, settings: CoordinatorSettings, here: f
     return child
 
 
-def _network_jobs(parts: CoordinatorServices, settings: CoordinatorSettings, here: feed_pb2.Endpoint) -> Jobs:
+def _network_jobs(parts: CoordinatorServices, server: DataServer, here: feed_pb2.Endpoint) -> Iterator[Job]:
     """What keeps this home reachable, and in touch with the others."""
-    context, listening = parts.context, _listening(settings, here)
-    to_open = _ports_to_open(settings, listening.port, here.lane) if settings.open_ports else []
-    own_ports: dict[int, str] = {}
+    context, settings = parts.context, parts.context.settings
+    host = parse_host_port(settings.listen)[0]
+    port, data_port = parse_host_port(here.grpc)[1], parse_host_port(here.lane)[1]
+    to_open, own_ports = [port, data_port], dict[int, str]()
     if settings.storage_bytes:
-        own_ports[lane_pb2.LINE_NODE] = reached_from_here(*parse_host_port(settings.node_lane))
-    is_lan_only = all(endpoint.type == "lan" for endpoint in context.endpoints)
-    if not to_open and is_lan_only and is_wanted(None, listening.host):
+        node_host, node_port = parse_host_port(settings.node_lane)
+        own_ports[lane_pb2.LINE_NODE] = reached_from_here(node_host, node_port)
+        if node_port and node_host != "127.0.0.1":
+            to_open.append(node_port)  # it is faster to read from than its coordinator
+    if not settings.open_ports and all(end.type == "lan" for end in context.endpoints) and is_wanted(None, host):
         hint = "--open-ports has the router open this home's ports; or forward them there"
         context.observer.warning("outside.not_reachable", reason="only this network's addresses are known", hint=hint)
-    look = partial(own_endpoints, context.config, context.catalog.reader, settings.listen, settings.lane)
-    addresses = AddressWatch(look, context.endpoints, context.catalog.notifier.notify, context.observer)
-
-    def moved() -> None:
-        context.paths.network_changed()
-        addresses.tick()
-
-    jobs: Jobs = {
-        "inbound paths": partial(parts.inbound.run, to_open, own_ports),
-        "addresses": partial(watch_addresses, moved),
-        "gossip": parts.gossip.run,
-        "handshakes": parts.handshakes.run,
-        "refusals": partial(_report_refusals, parts),
-    }
-    if is_wanted(context.config.network.mdns, listening.host):
-        data_port = parse_host_port(here.lane)[1]
-        jobs["mdns"] = partial(parts.local_discovery.run, listening.host, listening.port, data_port)
-    return jobs
+    yield parts.inbound.run(to_open if settings.open_ports else [], own_ports, server)
+    yield watch_addresses(parts.inbound.moved)
+    yield parts.gossip.run()
+    yield parts.handshakes.run()
+    yield _report_refusals(parts)
+    if is_wanted(context.config.network.mdns, host):
+        yield parts.local_discovery.run(host, port, data_port)
 
 
-def _library_jobs(parts: CoordinatorServices, maintenance: Maintenance) -> Jobs:
+def _library_jobs(parts: CoordinatorServices) -> Iterator[Job]:
     """The jobs that keep the library whole and watch over it. Figures are the seconds between two rounds."""
     context, catalog, storage = parts.context, parts.context.catalog, parts.storage
     look = partial(parts.status.look, fresh=False)
     health = HealthWatch(look, context.history, context.home.save_health, parts.alerts, context.clock, context.observer)
-    return {
-        "loop watch": parts.watch.run,
-        "health": health.run,
-        "rollback recovery": partial(at_changes, catalog, "rollback recovery", parts.rollback_recovery.tick, 0.25, 1.0),
-        "hand back": partial(at_changes, catalog, "hand back", parts.superseded_sender.tick, 0.25, 5.0),
-        "background": maintenance.run,
-        "snapshots": partial(at_changes, catalog, "snapshots", parts.snapshots.tick, 1.0, idle_seconds=30.0),
-        "writing": parts.writing.run,
-        "deletion": storage.deletion.run,
-        "copies": partial(at_changes, catalog, "copies", storage.copies.tick),
-        "chunk repair": partial(at_changes, catalog, "chunk repair", storage.chunk_repair.tick),
-        # `put --level two` waits for the answers
-        "questions": partial(at_changes, catalog, "questions", storage.examiner.tick, 0.01),
-        "overflow": partial(at_changes, catalog, "overflow", storage.overflow.tick, 1.0),
-        "adoption": partial(at_changes, catalog, "adoption", lambda now: parts.commands.adopt_inherited(), 1.0),
-        "node drain": partial(periodically, catalog, "node drain", storage.drain.tick, 4.0),
-        "pins": partial(periodically, catalog, "pins", storage.kept_copies.tick, 8.0),
-        "popular copies": partial(
-            periodically, catalog, "popular copies", lambda now: storage.popular_copies.tick(), 60.0
-        ),
-        "storage tiers": partial(periodically, catalog, "storage tiers", lambda now: storage.tiers.tick(), 60.0),
-    }
+    yield parts.watch.run()
+    yield health.run()
+    yield at_changes(catalog, "rollback recovery", parts.rollback_recovery.tick, 0.25, 1.0)
+    yield at_changes(catalog, "hand back", parts.superseded_sender.tick, 0.25, 5.0)
+    yield at_changes(catalog, "snapshots", parts.snapshots.tick, 1.0, idle_seconds=30.0)
+    yield parts.writing.run()
+    yield storage.deletion.run()
+    yield at_changes(catalog, "copies", storage.copies.tick)
+    yield at_changes(catalog, "chunk repair", storage.chunk_repair.tick)
+    # `put --level two` waits for the answers
+    yield at_changes(catalog, "questions", storage.examiner.tick, 0.01)
+    yield at_changes(catalog, "overflow", storage.overflow.tick, 1.0)
+    yield at_changes(catalog, "adoption", lambda now: parts.commands.adopt_inherited(), 1.0)
+    yield periodically(catalog, "node drain", storage.drain.tick, 4.0)
+    yield periodically(catalog, "pins", storage.kept_copies.tick, 8.0)
+    yield periodically(catalog, "popular copies", lambda now: storage.popular_copies.tick(), 60.0)
+    yield periodically(catalog, "storage tiers", lambda now: storage.tiers.tick(), 60.0)
 
 
 async def _watch_home(home: HomeFolder, catalog: Catalog) -> None:
@@ -265,11 +237,6 @@ def _sources(parts: CoordinatorServices, server: RpcServer) -> Sources:
             make_dashboard_token(context.home)
     nodes = context.nodes
 
-    def not_ready() -> str:
-        if nodes.starting_log and not nodes.all():
-            return "the storage node has not started yet"
-        return ""
-
     async def access() -> Mapping[str, object]:
         sent = parts.storage.copies.sent.copy()
         document = await asyncio.to_thread(access_document, context.catalog, context.clock.wall(), sent)
@@ -278,7 +245,7 @@ def _sources(parts: CoordinatorServices, server: RpcServer) -> Sources:
     return Sources(
         # with the nodes' last answers: waiting for one that hangs takes longer than Prometheus waits for a scrape
         report=SharedReport(partial(parts.status.look, fresh=False), context.clock),
-        not_ready=not_ready,
+        not_ready=lambda: "the storage node has not started yet" if nodes.starting_log and not nodes.all() else "",
         token=lambda: dashboard_token(context.home),
         access=SharedReport(access, context.clock),
         now=context.clock.wall,
@@ -290,10 +257,3 @@ def _sources(parts: CoordinatorServices, server: RpcServer) -> Sources:
         ],
         calls=lambda: dict(server.answered),
     )
-
-
-def _ports_to_open(settings: CoordinatorSettings, calls: int, lane: str) -> list[int]:
-    """The ports for calls and data, and the storage node's, which is faster to read from than its coordinator."""
-    node_host, node_port = parse_host_port(settings.node_lane)
-    more = [node_port] if settings.storage_bytes and node_port and node_host != "127.0.0.1" else []
-    return [calls, parse_host_port(lane)[1], *more]

@@ -47,7 +47,7 @@ class Storage:
         clock = context.clock
         policy = NodePolicy(own_domain, context.home_keys.keys.signing_key.public_key(), tickets.policy_epoch)
         disks = disk_reader(context.home)
-        self.relay = RelayService(nodes, context.connections, policy, clock, self._awaits_node, disks)
+        self.relay = RelayService(nodes, coordinators.connections, policy, clock, self._awaits_node, disks)
         self.drain = NodeDrain(nodes, tickets, clock, context.observer, own_domain, context.home.note_draining)
         self.drain.resume(context.home.draining())
         self.tiers = NodeTiers(catalog, nodes, self.drain)
