@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import Any
 
 from collective.core.observe import SILENT
-from collective.web import HttpListener, Sources
+from collective.web import Sources, listen_http
 
 NOW = 1_800_000_000.0
 TB = 10**12
@@ -176,8 +176,5 @@ class Served:
     @asynccontextmanager
     async def open(self) -> AsyncIterator[str]:
         """Serve it; its address."""
-        listener = HttpListener(self.sources(), [], SILENT)
-        try:
-            yield f"http://{await listener.open('127.0.0.1:0')}"
-        finally:
-            await listener.close()
+        async with listen_http("127.0.0.1:0", self.sources(), [], SILENT) as address:
+            yield f"http://{address}"

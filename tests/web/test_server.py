@@ -16,7 +16,7 @@ from collective.core.errors import Conflict
 from collective.core.observe import SILENT
 from collective.daemon.coordinator.http_service import HttpService
 from collective.net.paths.choice import Path, PathView
-from collective.web import HttpListener, Sources
+from collective.web import Sources, listen_http
 from collective.web.server import is_own_name
 
 TOKEN = "the-token-of-the-link"
@@ -65,9 +65,8 @@ class World:
 @pytest.fixture
 async def served() -> AsyncIterator[tuple[World, str]]:
     world = World()
-    listener = HttpListener(world.sources(), ["nas.lan"], SILENT)
-    yield world, await listener.open("127.0.0.1:0")
-    await listener.close()
+    async with listen_http("127.0.0.1:0", world.sources(), ["nas.lan"], SILENT) as address:
+        yield world, address
 
 
 def read_samples(text: str) -> dict[tuple[str, ...], float]:
@@ -158,13 +157,14 @@ def test_own_names(host: str, own: bool) -> None:
     assert is_own_name(host, {"nas.lan"}) is own
 
 
-async def test_a_taken_port_is_told_and_disturbs_nobody(monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_taken_port_is_told_and_disturbs_nobody(
+    served: tuple[World, str], monkeypatch: pytest.MonkeyPatch
+) -> None:
     """By default the pages move to a free port; one that the owner named is a finding and tried again."""
-    world = World()
-    other = HttpListener(world.sources(), [], SILENT)
-    taken = await other.open("127.0.0.1:0")
+    world, taken = served
     with pytest.raises(Conflict):
-        await HttpListener(world.sources(), [], SILENT).open(taken)
+        async with listen_http(taken, world.sources(), [], SILENT):
+            pass
     monkeypatch.setattr("collective.daemon.coordinator.http_service.DEFAULT_HTTP", taken)
     default, named = HttpService(SILENT), HttpService(SILENT)
     tasks = [
@@ -182,7 +182,6 @@ async def test_a_taken_port_is_told_and_disturbs_nobody(monkeypatch: pytest.Monk
     for task in tasks:
         task.cancel()
     await asyncio.gather(*tasks, return_exceptions=True)
-    await other.close()
 
 
 def test_nothing_is_loaded_before_a_visitor_comes() -> None:

@@ -6,6 +6,7 @@ Metrics and dashboard have modules of their own, which add their routes here. Ev
 
 from __future__ import annotations
 
+import asyncio
 import ipaddress
 import socket
 from collections.abc import Set
@@ -23,16 +24,19 @@ STOP_SECONDS = 1.0  # that an answer under way may still take
 HOST_CHARACTERS_SHOWN = 100
 
 
-async def serve(listening: socket.socket, sources: Sources, names: Set[str]) -> web.AppRunner:
-    """Answer on a socket that listens, until the runner is cleaned up. `names`: as in `HttpListener`, in lower case."""
+async def serve(listening: socket.socket, sources: Sources, names: Set[str]) -> None:
+    """Answer on a socket that listens, until cancelled. `names`: as in `listen_http`, in lower case."""
     application = web.Application(middlewares=[_guarded(names)], client_max_size=REQUEST_BYTES)
     _add_probes(application, sources)
     add_metrics(application, sources)
     add_dashboard(application, sources)
     runner = web.AppRunner(application, access_log=None, shutdown_timeout=STOP_SECONDS)
     await runner.setup()
-    await web.SockSite(runner, listening).start()
-    return runner
+    try:
+        await web.SockSite(runner, listening).start()
+        await asyncio.Event().wait()
+    finally:
+        await runner.cleanup()
 
 
 def _guarded(names: Set[str]) -> Middleware:

@@ -10,7 +10,7 @@ from collective.core.errors import CollectiveError, Conflict
 from collective.core.observe import Observer
 from collective.health import Finding
 from collective.net.endpoints import join_host_port, parse_host_port
-from collective.web import DEFAULT_HTTP, HttpListener, Sources
+from collective.web import DEFAULT_HTTP, Sources, listen_http
 
 NO_HTTP = "none"
 AGAIN_SECONDS = 15.0  # a VPN's address may come up later than this process, another program may end
@@ -23,39 +23,29 @@ class HttpService:
     observer: Observer
     address: str = ""
     failed: str = field(default="", init=False)
-    _wanted: str = field(default="", init=False)
 
     async def run(self, place: str, names: Sequence[str], sources: Sources) -> None:
         """Serve at `place`; "": at the default one, or a free port when that is taken. Ends by cancellation."""
         if place == NO_HTTP:
             return
-        listener = HttpListener(sources, names, self.observer)
-        self._wanted = place or DEFAULT_HTTP
-        try:
-            while not self.address:
-                try:
-                    self.address = await self._open(listener, place)
+        wanted = trying = place or DEFAULT_HTTP
+        while True:
+            try:
+                async with listen_http(trying, sources, names, self.observer) as self.address:
+                    if trying == wanted:
+                        self.failed = ""
                     self.observer.info("http.listening", address=self.address)
-                except CollectiveError as error:
-                    if error.message != self.failed:  # said once, however often it is tried
-                        self.observer.warning("http.not_listening", reason=error.message)
-                    self.failed = error.message
-                    await asyncio.sleep(AGAIN_SECONDS)
-            await asyncio.Event().wait()
-        finally:
-            self.address = ""
-            await listener.close()
-
-    async def _open(self, listener: HttpListener, place: str) -> str:
-        try:
-            address = await listener.open(self._wanted)
-            self.failed = ""
-        except Conflict as error:
-            if place:
-                raise
-            self.failed = error.message
-            address = await listener.open(join_host_port(parse_host_port(DEFAULT_HTTP)[0], 0))
-        return address
+                    await asyncio.Event().wait()
+            except CollectiveError as error:
+                before, self.failed = self.failed, error.message
+                if isinstance(error, Conflict) and not place and trying == wanted:
+                    trying = join_host_port(parse_host_port(wanted)[0], 0)
+                    continue
+                if self.failed != before:  # said once, however often it is tried
+                    self.observer.warning("http.not_listening", reason=error.message)
+                await asyncio.sleep(AGAIN_SECONDS)
+            finally:
+                self.address = ""
 
     def findings(self) -> Iterator[Finding]:
         """A warning when nothing is served at the address that the owner chose; a note when another port than the
