@@ -111,7 +111,6 @@ async def run_mounter(home: Home, settings: MountSettings, clock: Clock, ready_d
 
 
 async def _open(home: Home, settings: MountSettings, clock: Clock, observer: Observer, stack: AsyncExitStack) -> _Parts:
-    watch = LoopWatch(clock, observer)
     side = await stack.enter_async_context(open_read_side(home, clock, observer, with_beginnings=True))
     if settings.cache_folder is not None:
         side.fetcher.cache = await stack.enter_async_context(
@@ -130,7 +129,7 @@ async def _open(home: Home, settings: MountSettings, clock: Clock, observer: Obs
         open_source, open_at_once, side.prefetch, partial(_may_read, side, clock), side.provider.ahead.note_opened
     )
     reader = ContentReader(sources, settings, observer)
-    parts = _Parts(home, settings, side, reader, watch, clock, observer)
+    parts = _Parts(home, settings, side, reader, LoopWatch(clock, observer), clock, observer)
     if not settings.read_only:
         writer, committer = await stack.enter_async_context(open_writer(home, side, reader, settings, clock, observer))
         parts.writer, parts.committer, parts.pauses = writer, committer, writer.journal.pauses
@@ -142,70 +141,49 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
     with without_trio():  # pyfuse3 is an expensive adapter that no other command loads
         from collective.mount.kernel.session import run_mount
 
+    home, side, settings, writer, observer = parts.home, parts.side, parts.settings, parts.writer, parts.observer
+    background: list[asyncio.Task[None]] = []
+
     async def report_ready() -> None:
         if parts.committer is not None:
             await parts.committer.first_try()
         is_ready()
-        notify_service_manager("READY=1", f"ready: the library is at {parts.settings.mountpoint}")
+        notify_service_manager("READY=1", f"ready: the library is at {settings.mountpoint}")
 
     def on_ready() -> None:
         with suppress(OSError):  # a full disk: it is written later
-            _write_record(record, _figures(parts, {}, {}))
-        background.append(group.create_task(kept_up(partial(_write_statistics, parts, record), parts.observer)))
+            _write_record(record, _figures(parts))
+        keep_up(partial(_write_statistics, parts, record))
         background.append(group.create_task(report_ready()))
 
-    media_servers = _media_servers(parts)
-    library = _library(parts, media_servers, stack)
+    def keep_up(work: Work) -> None:
+        background.append(group.create_task(kept_up(work, observer)))
+
+    servers = [server for server in home.media_servers() if server.mount in ("", str(settings.mountpoint))]
+    media = MediaServers(servers, settings, partial(Reader.open, home.database, side.reader.own_domain), observer)
+    names, preparation = _shown(side, settings, parts.clock, stack)
+    space = partial(_space, side) if writer is None else writer.space
+    library = Library(names, parts.reader.sources, _changes(side, media.changed), space, preparation)
     group = await stack.enter_async_context(asyncio.TaskGroup())
-    background = [group.create_task(kept_up(one, parts.observer)) for one in _background(parts, media_servers)]
-    if parts.committer is not None and parts.writer is not None:
-        background.append(group.create_task(parts.committer.run(parts.writer)))
+    keep_up(parts.watch.run)
+    keep_up(partial(stay_connected, side))
+    keep_up(partial(watch_addresses, side.paths.network_changed))
+    keep_up(partial(stay_renewed, side.credentials, side.trust, home.identity, parts.clock, observer))
+    if servers:
+        keep_up(media.run)
+    if parts.committer is not None and writer is not None:
+        keep_up(partial(parts.committer.run, writer))
     with until_stopped() as stop:
         serving = group.create_task(
-            run_mount(
-                library,
-                parts.settings,
-                parts.observer,
-                writer=parts.writer,
-                on_ready=on_ready,
-                reader=parts.reader,
-            ),
+            run_mount(library, settings, observer, writer=writer, on_ready=on_ready, reader=parts.reader)
         )
-        stopping = group.create_task(stop.wait())
-        await asyncio.wait({serving, stopping}, return_when=asyncio.FIRST_COMPLETED)
-        stopping.cancel()
+        serving.add_done_callback(lambda _: stop.set())
+        await stop.wait()
         serving.cancel()
         with suppress(asyncio.CancelledError):
             await serving
     for task in background:
         task.cancel()
-
-
-def _library(parts: _Parts, media_servers: MediaServers, stack: AsyncExitStack) -> Library:
-    """What the mount shows. Raises: as `_shown`."""
-    side = parts.side
-    names, preparation = _shown(side, parts.settings, parts.clock, stack)
-    space = partial(_space, side) if parts.writer is None else parts.writer.space
-    return Library(names, parts.reader.sources, _changes(side, media_servers.changed), space, preparation)
-
-
-def _media_servers(parts: _Parts) -> MediaServers:
-    """Those that are to hear of this mount's changes."""
-    home, settings = parts.home, parts.settings
-    servers = [server for server in home.media_servers() if server.mount in ("", str(settings.mountpoint))]
-    own_domain = parts.side.reader.own_domain
-    return MediaServers(servers, settings, lambda: Reader.open(home.database, own_domain), parts.observer)
-
-
-def _background(parts: _Parts, media_servers: MediaServers) -> list[Work]:
-    side = parts.side
-    work: list[Work] = [
-        parts.watch.run,
-        partial(stay_connected, side),
-        partial(watch_addresses, side.paths.network_changed),
-        partial(stay_renewed, side.credentials, side.trust, parts.home.identity, parts.clock, parts.observer),
-    ]
-    return [*work, media_servers.run] if media_servers.servers else work
 
 
 def _shown(
@@ -280,13 +258,12 @@ def _space(side: ReadSide) -> Space:
 
 async def _write_statistics(parts: _Parts, record: Path) -> None:
     """Keep what the mount did beside its pid, for `status` and the curious."""
-    fetcher, writer = parts.side.fetcher, parts.writer
     written: dict[str, object] = {}
     unchanged_looks, held = 0, (0, BOUND_SECONDS)
     while True:
-        is_idle = unchanged_looks >= IDLE_LOOKS and not (writer is not None and writer.journal.unsettled_count)
+        is_idle = unchanged_looks >= IDLE_LOOKS and not (parts.writer and parts.writer.journal.unsettled_count)
         await parts.pauses.next(STATISTICS_SECONDS, idle=is_idle)
-        figures = _figures(parts, fetcher.bytes_by_member(), parts.side.data_paths())
+        figures = _figures(parts)
         is_unchanged = all(written.get(name) == value for name, value in figures.items() if name != "loop")
         unchanged_looks = unchanged_looks + 1 if is_unchanged else 0
         # delays below the bound differ in every minute: no reason to write to an SD card or wake a disk
@@ -298,7 +275,7 @@ async def _write_statistics(parts: _Parts, record: Path) -> None:
                 written, held = figures, now_held
 
 
-def _figures(parts: _Parts, bytes_by_member: dict[str, int], paths: dict[str, str]) -> dict[str, object]:
+def _figures(parts: _Parts) -> dict[str, object]:
     settings, cache, writer = parts.settings, parts.side.fetcher.cache, parts.writer
     return {
         "directory": str(settings.mountpoint),
@@ -312,8 +289,8 @@ def _figures(parts: _Parts, bytes_by_member: dict[str, int], paths: dict[str, st
         },
         "reads": parts.reader.statistics.reads,
         "reads_from_memory": parts.reader.statistics.reads - parts.reader.statistics.waited,
-        "bytes_by_member": bytes_by_member,
-        "paths": paths,
+        "bytes_by_member": parts.side.fetcher.bytes_by_member(),
+        "paths": parts.side.data_paths(),
         "pending": writer.journal.unsettled_count if writer is not None else 0,
         "trouble": writer.trouble if writer is not None else "",
         "loop": holds_document(parts.watch.report()),
