@@ -51,6 +51,7 @@ def status_service(catalog: Catalog) -> StatusService:
         process_findings=tuple,
         answer_times=dict,
         started_at=catalog.writer.clock.monotonic(),
+        opened_files={},
         outdated=dict,
         words_checked=lambda: None,
         credentials=cast(Any, SimpleNamespace(ends=lambda: {"coordinator": catalog.writer.clock.wall() + 1e9})),

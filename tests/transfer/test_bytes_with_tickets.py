@@ -2,18 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
+from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
 from unittest.mock import AsyncMock
 
 import pytest
+from support.clocks import ManualClock
 from support.nodes import CLOCK, Parts
 
 from collective.catalog.permissions import Verdict
 from collective.core.errors import Corrupt
 from collective.core.layout import CHUNK_SIZE_BYTES, SEGMENT_BYTES, ChunkReference, encode_page
 from collective.core.observe import SILENT
-from collective.health.access_counts import AccessCounts
+from collective.daemon.audit_log import AuditLog, audited
 from collective.identity import ComponentKind
 from collective.net.methods import Caller
 from collective.transfer.api.federation import FederationService
@@ -107,7 +110,7 @@ async def test_first_bytes_are_asked_of_homes_that_are_far(monkeypatch: pytest.M
 
 
 @pytest.mark.parametrize("is_mount", [True, False])
-async def test_a_distant_home_counts_no_prefetched_file_as_opened(is_mount: bool) -> None:
+async def test_a_distant_home_counts_no_prefetched_file_as_opened(is_mount: bool, tmp_path: Path) -> None:
     async def answer(caller: Caller, request: object) -> control_pb2.OpenVersionReply:
         return control_pb2.OpenVersionReply()
 
@@ -117,8 +120,8 @@ async def test_a_distant_home_counts_no_prefetched_file_as_opened(is_mount: bool
     async def report(domain: str, request: object) -> None:
         await counted["OpenVersions"](Caller(None), request)
 
-    counts = AccessCounts()
-    counted = counts.counted({"OpenVersion": answer, "OpenVersions": answer}, ALICE)
+    log = AuditLog(tmp_path, ManualClock())
+    counted = audited({"OpenVersion": answer, "OpenVersions": answer}, log, ALICE, lambda *_: "")
     connection = SimpleNamespace(round_trip_seconds=1.0, answers=lambda number: True)
     coordinators = SimpleNamespace(call=call, connections=SimpleNamespace(opened=lambda address: connection))
     provider = RpcTicketProvider(coordinators, with_beginnings=is_mount)
@@ -129,7 +132,8 @@ async def test_a_distant_home_counts_no_prefetched_file_as_opened(is_mount: bool
     if is_mount:
         provider.ahead.note_opened(b"s", b"1")
     await provider.ahead.close()
-    assert counts.by_member(b"s") == {ALICE: 1 if is_mount else 3}
+    await asyncio.sleep(0)  # files are counted after the answer
+    assert log.opened_files == {(b"s", ALICE): 1 if is_mount else 3}
 
 
 async def test_a_home_with_a_slow_disk_is_not_far(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -16,7 +16,6 @@ from collective.core.errors import NotFound, Refused, Unreachable
 from collective.core.layout import CHUNK_SIZE_BYTES, SEGMENT_BYTES, ChunkReference, encode_page
 from collective.core.observe import SILENT
 from collective.daemon.audit_log import AuditLog, audited
-from collective.health.access_counts import AccessCounts
 from collective.identity import ComponentKind
 from collective.net.methods import Caller
 from collective.transfer.api.federation import AHEAD_BYTES, VERSIONS_REPORTED, FederationService
@@ -194,18 +193,18 @@ async def test_films_are_as_many_as_their_lists_of_chunks_allow() -> None:
 
 async def test_the_owner_sees_who_opened_what(tmp_path: Path) -> None:
     """Files that were prepared are no opened ones; those that a mount reports are."""
-    log, counts = AuditLog(tmp_path, CLOCK), AccessCounts()
+    log = AuditLog(tmp_path, CLOCK)
     answers: Any = service(may=True)
     handlers = audited(
-        counts.counted({"OpenVersions": answers.open_versions}, ALICE),
+        {"OpenVersions": answers.open_versions},
         log,
         ALICE,
         lambda store, version: f"/media/{version.decode()}" if version else "/media",
     )
     await handlers["OpenVersions"](caller(), control_pb2.OpenVersionsRequest(store_id=STORE, version_ids=[b"1", b"2"]))
-    assert counts.by_member(STORE) == {}
+    assert log.opened_files == {}
     await handlers["OpenVersions"](caller(), control_pb2.OpenVersionsRequest(store_id=STORE, opened=[b"2"]))
-    assert counts.by_member(STORE) == {"carol.media.collective": 1}
+    assert log.opened_files == {(STORE, "carol.media.collective"): 1}
     lines = (tmp_path / "audit.jsonl").read_text().splitlines()
     assert ["files.prepared" in lines[0], "file.opened" in lines[1], len(lines)] == [True, True, 2]
     assert '"path": "/media/2"' in lines[1]

@@ -13,6 +13,7 @@ import json
 import math
 import os
 import time
+from collections import Counter
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -70,13 +71,14 @@ class AuditLog:
     folder: Path
     clock: Clock
     observer: Observer = SILENT
+    # (DataStore, member) -> files since the start, this home's too. A film that is watched counts every ten minutes.
+    opened_files: Counter[tuple[bytes, str]] = field(default_factory=Counter)
     _previous: str = ""
     _unwritten: bytes = b""
     _dropped: int = 0
     _opened: dict[tuple[str, bytes], float] = field(default_factory=lambda: BoundedMap(REMEMBERED))
-    _refused: dict[tuple[str, bytes], tuple[float, int]] = field(
-        default_factory=dict
-    )  # (who, DataStore) -> since, more
+    # (who, DataStore) -> since, more
+    _refused: dict[tuple[str, bytes], tuple[float, int]] = field(default_factory=dict)
 
     def __post_init__(self) -> None:
         lines = self._path.read_bytes().splitlines(keepends=True) if self._path.exists() else []
@@ -189,7 +191,7 @@ class AuditLog:
 def audited(
     handlers: Mapping[str, Handler], log: AuditLog, own: str, path_of: Callable[[bytes, bytes], str]
 ) -> Mapping[str, Handler]:
-    """The same handlers, with administrative changes and other members' reads noted.
+    """The same handlers, with administrative changes and other members' reads noted, and all reads counted.
 
     `own` is this member's domain; `path_of` tells what (store, version) is called.
     """
@@ -217,7 +219,7 @@ class _Auditor:
         about = {field.name: _plain(value) for field, value in fields if field.name in SHOWN_FIELDS}
         if "path" in about:
             about["path"] = str(about["path"]).removesuffix(f"@{self.own}")
-        by = str(caller.identity.address) if caller.identity is not None else f"coord@{self.own}"
+        by, _ = self._who(caller)
         try:
             reply = await handler(caller, request)
         except CollectiveError as error:
@@ -232,32 +234,35 @@ class _Auditor:
 
     async def open_version(self, handler: Handler, caller: Caller, request: control_pb2.OpenVersionRequest) -> Any:
         """The reader's first byte does not wait for the line about it."""
-        if caller.identity is None or caller.identity.member_domain == self.own:
-            return await handler(caller, request)
-        who, loop = str(caller.identity.address), asyncio.get_running_loop()
+        (who, member), loop = self._who(caller), asyncio.get_running_loop()
         try:
             reply = await handler(caller, request)
         except CollectiveError as error:  # what is merely not here was not refused
-            if isinstance(error, Refused) or getattr(error, "was_refused", False):
+            if member != self.own and (isinstance(error, Refused) or getattr(error, "was_refused", False)):
                 loop.call_soon(self._note_refused, who, request.store_id, request.version_id)
             raise
-        if request.is_prefetch:
-            loop.call_soon(self._note_prepared, who, request.store_id, 1)
-        else:
-            loop.call_soon(self.log.note_opened, who, [request.version_id], partial(self.path_of, request.store_id))
+        opened = [] if request.is_prefetch else [request.version_id]
+        loop.call_soon(self._note_opened, caller, request.store_id, opened, int(request.is_prefetch))
         return reply
 
     async def open_versions(self, handler: Handler, caller: Caller, request: control_pb2.OpenVersionsRequest) -> Any:
         reply = await handler(caller, request)
-        if caller.identity is not None and caller.identity.member_domain != self.own:
-            who, describe = str(caller.identity.address), partial(self.path_of, request.store_id)
-            self.log.note_opened(who, request.opened, describe)
-            if request.version_ids:
-                self._note_prepared(who, request.store_id, len(request.version_ids))
+        self._note_opened(caller, request.store_id, request.opened, len(request.version_ids))
         return reply
 
-    def _note_prepared(self, who: str, store_id: bytes, files: int) -> None:
-        self.log.note("files.prepared", by=who, path=self.path_of(store_id, b""), files=files)
+    def _who(self, caller: Caller) -> tuple[str, str]:
+        """(address, member domain); commands on this machine have no certificate."""
+        identity = caller.identity
+        return (str(identity.address), identity.member_domain) if identity else (f"coord@{self.own}", self.own)
+
+    def _note_opened(self, caller: Caller, store_id: bytes, opened: Sequence[bytes], prepared: int) -> None:
+        who, member = self._who(caller)
+        if opened:
+            self.log.opened_files[store_id, member] += len(opened)  # the handler has checked that both are real
+        if member != self.own:
+            self.log.note_opened(who, opened, partial(self.path_of, store_id))
+            if prepared:
+                self.log.note("files.prepared", by=who, path=self.path_of(store_id, b""), files=prepared)
 
     def _note_refused(self, who: str, store_id: bytes, version_id: bytes) -> None:
         if self.log.note_refused(who, store_id, partial(self.path_of, store_id, version_id)):

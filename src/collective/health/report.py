@@ -5,14 +5,13 @@ from __future__ import annotations
 import asyncio
 import json
 from collections.abc import Callable, Iterable, Mapping, Sequence, Set
-from dataclasses import dataclass, field
+from dataclasses import dataclass
 from typing import Any
 
 from collective.catalog import Catalog
 from collective.catalog.key_backups import homes_with_backup
 from collective.catalog.proofs import failed_members
 from collective.catalog.retention.overflow import Elsewhere, elsewhere
-from collective.health.access_counts import AccessCounts
 from collective.health.component_findings import (
     certificate_findings,
     checking_findings,
@@ -84,7 +83,7 @@ class StatusService:
     outdated: Callable[[], Mapping[str, float]]  # as `authority_findings` takes them
     words_checked: Callable[[], float | None]  # when the owner last typed the recovery words
     started_at: float  # monotonic seconds
-    access: AccessCounts = field(default_factory=AccessCounts)
+    opened_files: Mapping[tuple[bytes, str], int]  # by DataStore and member
 
     async def status(self, caller: Caller, request: control_pb2.StatusRequest) -> control_pb2.StatusReply:
         """The report as one JSON document."""
@@ -237,7 +236,7 @@ class StatusService:
         self, safety: StoreSafety, unchecked: Mapping[bytes, int], moved_out: Mapping[bytes, Elsewhere]
     ) -> dict[str, object]:
         """`unchecked`: copies of this home that were not compared with its disks since the start."""
-        store = safety.store
+        store, opened = safety.store, sorted(self.opened_files.items())
         being_checked, moved = unchecked.get(store.feed_id, 0), moved_out.get(store.feed_id, Elsewhere(0, 0))
         return {
             "id": store.feed_id.hex(),
@@ -262,7 +261,7 @@ class StatusService:
             "copies_by_member": safety.copies_by_member,
             "moved_files": moved.files,
             "moved_bytes": moved.size_bytes,
-            "opened_by_member": self.access.by_member(store.feed_id),
+            "opened_by_member": {member: files for (store_id, member), files in opened if store_id == store.feed_id},
             "backup_at": safety.backup_at,
             "backup_within_seconds": safety.backup_within_seconds,
         }

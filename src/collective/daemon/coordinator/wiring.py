@@ -155,7 +155,7 @@ class CoordinatorServices:
             except CollectiveError:
                 return ""
 
-        return audited(self.status.access.counted(handlers, own), self.audit, own, path_of)
+        return audited(handlers, self.audit, own, path_of)
 
     def data_handlers(self, handlers: Mapping[str, Handler]) -> Mapping[int, DataHandler]:
         """What is answered over data connections; some of it by the same handlers as gRPC."""
@@ -253,5 +253,6 @@ class CoordinatorServices:
             answer_times=self.gossip.answer_times.copy,
             credentials=context.home_keys.coordinator,
             outdated=lambda: self.handshakes.outdated,
+            opened_files=self.audit.opened_files,
             words_checked=context.home.words_checked,
         )
