@@ -64,3 +64,12 @@ def test_a_token_that_cannot_be_sent_is_not_shown(tmp_path: Path) -> None:
             media_servers.tell(server, ["/films"])
     assert "SECRET" not in str(raised.value)
     assert raised.value.__suppress_context__
+
+
+@pytest.mark.parametrize(
+    ("named", "is_told"), [("library", True), ("library/", True), ("link", True), ("other", False)]
+)
+def test_a_server_hears_of_its_mount_however_that_is_written(tmp_path: Path, named: str, is_told: bool) -> None:
+    (tmp_path / "link").symlink_to("library")
+    server = MediaServerConfig(type="plex", url="http://127.0.0.1:32400", mount=f"{tmp_path}/{named}")
+    assert media_servers.reads_mount(server, tmp_path.resolve() / "library") is is_told

@@ -16,7 +16,7 @@ from concurrent.futures import Future, ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from pathlib import PurePosixPath
+from pathlib import Path, PurePosixPath
 from typing import TypeVar
 from urllib.parse import urlencode
 
@@ -27,7 +27,7 @@ from collective.core.observe import Observer
 from collective.core.tasks import is_set_within
 from collective.daemon.config_notify import MediaServerConfig
 from collective.daemon.web_requests import WebAnswer, call_web, read_secret
-from collective.mount import MountSettings
+from collective.mount import MountSettings, real_directory
 
 QUIET_SECONDS = 5.0
 MOST_SECONDS = 60.0
@@ -104,6 +104,11 @@ class MediaServers:
             return folders
         self.observer.info("notify.told", server=server.type, folders=len(paths))
         return set()
+
+
+def reads_mount(server: MediaServerConfig, mountpoint: Path) -> bool:
+    """Whether it is to hear of changes in this `real_directory`."""
+    return not server.mount or real_directory(Path(server.mount)) == mountpoint
 
 
 def _without_waiting(work: Callable[[], T]) -> asyncio.Future[T]:

@@ -31,7 +31,7 @@ from collective.daemon.home import Home
 from collective.daemon.library_client import ReadSide, dial_own_coordinator, open_read_side, stay_connected
 from collective.daemon.mount.coordinator_client import CoordinatorClient
 from collective.daemon.mount.journal_upload import open_log, open_writer
-from collective.daemon.mount.media_servers import MediaServers
+from collective.daemon.mount.media_servers import MediaServers, reads_mount
 from collective.daemon.own_addresses import watch_addresses
 from collective.daemon.runtime import first_error, until_stopped
 from collective.daemon.service_manager import notify_service_manager
@@ -159,7 +159,7 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
     def keep_up(work: Work) -> None:
         background.append(group.create_task(kept_up(work, observer)))
 
-    servers = [server for server in home.media_servers() if server.mount in ("", str(settings.mountpoint))]
+    servers = [server for server in home.media_servers() if reads_mount(server, settings.mountpoint)]
     media = MediaServers(servers, settings, partial(Reader.open, home.database, side.reader.own_domain), observer)
     names, preparation = _shown(side, settings, parts.clock, stack)
     space = partial(_space, side) if writer is None else writer.space
