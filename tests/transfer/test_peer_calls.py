@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+from collections import Counter
 from collections.abc import Sequence
 from types import SimpleNamespace
 from typing import Any, cast
+from unittest.mock import AsyncMock
 
 import pytest
 from support.clocks import ManualClock
@@ -44,7 +46,8 @@ class Owner:
         self.looks = 0
         self.connection_fails: CollectiveError | None = None
         self.is_of_today, self.port_is_closed, self.opens_at = True, False, ""
-        self.handlers = data_calls({"Submit": for_member(self.receive)})
+        self.answered = Counter[tuple[str, str]]()
+        self.handlers = data_calls({"Submit": for_member(self.receive)}, self.answered)
         self.caller = cast(
             DataCaller,
             SimpleNamespace(
@@ -195,3 +198,12 @@ async def test_who_has_no_right_is_told_so_at_once() -> None:
         await owner.submit()
     assert owner.asked == ["lane"]
     await owner.pool.close()
+
+
+async def test_calls_over_data_connections_are_counted_for_the_metrics() -> None:
+    owner = Owner(is_current=True)
+    assert await owner.submit() == "lane"
+    owner.handlers = data_calls({"Submit": AsyncMock(side_effect=Refused("no right"))}, owner.answered)
+    with pytest.raises(Refused):
+        await owner.submit()
+    assert owner.answered == {("Submit", "ok"): 1, ("Submit", "refused"): 1}

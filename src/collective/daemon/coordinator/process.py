@@ -62,7 +62,7 @@ async def run_coordinator(
         server = DataServer(
             context.home_keys.coordinator,
             context.trust,
-            parts.data_handlers(handlers),
+            parts.data_handlers(handlers, grpc_server.answered),
             clock=clock,
             observer=observer,
             guests=guests,

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Callable, Mapping
 from functools import cached_property
 
@@ -157,16 +158,17 @@ class CoordinatorServices:
 
         return audited(handlers, self.audit, own, path_of)
 
-    def data_handlers(self, handlers: Mapping[str, Handler]) -> Mapping[int, DataHandler]:
+    def data_handlers(
+        self, handlers: Mapping[str, Handler], counts: Counter[tuple[str, str]]
+    ) -> Mapping[int, DataHandler]:
         """What is answered over data connections; some of it by the same handlers as gRPC."""
-        waiting, own = self.inbound.waiting.handlers(), self.context.own.member_domain
         answered = {
             **self.writing.handlers(self.storage.note_read),
             **relay_handlers(self.storage.relay),
-            **data_calls(handlers),
-            **waiting,
+            **data_calls(handlers, counts),
+            **self.inbound.waiting.handlers(),
         }
-        return guarded(answered, COORDINATOR_DATA, own)
+        return guarded(answered, COORDINATOR_DATA, self.context.own.member_domain)
 
     def maintenance(self) -> Maintenance:
         """The periodic upkeep. It places copies again that lie at homes which were silent for as long as the
