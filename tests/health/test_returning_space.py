@@ -21,7 +21,7 @@ def test_a_quota_full_of_earlier_versions_is_reported_with_what_helps(tmp_path: 
         alice.writer, control_pb2.CreateDataStoreRequest(path=b"/old films", limits=limits)
     ).feed_id
     endings = [Ending(store, 500, 60.0)]
-    space = ReturningSpace(alice, lambda: Outlook(tuple(endings), 0, 0), federation.clock)
+    space = ReturningSpace(alice, lambda: Outlook(tuple(endings), 0, 0))
     assert list(space.findings()) == []
     endings.append(Ending(store, 600, 90.0))
     federation.clock.advance(60)

@@ -39,7 +39,6 @@ def status_service(catalog: Catalog) -> StatusService:
         peers=dict,
         copies=nothing,
         chunk_repair=nothing,
-        own=cast(Any, own),
         relayed_bytes=lambda: 0,
         pledge=lambda: 0,
         returning=cast(Any, SimpleNamespace(document=dict, findings=tuple)),
@@ -54,5 +53,7 @@ def status_service(catalog: Catalog) -> StatusService:
         opened_files={},
         outdated=dict,
         words_checked=lambda: None,
-        credentials=cast(Any, SimpleNamespace(ends=lambda: {"coordinator": catalog.writer.clock.wall() + 1e9})),
+        credentials=cast(
+            Any, SimpleNamespace(identity=own, ends=lambda: {"coordinator": catalog.writer.clock.wall() + 1e9})
+        ),
     )

@@ -64,8 +64,7 @@ async def run_node(
     trust.add_member(credentials.member_ca)
     store = await _open_store(home, settings, credentials, clock)
     policy = NodePolicy(member_domain=own.member_domain)
-    paths = Paths(clock)
-    dial = Dialer(credentials, trust, paths, clock)
+    dial = Dialer(credentials, trust, Paths(clock), clock)
 
     watch = LoopWatch(clock, observer)
     service = NodeService(

@@ -68,7 +68,6 @@ class Registration:
     async def keep(self, request: control_pb2.RegisterNodeRequest, places: Places, host: str, port: int) -> None:
         """Register now and then, for ever. `host` and `port` are where the node listens."""
         coordinator = FederatedAddress("coord", self.credentials.identity.member_domain)
-
         registered, since, asked = False, self.clock.monotonic(), -math.inf
         while True:
             known = await places()

@@ -127,16 +127,11 @@ class RouterPorts:
         for opened in self._opened.values():
             if (address := opened[0].external_address) and not is_public(address):
                 problems.append(f"the router's own address is {address}: it stands behind another router")
-        self._note(
-            "" if any(self.endpoints()) else "; ".join(problems) or "no member reported this home's public address"
-        )
+        problem = "" if self.endpoints() else "; ".join(problems) or "no member reported this home's public address"
+        if problem not in ("", self.problem):
+            self.observer.info("router.no_ports", reason=problem)
+        self.problem = problem
         self._look()
-
-    def _note(self, problem: str) -> None:
-        if problem != self.problem:
-            self.problem = problem
-            if problem:
-                self.observer.info("router.no_ports", reason=problem)
 
     def _look(self) -> None:
         """Tell when others need other addresses."""
@@ -201,10 +196,6 @@ async def _ask_by_upnp(gateway: Gateway, wanted: Mapping[int, int], lifetime_sec
         raise Unreachable("the router does not answer to UPnP in time") from None
     except OSError as error:
         raise Unreachable(f"cannot start a process: {error}") from error
-    return _told_by_upnp(out)
-
-
-def _told_by_upnp(out: bytes) -> list[OpenedPort]:
     try:
         reported = json.loads(out[:MAX_UPNP_ANSWER_BYTES])
         if reason := reported.get("error"):

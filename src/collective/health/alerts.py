@@ -79,7 +79,13 @@ class AlertBook:
             else:
                 del self.problems[name]
         self._silent_seconds = max(0.0, self._silent_seconds - elapsed_seconds)
-        return self._due(after_seconds) if not self._silent_seconds else Due((), ())
+        if self._silent_seconds:
+            return Due((), ())
+        unsent = [each for each in self.problems.values() if not each.told and not each.gone_seconds]
+        return Due(
+            new=tuple(each.finding for each in unsent if each.lasted_seconds >= after_seconds),
+            over=tuple(each.finding for each in self.problems.values() if each.gone_seconds >= after_seconds),
+        )
 
     def accepted(self, due: Due) -> None:
         """The message arrived."""
@@ -94,13 +100,6 @@ class AlertBook:
     def failed(self) -> None:
         """It did not; all of it is due again later."""
         self._silent_seconds = self._pause.next()
-
-    def _due(self, after_seconds: float) -> Due:
-        unsent = [each for each in self.problems.values() if not each.told and not each.gone_seconds]
-        return Due(
-            new=tuple(each.finding for each in unsent if each.lasted_seconds >= after_seconds),
-            over=tuple(each.finding for each in self.problems.values() if each.gone_seconds >= after_seconds),
-        )
 
     def to_document(self) -> list[dict[str, Any]]:
         """As JSON takes it."""

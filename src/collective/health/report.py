@@ -46,7 +46,7 @@ from collective.health.store_safety import (
     object_store_fails,
     reach_of,
 )
-from collective.identity import Credentials, PeerIdentity
+from collective.identity import Credentials
 from collective.net.methods import Caller
 from collective.transfer.feeds.gossip_view import PeerState
 from collective.transfer.nodes.absent_nodes import absent_nodes, unregistered_nodes
@@ -68,7 +68,6 @@ class StatusService:
     peers: Callable[[], Mapping[str, PeerState]]
     copies: ReplicaSender
     chunk_repair: ChunkRepair
-    own: PeerIdentity
     relayed_bytes: Callable[[], int]
     pledge: Callable[[], int]
     returning: ReturningSpace
@@ -134,8 +133,8 @@ class StatusService:
             "copies_being_checked": sum(unchecked.values()),
             "findings": [vars(finding) for finding in findings],
             "notes": [vars(note) for note in notes],
-            "address": str(self.own.address),
-            "federation": self.own.federation_domain,
+            "address": str(self.credentials.identity.address),
+            "federation": self.credentials.identity.federation_domain,
             "doubt": unverified_document(writer),
             "nodes": [self._node(node) for node in nodes],
             "object_store_errors": any(map(object_store_fails, nodes)),
@@ -169,7 +168,7 @@ class StatusService:
         of it are off. `of_others`: addresses of silent nodes by member."""
         asleep = self.sleepers.union(*(names for domain, names in of_others.items() if domain in self.sleepers))
         own = [str(node.address) for node in nodes if node.status is None]
-        silent = {**of_others, self.own.member_domain: own + absent_nodes(self.catalog.reader, nodes)}
+        silent = {**of_others, self.catalog.own_domain: own + absent_nodes(self.catalog.reader, nodes)}
         return asleep.union(domain for domain, names in silent.items() if names and asleep.issuperset(names))
 
     # ------------------------------------------------------------ parts of the document
@@ -269,7 +268,7 @@ class StatusService:
     # ------------------------------------------------------------ findings
 
     def _store_findings(self, own_stores: Iterable[StoreSafety], peers: Mapping[str, PeerState]) -> Iterable[Finding]:
-        is_refused = bool(who_replaced(self.own.member_domain, peers))  # then it is not the others who are away
+        is_refused = bool(who_replaced(self.catalog.own_domain, peers))  # then it is not the others who are away
         silent = set() if is_refused else {domain for domain, state in peers.items() if not state.connected}
         homes = len(self.catalog.reader.active_members())
         for safety in own_stores:

@@ -12,7 +12,6 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.hosted import hosted_here
 from collective.catalog.queries.copy_totals import copy_totals
 from collective.core.address import member_identity
-from collective.core.clock import Clock
 from collective.core.sizes import format_size
 from collective.health.finding import Finding
 from collective.transfer.deletion.rounds import Outlook
@@ -28,14 +27,13 @@ class ReturningSpace:
 
     catalog: Catalog
     outlook: Callable[[], Outlook]
-    clock: Clock
     _known: tuple[float, Outlook] | None = None  # until when it is good, and what it is
 
     def _look(self) -> Outlook:
-        now = self.clock.monotonic()
+        now = self.catalog.clock.monotonic()
         if self._known is None or now > self._known[0]:
             outlook = self.outlook()
-            took = self.clock.monotonic() - now
+            took = self.catalog.clock.monotonic() - now
             self._known = now + LOOK_SECONDS + WORK_SHARE * took, outlook
         return self._known[1]
 

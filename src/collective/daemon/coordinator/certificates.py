@@ -127,7 +127,8 @@ class Certificates:
         """Say in the root feed what the root signed again."""
         own_domain, operations = self.catalog.own_domain, list[feed_pb2.SuccessorRoot | feed_pb2.AdmitMember]()
         der = root.certificate.public_bytes(Encoding.DER)
-        if der != (self.catalog.reader.root_state().certificate or self._first_root()):
+        first = self.catalog.writer.applier.root_certificate.public_bytes(Encoding.DER)
+        if der != (self.catalog.reader.root_state().certificate or first):
             operations.append(feed_pb2.SuccessorRoot(certificate=der))
         for member in self.catalog.reader.members():
             known = member.ca_certificate
@@ -144,9 +145,6 @@ class Certificates:
                 operations.append(admission)
         if operations:
             self.catalog.writer.publish_root(*operations)
-
-    def _first_root(self) -> bytes:
-        return self.catalog.writer.applier.root_certificate.public_bytes(Encoding.DER)
 
     async def _ask(self, domain: str, endpoints: Iterable[feed_pb2.Endpoint]) -> None:
         places = [parse_host_port(end.lane) for end in endpoints if end.lane and not is_indirect(end)]

@@ -98,16 +98,33 @@ class CoordinatorServices:
     def handlers(self) -> Mapping[str, Handler]:
         """What answers other members, own components and the owner's commands, by method; `net/methods` says who may
         call it."""
-        context, writing = self.context, self.writing
+        context, writing, inbound, commands = self.context, self.writing, self.inbound, self.commands
         catalog, address, own = context.catalog, context.own.address, context.own.member_domain
-        federation = self._federation()
+        federation = FederationService(
+            catalog=context.catalog,
+            nodes=context.nodes,
+            tickets=context.tickets,
+            signing_certificate=context.home_keys.keys.signing_certificate,
+            renew=lambda certificate: next_certificate(context.home.identity, certificate, context.clock.wall()),
+            credentials=context.home_keys.coordinator,
+            endpoints=context.endpoints,
+            read_chunks=self.storage.relay.read_chunks,
+            reached_at=self.inbound.reached_at,
+        )
         copies = ReplicaReceiver(catalog, context.nodes, context.tickets, context.pledge, context.guard)
         paths = PathChangeService(
             catalog, writing.submit, writing.numbers, writing.uploads, address, refusals=self.refusals
         )
-        commands = self.commands
         grants = GrantService(catalog, context.coordinators, address)
-        reach = self._reach()
+        reach = ReachService(
+            context.dial,
+            context.book,
+            context.coordinators,
+            inbound.places,
+            context.clock,
+            router_problem=lambda: inbound.router.problem if inbound.router.ports else None,
+            own=lambda: context.endpoints,
+        )
         path_report = PathReportService(context.coordinators, context.dial)
         handlers: dict[str, Handler] = {
             "PeerConnect": self.handshakes.answer,
@@ -194,32 +211,6 @@ class CoordinatorServices:
         self.audit.close()
         await self.context.close()
 
-    def _federation(self) -> FederationService:
-        context = self.context
-        return FederationService(
-            catalog=context.catalog,
-            nodes=context.nodes,
-            tickets=context.tickets,
-            signing_certificate=context.home_keys.keys.signing_certificate,
-            renew=lambda certificate: next_certificate(context.home.identity, certificate, context.clock.wall()),
-            credentials=context.home_keys.coordinator,
-            endpoints=context.endpoints,
-            read_chunks=self.storage.relay.read_chunks,
-            reached_at=self.inbound.reached_at,
-        )
-
-    def _reach(self) -> ReachService:
-        context, inbound = self.context, self.inbound
-        return ReachService(
-            context.dial,
-            context.book,
-            context.coordinators,
-            inbound.places,
-            context.clock,
-            router_problem=lambda: inbound.router.problem if inbound.router.ports else None,
-            own=lambda: context.endpoints,
-        )
-
     @cached_property
     def status(self) -> StatusService:
         """The report on this home."""
@@ -231,10 +222,9 @@ class CoordinatorServices:
             peers=self.gossip.states,
             copies=self.storage.copies,
             chunk_repair=self.storage.chunk_repair,
-            own=own,
             relayed_bytes=lambda: self.storage.relay.relayed_bytes,
             pledge=context.pledge,
-            returning=ReturningSpace(context.catalog, self.storage.deletion.outlook, context.clock),
+            returning=ReturningSpace(context.catalog, self.storage.deletion.outlook),
             loop=self.watch.report,
             journals=lambda: read_unsent(context.home.mounts),
             http_address=lambda: self.http.address,
