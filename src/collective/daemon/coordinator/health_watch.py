@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
@@ -46,8 +46,7 @@ class AlertService:
     books: dict[str, AlertBook]
     after_seconds: float
     observer: Observer
-    _failed: dict[str, str] = field(default_factory=dict)
-    _missed: dict[str, str] = field(default_factory=dict)  # whom the last accepted message did not reach
+    _problems: dict[str, Finding] = field(default_factory=dict)  # by sender: what went wrong with its last message
 
     def __post_init__(self) -> None:
         names = {sender.name for sender in self.senders}
@@ -71,34 +70,23 @@ class AlertService:
             missed = await asyncio.to_thread(sender.send, write_alert(self.home, due))
         except CollectiveError as error:
             book.failed()
-            self._failed[sender.name] = error.message
+            what = f"alerts do not arrive ({sender.name}): {error.message}"
+            mend = "collective alerts test tries it; they are sent again"
+            self._problems[sender.name] = Finding("warning", what, mend, "alerts-failed", sender.name)
             self.observer.error("alerts.failed", to=sender.name, reason=error.message)
             return False
         book.accepted(due)
-        self._failed.pop(sender.name, None)
-        self._missed[sender.name] = missed
+        self._problems.pop(sender.name, None)
+        if missed:
+            what = f"alerts do not reach everybody ({sender.name}): {missed}"
+            mend = "correct the addresses; collective alerts test tries them"
+            self._problems[sender.name] = Finding("warning", what, mend, "alerts-missed", sender.name)
         self.observer.info("alerts.sent", to=sender.name, new=len(due.new), over=len(due.over), missed=missed)
         return True
 
-    def findings(self) -> Iterator[Finding]:
+    def findings(self) -> list[Finding]:
         """Ways of sending that fail."""
-        for name, reason in self._failed.items():
-            yield Finding(
-                "warning",
-                f"alerts do not arrive ({name}): {reason}",
-                "collective alerts test tries it; they are sent again",
-                "alerts-failed",
-                name,
-            )
-        for name, reason in self._missed.items():
-            if reason and name not in self._failed:
-                yield Finding(
-                    "warning",
-                    f"alerts do not reach everybody ({name}): {reason}",
-                    "correct the addresses; collective alerts test tries them",
-                    "alerts-missed",
-                    name,
-                )
+        return list(self._problems.values())
 
 
 @dataclass(frozen=True)
