@@ -71,7 +71,7 @@ class View:
         self.store = store
         tree = 0 if store.is_deleted else store.store_number  # a deleted one has no folder to write in
         self.tables = InodeTables(reader.database, tree, reader.head(store.feed_id).seq + 1, 0)
-        self.node, self.place = self.tables.row, self.tables.place
+        self.node, self.place = self.tables.find, self.tables.place
         namespace = reader.tree.committed().namespace
         self._nested, self._roots = namespace.children, namespace.roots
 

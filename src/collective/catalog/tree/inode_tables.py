@@ -14,12 +14,12 @@ import stat
 from collections import defaultdict
 from collections.abc import Sequence
 from dataclasses import dataclass, fields
-from itertools import chain
-from operator import attrgetter
+from itertools import chain, groupby
+from operator import attrgetter, itemgetter
 from typing import Any
 
 from collective.catalog.database.connection import Database
-from collective.catalog.tree.operations import ROOT_NUMBER, Attributes, Inode, StoredContent, apply_operation, bounded
+from collective.catalog.tree.operations import ROOT_NUMBER, Attributes, apply_operation, bounded
 from collective.wire import feed_pb2
 
 # A change's place in its store: seq of the entry times this, plus its place in the entry (at most 1,024 operations).
@@ -119,8 +119,8 @@ class InodeTables:
     def write(self) -> None:
         """Store what the operations changed."""
         with self._database.change() as connection:
-            for statement, values in self._statements:
-                connection.execute(statement, values)
+            for statement, alike in groupby(self._statements, itemgetter(0)):
+                connection.executemany(statement, map(itemgetter(1), alike))
             for statement, rows in ((_INSERT, self._created), (_UPDATE, self._changed)):
                 connection.executemany(statement, [(self._store, *_values(row)) for row in rows.values()])
 
@@ -130,16 +130,12 @@ class InodeTables:
 
     # ------------------------------------------------------------ reading
 
-    def row(self, number: int) -> InodeRow | None:
+    def find(self, number: int) -> InodeRow | None:
         """Later operations change it in place."""
         if number not in self._inodes:
             found = self._database.row(_SELECT, self._store, number) if number <= self._highest else None
             self._inodes[number] = InodeRow(*found) if found else None
         return self._inodes[number]
-
-    def find(self, number: int) -> Inode | None:
-        row = self.row(number)
-        return Inode(number, row.mode, row.link_count) if row else None
 
     def target(self, parent: int, name: bytes) -> int | None:
         names = self._names[parent]
@@ -193,7 +189,6 @@ class InodeTables:
     # ------------------------------------------------------------ what the rules change
 
     def insert(self, number: int, attributes: Attributes) -> None:
-        content = attributes.content
         self._inodes[number] = self._created[number] = InodeRow(
             number,
             attributes.mode,
@@ -201,16 +196,16 @@ class InodeTables:
             attributes.gid,
             attributes.rdev,
             attributes.link_count,
-            content.size_bytes,
+            attributes.content.size_bytes,
             attributes.mtime_ns,
             attributes.ctime_ns,
             attributes.mtime_ns,
             attributes.symlink_target,
-            *_columns(content),
+            *_columns(attributes.content),
             self._writer,
             self._change,
             self._actor,
-            content.provisional,
+            attributes.provisional,
         )
 
     def _changing(self, number: int) -> InodeRow:
@@ -225,13 +220,12 @@ class InodeTables:
         for column, value in changes.items():
             setattr(row, column, value)
 
-    def replace_content(self, number: int, content: StoredContent, mtime_ns: int, ctime_ns: int) -> None:
+    def replace_content(self, number: int, content: feed_pb2.Content, *, provisional: bool) -> None:
         row = self._changing(number)
         if not row.provisional:
             self._add_history(row, row.content, removed=False)
         row.version_id, row.content = _columns(content)
-        row.size_bytes, row.provisional = content.size_bytes, content.provisional
-        row.mtime_ns, row.ctime_ns = mtime_ns, ctime_ns
+        row.size_bytes, row.provisional = content.size_bytes, provisional
         row.content_change, row.content_actor = self._change, self._actor
 
     def remove(self, number: int, parent: int, name: bytes) -> None:
@@ -276,10 +270,9 @@ class InodeTables:
         self._defer(statement, bounded(number), min(up_to_change, (1 << 63) - 1))
 
 
-def _columns(stored: StoredContent) -> tuple[bytes | None, bytes | None]:
+def _columns(content: feed_pb2.Content) -> tuple[bytes | None, bytes | None]:
     """(version_id, content)."""
-    content = stored.content
-    if content is None:
+    if not content.version_id and not content.inline:
         return None, None
     if content.HasField("removed"):  # said by a writer it means nothing
         content = feed_pb2.Content.FromString(content.SerializeToString())

@@ -31,28 +31,19 @@ class _SkipError(Exception):
     """The operation makes no sense here; the reason."""
 
 
-class Inode(NamedTuple):
-    """What the rules need to know of an inode."""
-
-    number: int
-    mode: int
-    link_count: int
+class Inode(Protocol):
+    """What the rules need to know of an inode. A tree may change it in place."""
 
     @property
-    def is_directory(self) -> bool:
-        return stat.S_ISDIR(self.mode)
-
-
-class StoredContent(NamedTuple):
-    """A file's content as a tree keeps it. `provisional`: users will not want it back once it is replaced."""
-
-    size_bytes: int
-    content: feed_pb2.Content | None
-    provisional: bool
+    def mode(self) -> int: ...
+    @property
+    def link_count(self) -> int: ...
+    @property
+    def is_directory(self) -> bool: ...
 
 
 class Attributes(NamedTuple):
-    """A new inode."""
+    """A new inode. `provisional`: users will not want its content back once it is replaced."""
 
     mode: int
     uid: int
@@ -62,7 +53,8 @@ class Attributes(NamedTuple):
     mtime_ns: int
     ctime_ns: int
     symlink_target: bytes | None
-    content: StoredContent
+    content: feed_pb2.Content  # only a size, unless it is a file
+    provisional: bool
 
 
 class TreeState(Protocol):
@@ -80,7 +72,7 @@ class TreeState(Protocol):
         """Set columns: mode, uid, gid, link_count, mtime_ns, ctime_ns, atime_ns."""
         ...
 
-    def replace_content(self, number: int, content: StoredContent, mtime_ns: int, ctime_ns: int) -> None: ...
+    def replace_content(self, number: int, content: feed_pb2.Content, *, provisional: bool) -> None: ...
     def remove(self, number: int, parent: int, name: bytes) -> None:
         """The inode's last name, (parent, name), is gone."""
         ...
@@ -101,33 +93,19 @@ def apply_operation(tree: TreeState, operation: feed_pb2.TreeOperation, time_ns:
 
     `time_ns` is the entry's wall time, for operations that carry none of their own.
     """
-    rules = _Rules(tree, operation.time_nanoseconds or time_ns)
+    if (kind := operation.WhichOneof("change")) is None:
+        return LATER_VERSION
+    rule = getattr(_Rules(tree, operation.time_nanoseconds or time_ns), kind)
     try:
-        match operation.WhichOneof("change"):
-            case "create":
-                rules.create(operation.create)
-            case "link":
-                rules.link(operation.link)
-            case "unlink":
-                rules.unlink(operation.unlink)
-            case "rename":
-                rules.rename(operation.rename)
-            case "set_attributes":
-                rules.set_attributes(operation.set_attributes)
-            case "set_xattr":
-                rules.set_xattr(operation.set_xattr)
-            case "set_content":
-                rules.set_content(operation.set_content)
-            case "forget":
-                rules.forget(operation.forget)
-            case _:
-                return LATER_VERSION
+        rule(getattr(operation, kind))
     except (_SkipError, Refused) as error:
         return str(error)
     return ""
 
 
 class _Rules:
+    """One method for each kind of change, named as its field in `TreeOperation`."""
+
     def __init__(self, tree: TreeState, time_ns: int) -> None:
         self._tree = tree
         self._time_ns = time_ns
@@ -135,7 +113,7 @@ class _Rules:
     # ------------------------------------------------------------ operations
 
     def create(self, change: feed_pb2.Create) -> None:
-        parent = self._free_name(change.parent, change.name)
+        self._free_name(change.parent, change.name)
         if not ROOT_NUMBER < change.inode < MAX_NUMBER or self._tree.find(change.inode) is not None:
             raise _SkipError("the inode number is taken")
         kind = stat.S_IFMT(change.mode)
@@ -143,11 +121,7 @@ class _Rules:
             raise _SkipError("an unknown kind of file")
         directory = kind == stat.S_IFDIR
         target = change.symlink_target if kind == stat.S_IFLNK else None
-        if kind == stat.S_IFREG:
-            # a file made empty and filled afterwards: users do not want the empty one back
-            content = _stored(change.content, provisional=not change.HasField("content"))
-        else:
-            content = StoredContent(len(target or b""), None, provisional=True)
+        is_file = kind == stat.S_IFREG
         mtime_ns = change.mtime_nanoseconds if change.HasField("mtime_nanoseconds") else self._time_ns
         attributes = Attributes(
             mode=change.mode,
@@ -159,83 +133,72 @@ class _Rules:
             # a content that came after the name is the later change
             ctime_ns=max(self._time_ns, mtime_ns) if change.content.size_bytes else self._time_ns,
             symlink_target=target,
-            content=content,
+            content=_checked(change.content) if is_file else feed_pb2.Content(size_bytes=len(target or b"")),
+            # a file made empty and filled afterwards: users do not want the empty one back
+            provisional=not (is_file and change.HasField("content")),
         )
         self._tree.insert(change.inode, attributes)
         self._tree.add_name(change.parent, change.name, change.inode)
-        self._touch(parent, self._time_ns, subfolders=int(directory))
+        self._touch(change.parent, self._time_ns, subfolders=int(directory))
 
     def link(self, change: feed_pb2.Link) -> None:
         inode = self._get(change.inode)
         if inode.is_directory:
             raise _SkipError("a directory has one name")
-        parent = self._free_name(change.parent, change.name)
-        self._tree.add_name(change.parent, change.name, inode.number)
-        self._touch(parent, change.mtime_nanoseconds or self._time_ns)
-        self._count(inode, 1)
+        self._free_name(change.parent, change.name)
+        self._tree.add_name(change.parent, change.name, change.inode)
+        self._touch(change.parent, change.mtime_nanoseconds or self._time_ns)
+        self._tree.update(change.inode, {"link_count": inode.link_count + 1, "ctime_ns": self._time_ns})
 
     def unlink(self, change: feed_pb2.Unlink) -> None:
-        inode = self._linked(change.parent, change.name)
-        if change.inode and change.inode != inode.number:
+        number, inode = self._linked(change.parent, change.name)
+        if change.inode not in (0, number):
             raise _SkipError("another file stands under the name")
-        parent = self._get(change.parent)
-        self._remove_name(change.parent, change.name, inode)
-        self._touch(parent, change.mtime_nanoseconds or self._time_ns, -int(inode.is_directory))
+        self._get(change.parent)
+        self._remove_name(change.parent, change.name, number, inode)
+        self._touch(change.parent, change.mtime_nanoseconds or self._time_ns, -int(inode.is_directory))
 
     def rename(self, change: feed_pb2.Rename) -> None:
-        inode = self._linked(change.from_parent, change.from_name)
-        if inode.number != change.inode:
+        old, new = (change.from_parent, change.from_name), (change.to_parent, change.to_name)
+        number, inode = self._linked(*old)
+        if number != change.inode:
             raise _SkipError("another file stands under the old name")
         self._directory(change.from_parent)
         self._directory(change.to_parent)
         validate_name(change.to_name)
-        if (change.from_parent, change.from_name) == (change.to_parent, change.to_name):
+        if old == new:
             return
         if inode.is_directory:
-            self._not_below(change.to_parent, inode.number)
-        standing = self._tree.target(change.to_parent, change.to_name)
+            self._not_below(change.to_parent, number)
+        standing = self._tree.target(*new)
         if change.flags & RENAME_EXCHANGE:
-            self._exchange(change, inode, standing)
+            if standing is None:
+                raise _SkipError("there is nothing to exchange with")
+            if (other := self._get(standing)).is_directory:
+                self._not_below(change.from_parent, standing)
+            self._tree.add_name(*new, number)
+            self._tree.add_name(*old, standing)
+            self._renamed(change, [number, standing], inode.is_directory - other.is_directory, 0)
             return
-        replaced = None
+        if standing == number:
+            return  # two names of one file: rename(2) leaves both as they are
         if standing is not None:
-            if standing == inode.number:
-                # two names of one file: rename(2) leaves both as they are
-                return
             if change.flags & RENAME_NO_REPLACE or change.replaced_inode != standing:
                 raise _SkipError("something stands under the new name")
-            replaced = self._get(standing)
-            if replaced.is_directory != inode.is_directory:
+            if (replaced := self._get(standing)).is_directory != inode.is_directory:
                 raise _SkipError("a directory and a file do not replace each other")
-            self._remove_name(change.to_parent, change.to_name, replaced)
-        self._tree.drop_name(change.from_parent, change.from_name)
-        self._tree.add_name(change.to_parent, change.to_name, inode.number)
-        self._renamed(change, inode)
-        self._moved(change, int(inode.is_directory), int(replaced is not None and replaced.is_directory))
+            self._remove_name(*new, standing, replaced)
+        self._tree.drop_name(*old)
+        self._tree.add_name(*new, number)
+        self._renamed(change, [number], int(inode.is_directory), int(inode.is_directory and standing is not None))
 
-    def _renamed(self, change: feed_pb2.Rename, *inodes: Inode) -> None:
-        for inode in inodes if change.ctime_nanoseconds else ():
-            self._tree.update(inode.number, {"ctime_ns": change.ctime_nanoseconds})
-
-    def _moved(self, change: feed_pb2.Rename, moved: int, replaced: int) -> None:
-        """Times and counts of both folders after `moved` sub-folders went over and `replaced` ones vanished."""
+    def _renamed(self, change: feed_pb2.Rename, numbers: list[int], moved: int, replaced: int) -> None:
+        """Set the times of the inodes and both folders, after `moved` sub-folders went over and `replaced` vanished."""
+        for number in numbers if change.ctime_nanoseconds else ():
+            self._tree.update(number, {"ctime_ns": change.ctime_nanoseconds})
         time_ns = change.mtime_nanoseconds or self._time_ns
-        if change.from_parent == change.to_parent:
-            self._touch(self._get(change.to_parent), time_ns, -replaced)
-            return
-        self._touch(self._get(change.from_parent), time_ns, -moved)
-        self._touch(self._get(change.to_parent), time_ns, moved - replaced)
-
-    def _exchange(self, change: feed_pb2.Rename, inode: Inode, standing: int | None) -> None:
-        if standing is None:
-            raise _SkipError("there is nothing to exchange with")
-        other = self._get(standing)
-        if other.is_directory:
-            self._not_below(change.from_parent, other.number)
-        self._tree.add_name(change.to_parent, change.to_name, inode.number)
-        self._tree.add_name(change.from_parent, change.from_name, other.number)
-        self._renamed(change, inode, other)
-        self._moved(change, inode.is_directory - other.is_directory, 0)
+        self._touch(change.from_parent, time_ns, -moved)
+        self._touch(change.to_parent, time_ns, moved - replaced)
 
     def set_attributes(self, change: feed_pb2.SetAttributes) -> None:
         inode = self._get(change.inode)
@@ -250,22 +213,21 @@ class _Rules:
         ):
             if change.HasField(field):  # type: ignore[arg-type]  # the fields named in this table
                 values[column] = getattr(change, field)
-        self._tree.update(inode.number, values)
+        self._tree.update(change.inode, values)
 
     def set_xattr(self, change: feed_pb2.SetXattr) -> None:
-        inode = self._get(change.inode)
+        self._get(change.inode)
         if not 0 < len(change.name) <= 255 or len(change.value) > MAX_XATTR_BYTES:
             raise _SkipError("an extended attribute's name or value is too long")
-        self._tree.set_xattr(inode.number, change.name, None if change.removed else change.value)
-        self._tree.update(inode.number, {"ctime_ns": change.ctime_nanoseconds or self._time_ns})
+        self._tree.set_xattr(change.inode, change.name, None if change.removed else change.value)
+        self._tree.update(change.inode, {"ctime_ns": change.ctime_nanoseconds or self._time_ns})
 
     def set_content(self, change: feed_pb2.SetContent) -> None:
-        inode = self._get(change.inode)
-        if not stat.S_ISREG(inode.mode):
+        if not stat.S_ISREG(self._get(change.inode).mode):
             raise _SkipError("only a file has content")
-        content = _stored(change.content, provisional=change.provisional)
+        self._tree.replace_content(change.inode, _checked(change.content), provisional=change.provisional)
         mtime_ns = change.mtime_nanoseconds if change.HasField("mtime_nanoseconds") else self._time_ns
-        self._tree.replace_content(inode.number, content, mtime_ns, self._time_ns)
+        self._tree.update(change.inode, {"mtime_ns": mtime_ns, "ctime_ns": self._time_ns})
 
     def forget(self, change: feed_pb2.Forget) -> None:
         if len(change.inodes) != len(change.up_to_changes):
@@ -281,24 +243,21 @@ class _Rules:
             raise _SkipError("there is no such inode")
         return inode
 
-    def _directory(self, number: int) -> Inode:
-        inode = self._get(number)
-        if not inode.is_directory:
+    def _directory(self, number: int) -> None:
+        if not self._get(number).is_directory:
             raise _SkipError("the parent is not a directory")
-        return inode
 
-    def _linked(self, parent: int, name: bytes) -> Inode:
+    def _linked(self, parent: int, name: bytes) -> tuple[int, Inode]:
         target = self._tree.target(parent, name)
         if target is None:
             raise _SkipError("there is no such name")
-        return self._get(target)
+        return target, self._get(target)
 
-    def _free_name(self, parent: int, name: bytes) -> Inode:
+    def _free_name(self, parent: int, name: bytes) -> None:
         validate_name(name)
-        directory = self._directory(parent)
+        self._directory(parent)
         if self._tree.target(parent, name) is not None:
             raise _SkipError("the name is taken")
-        return directory
 
     def _not_below(self, directory: int, ancestor: int) -> None:
         """That `directory` neither is `ancestor` nor lies below it."""
@@ -311,25 +270,22 @@ class _Rules:
             number = self._tree.parent_of(number)
         raise _SkipError("the path is too deep")
 
-    def _remove_name(self, parent: int, name: bytes, inode: Inode) -> None:
+    def _remove_name(self, parent: int, name: bytes, number: int, inode: Inode) -> None:
         """Take a name away; the inode goes with its last one. A directory must be empty."""
-        if inode.is_directory and self._tree.has_names(inode.number):
+        if inode.is_directory and self._tree.has_names(number):
             raise _SkipError("the directory is not empty")
         self._tree.drop_name(parent, name)
         if inode.is_directory or inode.link_count <= 1:
-            self._tree.remove(inode.number, parent, name)
+            self._tree.remove(number, parent, name)
         else:
-            self._count(inode, -1)
+            self._tree.update(number, {"link_count": inode.link_count - 1, "ctime_ns": self._time_ns})
 
-    def _count(self, inode: Inode, step: int) -> None:
-        self._tree.update(inode.number, {"link_count": inode.link_count + step, "ctime_ns": self._time_ns})
-
-    def _touch(self, directory: Inode, time_ns: int, subfolders: int = 0) -> None:
+    def _touch(self, directory: int, time_ns: int, subfolders: int = 0) -> None:
         """A name in the directory changed, and with it so many sub-folders came or went."""
         changes = {"mtime_ns": time_ns, "ctime_ns": time_ns}
         if subfolders:
-            changes["link_count"] = directory.link_count + subfolders
-        self._tree.update(directory.number, changes)
+            changes["link_count"] = self._get(directory).link_count + subfolders
+        self._tree.update(directory, changes)
 
 
 def bounded(number: int) -> int:
@@ -337,11 +293,11 @@ def bounded(number: int) -> int:
     return number if number < 1 << 63 else -1
 
 
-def _stored(content: feed_pb2.Content, *, provisional: bool) -> StoredContent:
+def _checked(content: feed_pb2.Content) -> feed_pb2.Content:
     if content.version_id:
         if content.size_bytes >= 1 << 62:
             raise _SkipError("a size beyond all bounds")
-        return StoredContent(content.size_bytes, content, provisional)
+        return content
     if len(content.inline) > INLINE_LIMIT_BYTES or len(content.inline) != content.size_bytes:
         raise _SkipError("inline content of a wrong size")
-    return StoredContent(content.size_bytes, content if content.inline else None, provisional)
+    return content if content.inline else feed_pb2.Content()

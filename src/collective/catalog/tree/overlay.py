@@ -19,7 +19,7 @@ from contextlib import suppress
 
 from collective.catalog.models import DataStore, Inline, Node, content_in
 from collective.catalog.tree.namespace import NUMBER_BITS
-from collective.catalog.tree.operations import MAX_NUMBER, Attributes, Inode, StoredContent, apply_operation
+from collective.catalog.tree.operations import MAX_NUMBER, Attributes, apply_operation
 from collective.catalog.tree.overrides import (
     Base,
     Contents,
@@ -320,7 +320,7 @@ class StoreState:
 
     # ------------------------------------------------------------ what the rules ask
 
-    def _node(self, number: int) -> Node | None:
+    def find(self, number: int) -> Node | None:
         if not 0 < number < MAX_NUMBER:
             return None
         ino = self._prefix | number
@@ -331,10 +331,6 @@ class StoreState:
             return self._overlay.base.get(ino)
         except NotFound:
             return None
-
-    def find(self, number: int) -> Inode | None:
-        node = self._node(number)
-        return Inode(number, node.mode, node.link_count) if node is not None else None
 
     def target(self, parent: int, name: bytes) -> int | None:
         if not 0 < parent < MAX_NUMBER:
@@ -371,7 +367,7 @@ class StoreState:
         ino = self._prefix | number
         override = self._overlay.nodes.get(ino)
         if override is None:
-            override = self._overlay.nodes[ino] = NodeOverride(ino=ino, node=self._node(number))
+            override = self._overlay.nodes[ino] = NodeOverride(ino=ino, node=self.find(number))
         elif override.node is None:
             override.node = self._overlay.standing_again(ino)
         self._touch(override)
@@ -379,11 +375,9 @@ class StoreState:
 
     def insert(self, number: int, attributes: Attributes) -> None:
         ino = self._prefix | number
-        override = self._overlay.nodes.get(ino)
-        if override is None:
-            override = self._overlay.nodes[ino] = NodeOverride(ino=ino)
+        override = self._overlay.nodes.setdefault(ino, NodeOverride(ino=ino))
         self._touch(override)
-        override.content = content_in(self._store.feed_id, attributes.content.content)
+        override.content = content_in(self._store.feed_id, attributes.content)
         override.node = Node(
             ino=ino,
             mode=attributes.mode,
@@ -398,10 +392,10 @@ class StoreState:
             store_id=self._store.feed_id,
             number=number,
             owner=self._store.owner,
-            version_id=_version(attributes.content),
+            version_id=attributes.content.version_id or None,
             rdev=attributes.rdev,
             creator=self._writer,
-            hole_bytes=_hole_bytes(attributes.content),
+            hole_bytes=attributes.content.hole_bytes,
         )
         fresh = self._overlay.fresh.setdefault(ino, FreshOverride(ino=ino))
         self._touch(fresh)
@@ -411,16 +405,12 @@ class StoreState:
         if override.node is not None:
             override.node = override.node._replace(**changes)  # type: ignore[arg-type]  # columns are fields of Node
 
-    def replace_content(self, number: int, content: StoredContent, mtime_ns: int, ctime_ns: int) -> None:
+    def replace_content(self, number: int, content: feed_pb2.Content, *, provisional: bool) -> None:
         override = self._override(number)
-        override.content = content_in(self._store.feed_id, content.content)
+        override.content = content_in(self._store.feed_id, content)
         assert override.node is not None
         override.node = override.node._replace(
-            size_bytes=content.size_bytes,
-            version_id=_version(content),
-            mtime_ns=mtime_ns,
-            ctime_ns=ctime_ns,
-            hole_bytes=_hole_bytes(content),
+            size_bytes=content.size_bytes, version_id=content.version_id or None, hole_bytes=content.hole_bytes
         )
 
     def remove(self, number: int, parent: int, name: bytes) -> None:
@@ -468,11 +458,3 @@ class StoreState:
 
     def forget(self, number: int, up_to_change: int) -> None:
         """Earlier contents show in no overlay."""
-
-
-def _hole_bytes(stored: StoredContent) -> int:
-    return stored.content.hole_bytes if stored.content is not None else 0
-
-
-def _version(stored: StoredContent) -> bytes | None:
-    return stored.content.version_id or None if stored.content is not None else None
