@@ -23,8 +23,6 @@ from collective.core.address import FederatedAddress, parse_address
 from collective.core.errors import Refused
 from collective.wire import feed_pb2
 
-_ALLOWED = Verdict(True, "")
-
 
 class WritersRights:
     """The rights of one member in one DataStore, for the length of a batch."""
@@ -34,15 +32,14 @@ class WritersRights:
         self._view = view
         self._domain = domain
         self._now = now
-        self._whole: dict[tuple[FederatedAddress, int], Verdict] = {}
+        self._whole: dict[tuple[str, int], Verdict] = {}  # by actor and right
 
     def check(self, operation: feed_pb2.TreeOperation) -> str:
         """ "" or why the writer may not make this change, whether or not it fits the tree as it stands."""
         if self._domain == self._view.store.owner:
             return ""
-        subject = self._subject(operation.actor)
         for right, directory in self._needed(operation):
-            verdict = self._judge(subject, right, directory)
+            verdict = self._judge(operation.actor, right, directory)
             if not verdict.allowed:
                 return verdict.reason
         return ""
@@ -50,11 +47,10 @@ class WritersRights:
     def may_write_there(self, operation: feed_pb2.TreeOperation, own_numbers: Callable[[int], bool]) -> bool:
         """Whether the writer has WRITE in all folders that a change names, of those that exist; others it makes itself
         before, under `own_numbers`."""
-        subject = self._subject(operation.actor)
-        if self._judge(subject, feed_pb2.WRITE, ROOT_NUMBER).allowed:
+        if self._judge(operation.actor, feed_pb2.WRITE, ROOT_NUMBER).allowed:
             return True
         return all(
-            self._judge(subject, feed_pb2.WRITE, folder).allowed
+            self._judge(operation.actor, feed_pb2.WRITE, folder).allowed
             or (self._view.node(folder) is None and own_numbers(folder))
             for right, folder in self._needed(operation)
             if right == feed_pb2.WRITE
@@ -95,7 +91,7 @@ class WritersRights:
         """Whether the writer sees the DataStore's names and versions."""
         if self._domain == self._view.store.owner:
             return True
-        return self._judge(self._subject(actor), feed_pb2.READ, ROOT_NUMBER).allowed
+        return self._judge(actor, feed_pb2.READ, ROOT_NUMBER).allowed
 
     def knows(self, operation: feed_pb2.TreeOperation, expectation: feed_pb2.Expectation) -> bool:
         """Whether the writer may learn whether it holds (preconditions.Knows)."""
@@ -112,14 +108,11 @@ class WritersRights:
             needed.append((feed_pb2.DELETE, parent))
         return needed
 
-    def _judge(self, subject: FederatedAddress, right: int, directory: int) -> Verdict:
-        whole = self._whole.get((subject, right))
-        if whole is None:
-            whole = self._reader.may(subject, right, self._view.store.feed_id, now=self._now)
-            self._whole[subject, right] = whole
-        if whole.allowed:
-            return _ALLOWED
-        path = self._view.path(self._view.nearest_folder(directory) or ROOT_NUMBER)
-        if path and self._reader.may(subject, right, self._view.store.feed_id, path, now=self._now).allowed:
-            return _ALLOWED
-        return whole
+    def _judge(self, actor: str, right: int, directory: int) -> Verdict:
+        store_id = self._view.store.feed_id
+        if (whole := self._whole.get((actor, right))) is None:
+            whole = self._whole[actor, right] = self._reader.may(self._subject(actor), right, store_id, now=self._now)
+        if whole.allowed or not (path := self._view.path(self._view.nearest_folder(directory) or ROOT_NUMBER)):
+            return whole
+        there = self._reader.may(self._subject(actor), right, store_id, path, now=self._now)
+        return there if there.allowed else whole

@@ -75,6 +75,12 @@ class View:
         namespace = reader.tree.committed().namespace
         self._nested, self._roots = namespace.children, namespace.roots
 
+    def existing(self, number: int) -> InodeRow:
+        """An inode that is known to be there."""
+        node = self.node(number)
+        assert node is not None
+        return node
+
     def child(self, parent: int, name: bytes) -> InodeRow | None:
         """What stands under a name; a DataStore that stands there inside this one is no part of its tree."""
         number = self.tables.target(parent, name)
@@ -230,10 +236,8 @@ def _standing(view: View, parent: int, name: bytes, inode: int) -> Obstacle | No
 
 def _unlink(view: View, change: feed_pb2.Unlink) -> Obstacle | None:
     found = _standing(view, change.parent, change.name, change.inode)
-    if found is None:
-        node = view.node(change.inode)
-        if node is not None and node.is_directory and not view.is_empty(change.inode):
-            found = Obstacle(Violation.STALE, errno.ENOTEMPTY, "the folder is not empty any more")
+    if found is None and view.existing(change.inode).is_directory and not view.is_empty(change.inode):
+        return Obstacle(Violation.STALE, errno.ENOTEMPTY, "the folder is not empty any more")
     return found
 
 
@@ -243,8 +247,7 @@ def _rename(view: View, change: feed_pb2.Rename) -> Obstacle | None:
         return found
     if (change.from_parent, change.from_name) == (change.to_parent, change.to_name):
         return None
-    moved, standing = view.node(change.inode), view.child(change.to_parent, change.to_name)
-    assert moved is not None
+    moved, standing = view.existing(change.inode), view.child(change.to_parent, change.to_name)
     if moved.is_directory and change.inode in view.ancestors(change.to_parent):
         return Obstacle(Violation.HOPELESS, errno.EINVAL, "a folder cannot be moved into itself")
     if change.flags & RENAME_EXCHANGE:
@@ -281,10 +284,8 @@ def _unexpected(view: View, operation: feed_pb2.TreeOperation, knows: Knows) -> 
             if (node.number if node is not None else 0) == link.inode or _is_free_target(operation, link, node):
                 continue
             return Obstacle(Violation.STALE, errno.ESTALE if node is not None else errno.ENOENT)
-        if expectation.HasField("content"):
-            found = _unexpected_content(view, operation, expectation.content)
-            if found is not None:
-                return found
+        if expectation.HasField("content") and (found := _unexpected_content(view, operation, expectation.content)):
+            return found
     return None
 
 
@@ -341,8 +342,6 @@ def find_reservation(
     same writer had committed just before; their reservations are over."""
     name = new_name(operation)
     holder = reserved.get(name) if name is not None else None
-    if holder is None or holder == (operation.id.writer, operation.id.random):
-        return None
-    if holder[0] == operation.id.writer and holder[1] in done:
+    if holder is None or (holder[0] == operation.id.writer and (holder[1] == operation.id.random or holder[1] in done)):
         return None
     return Obstacle(Violation.NAME_TAKEN, errno.EEXIST, "another program is making that name right now")

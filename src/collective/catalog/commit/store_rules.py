@@ -1,4 +1,7 @@
-"""Enforces a DataStore's own limits where changes are committed: append-only and quotas. They bind its owner too."""
+"""Enforces a DataStore's own limits where changes are committed: append-only and quotas. They bind its owner too.
+
+The changes that come here fit the tree (catalog/commit/preconditions): the inodes that they name exist.
+"""
 
 from __future__ import annotations
 
@@ -45,13 +48,15 @@ class StoreRules:
             return refusal(self._view.store), errno.EPERM
         if self._used is not None:
             member, more = self._growth(operation)
-            if more > 0 or (operation.HasField("set_content") and operation.set_content.content.size_bytes > 0):
+            if more > 0 or operation.set_content.content.size_bytes > 0:
                 writer = self._writer
                 left = writer.earlier_by_member.quota_left(writer.reader, self._view.store, self._used, member, more)
                 if left is not None and left.refuses(max(0, more)):
                     return left.message, errno.EDQUOT
             if operation.HasField("set_content"):
-                self._note_overwritten(operation.set_content.inode)
+                node = self._view.existing(operation.set_content.inode)
+                if node.creator != self._domain and _is_creators_content(node):
+                    self._overwritten.setdefault(node.number, node.size_bytes)
         if reason := self._view.tables.apply(operation, index):
             return reason, errno.EINVAL
         if self._used is not None:
@@ -67,52 +72,41 @@ class StoreRules:
         if self._used is not None and (self._is_exact or not store.limits.member_quotas):
             self._writer.files_by_member.note(store.feed_id, self._writer.reader.head(store.feed_id).hash, self._used)
 
-    def _note_overwritten(self, number: int) -> None:
-        node = self._view.node(number)
-        if node is None or node.creator == self._domain or number in self._overwritten:
-            return
-        if _is_creators_content(node):
-            self._overwritten[number] = node.size_bytes
-
     def _growth(self, operation: feed_pb2.TreeOperation) -> tuple[str, int]:
         """(whose bytes they are, by how many they grow): who makes a file larger needs room for that himself."""
         match operation.WhichOneof("change"):
             case "create":
                 return self._domain, operation.create.content.size_bytes
             case "set_content":
-                node = self._view.node(operation.set_content.inode)
-                more = operation.set_content.content.size_bytes - (node.size_bytes if node is not None else 0)
-                self._is_exact &= _creator(node) == self._domain and _is_creators_content(node)
-                return self._domain if more >= 0 else _creator(node), more
+                node = self._view.existing(operation.set_content.inode)
+                more = operation.set_content.content.size_bytes - node.size_bytes
+                self._is_exact &= node.creator == self._domain and _is_creators_content(node)
+                return self._domain if more >= 0 else node.creator, more
             case "set_xattr":
                 change = operation.set_xattr
                 before = self._view.tables.xattr(change.inode, change.name)
-                self._is_exact &= _creator(self._view.node(change.inode)) == self._domain
+                self._is_exact &= self._view.existing(change.inode).creator == self._domain
                 after = 0 if change.removed else len(change.name) + len(change.value)
                 return self._domain, after - (len(change.name) + len(before) if before is not None else 0)
             case "unlink":
-                return self._without(self._view.node(operation.unlink.inode))
+                return self._without(self._view.existing(operation.unlink.inode))
             case "rename" if not operation.rename.flags & RENAME_EXCHANGE:
                 replaced = self._view.child(operation.rename.to_parent, operation.rename.to_name)
                 if replaced is not None and replaced.number != operation.rename.inode:
                     return self._without(replaced)
         return self._domain, 0
 
-    def _without(self, node: InodeRow | None) -> tuple[str, int]:
+    def _without(self, node: InodeRow) -> tuple[str, int]:
         """A name less; content and extended attributes go with the last one."""
-        if node is None or (node.link_count > 1 and not node.is_directory):
-            return _creator(node), 0
+        if node.link_count > 1 and not node.is_directory:
+            return node.creator, 0
         self._is_exact &= _is_creators_content(node)
         content_bytes = node.size_bytes if stat.S_ISREG(node.mode) else 0
         return node.creator, -content_bytes - self._view.tables.xattr_bytes(node.number)
 
 
-def _creator(node: InodeRow | None) -> str:
-    return node.creator if node is not None else ""
-
-
-def _is_creators_content(node: InodeRow | None) -> bool:
-    return node is None or member_of(node.content_actor) in ("", node.creator)
+def _is_creators_content(node: InodeRow) -> bool:
+    return member_of(node.content_actor) in ("", node.creator)
 
 
 class AppendOnly:
@@ -128,23 +122,23 @@ class AppendOnly:
         match operation.WhichOneof("change"):
             case "unlink":
                 change = operation.unlink
-                return self._may_go(self._view.node(change.inode), (change.parent, change.name))
+                return self._may_go(self._view.existing(change.inode), (change.parent, change.name))
             case "link":
                 link = operation.link
-                return self._may_enter(self._view.node(link.inode), None, (link.parent, link.name))
+                return self._may_enter(self._view.existing(link.inode), None, (link.parent, link.name))
             case "rename":
                 return self._allows_rename(operation.rename)
             case "set_content":
-                node = self._view.node(operation.set_content.inode)
+                node = self._view.existing(operation.set_content.inode)
                 place = self._view.place(operation.set_content.inode)
-                if node is None or place is None or not self._is_kept(node):
+                if place is None or not self._is_kept(node):
                     return True
                 return node.link_count == 1 and self._is_housekeeping(node, place)  # else it is also something else
             case "set_xattr":
                 xattr = operation.set_xattr
-                node, value = self._view.node(xattr.inode), self._view.tables.xattr(xattr.inode, xattr.name)
+                node, value = self._view.existing(xattr.inode), self._view.tables.xattr(xattr.inode, xattr.name)
                 is_same = value is None or (value == xattr.value and not xattr.removed)
-                return node is None or is_same or not self._is_kept(node) or self._is_young(node)
+                return is_same or not self._is_kept(node) or self._is_young(node)
         return True
 
     def note(self, operation: feed_pb2.TreeOperation) -> None:
@@ -155,10 +149,10 @@ class AppendOnly:
             self._written[operation.set_content.inode] = not operation.set_content.provisional
 
     def _allows_rename(self, change: feed_pb2.Rename) -> bool:
-        moved = self._view.node(change.inode)
+        moved = self._view.existing(change.inode)
         old, new = (change.from_parent, change.from_name), (change.to_parent, change.to_name)
         standing = self._view.child(*new)
-        if standing is not None and moved is not None and standing.number != moved.number:
+        if standing is not None and standing.number != moved.number:
             if change.flags & RENAME_EXCHANGE:
                 if not (self._may_move(standing, new) and self._may_enter(standing, new, old)):
                     return False
@@ -166,35 +160,32 @@ class AppendOnly:
                 return False
         return self._may_move(moved, old) and self._may_enter(moved, old, new)
 
-    def _may_go(self, node: InodeRow | None, place: tuple[int, bytes]) -> bool:
+    def _may_go(self, node: InodeRow, place: tuple[int, bytes]) -> bool:
         """Whether a name may be taken away: not the last one of a file that is kept."""
         if not self._is_kept(node):
             return True
-        assert node is not None
         return (node.link_count > 1 and self._is_young(node)) or self._is_housekeeping(node, place)
 
-    def _may_enter(self, node: InodeRow | None, old: tuple[int, bytes] | None, new: tuple[int, bytes]) -> bool:
+    def _may_enter(self, node: InodeRow, old: tuple[int, bytes] | None, new: tuple[int, bytes]) -> bool:
         """Whether a file, or those in a folder, may get a name under which they could be removed: not when they are
         kept and did not have such a one."""
-        if node is None:
-            return True
         if node.is_directory:
             is_new = is_lock_folder(new[1]) and not (old is not None and is_lock_folder(old[1]))
             inside = self._view.tables.children(node.number) if is_new else []
-            return not any(self._is_kept(self._view.node(child)) for child in inside)
+            return not any(self._is_kept(self._view.existing(child)) for child in inside)
         if not self._is_kept(node) or not has_housekeeping_name(new, self._view.place):
             return True
         if node.creator == self._domain:
             return old is not None and has_housekeeping_name(old, self._view.place)
         return (old is not None and self._is_housekeeping(node, old)) or not self._is_housekeeping(node, new)
 
-    def _may_move(self, node: InodeRow | None, place: tuple[int, bytes]) -> bool:
-        if node is None or self._is_young(node) or self._is_housekeeping(node, place):
+    def _may_move(self, node: InodeRow, place: tuple[int, bytes]) -> bool:
+        if self._is_young(node) or self._is_housekeeping(node, place):
             return True
         return self._view.is_empty(node.number) if node.is_directory else not self._is_kept(node)
 
-    def _is_kept(self, node: InodeRow | None) -> bool:
-        if node is None or node.is_directory or not node.size_bytes:
+    def _is_kept(self, node: InodeRow) -> bool:
+        if node.is_directory or not node.size_bytes:
             return False
         written = self._written.get(node.number)
         return written if written is not None else self._kept.is_kept(node.number)
