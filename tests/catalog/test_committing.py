@@ -12,7 +12,8 @@ from support.catalogs import TestFederation, a_layout
 
 from collective.catalog import Catalog, DataStore, datastores, holdings
 from collective.catalog.commit import inode_numbers
-from collective.catalog.commit.batch import commit_operations, list_conflicts
+from collective.catalog.commit.batch import commit_operations
+from collective.catalog.commit.conflicts import list_conflicts
 from collective.catalog.commit.inode_numbers import BLOCK_COUNT
 from collective.catalog.commit.preconditions import NUMBER_FIELDS, token_of
 from collective.catalog.queries.changed_folders import ChangedFolders

@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable, Iterable, Iterator
+from typing import TypeVar
 
 from collective.core.errors import Misconfigured
 
+Item = TypeVar("Item")
 KIB = 1 << 10
 MIB = 1 << 20
 GIB = 1 << 30
@@ -85,3 +88,20 @@ def format_watched(seconds: float | None) -> str:
     if seconds is None or seconds >= 28 * 86400:  # a home restarts now and then
         return "the last 30 days"
     return f"the {format_span(seconds)} measured"
+
+
+def by_size(
+    items: Iterable[Item], size_of: Callable[[Item], int], limit_bytes: int, most: int | None = None
+) -> Iterator[list[Item]]:
+    """The items in order, in batches of up to `limit_bytes` and `most` items. A larger item is a batch by itself."""
+    batch: list[Item] = []
+    size_bytes = 0
+    for item in items:
+        more_bytes = size_of(item)
+        if batch and (len(batch) == most or size_bytes + more_bytes > limit_bytes):
+            yield batch
+            batch, size_bytes = [], 0
+        batch.append(item)
+        size_bytes += more_bytes
+    if batch:
+        yield batch

@@ -9,7 +9,7 @@ from typing import Any, Protocol
 
 from collective.catalog import Catalog
 from collective.catalog.commit import outbox
-from collective.catalog.commit.batch import list_conflicts
+from collective.catalog.commit.conflicts import list_conflicts
 from collective.core.sizes import format_count, format_size
 from collective.health.finding import Finding
 

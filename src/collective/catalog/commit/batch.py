@@ -14,32 +14,33 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass, field
 from typing import Any, Protocol
 
 from collective.catalog.commit.authorization import WritersRights
 from collective.catalog.commit.conflicts import ConflictResolver, Kept
 from collective.catalog.commit.inode_numbers import block_in_gap, leased_to, was_lost
+from collective.catalog.commit.outbox import keep_pages
 from collective.catalog.commit.preconditions import (
     NOTHING_RESERVED,
     ReservedNames,
     View,
+    content_of,
     find_obstacle,
     find_reservation,
     numbers_of,
 )
 from collective.catalog.commit.refused_creates import needed_inode, refused_with_create
-from collective.catalog.commit.store_rules import StoreRules
+from collective.catalog.commit.store_rules import Refusal, StoreRules
 from collective.catalog.entries.entry import operation_hash
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.holdings import earlier_held, put_pages
+from collective.catalog.holdings import earlier_held
 from collective.catalog.models import DataStore
 from collective.catalog.queries.committed_tree import check_readable
 from collective.catalog.state.validation import ID_BYTES, check_layout
 from collective.catalog.tree.operations import MAX_NUMBER
-from collective.core.errors import NotFound, Refused
+from collective.core.errors import Refused
 from collective.core.layout import VersionLayout, bytes_beyond
-from collective.core.sizes import KIB
+from collective.core.sizes import KIB, by_size
 from collective.wire import feed_pb2, submit_pb2
 
 NO_MEMBERS: Mapping[str, int] = {}
@@ -65,22 +66,10 @@ class ChooseMembers(Protocol):
 
 MAX_ENTRY_CHANGES = 1000  # of an entry's 1,024 operations …
 MAX_ENTRY_CHANGE_BYTES = 900 * KIB  # … and of its 1 MiB
-MAX_CONFLICTS = 10_000  # that are remembered for the report
 MAX_REPAIRS = 4  # content, then folder, then name: no change needs more
 
+Staged = submit_pb2.StagedOperation
 Outcome = submit_pb2.OperationOutcome
-
-
-@dataclass(frozen=True)
-class ConflictReport:
-    """A change that was kept under another name; paths within the DataStore."""
-
-    at_milliseconds: int
-    store_id: bytes
-    writer: str
-    wanted: bytes
-    kept: bytes
-    reason: str
 
 
 def writer_and_owner(
@@ -93,7 +82,7 @@ def writer_and_owner(
 def commit_operations(
     writer: FeedWriter,
     store_id: bytes,
-    staged: Sequence[submit_pb2.StagedOperation],
+    staged: Sequence[Staged],
     *,
     actor_domain: str,
     now: float,
@@ -120,8 +109,8 @@ def commit_operations(
 
 
 def within_rights(
-    writer: FeedWriter, store: DataStore, staged: Sequence[submit_pb2.StagedOperation], domain: str, now: float
-) -> list[submit_pb2.StagedOperation]:
+    writer: FeedWriter, store: DataStore, staged: Sequence[Staged], domain: str, now: float
+) -> list[Staged]:
     """Those changes to an own DataStore that another member has WRITE for, as the tree stands; all others will be
     refused."""
     rights = WritersRights(writer.reader, View(writer.reader, store), domain, now)
@@ -147,24 +136,6 @@ def committed_at(writer: FeedWriter, id_: feed_pb2.OperationId) -> feed_pb2.Posi
     return feed_pb2.Position(epoch_number=row[0], epoch_id=row[1], seq=row[2], hash=row[3])
 
 
-def list_conflicts(writer: FeedWriter, limit: int = 100) -> list[ConflictReport]:
-    """The newest conflicts in own DataStores, newest first."""
-    rows = writer.database.rows(
-        "SELECT at_ms, feed_id, writer, wanted, kept, reason FROM conflicts ORDER BY number DESC LIMIT ?", limit
-    )
-    return [ConflictReport(*row) for row in rows]
-
-
-@dataclass
-class _Part:
-    """The content of one future entry."""
-
-    operations: list[feed_pb2.TreeOperation] = field(default_factory=list)
-    layouts: list[feed_pb2.Layout] = field(default_factory=list)
-    leases: list[feed_pb2.NumberLease] = field(default_factory=list)
-    size_bytes: int = 0
-
-
 class Batch:
     """The changes of one call, applied to the tree one after the other and collected into entries."""
 
@@ -181,7 +152,6 @@ class Batch:
         self._writer = writer
         self._store = store
         self._domain = domain
-        self._now = now
         self._compare_and_set = compare_and_set
         self._choose_members = choose_members
         self._reserved = reserved
@@ -190,39 +160,46 @@ class Batch:
         self._rights = WritersRights(writer.reader, self._view, domain, now)
         self._rules = StoreRules(writer, self._view, domain, now)
         self._numbers = leased_to(writer, store.store_number, domain)
-        self._parts = [_Part()]
-        self._pages: dict[bytes, bytes] = {}
-        self._absorbed: feed_pb2.Position | None = None
-        self._here: set[bytes] = set()  # the ids of the changes taken
-        self._applied: set[bytes] = set()  # those that an entry has already
+        self._new_leases: list[feed_pb2.NumberLease] = []
+        self._taken: dict[bytes, Staged] = {}  # by id, as they go into the feed
         self._layouts: dict[bytes, feed_pb2.Layout] = {}  # by version: in an entry, or of a change taken
         self._released: set[bytes] = set()
         self._not_created: dict[int, str] = {}  # inode of a refused create -> the reason
-        self._had_conflicts = False
 
-    def commit(self, staged: Sequence[submit_pb2.StagedOperation]) -> tuple[list[Outcome], feed_pb2.Position | None]:
+    def commit(self, staged: Sequence[Staged]) -> tuple[list[Outcome], feed_pb2.Position | None]:
         """As `commit_operations`, inside a change. To be called once."""
-        self._look_up([one.operation for one in staged])
-        outcomes = []
-        for one in staged:
-            outcomes.append(self._take(one))
-            if outcomes[-1].outcome == submit_pb2.REFUSED and one.operation.create.inode:
-                self._not_created[one.operation.create.inode] = outcomes[-1].reason
-        return outcomes, self._append()
-
-    def _look_up(self, operations: Sequence[feed_pb2.TreeOperation]) -> None:
-        """Read which of their ids and versions are in use: one query each, not one for each change."""
         query = "SELECT random FROM operations WHERE writer = ? AND random"
-        self._applied = {id_ for (id_,) in self._rows_in(query, self._domain, [one.id.random for one in operations])}
+        absorbed = {id_ for (id_,) in self._rows_in(query, self._domain, [one.operation.id.random for one in staged])}
+        self._read_versions([version for one in staged if (version := content_of(one.operation).version_id)])
+        outcomes, position = [], None
+        for one in staged:
+            operation, id_ = one.operation, one.operation.id
+            if id_.writer != self._domain or len(id_.random) != ID_BYTES:
+                outcome = _refused("a change carries the id of another writer", errno.EACCES)
+            elif max(numbers_of(operation), default=0) >= MAX_NUMBER:
+                outcome = _refused("a number that no inode can have", errno.EINVAL)
+            elif id_.random in self._taken:
+                outcome = self._done(operation, None)
+            elif id_.random in absorbed and (position := committed_at(self._writer, id_)) is not None:
+                outcome = self._done(operation, self._resolver.recorded(id_))
+            else:
+                outcome = self._take(one)
+            if outcome.outcome == submit_pb2.REFUSED and operation.create.inode:
+                self._not_created[operation.create.inode] = outcome.reason
+            outcomes.append(outcome)
+        if submit_pb2.CONFLICT in [outcome.outcome for outcome in outcomes]:
+            self._resolver.forget_old()
+        return outcomes, self._append() or position
+
+    def _read_versions(self, versions: list[bytes]) -> None:
         query = "SELECT version_id, released, layout FROM versions WHERE feed_id = ? AND version_id"
-        versions = [version_id for one in operations if (version_id := _content_of(one).version_id)]
         for version_id, is_released, layout in self._rows_in(query, self._store.feed_id, versions):
             self._layouts[version_id] = feed_pb2.Layout.FromString(layout)
             if is_released:
                 self._released.add(version_id)
 
     def _rows_in(self, query: str, of: str | bytes, ids: list[bytes]) -> list[tuple[Any, ...]]:
-        """The rows of a query whose last column is one of `ids`."""
+        """The rows of a query whose last column is one of `ids`: one query, not one for each change."""
         if not ids:
             return []
         marks = 1 << (len(ids) - 1).bit_length()  # few forms of the query: SQLite keeps them
@@ -231,21 +208,11 @@ class Batch:
 
     # ------------------------------------------------------------ one change
 
-    def _take(self, staged: submit_pb2.StagedOperation) -> Outcome:
-        """Judge one change and, when it can be applied, take it up."""
-        id_ = staged.operation.id
-        if id_.writer != self._domain or len(id_.random) != ID_BYTES:
-            return _refused("a change carries the id of another writer", errno.EACCES)
-        if max(numbers_of(staged.operation), default=0) >= MAX_NUMBER:
-            return _refused("a number that no inode can have", errno.EINVAL)
-        if id_.random in self._here:
-            return Outcome(outcome=submit_pb2.APPLIED)
-        position = committed_at(self._writer, id_) if id_.random in self._applied else None
-        if position is not None:
-            self._absorbed = position
-            return self._told_before(staged)
-        operation = feed_pb2.TreeOperation()
-        operation.CopyFrom(staged.operation)
+    def _take(self, staged: Staged) -> Outcome:
+        """Judge a new change and, when it can be applied, take it up."""
+        change = Staged()
+        change.CopyFrom(staged)
+        operation = change.operation
         if self._domain != self._store.owner and not operation.actor:
             operation.actor = f"coord@{self._domain}"  # quotas and history go by it
         refusal = self.not_allowed(operation)
@@ -258,7 +225,7 @@ class Batch:
         for attempt in range(MAX_REPAIRS + 1):
             obstacle = find_obstacle(self._view, operation, self._rights.knows)
             if obstacle is None and kept is None and self._reserved:
-                obstacle = find_reservation(self._reserved, operation, self._here)
+                obstacle = find_reservation(self._reserved, operation, self._taken)
             if obstacle is None:
                 break
             if attempt < MAX_REPAIRS - 1 and self._resolver.follow_redirect(operation):
@@ -273,35 +240,38 @@ class Batch:
             kept = again if kept is None else Kept(kept.wanted, again.parent, again.name, kept.reason)
         if attempt and (refusal := self.not_allowed(operation)):  # where it goes now
             return _refused(refusal, errno.EACCES)
-        return self._accept(staged, operation, kept)
-
-    def _accept(
-        self, staged: submit_pb2.StagedOperation, operation: feed_pb2.TreeOperation, kept: Kept | None
-    ) -> Outcome:
         # the number as its writer sent it: a content that became a file beside another has one of the owner's
         if refusal := self.not_numbered(staged.operation):
             return _refused(refusal, errno.EACCES)
-        version_id = _content_of(operation).version_id
-        if version_id in self._released:  # its chunks may be deleted everywhere
-            return _refused("that version was deleted for good", errno.ESTALE)
-        layout = self.layout_for(staged, operation) if version_id else None
-        if isinstance(layout, str):
-            return _refused(layout, errno.EINVAL)
-        if (unwanted := self._rules.apply(operation, len(self._here))) is not None:
+        if (unwanted := self._accept(change)) is not None:
             return _refused(*unwanted)
-        self._here.add(operation.id.random)
-        self._add(operation, layout)
-        if layout is not None:
-            self._pages.update(zip([*layout.pages, *layout.key_pages], [*staged.pages, *staged.key_pages], strict=True))
-        if kept is None:
-            return Outcome(outcome=submit_pb2.APPLIED)
-        self._record(operation.id, kept)
-        return self._conflict(staged, kept.reason, kept.name)
+        if kept is not None:
+            self._resolver.record(operation.id, kept)
+        return self._done(staged.operation, (kept.name, kept.reason) if kept else None)
 
-    def _conflict(self, staged: submit_pb2.StagedOperation, reason: str, name: bytes) -> Outcome:
-        """The outcome of a change that was kept under another name. Where a content became a file, that name derives
-        from the existing file's, so only a writer who may read is told it."""
-        is_told = not staged.operation.HasField("set_content") or self._rights.may_read(staged.operation.actor)
+    def _accept(self, change: Staged) -> Refusal | None:
+        """Take up a change that is allowed and fits, unless its version or the DataStore's limits forbid it."""
+        content = content_of(change.operation)
+        if not content.version_id:
+            change.ClearField("layout")
+        elif content.version_id in self._released:  # its chunks may be deleted everywhere
+            return "that version was deleted for good", errno.ESTALE
+        elif reason := self.place_version(change, content):
+            return reason, errno.EINVAL
+        if (unwanted := self._rules.apply(change.operation, len(self._taken))) is not None:
+            return unwanted
+        self._taken[change.operation.id.random] = change
+        if change.HasField("layout"):
+            self._layouts[content.version_id] = change.layout
+        return None
+
+    def _done(self, sent: feed_pb2.TreeOperation, conflict: tuple[bytes, str] | None) -> Outcome:
+        """The outcome of a committed change; `conflict`: the other name that it got, and why. Where a content became a
+        file, that name derives from the existing file's, so only a writer who may read is told it."""
+        if conflict is None:
+            return Outcome(outcome=submit_pb2.APPLIED)
+        name, reason = conflict
+        is_told = not sent.HasField("set_content") or self._rights.may_read(sent.actor)
         return Outcome(outcome=submit_pb2.CONFLICT, reason=reason, name=name if is_told else b"")
 
     def not_allowed(self, operation: feed_pb2.TreeOperation) -> str:
@@ -319,31 +289,27 @@ class Batch:
         return "an inode number that was not leased to the writer"
 
     def _lease_from_gap(self, number: int) -> bool:
-        """Lease a number that this home used while unverified, in the entry that uses it
-        (catalog/commit/inode_numbers)."""
+        """Lease a number that this home used while unverified, together with its use (catalog/commit/inode_numbers)."""
         if self._domain != self._store.owner:
             return False
         lease = block_in_gap(self._writer, self._store.store_number, number)
         if lease is None:
             return False
         self._numbers.append(range(lease.first, lease.first + lease.count))
-        self._parts[-1].leases.append(lease)
+        self._new_leases.append(lease)
         return True
 
-    def layout_for(
-        self, staged: submit_pb2.StagedOperation, operation: feed_pb2.TreeOperation
-    ) -> feed_pb2.Layout | str | None:
-        """The layout of a change that names a version, None when it needs none, or the reason why there is none."""
-        content = _content_of(operation)
-        known = self._layouts.get(content.version_id)
-        if known is not None and self._may_refer(known, staged, operation.actor):
-            return None if known.size_bytes == content.size_bytes else "the version has another size"
+    def place_version(self, staged: Staged, content: feed_pb2.Content) -> str:
+        """Name the members that shall hold a new version in its layout, or drop the layout of a version that is there.
+        Returns "", or why the change cannot have that content."""
+        known, layout = self._layouts.get(content.version_id), staged.layout
+        if known is not None and self._may_refer(known, staged):
+            staged.ClearField("layout")
+            return "" if known.size_bytes == content.size_bytes else "the version has another size"
         if not staged.HasField("layout"):
             return "its layout is missing"
         if known is not None:
             return "another content has that version id"
-        layout = feed_pb2.Layout()
-        layout.CopyFrom(staged.layout)
         if (layout.version_id, layout.size_bytes) != (content.version_id, content.size_bytes):
             return "the layout is that of another content"
         if len(layout.pages) != len(staged.pages) or len(layout.key_pages) != len(staged.key_pages):
@@ -353,23 +319,22 @@ class Batch:
         except Refused as error:
             return error.message
         encrypted = VersionLayout(layout.size_bytes, layout.chunk_size_bytes).encrypted_bytes
-        earlier = self._earlier(operation, layout, staged.pages, encrypted)
+        earlier = self._earlier(staged, encrypted) if staged.operation.HasField("set_content") else NO_MEMBERS
         members = self._choose_members(self._store, layout.version_id, encrypted, self._domain, earlier=earlier)
         layout.members[:] = list(dict.fromkeys([self._domain, *members]))
-        return layout
+        return ""
 
-    def _earlier(
-        self, operation: feed_pb2.TreeOperation, layout: feed_pb2.Layout, pages: Sequence[bytes], encrypted_bytes: int
-    ) -> Mapping[str, int]:
+    def _earlier(self, staged: Staged, encrypted_bytes: int) -> Mapping[str, int]:
         """The members that are to hold what a file has now, and the bytes of its next content that each lacks: all
         `encrypted_bytes` where nothing of the file has arrived, perhaps for want of room."""
-        node = self._view.node(operation.set_content.inode) if operation.HasField("set_content") else None
-        now = self._known_layout(node.version_id) if node is not None and node.version_id else None
-        if now is None:
+        layout, version_id = staged.layout, self._view.existing(staged.operation.set_content.inode).version_id or b""
+        if version_id and version_id not in self._layouts:
+            self._read_versions([version_id])
+        if (now := self._layouts.get(version_id)) is None:
             return NO_MEMBERS
         reader, names = self._writer.reader, {*layout.pages} & {*now.pages}  # of a large file that was edited, most
         replaced = [reader.page(name) for name in now.pages if name not in names]
-        others = [page for name, page in zip(layout.pages, pages, strict=True) if name not in names]
+        others = [page for name, page in zip(layout.pages, staged.pages, strict=True) if name not in names]
         new_bytes = bytes_beyond(others, [page for page in replaced if page is not None])
         version = self._store.feed_id, now.version_id
         holders = reader.holders(*version)
@@ -378,7 +343,7 @@ class Batch:
             for domain in reader.placed_members(*version) or now.members
         }
 
-    def _may_refer(self, known: feed_pb2.Layout, staged: submit_pb2.StagedOperation, actor: str) -> bool:
+    def _may_refer(self, known: feed_pb2.Layout, staged: Staged) -> bool:
         """Whether a change may name a version that is there: its writer made or sees it, and sends no other by that id.
 
         The version's copies stay where they are.
@@ -387,85 +352,32 @@ class Batch:
         same = (known.size_bytes, known.pages, known.key_pages) == (given.size_bytes, given.pages, given.key_pages)
         if staged.HasField("layout") and not same:
             return False
-        return self._domain in known.members[:1] or self._rights.may_read(actor)
-
-    def _known_layout(self, version_id: bytes) -> feed_pb2.Layout | None:
-        if (made := self._layouts.get(version_id)) is not None:
-            return made
-        try:
-            return self._writer.reader.committed_layout(self._store.feed_id, version_id)
-        except NotFound:
-            return None
+        return self._domain in known.members[:1] or self._rights.may_read(staged.operation.actor)
 
     # ------------------------------------------------------------ the entries
 
-    def _add(self, operation: feed_pb2.TreeOperation, layout: feed_pb2.Layout | None) -> None:
-        size = operation.ByteSize() + (layout.ByteSize() if layout is not None else 0)
-        part = self._parts[-1]
-        if len(part.operations) >= MAX_ENTRY_CHANGES or part.size_bytes + size > MAX_ENTRY_CHANGE_BYTES:
-            part = _Part()
-            self._parts.append(part)
-        part.operations.append(operation)
-        part.size_bytes += size
-        if layout is not None:
-            part.layouts.append(layout)
-            self._layouts[layout.version_id] = layout
-
     def _append(self) -> feed_pb2.Position | None:
-        """Append the collected changes; returns the position of the last entry that carries one."""
-        position = self._absorbed
-        if self._had_conflicts:
-            oldest = "DELETE FROM conflicts WHERE number <= (SELECT max(number) FROM conflicts) - ?"
-            self._writer.database.execute(oldest, MAX_CONFLICTS)
-            self._resolver.forget_old_redirects()
-        if self._pages:
-            put_pages(self._writer, self._pages)
-        foreign = self._domain != self._store.owner
-        for part in self._parts:
-            if part.operations:
-                position = self._writer.append_store(
-                    self._store.feed_id,
-                    feed_pb2.StorePublic(
-                        layouts=part.layouts,
-                        absorbed_operations=[operation_hash(one.id) for one in part.operations] if foreign else (),
-                    ),
-                    operations=part.operations,
-                    leases=part.leases,
-                    applied=self._view.tables if len(self._parts) == 1 else None,
-                )
+        """Append the changes that were taken; returns the position of the last entry."""
+        keep_pages(self._writer, self._taken.values())
+        position, foreign = None, self._domain != self._store.owner
+        for part in by_size(self._taken.values(), bytes_in_entry, MAX_ENTRY_CHANGE_BYTES, MAX_ENTRY_CHANGES):
+            position = self._writer.append_store(
+                self._store.feed_id,
+                feed_pb2.StorePublic(
+                    layouts=[one.layout for one in part if one.HasField("layout")],
+                    absorbed_operations=[operation_hash(one.operation.id) for one in part] if foreign else (),
+                ),
+                operations=[one.operation for one in part],
+                leases=self._new_leases if position is None else (),
+                applied=self._view.tables if len(part) == len(self._taken) else None,
+            )
         self._rules.committed()
         return position
 
-    # ------------------------------------------------------------ conflicts
 
-    def _record(self, id_: feed_pb2.OperationId, kept: Kept) -> None:
-        self._writer.database.execute(
-            "INSERT OR REPLACE INTO conflicts (at_ms, feed_id, writer, random, wanted, kept, name, reason)"
-            " VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
-            int(self._now * 1000),
-            self._store.feed_id,
-            self._domain,
-            id_.random,
-            kept.wanted,
-            self._view.path(kept.parent, kept.name),
-            kept.name,
-            kept.reason,
-        )
-        self._had_conflicts = True
-
-    def _told_before(self, staged: submit_pb2.StagedOperation) -> Outcome:
-        id_ = staged.operation.id
-        row = self._writer.database.row(
-            "SELECT name, reason FROM conflicts WHERE writer = ? AND random = ?", id_.writer, id_.random
-        )
-        if row is None:
-            return Outcome(outcome=submit_pb2.APPLIED)
-        return self._conflict(staged, row[1], row[0])
-
-
-def _content_of(operation: feed_pb2.TreeOperation) -> feed_pb2.Content:
-    """What a change brings; empty for one that brings none."""
-    return operation.create.content if operation.HasField("create") else operation.set_content.content
+def bytes_in_entry(staged: Staged) -> int:
+    """What a change takes of an entry."""
+    return staged.operation.ByteSize() + staged.layout.ByteSize()
 
 
 def _refused(reason: str, number: int) -> Outcome:

@@ -22,6 +22,7 @@ from collective.catalog.tree.namespace import conflict_name
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.wire import feed_pb2
 
+MAX_CONFLICTS = 10_000  # that are remembered for the report
 REDIRECT_SECONDS = 365 * 86_400
 
 
@@ -35,6 +36,26 @@ class Kept:
     reason: str
 
 
+@dataclass(frozen=True)
+class ConflictReport:
+    """A change that was kept under another name; paths within the DataStore."""
+
+    at_milliseconds: int
+    store_id: bytes
+    writer: str
+    wanted: bytes
+    kept: bytes
+    reason: str
+
+
+def list_conflicts(writer: FeedWriter, limit: int = 100) -> list[ConflictReport]:
+    """The newest conflicts in own DataStores, newest first."""
+    rows = writer.database.rows(
+        "SELECT at_ms, feed_id, writer, wanted, kept, reason FROM conflicts ORDER BY number DESC LIMIT ?", limit
+    )
+    return [ConflictReport(*row) for row in rows]
+
+
 class ConflictResolver:
     """Finds another place for changes of one writer that do not fit. Used within one transaction."""
 
@@ -42,7 +63,8 @@ class ConflictResolver:
         self._feeds = feeds
         self._view = view
         self._writer = writer
-        self._now = now
+        self._whose = view.store.feed_id, writer  # the first columns of what is stored
+        self._now_ms = int(now * 1000)
 
     # ------------------------------------------------------------ redirects
 
@@ -96,19 +118,15 @@ class ConflictResolver:
         return True
 
     def _name_redirect(self, parent: int, name: bytes, inode: int) -> tuple[int, bytes] | None:
-        row = self._feeds.database.row(
+        place = self._feeds.database.row(
             "SELECT to_parent, to_name FROM name_detours WHERE feed_id = ? AND writer = ? AND parent = ? AND name = ?"
             " AND inode = ?",
-            self._view.store.feed_id,
-            self._writer,
+            *self._whose,
             parent,
             name,
             inode,
         )
-        if row is None:
-            return None
-        place = row[0], row[1]
-        standing = self._view.child(*place)
+        standing = self._view.child(*place) if place is not None else None
         return place if standing is not None and standing.number == inode and place != (parent, name) else None
 
     def _inode_redirect(self, inode: int, content: bytes) -> int | None:
@@ -116,8 +134,7 @@ class ConflictResolver:
         rows = self._feeds.database.rows(
             "SELECT to_inode FROM inode_detours WHERE feed_id = ? AND writer = ? AND inode = ? AND content IN (?, ?)"
             " ORDER BY length(content) DESC",
-            self._view.store.feed_id,
-            self._writer,
+            *self._whose,
             inode,
             content,
             b"",
@@ -125,20 +142,37 @@ class ConflictResolver:
         return next((number for (number,) in rows if self._view.node(number) is not None), None)
 
     def _add_inode_redirect(self, inode: int, content: bytes, to: int, *, forget: bytes = b"") -> None:
-        database, key = self._feeds.database, (self._view.store.feed_id, self._writer, inode)
+        database, key = self._feeds.database, (*self._whose, inode)
         if forget:
             statement = "DELETE FROM inode_detours WHERE feed_id = ? AND writer = ? AND inode = ? AND content = ?"
             database.execute(statement, *key, forget)
         statement = "INSERT OR REPLACE INTO inode_detours VALUES (?, ?, ?, ?, ?, ?)"
-        database.execute(statement, *key, content, to, int(self._now * 1000))
+        database.execute(statement, *key, content, to, self._now_ms)
 
     def _add_name_redirect(self, parent: int, name: bytes, inode: int, to: tuple[int, bytes]) -> None:
-        row = (self._view.store.feed_id, self._writer, parent, name, inode, *to, int(self._now * 1000))
+        row = (*self._whose, parent, name, inode, *to, self._now_ms)
         self._feeds.database.execute("INSERT OR REPLACE INTO name_detours VALUES (?, ?, ?, ?, ?, ?, ?, ?)", *row)
 
-    def forget_old_redirects(self) -> None:
-        """Delete old redirects. A writer that returns after so long gets one more conflict file, and loses nothing."""
-        before_ms = int((self._now - REDIRECT_SECONDS) * 1000)
+    # ------------------------------------------------------------ the report
+
+    def record(self, id_: feed_pb2.OperationId, kept: Kept) -> None:
+        """Remember where a change was kept, for the report and for a writer that sends it again."""
+        columns = "at_ms, feed_id, writer, random, wanted, kept, name, reason"
+        path = self._view.path(kept.parent, kept.name)
+        row = self._now_ms, *self._whose, id_.random, kept.wanted, path, kept.name, kept.reason
+        self._feeds.database.execute(f"INSERT OR REPLACE INTO conflicts ({columns}) VALUES ({'?, ' * 7}?)", *row)
+
+    def recorded(self, id_: feed_pb2.OperationId) -> tuple[bytes, str] | None:
+        """The other name that a committed change got, and why."""
+        query = "SELECT name, reason FROM conflicts WHERE writer = ? AND random = ?"
+        return self._feeds.database.row(query, id_.writer, id_.random)
+
+    def forget_old(self) -> None:
+        """Delete old reports and redirects. A writer that returns after so long gets one more conflict file, and loses
+        nothing."""
+        oldest = "DELETE FROM conflicts WHERE number <= (SELECT max(number) FROM conflicts) - ?"
+        self._feeds.database.execute(oldest, MAX_CONFLICTS)
+        before_ms = self._now_ms - REDIRECT_SECONDS * 1000
         for table in ("name_detours", "inode_detours"):
             self._feeds.database.execute(f"DELETE FROM {table} WHERE at_ms < ?", before_ms)
 
@@ -174,8 +208,8 @@ class ConflictResolver:
     def _beside(self, operation: feed_pb2.TreeOperation, obstacle: Obstacle) -> Kept | None:
         """Turn the new content into a file of its own beside the one that was changed."""
         change = operation.set_content
-        node, place = self._view.node(change.inode), self._view.place(change.inode)
-        if node is None or place is None:
+        node, place = self._view.existing(change.inode), self._view.place(change.inode)
+        if place is None:
             return None
         like = feed_pb2.Create(mode=node.mode, uid=node.uid, gid=node.gid)
         return self._new_file(operation, place, like, token_of(change.content), obstacle)
@@ -210,7 +244,7 @@ class ConflictResolver:
         return Kept(self._view.path(*place), parent, name, obstacle.reason)
 
     def _free_name(self, parent: int, name: bytes, operation: feed_pb2.TreeOperation) -> bytes:
-        time_ns = operation.time_nanoseconds or int(self._now * 1e9)
+        time_ns = operation.time_nanoseconds or self._now_ms * 1_000_000
         for digits in (4, 8, 16, 32):
             found = conflict_name(name, self._writer, time_ns, operation.id.random, digits)
             if self._view.child(parent, found) is None:

@@ -6,7 +6,7 @@ its number. Numbers that get lost on the way (a mount that dies with some in han
 In recovery mode nothing can be leased, and which numbers the lost entries gave out is not known. A new epoch leaves a
 gap of 2^24 above every number before it (`state.stores.open_numbers`). What is created in recovery mode is numbered
 from the third quarter of that gap, beginning at a random block, so that it meets neither the lost entries' numbers nor
-those of another recovery of the same database. Such a block is leased in the entry that first uses it.
+those of another recovery of the same database. Such a block is leased by the commit that first uses it.
 
 The first lease after a gap begins at an offset that the epoch's random id gives: two machines that recover at the same
 time leave the same gap, and their files can be merged only if their numbers differ.

@@ -137,6 +137,15 @@ def _enqueue_one(writer: FeedWriter, store_id: bytes, staged: submit_pb2.StagedO
         return cursor.lastrowid or 0
 
 
+def keep_pages(writer: FeedWriter, staged: Iterable[submit_pb2.StagedOperation]) -> None:
+    """Store the pages that changes bring with their layouts, under the names that these give them."""
+    pages: dict[bytes, bytes] = {}
+    for one in staged:
+        if one.HasField("layout"):
+            pages.update(zip([*one.layout.pages, *one.layout.key_pages], [*one.pages, *one.key_pages], strict=True))
+    put_pages(writer, pages)
+
+
 def _note_queued(writer: FeedWriter) -> None:
     """Let every reader look again."""
     writer.database.execute("UPDATE meta SET value = value + 1 WHERE key IN ('staged', 'changes')")

@@ -59,6 +59,11 @@ def named_places(operation: feed_pb2.TreeOperation) -> list[tuple[int, bytes]]:
     return []
 
 
+def content_of(operation: feed_pb2.TreeOperation) -> feed_pb2.Content:
+    """What a change brings; empty for one that brings none."""
+    return operation.create.content if operation.HasField("create") else operation.set_content.content
+
+
 def changed_inode(operation: feed_pb2.TreeOperation) -> int:
     """The inode whose content or attributes a change sets; 0 for all other changes."""
     return operation.set_content.inode or operation.set_attributes.inode or operation.set_xattr.inode

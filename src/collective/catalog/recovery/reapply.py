@@ -135,10 +135,8 @@ class _Again(Batch):
     def not_numbered(self, operation: feed_pb2.TreeOperation) -> str:
         return ""
 
-    def layout_for(
-        self, staged: submit_pb2.StagedOperation, operation: feed_pb2.TreeOperation
-    ) -> feed_pb2.Layout | str | None:
-        return None  # the layouts of the entry came back with it
+    def place_version(self, staged: submit_pb2.StagedOperation, content: feed_pb2.Content) -> str:
+        return ""  # the layouts of the entry came back with it
 
 
 def _report_refused(writer: FeedWriter, store: DataStore, operation: feed_pb2.TreeOperation, reason: str) -> None:

@@ -7,6 +7,7 @@ from dataclasses import dataclass, field
 
 from blake3 import blake3
 
+from collective.catalog.commit.preconditions import content_of
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.mount.writeback.dirty_files import DirtyFile, Frozen
 from collective.mount.writeback.ordering import Keys
@@ -102,11 +103,6 @@ class Flush:
             self.emptied = []
         else:
             self.let_go()
-
-
-def content_of(operation: feed_pb2.TreeOperation) -> feed_pb2.Content:
-    """What the operation of a flush carries."""
-    return operation.create.content if operation.HasField("create") else operation.set_content.content
 
 
 def fill_create(create: feed_pb2.Create, data: bytes, mtime_ns: int) -> None:

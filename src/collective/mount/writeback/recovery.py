@@ -7,6 +7,7 @@ from functools import partial
 from operator import attrgetter, itemgetter
 
 from collective.catalog import Inline
+from collective.catalog.commit.preconditions import content_of
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.errors import CollectiveError
 from collective.core.layout import INLINE_LIMIT_BYTES
@@ -21,7 +22,7 @@ from collective.mount.journal.records import (
 )
 from collective.mount.writeback.dirty_files import IN_FIRST_WRITE, DirtyFile, DirtyTable
 from collective.mount.writeback.file_flushes import Contents
-from collective.mount.writeback.flush import Flush, content_of, fill_create
+from collective.mount.writeback.flush import Flush, fill_create
 from collective.mount.writeback.ordering import Keys, keys_of
 from collective.mount.writeback.send_queue import Queued, StoreQueue
 from collective.mount.writeback.uploads import read_journal

@@ -20,9 +20,10 @@ from collective.catalog.feeds import contacts
 from collective.catalog.recovery.late_answers import keeps_nothing_of
 from collective.catalog.snapshots import offers
 from collective.core.errors import CollectiveError, Conflict, Unreachable
+from collective.core.sizes import by_size
 from collective.net.calls import FOLLOW
 from collective.transfer.peers.client import PeerCalls
-from collective.transfer.time_slices import by_size, in_slices
+from collective.transfer.time_slices import in_slices
 from collective.wire import control_pb2, feed_pb2
 
 REPLY_BYTES = 256 * 1024  # per message, a single entry apart: two seconds of a line of 1 Mbit/s

@@ -23,7 +23,7 @@ from collective.catalog.retention.surplus_copies import Version
 from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Corrupt, NotFound, Unreachable
 from collective.core.layout import bytes_beyond
-from collective.core.sizes import MIB
+from collective.core.sizes import MIB, by_size
 from collective.core.tasks import end_all
 from collective.net.calls import COMPLETE_COPY, OFFER_COPY
 from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages, distinct
@@ -31,7 +31,7 @@ from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
 from collective.transfer.peers.client import PeerCalls
 from collective.transfer.replicas.forwarding import Elsewhere
 from collective.transfer.replicas.receiver import COPIES_PER_CALL
-from collective.transfer.time_slices import by_count, by_size
+from collective.transfer.time_slices import by_count
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 SMALL_BYTES = 16 * MIB  # up to here versions go together …

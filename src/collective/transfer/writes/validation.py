@@ -10,12 +10,14 @@ import errno
 import stat
 from collections.abc import Iterable, Iterator, Sequence
 
+from collective.catalog.commit.batch import bytes_in_entry
+from collective.catalog.commit.preconditions import content_of
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.chunks import compute_layout_hash, page_name
 from collective.core.address import parse_address
 from collective.core.errors import CollectiveError, Corrupt, Refused
 from collective.core.layout import INLINE_LIMIT_BYTES, MAX_CHUNK_SIZE_BYTES, VersionLayout, decode_page
-from collective.transfer.time_slices import by_size
+from collective.core.sizes import by_size
 from collective.transfer.writes.lease_table import Directory
 from collective.wire import feed_pb2, submit_pb2
 
@@ -24,16 +26,6 @@ OPERATIONS_PER_ENTRY = 256
 ENTRY_BYTES = 768 * 1024  # of operations; an entry holds 1 MiB with its layouts
 ID_BYTES = 16
 Malformed = dict[int, submit_pb2.OperationOutcome]  # by the operations' places in their request
-
-
-def content_of(operation: feed_pb2.TreeOperation) -> feed_pb2.Content | None:
-    """The content that an operation brings."""
-    change = operation.WhichOneof("change")
-    if change == "set_content":
-        return operation.set_content.content
-    if change == "create" and operation.create.HasField("content"):
-        return operation.create.content
-    return None
 
 
 def verify_operation(staged: submit_pb2.StagedOperation, writer: str) -> None:
@@ -46,14 +38,12 @@ def verify_operation(staged: submit_pb2.StagedOperation, writer: str) -> None:
     if operation.WhichOneof("change") in (None, "forget"):  # the owner alone forgets, without asking
         raise Refused("the operation carries no change this version knows", "use the same version on both sides")
     content = content_of(operation)
-    if content is not None and content.version_id:
+    if content.version_id:
         if staged.HasField("layout"):  # else a version that is there already, by reference
             _verify_layout(content, staged)
     elif staged.HasField("layout"):
         raise Corrupt("a layout came without a content that names it")
-    elif content is not None and (
-        content.size_bytes != len(content.inline) or len(content.inline) > INLINE_LIMIT_BYTES
-    ):
+    elif content.size_bytes != len(content.inline) or len(content.inline) > INLINE_LIMIT_BYTES:
         raise Corrupt(f"an inline content of {len(content.inline)} bytes says it has {content.size_bytes}")
 
 
@@ -63,15 +53,14 @@ def _verify_layout(content: feed_pb2.Content, staged: submit_pb2.StagedOperation
         raise Corrupt("the content names another version than the layout beside it")
     if list(content.key_pages) != list(layout.key_pages):
         raise Corrupt("the content names other encrypted pages than the layout beside it")
-    if [page_name(page) for page in staged.pages] != list(layout.pages):
+    if list(map(page_name, staged.pages)) != list(layout.pages):
         raise Corrupt("the pages sent are not the ones the layout names")
-    if [page_name(page) for page in staged.key_pages] != list(layout.key_pages):
+    if list(map(page_name, staged.key_pages)) != list(layout.key_pages):
         raise Corrupt("the encrypted pages sent are not the ones the layout names")
-    chunks = [chunk for page in staged.pages for chunk in decode_page(page)]
+    sizes = [chunk.size_bytes for page in staged.pages for chunk in decode_page(page)]
     if not 0 < layout.chunk_size_bytes <= MAX_CHUNK_SIZE_BYTES:
         raise Corrupt(f"chunks of {layout.chunk_size_bytes} bytes are none")
     shape = VersionLayout(layout.size_bytes, layout.chunk_size_bytes)
-    sizes = [chunk.size_bytes for chunk in chunks]
     # the count first: a size that was made up is not counted through
     if len(sizes) != shape.chunk_count or sizes != [shape.chunk_size(index) for index in range(len(sizes))]:
         raise Corrupt("the chunks listed do not add up to the file's size")
@@ -98,9 +87,7 @@ def with_refusals(reply: submit_pb2.SubmitReply, malformed: Malformed) -> submit
 
 def pieces(operations: Sequence[submit_pb2.StagedOperation]) -> Iterator[list[submit_pb2.StagedOperation]]:
     """The operations in order, in portions that fit into one entry each."""
-    return by_size(
-        operations, lambda one: one.operation.ByteSize() + one.layout.ByteSize(), ENTRY_BYTES, OPERATIONS_PER_ENTRY
-    )
+    return by_size(operations, bytes_in_entry, ENTRY_BYTES, OPERATIONS_PER_ENTRY)
 
 
 def touched_directories(store_id: bytes, operations: Iterable[submit_pb2.StagedOperation]) -> set[Directory]:
@@ -138,9 +125,5 @@ def made_directories(
     maker is about to write it."""
     for staged in operations:
         create = staged.operation.create
-        if staged.operation.HasField("create") and _is_filled_later(create):
+        if stat.S_ISDIR(create.mode) or (stat.S_ISREG(create.mode) and not create.HasField("content")):
             yield (store_id, create.parent), (store_id, create.inode)
-
-
-def _is_filled_later(create: feed_pb2.Create) -> bool:
-    return stat.S_ISDIR(create.mode) or (stat.S_ISREG(create.mode) and not create.HasField("content"))
