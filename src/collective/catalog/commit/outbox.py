@@ -18,23 +18,30 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from functools import cache
+from operator import itemgetter
 from typing import Protocol
 
 from collective.catalog.commit.preconditions import changed_inode, named_places
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import put_pages
 from collective.catalog.models import DataStore
+from collective.catalog.state.validation import ID_BYTES
 from collective.catalog.tree.namespace import located
 from collective.core.errors import Full, NotFound, Refused
-from collective.core.sizes import MIB
+from collective.core.sizes import MIB, by_size
 from collective.wire import feed_pb2, submit_pb2
 
+Staged = submit_pb2.StagedOperation
 MAX_QUEUED_PER_STORE = 1_000_000  # changes that may wait for one owner; by then a user should look
 REFUSED_PER_PAGE = 256  # that one round of the sender compares with the tree: a few milliseconds
-ALREADY_APPLIED = 0  # instead of a number
 WAITING, DONE, REFUSED = "waiting", "done", "refused"
 _KEEPS_CONTENT = frozenset({"create", "link", "set_content"})
 _REFUSED_AFTER = f"FROM staged WHERE feed_id = ? AND state = '{REFUSED}' AND number > ? ORDER BY number"
+_NUMBER_OF = (
+    "SELECT number FROM staged WHERE writer = ?1 AND random = ?2"
+    " UNION ALL SELECT 0 FROM operations WHERE writer = ?1 AND random = ?2"
+)
 # an upper bound that reads two rows; a count reads all
 _QUEUED_AT_MOST = "SELECT coalesce((SELECT max(number) FROM staged) - (SELECT min(number) FROM staged) + 1, 0)"
 
@@ -44,7 +51,7 @@ class QueuedRow:
     """One change as it is sent; `number` is its name here."""
 
     number: int
-    staged: submit_pb2.StagedOperation
+    staged: Staged
 
 
 @dataclass(frozen=True)
@@ -61,9 +68,7 @@ class Pending:
     since_milliseconds: int
 
 
-def enqueue(
-    writer: FeedWriter, store_id: bytes, staged: Sequence[submit_pb2.StagedOperation], *, now: float
-) -> list[int]:
+def enqueue(writer: FeedWriter, store_id: bytes, staged: Sequence[Staged], *, now: float) -> list[int]:
     """Keep changes for the owner, in order; their numbers here. Queueing the same id again is the same row.
 
     A change that is in the feed here already is not queued again: its number is 0. `now` in seconds since 1970.
@@ -76,15 +81,13 @@ def enqueue(
             (count,) = connection.execute("SELECT count(*) FROM staged WHERE feed_id = ?", (store_id,)).fetchone()
         if count + len(staged) > MAX_QUEUED_PER_STORE:
             raise Full(f"{count} changes wait for {store.owner} already", "see what is pending: collective pending")
-        numbers = [_enqueue_one(writer, store_id, one, int(now * 1000)) for one in staged]
-        _note_queued(writer)
-        return numbers
+        return _add_rows(writer, store_id, staged, now)
 
 
 def enqueue_committed(
     writer: FeedWriter,
     store_id: bytes,
-    staged: Sequence[submit_pb2.StagedOperation],
+    staged: Sequence[Staged],
     outcomes: Sequence[submit_pb2.OperationOutcome],
     *,
     now: float,
@@ -99,45 +102,39 @@ def enqueue_committed(
         note_outcomes(writer, enqueue(writer, store_id, staged, now=now), outcomes)
 
 
-def keep_refused(
-    writer: FeedWriter, store_id: bytes, refused: Sequence[tuple[submit_pb2.StagedOperation, str]], *, now: float
-) -> None:
+def keep_refused(writer: FeedWriter, store_id: bytes, refused: Sequence[tuple[Staged, str]], *, now: float) -> None:
     """Keep changes that will not be committed, and why. May be repeated. `now` in seconds since 1970."""
+    outcomes = [submit_pb2.OperationOutcome(outcome=submit_pb2.REFUSED, reason=reason) for _, reason in refused]
     with writer.database.change():
-        for staged, reason in refused:
-            number = _enqueue_one(writer, store_id, staged, int(now * 1000))
-            if number != ALREADY_APPLIED:
-                _set_refused(writer, number, staged.operation, reason)
-        _note_queued(writer)
+        note_outcomes(writer, _add_rows(writer, store_id, [staged for staged, _ in refused], now), outcomes)
 
 
-def _enqueue_one(writer: FeedWriter, store_id: bytes, staged: submit_pb2.StagedOperation, since_ms: int) -> int:
-    operation = staged.operation
-    if operation.id.writer != writer.own_domain or len(operation.id.random) != 16:
-        raise Refused("a change without an id of this home cannot be queued")
-    with writer.database.change() as connection:
-        key = (operation.id.writer, operation.id.random)
-        row = connection.execute("SELECT number FROM staged WHERE writer = ? AND random = ?", key).fetchone()
-        if row is not None:
-            return int(row[0])
-        if writer.reader.is_applied(operation.id):
-            return ALREADY_APPLIED
-        put_pages(writer, dict(zip(staged.layout.pages, staged.pages, strict=True)))
-        put_pages(writer, dict(zip(staged.layout.key_pages, staged.key_pages, strict=True)))
-        bare = submit_pb2.StagedOperation(operation=operation, promised=staged.promised)
-        if staged.HasField("layout"):
-            bare.layout.CopyFrom(staged.layout)
-        raw = bare.SerializeToString()
-        size = len(raw) + sum(map(len, staged.pages)) + sum(map(len, staged.key_pages))
+def _add_rows(writer: FeedWriter, store_id: bytes, staged: Sequence[Staged], now: float) -> list[int]:
+    """As `enqueue`, without a limit; inside a change."""
+    connection, numbers, added = writer.database.connection(), [], []
+    for one in staged:
+        key = one.operation.id.writer, one.operation.id.random
+        if key[0] != writer.own_domain or len(key[1]) != ID_BYTES:
+            raise Refused("a change without an id of this home cannot be queued")
+        if known := connection.execute(_NUMBER_OF, key).fetchall():
+            numbers.append(known[0][0])
+            continue
+        layout = one.layout if one.HasField("layout") else None
+        raw = Staged(operation=one.operation, promised=one.promised, layout=layout).SerializeToString()
+        size = len(raw) + sum(map(len, one.pages)) + sum(map(len, one.key_pages))
         cursor = connection.execute(
             "INSERT INTO staged (feed_id, writer, random, state, since_ms, size_bytes, version_id, operation)"
             " VALUES (?, ?, ?, ?, ?, ?, ?, ?)",
-            (store_id, *key, WAITING, since_ms, size, staged.layout.version_id or None, raw),
+            (store_id, *key, WAITING, int(now * 1000), size, one.layout.version_id or None, raw),
         )
-        return cursor.lastrowid or 0
+        numbers.append(cursor.lastrowid)
+        added.append(one)
+    keep_pages(writer, added)
+    _note_queued(writer)
+    return numbers
 
 
-def keep_pages(writer: FeedWriter, staged: Iterable[submit_pb2.StagedOperation]) -> None:
+def keep_pages(writer: FeedWriter, staged: Iterable[Staged]) -> None:
     """Store the pages that changes bring with their layouts, under the names that these give them."""
     pages: dict[bytes, bytes] = {}
     for one in staged:
@@ -184,27 +181,17 @@ def queued_batch(writer: FeedWriter, store_id: bytes, limit: int = 256, max_byte
         WAITING,
         limit,
     )
-    batch: list[QueuedRow] = []
-    total = 0
-    for number, size, raw in rows:
-        total += size
-        if batch and total > max_bytes:
-            break
-        staged = submit_pb2.StagedOperation.FromString(raw)
-        staged.pages.extend(_pages(writer, staged.layout.pages))
-        staged.key_pages.extend(_pages(writer, staged.layout.key_pages))
-        batch.append(QueuedRow(number, staged))
+    fitting = next(by_size(rows, itemgetter(1), max_bytes), [])
+    batch = [QueuedRow(number, Staged.FromString(raw)) for number, _, raw in fitting]
+    versions = [row.staged for row in batch if row.staged.HasField("layout")]
+    names = [name for one in versions for name in (*one.layout.pages, *one.layout.key_pages)]
+    pages = writer.reader.pages(names)
+    if missing := [name for name in names if name not in pages]:
+        raise NotFound(f"page {missing[0].hex()[:12]} of a queued version is missing here")
+    for one in versions:
+        one.pages.extend([pages[name] for name in one.layout.pages])
+        one.key_pages.extend([pages[name] for name in one.layout.key_pages])
     return batch
-
-
-def _pages(writer: FeedWriter, names: Iterable[bytes]) -> list[bytes]:
-    pages = []
-    for name in names:
-        page = writer.reader.page(name)
-        if page is None:
-            raise NotFound(f"page {name.hex()[:12]} of a queued version is missing here")
-        pages.append(page)
-    return pages
 
 
 def note_outcomes(writer: FeedWriter, numbers: Sequence[int], outcomes: Sequence[submit_pb2.OperationOutcome]) -> None:
@@ -213,31 +200,22 @@ def note_outcomes(writer: FeedWriter, numbers: Sequence[int], outcomes: Sequence
     What it has in its feed stays until the entry is applied here; where this home cannot open that feed the answer
     is all there will ever be, and the row goes at once.
     """
+    statement = "UPDATE staged SET state = ?, reason = ?, shown = shown AND ? WHERE number = ?"
+    store_of = cache(writer.reader.store)
     with writer.database.change() as connection:
         for number, outcome in zip(numbers, outcomes, strict=True):
             row = connection.execute("SELECT feed_id, operation FROM staged WHERE number = ?", (number,)).fetchone()
             if row is None:
                 continue
             if outcome.outcome in (submit_pb2.REFUSED, submit_pb2.MISSED):
-                operation = submit_pb2.StagedOperation.FromString(row[1]).operation
-                _set_refused(writer, number, operation, outcome.reason)
+                kind = Staged.FromString(row[1]).operation.WhichOneof("change")
+                connection.execute(statement, (REFUSED, outcome.reason, kind in _KEEPS_CONTENT, number))
             elif outcome.outcome in (submit_pb2.APPLIED, submit_pb2.CONFLICT):
-                if writer.reader.store(row[0]).readable:
-                    _set_state(writer, number, DONE, outcome.reason)
+                if store_of(row[0]).readable:
+                    connection.execute(statement, (DONE, outcome.reason, True, number))
                 else:
                     connection.execute("DELETE FROM staged WHERE number = ?", (number,))
         _note_queued(writer)
-
-
-def _set_refused(writer: FeedWriter, number: int, operation: feed_pb2.TreeOperation, reason: str) -> None:
-    """Inside a change."""
-    _set_state(writer, number, REFUSED, reason)
-    if operation.WhichOneof("change") not in _KEEPS_CONTENT:
-        writer.database.execute("UPDATE staged SET shown = 0 WHERE number = ?", number)
-
-
-def _set_state(writer: FeedWriter, number: int, state: str, reason: str) -> None:
-    writer.database.execute("UPDATE staged SET state = ?, reason = ? WHERE number = ?", state, reason, number)
 
 
 def send_again(writer: FeedWriter, store_id: bytes) -> int:
@@ -256,7 +234,7 @@ def pending(writer: FeedWriter, limit: int = 1000) -> list[Pending]:
     listed = []
     for number, feed_id, state, reason, since, raw in rows:
         store = writer.reader.store(feed_id)
-        operation = submit_pb2.StagedOperation.FromString(raw).operation
+        operation = Staged.FromString(raw).operation
         path = changed_path(writer.reader.tree, store, operation)
         listed.append(Pending(number, feed_id, store.owner, path, change_word(operation), state, reason, since))
     return listed
@@ -318,7 +296,7 @@ def next_refused_page(writer: FeedWriter, store: DataStore, after: int) -> int:
 
 
 def _is_of_a_gone_file(writer: FeedWriter, store: DataStore, raw: bytes) -> bool:
-    operation = submit_pb2.StagedOperation.FromString(raw).operation
+    operation = Staged.FromString(raw).operation
     try:
         writer.reader.tree.get(located(store, getattr(operation, str(operation.WhichOneof("change"))).inode))
     except NotFound:

@@ -172,15 +172,10 @@ _MOVING = frozenset({"create", "unlink", "rename"})
 
 def _drop_queued(connection: sqlite3.Connection, store_id: bytes, operations: Sequence[feed_pb2.TreeOperation]) -> None:
     """What came back in an entry is not queued any more."""
-    dropped = 0
     if connection.execute("SELECT 1 FROM staged LIMIT 1").fetchone() is None:
         return
-    for operation in operations:
-        dropped += connection.execute(
-            "DELETE FROM staged WHERE writer = ? AND random = ? AND feed_id = ?",
-            (operation.id.writer, operation.id.random, store_id),
-        ).rowcount
-    if dropped:
+    ids = [(one.id.writer, one.id.random, store_id) for one in operations]
+    if connection.executemany("DELETE FROM staged WHERE writer = ? AND random = ? AND feed_id = ?", ids).rowcount > 0:
         connection.execute("UPDATE meta SET value = value + 1 WHERE key = 'staged'")
 
 

@@ -23,7 +23,7 @@ from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 
-from collective.catalog import Catalog, DataStore, holdings
+from collective.catalog import Catalog, DataStore
 from collective.catalog.commit import outbox
 from collective.catalog.commit.outbox import QueuedRow, needless_changes
 from collective.catalog.commit.refused_creates import RefusedCreates
@@ -170,7 +170,9 @@ class OutboxSender:
         chunks itself, and this returns before the database does. Raises: Unreachable (away), and what the owner
         raises."""
         async with self._behind_the_queue(store):
-            await self._keep_pages(operations)
+            if any(staged.pages or staged.key_pages for staged in operations):
+                # the entry will state that the writer holds the version, with its pages
+                await self.catalog.change(outbox.keep_pages, operations)
             reply = await self._send(store, operations, compare_and_set=True)
         done = [
             (staged, outcome)
@@ -212,15 +214,6 @@ class OutboxSender:
                             return
                     await self.catalog.notifier.wait_past(self.catalog.reader.change_counter(), LOOK_SECONDS)
         raise self._away(store)
-
-    async def _keep_pages(self, operations: Sequence[Staged]) -> None:
-        """Store the pages: the entry will state that the writer holds the version, with its pages."""
-        pages: dict[bytes, bytes] = {}
-        for staged in operations:
-            names = [*staged.layout.pages, *staged.layout.key_pages]
-            pages.update(zip(names, [*staged.pages, *staged.key_pages], strict=True))
-        if pages:
-            await self.catalog.change(holdings.put_pages, pages)
 
     def _has(self, store: DataStore, position: feed_pb2.Position) -> bool:
         """Whether our own database has the entry, or never will because we do not follow that feed."""

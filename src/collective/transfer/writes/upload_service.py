@@ -115,7 +115,7 @@ class UploadService:
 
     def _last_entry(self, store_id: bytes) -> feed_pb2.Position:
         """The entry that carries the last change made here; an empty one while changes wait for their owner."""
-        if store_id in outbox.stores_with_work(self.catalog.writer):
+        if outbox.has_work(self.catalog.writer, store_id):
             return feed_pb2.Position()
         return self.catalog.reader.heads().get(store_id, feed_pb2.Position())
 
