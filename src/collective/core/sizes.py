@@ -1,4 +1,4 @@
-"""Byte counts in words and back: `25TB` is 25 * 10**12, `8MiB` is 8 * 2**20."""
+"""Byte counts in words and back: `25TB` is 25 * 10**12, `8MiB` is 8 * 2**20. Batches of a limited size."""
 
 from __future__ import annotations
 

@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from operator import itemgetter
 
 from typing_extensions import Buffer
 
 from collective.core.errors import Corrupt
-from collective.core.sizes import KIB, MIB
+from collective.core.sizes import KIB, MIB, by_size
 from collective.net.calls import HAS, WRITE, WRITE_MANY
 from collective.net.data.connection import DataConnection
 from collective.wire import lane_pb2
@@ -27,19 +28,13 @@ def sizes_of(encrypted: Mapping[bytes, memoryview]) -> list[Chunk]:
 
 def bundles(chunks: Iterable[Chunk], takes_many: bool = True) -> Iterator[list[Chunk]]:
     """The chunks, in lists that `write_chunks` can send: small ones together, unless the node there takes only one."""
-    together: list[Chunk] = []
-    size_bytes = 0
+    small = []
     for chunk in chunks:
-        if not takes_many or chunk[1] > SMALL_BYTES:
+        if takes_many and chunk[1] <= SMALL_BYTES:
+            small.append(chunk)
+        else:
             yield [chunk]
-            continue
-        if len(together) == BUNDLE_CHUNKS or size_bytes + chunk[1] > BUNDLE_BYTES:
-            yield together
-            together, size_bytes = [], 0
-        together.append(chunk)
-        size_bytes += chunk[1]
-    if together:
-        yield together
+    yield from by_size(small, itemgetter(1), BUNDLE_BYTES, BUNDLE_CHUNKS)
 
 
 async def ask_present(

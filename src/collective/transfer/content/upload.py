@@ -171,10 +171,7 @@ class _FileBytes:
         self._descriptor = descriptor
         self._name = name
         self._before = os.fstat(descriptor)
-
-    @property
-    def size_bytes(self) -> int:
-        return self._before.st_size
+        self.size_bytes = self._before.st_size
 
     async def read(self, offset: int, into: memoryview) -> None:
         await asyncio.to_thread(self.read_now, offset, into)
@@ -222,12 +219,8 @@ async def upload_content(
     not what was read), and what `source` and `previous` raise.
     """
     work = _Upload(source, plan, client, advance)
-    if changed is None:
-        work.waiting.extend(range(work.shape.chunk_count))
-    else:
-        await work.take_over(changed, previous)
-    await work.run()
-    return work.result()
+    await work.take_over([(0, source.size_bytes)] if changed is None else changed, previous)
+    return await work.run()
 
 
 class _Upload:
@@ -238,71 +231,67 @@ class _Upload:
         self._plan = plan
         self._client = client
         self._advance = advance
-        self.shape = VersionLayout(source.size_bytes, plan.chunk_size_bytes)
-        self.waiting: deque[int] = deque()  # chunks that must be read
-        self._chunks: list[ChunkReference | None] = [None] * self.shape.chunk_count
-        self._keys: list[bytes | None] = [None] * self.shape.chunk_count
+        self._shape = VersionLayout(source.size_bytes, plan.chunk_size_bytes)
+        self._waiting: deque[int] = deque()  # chunks that must be read
+        self._chunks: list[ChunkReference | None] = [None] * self._shape.chunk_count
+        self._keys: list[bytes | None] = [None] * self._shape.chunk_count
         self._reading = asyncio.Lock()  # one at a time: the disk is read in order …
         self._encrypting = asyncio.Lock()  # … and two cores are kept for the wire
         self._done_bytes = self._sent_bytes = 0
 
     async def take_over(self, changed: Sequence[tuple[int, int]], previous: Previous | None) -> None:
         """Chunks that nothing changed: holes, and those of `previous`; the others wait to be read."""
-        touched = self._touched(changed)
-        before = previous.shape if previous is not None else VersionLayout(0, self.shape.chunk_size_bytes)
-        same_shape = before.chunk_size_bytes == self.shape.chunk_size_bytes
+        step, end = self._shape.chunk_size_bytes, self._shape.size_bytes
+        touched = {index for start, stop in changed for index in range(start // step, -(-min(stop, end) // step))}
+        before = previous.shape if previous is not None else VersionLayout(0, step)
         pages: dict[int, Page] = {}
-        for index in range(self.shape.chunk_count):
-            size = self.shape.chunk_size(index)
-            begin = index * self.shape.chunk_size_bytes
-            if index in touched or (begin < before.size_bytes and not same_shape):
-                self.waiting.append(index)
-            elif begin >= before.size_bytes:
+        for index in range(self._shape.chunk_count):
+            size = self._shape.chunk_size(index)
+            if index not in touched and index * step >= before.size_bytes:
                 self._chunks[index] = ChunkReference(None, size)
-            elif before.chunk_size(index) != size:
-                self.waiting.append(index)
+            elif index in touched or before.chunk_size_bytes != step or before.chunk_size(index) != size:
+                self._waiting.append(index)
             else:
                 assert previous is not None
                 number, inside = divmod(index, CHUNKS_PER_PAGE)
                 if number not in pages:
                     pages = {number: await previous.page(number)}
                 self._chunks[index], self._keys[index] = pages[number][0][inside], pages[number][1][inside]
-        if previous is not None:
+        if pages:
             await self._want_missing()
-        self._progress(sum(chunk.size_bytes for chunk in self._chunks if chunk is not None))
-
-    def _touched(self, changed: Sequence[tuple[int, int]]) -> set[int]:
-        size = self.shape.chunk_size_bytes
-        end = self.shape.size_bytes
-        return {index for start, stop in changed for index in range(start // size, -(-min(stop, end) // size))}
+        if done_bytes := sum(chunk.size_bytes for chunk in self._chunks if chunk is not None):
+            self._progress(done_bytes)
 
     async def _want_missing(self) -> None:
         """What is taken over and not at the node must be read after all; its key stays."""
         taken = {at: (one.id, encrypted_size(one.size_bytes)) for at, one in enumerate(self._chunks) if one and one.id}
         there = await self._client.present(list(taken.values()))
-        self.waiting.extend(index for index, (id_, _) in taken.items() if id_ not in there)
+        self._waiting.extend(index for index, (id_, _) in taken.items() if id_ not in there)
 
-    async def run(self) -> None:
+    async def run(self) -> Uploaded:
         """Read, encrypt and send what waits. Raises: the first failure."""
-        count = min(CHUNKS_AT_ONCE, len(self.waiting))
+        count = min(CHUNKS_AT_ONCE, len(self._waiting))
         if count == 1:
             await self._work()
-            return
-        # not a TaskGroup: before Python 3.13 a failure in one hides that its caller was cancelled (gh-116720)
-        workers = [asyncio.create_task(self._work()) for _ in range(count)]
-        try:
-            await asyncio.gather(*workers)
-        finally:
-            await end_all(workers)
+        else:
+            # not a TaskGroup: before Python 3.13 a failure in one hides that its caller was cancelled (gh-116720)
+            workers = [asyncio.create_task(self._work()) for _ in range(count)]
+            try:
+                await asyncio.gather(*workers)
+            finally:
+                await end_all(workers)
+        listed = [chunk for chunk in self._chunks if chunk is not None]
+        assert len(listed) == self._shape.chunk_count
+        return _uploaded(self._plan, self._shape, listed, self._keys, self._sent_bytes)
 
     async def _work(self) -> None:
-        size = min(self.shape.size_bytes, self.shape.chunk_size_bytes)
+        size = min(self._shape.size_bytes, self._shape.chunk_size_bytes)
         plain, encrypted = bytearray(size), bytearray(min(encrypted_size(size), MAX_ENCRYPTED_CHUNK_BYTES))
-        while self.waiting:
-            index = self.waiting.popleft()
-            view = memoryview(plain)[: self.shape.chunk_size(index)]
+        while self._waiting:
+            index = self._waiting.popleft()
+            view = memoryview(plain)[: self._shape.chunk_size(index)]
             async with self._reading:
-                await self._source.read(index * self.shape.chunk_size_bytes, view)
+                await self._source.read(index * self._shape.chunk_size_bytes, view)
             taken = self._chunks[index]
             if len(view) <= SEGMENT_BYTES:  # in less time than a thread is woken
                 made = _encrypt(self._plan, self._keys[index], view, encrypted)
@@ -321,12 +310,6 @@ class _Upload:
     def _progress(self, size_bytes: int) -> None:
         self._done_bytes += size_bytes
         self._advance(self._done_bytes)
-
-    def result(self) -> Uploaded:
-        """What the commit needs."""
-        listed = [chunk for chunk in self._chunks if chunk is not None]
-        assert len(listed) == self.shape.chunk_count
-        return _uploaded(self._plan, self.shape, listed, self._keys, self._sent_bytes)
 
 
 def _uploaded(
