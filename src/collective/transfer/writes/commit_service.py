@@ -84,9 +84,6 @@ class CommitService:
     guard: ChunkGuard = field(default_factory=ChunkGuard)
     _waiting: dict[bytes, deque[_Batch]] = field(default_factory=dict)
     _tasks: Tasks = field(default_factory=Tasks)
-    _heads: HeadKeeper = field(init=False)
-    _log: RareEvents = field(init=False)
-    reservations: NameReservations = field(init=False)
 
     def __post_init__(self) -> None:
         self.reservations = NameReservations(self.leases.table)

@@ -70,8 +70,7 @@ class LeaseService:
         self.table = LeaseTable(self._doubt_until)
         self._numbers = itertools.count(1)
         self._connections: dict[int, DataConnection] = {}
-        self._waiting: dict[int, int] = {}  # session -> bytes that its mount will bring to the nodes
-        self._bases: dict[int, frozenset[bytes] | None] = {}  # session -> versions that its contents build on
+        self._renewals: dict[int, lane_pb2.RenewRequest] = {}  # the last of each session: what its mount has not sent
         self._recalls: dict[tuple[int, Directory], asyncio.Task[None]] = {}
         self._tasks = Tasks()
         self._moved = asyncio.Event()
@@ -147,16 +146,15 @@ class LeaseService:
     @property
     def waiting_bytes(self) -> int:
         """How much mounts have accepted and will bring to the nodes."""
-        return sum(self._waiting.values())
+        return sum(one.waiting_bytes for one in self._renewals.values())
 
     @property
     def bases(self) -> set[bytes] | None:
         """The versions that unsent contents build on; None while that is not known of all journals."""
-        if not self.orphaned_journals.all_claimed or any(
-            bases is None and self._waiting.get(session) for session, bases in self._bases.items()
-        ):
+        stated = self._renewals.values()
+        if not self.orphaned_journals.all_claimed or any(one.waiting_bytes and not one.names_bases for one in stated):
             return None
-        return set().union(*(bases or () for bases in self._bases.values()))
+        return {version for one in stated if one.names_bases for version in one.base_versions}
 
     async def renew(self, caller: DataCaller, request: lane_pb2.RenewRequest) -> lane_pb2.RenewReply:
         """Renew all leases of the connection for another term, or take them back, and report the free space. Raises:
@@ -167,8 +165,7 @@ class LeaseService:
         if request.rests:
             self._note_in(now)
             self._wake()
-        self._waiting[session] = request.waiting_bytes
-        self._bases[session] = frozenset(request.base_versions) if request.names_bases else None
+        self._renewals[session] = request
         space = self._space()
         return lane_pb2.RenewReply(
             term_milliseconds=int((REST_TERM_SECONDS if request.rests else TERM_SECONDS) * 1000),
@@ -303,8 +300,7 @@ class LeaseService:
         """End the session with its connection."""
         await connection.closed.wait()
         self._connections.pop(session, None)
-        self._waiting.pop(session, None)
-        self._bases.pop(session, None)
+        self._renewals.pop(session, None)
         self.orphaned_journals.leave(session)
         self.look()  # before its leases are free
         now = self._clock.monotonic()

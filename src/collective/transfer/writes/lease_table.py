@@ -27,6 +27,7 @@ from collections import Counter
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass, field
+from itertools import islice
 
 TERM_SECONDS = 3.0  # docs/protocol/leases.md, what it costs
 REST_TERM_SECONDS = 12.0  # of a session without leases: no other mount waits for its end
@@ -103,8 +104,7 @@ class LeaseTable:
             return
         standing.connected = False
         if known_there or standing.expires <= now:
-            self._drop_leases(standing)
-            del self._sessions[session]
+            self._lapse(session)
 
     # ------------------------------------------------------------ leases
 
@@ -190,10 +190,7 @@ class LeaseTable:
     def over_limit(self, session: int) -> list[Directory]:
         """The oldest leases of a session that has too many; to be recalled."""
         standing = self._sessions.get(session)
-        if standing is None:
-            return []
-        excess = max(0, len(standing.held) - LEASES_PER_SESSION)
-        return [directory for directory, _ in zip(standing.held, range(excess), strict=False)]
+        return list(islice(standing.held, max(0, len(standing.held) - LEASES_PER_SESSION))) if standing else []
 
     def all_held(self, now: float) -> list[tuple[int, Directory]]:
         """Every lease that is out: (session, directory)."""

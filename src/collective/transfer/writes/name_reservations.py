@@ -88,8 +88,6 @@ class NameReservations:
         del self._holders[reservation.store_id, reservation.place]
         self._made.pop((reservation.store_id, reservation.made), None)
         self._counts[writer] -= 1
-        if not self._counts[writer]:
-            del self._counts[writer]
         self._leases.finish((reservation.directory,))
 
     def end_old(self, now: float) -> float | None:
@@ -114,7 +112,7 @@ class NameReservations:
         self._committing |= names
         try:
             yield {place: holder for place in places if (holder := self._holders.get((store_id, place))) is not None}
-            for staged in operations:
+            for staged in operations if self._reservations else ():
                 self.end(staged.operation.id.writer, staged.operation.id.random)
         finally:
             self._committing -= names

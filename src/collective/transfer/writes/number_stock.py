@@ -18,7 +18,6 @@ from collective.net.calls import LEASE_NUMBERS
 from collective.transfer.peers.client import PeerCalls
 from collective.wire import feed_pb2, submit_pb2
 
-BLOCK_COUNT = 65_536
 STOCK_COUNT = 4096  # at least as many files can be made in each DataStore while its owner is away
 COMMAND_COUNT = 1024  # what a command that makes many files finds at least
 LENT_AT_MOST = 16_384  # to one mount or command at a time
@@ -102,7 +101,7 @@ class NumberStock:
 
         Raises: Unreachable, Corrupt (it names numbers that there are not), and what the owner raises.
         """
-        request = submit_pb2.LeaseNumbersRequest(store_id=store.feed_id, count=BLOCK_COUNT)
+        request = submit_pb2.LeaseNumbersRequest(store_id=store.feed_id, count=inode_numbers.BLOCK_COUNT)
         reply = await self.coordinators.call(store.owner, LEASE_NUMBERS, request, CALL_TIMEOUT_SECONDS)
         block = range(reply.first, reply.first + reply.count)
         if not block or block.start <= ROOT_NUMBER or block.stop > MAX_NUMBER:

@@ -61,6 +61,7 @@ class _Queue:
     task: asyncio.Task[None] | None = None
     waiters: dict[bytes, asyncio.Future[Answer]] = field(default_factory=dict)
     refused_creates: RefusedCreates = field(default_factory=RefusedCreates)
+    refused_after: int = 0  # the next page of refusals that `tick` compares with the tree
 
 
 @dataclass(frozen=True)
@@ -81,7 +82,8 @@ class QueuedChanges:
         try:
             if self.futures and self.queue.answered and self.sender.life(self.store):
                 await asyncio.wait(self.futures.values(), timeout=ANSWER_SECONDS)
-            answers = [self.sender.answer(self.futures[id_], self.store) for id_ in self.ids]
+            waits = Outcome(outcome=submit_pb2.STAGED, reason=self.sender.why_it_waits(self.store)), None
+            answers = [self.futures[id_].result() if self.futures[id_].done() else waits for id_ in self.ids]
         finally:
             self.forget()
         positions = [position for _, position in answers if position is not None]
@@ -110,7 +112,6 @@ class OutboxSender:
     _queues: dict[bytes, _Queue] = field(default_factory=lambda: defaultdict(_Queue))
     _noting: Tasks = field(default_factory=Tasks)
     _lives: dict[str, int] = field(default_factory=dict)  # owner -> what `reachable` returned last
-    _refused_after: dict[bytes, int] = field(default_factory=dict)  # DataStore -> its next page of refusals
     _log: RareEvents = field(init=False)
 
     def __post_init__(self) -> None:
@@ -121,8 +122,8 @@ class OutboxSender:
         stores = self.catalog.reader.datastores()
         met = {owner: life for owner in {store.owner for store in stores} if (life := self.reachable(owner))}
         for store in stores:
-            after = self._refused_after.get(store.feed_id, 0)
-            self._refused_after[store.feed_id] = outbox.next_refused_page(self.catalog.writer, store, after)
+            after = self._queues[store.feed_id].refused_after
+            self._queues[store.feed_id].refused_after = outbox.next_refused_page(self.catalog.writer, store, after)
             if needless := needless_changes(self.catalog.writer, store, after):
                 await self.catalog.write(partial(outbox.discard, self.catalog.writer, needless))
             if store.owner in met and met[store.owner] != self._lives.get(store.owner):
@@ -327,13 +328,8 @@ class OutboxSender:
             if waiter is not None and not waiter.done():
                 waiter.set_result((outcome, position))
 
-    def answer(self, future: asyncio.Future[Answer], store: DataStore) -> Answer:
-        """The owner's outcome of one operation, or STAGED with the reason."""
-        if future.done():
-            return future.result()
-        return Outcome(outcome=submit_pb2.STAGED, reason=self._why_it_waits(store)), None
-
-    def _why_it_waits(self, store: DataStore) -> str:
+    def why_it_waits(self, store: DataStore) -> str:
+        """For the writer of a change that is queued and not answered."""
         if store.owner == self.catalog.own_domain:
             if self.catalog.writer.member_responses.rival:
                 return "kept here alone: the other homes follow another machine"
