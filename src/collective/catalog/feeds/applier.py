@@ -111,7 +111,7 @@ class EntryApplier:
         self.change_tables(connection, entry, kind, owner, number)
         tree, opened_seq = (feed.tree, feed.opened_seq) if feed else (number, 0)
         is_next = kind == "store" and opened_seq == header.seq - 1  # else others wait before it (`open_waiting`)
-        if is_next and applying.open_entry(self.database, connection, tree, entry, is_new=is_new, applied=applied):
+        if is_next and applying.open_entry(self.database, tree, entry, is_new=is_new, applied=applied):
             connection.execute("UPDATE feeds SET opened_seq = seq WHERE id = ?", (number,))
         applying.note_stamp(connection, header.lamport)
         applying.note_change(connection)
@@ -167,19 +167,11 @@ class EntryApplier:
             return 0
         if feed.opened_seq < feed.dropped_seq:
             return 0  # the tree that the first entry here goes on from is still to come (catalog/snapshots/load)
-        done = size = 0
-        for seq, raw in connection.execute(
-            "SELECT seq, entry FROM entries WHERE feed = ? AND seq > ? ORDER BY seq", (feed.id, feed.opened_seq)
-        ):
-            if not applying.open_entry(self.database, connection, feed.tree, applying.parse_stored(connection, raw)):
-                break
+        seq = shadow_tree.open_stored(self.database, feed, feed.tree, feed.opened_seq, feed.head.seq)
+        if seq > feed.opened_seq:
             connection.execute("UPDATE feeds SET opened_seq = ? WHERE id = ?", (seq, feed.id))
-            done, size = done + 1, size + len(raw)
-            if size >= shadow_tree.BYTES_PER_SLICE:
-                break
-        if done:
             applying.note_change(connection)
-        return done
+        return seq - feed.opened_seq
 
     def waits_to_be_opened(self, feed_id: bytes) -> bool:
         """Whether the feed has entries here that can be decrypted and are not yet."""

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 
 from collective.catalog.database.connection import Database
 from collective.catalog.entries.chain_rules import Feed
+from collective.catalog.entries.entry import parse_entry
 from collective.catalog.state import stores as applying
 from collective.catalog.state.snapshot_blocks import TREE_TABLES, check_tree, load_blocks, read_head
 from collective.core.errors import Corrupt, NotFound
@@ -78,19 +79,29 @@ def tree_up_to(database: Database, feed: Feed, kept_seq: int, tree: int) -> Iter
         yield from load_tree(database, feed.feed_id, seq, tree)
     last = min(kept_seq, feed.opened_seq)
     while seq < last:
-        with database.change() as connection:
-            done = 0
-            for number, raw in connection.execute(
-                "SELECT seq, entry FROM entries WHERE feed = ? AND seq > ? AND seq <= ? ORDER BY seq",
-                (feed.id, seq, last),
-            ):
-                applying.open_entry(database, connection, tree, applying.parse_stored(connection, raw))
-                seq, done = number, done + len(raw)
-                if done >= BYTES_PER_SLICE:
-                    break
-            if not done:
-                raise Corrupt(f"entries up to {last} of feed {feed.feed_id.hex()[:12]} are missing here")
+        with database.change():
+            before, seq = seq, open_stored(database, feed, tree, seq, last)
+        if seq == before:
+            raise Corrupt(f"entries up to {last} of feed {feed.feed_id.hex()[:12]} are missing here")
         yield
+
+
+def open_stored(database: Database, feed: Feed, tree: int, after_seq: int, last_seq: int) -> int:
+    """Apply one slice of a store's entries to a tree, as far as their keys are here; the seq that it has reached.
+
+    Inside a change. Raises: Corrupt, since what a disk broke must not be skipped as if its writer meant it.
+    """
+    query = "SELECT seq, hash, entry FROM entries WHERE feed = ? AND seq > ? AND seq <= ? ORDER BY seq"
+    reached, size_bytes = after_seq, 0
+    for seq, hash_, raw in database.connection().execute(query, (feed.id, after_seq, last_seq)):
+        if (entry := parse_entry(raw)).hash != hash_:
+            raise Corrupt(f"the stored entry {seq} of feed {feed.feed_id.hex()[:12]} is broken")
+        if not applying.open_entry(database, tree, entry):
+            break
+        reached, size_bytes = seq, size_bytes + len(raw)
+        if size_bytes >= BYTES_PER_SLICE:
+            break
+    return reached
 
 
 def show(database: Database, feed: int, tree: int, opened_seq: int) -> None:

@@ -3,19 +3,18 @@
 from __future__ import annotations
 
 import sqlite3
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
-from itertools import chain
 
 from collective.catalog.database.connection import Database
 from collective.catalog.entries.chain_rules import FeedState
-from collective.catalog.entries.entry import ParsedEntry, decrypt_part, parse_entry, parse_store_public
+from collective.catalog.entries.entry import ParsedEntry, decrypt_part, epoch_start_of
 from collective.catalog.permissions import path_covers
 from collective.catalog.state.attempts import attempt
 from collective.catalog.state.validation import check_layout
 from collective.catalog.tree.inode_tables import InodeTables, make_root
 from collective.catalog.tree.operations import MAX_NUMBER, ROOT_NUMBER
-from collective.core.errors import Corrupt, Refused
+from collective.core.errors import Refused
 from collective.wire import feed_pb2
 
 APPLIED_BEFORE = "applied before"
@@ -61,24 +60,18 @@ def record_refusal(connection: sqlite3.Connection, tree: int, seq: int, number: 
 
 def apply_store_public(connection: sqlite3.Connection, store_id: bytes, public: feed_pb2.StorePublic, seq: int) -> None:
     """Layouts, placements and releases; what hosts see. A layout that no version can have is passed over."""
-    placed: dict[bytes, list[tuple[bytes, bytes, str, int]]] = {}
-    for layout in public.layouts:
-        if not _is_usable(layout):
-            continue
-        writer = layout.members[0] if layout.members else ""
-        row = (store_id, layout.version_id, seq, layout.size_bytes, layout.SerializeToString(), writer)
-        cursor = connection.execute("INSERT OR IGNORE INTO versions VALUES (?, ?, ?, ?, 0, ?, ?)", row)
-        if not cursor.rowcount:  # it was there before
-            _take_back(connection, store_id, layout.version_id)
-        placed[layout.version_id] = _placements(store_id, layout.version_id, layout.members)
-    connection.executemany("INSERT INTO placements VALUES (?, ?, ?, ?)", chain.from_iterable(placed.values()))
+    layouts = [layout for layout in public.layouts if _is_usable(layout)]
+    rows = [
+        (store_id, one.version_id, seq, one.size_bytes, one.SerializeToString(), one.members[0] if one.members else "")
+        for one in layouts
+    ]
+    added = connection.executemany("INSERT OR IGNORE INTO versions VALUES (?, ?, ?, ?, 0, ?, ?)", rows).rowcount
+    _place(connection, store_id, {one.version_id: one.members for one in layouts}, replace=added < len(layouts))
     for placement in public.placements:
         if connection.execute(
             "SELECT 1 FROM versions WHERE feed_id = ? AND version_id = ?", (store_id, placement.version_id)
         ).fetchone():
-            _take_back(connection, store_id, placement.version_id)
-            rows = _placements(store_id, placement.version_id, placement.members)
-            connection.executemany("INSERT INTO placements VALUES (?, ?, ?, ?)", rows)
+            _place(connection, store_id, {placement.version_id: placement.members}, replace=True)
     for pointer in public.snapshots:
         if 0 < pointer.base.seq < seq:
             connection.execute(
@@ -105,20 +98,14 @@ def _is_usable(layout: feed_pb2.Layout) -> bool:
     return True
 
 
-def _take_back(connection: sqlite3.Connection, store_id: bytes, version_id: bytes) -> None:
-    connection.execute("DELETE FROM placements WHERE feed_id = ? AND version_id = ?", (store_id, version_id))
-
-
-def _placements(store_id: bytes, version_id: bytes, members: Iterable[str]) -> list[tuple[bytes, bytes, str, int]]:
-    return [(store_id, version_id, domain, rank) for rank, domain in enumerate(dict.fromkeys(members))]
-
-
-def _ensure_root(connection: sqlite3.Connection, tree: int, entry: ParsedEntry) -> None:
-    """Whatever a store's first entry says, its tree begins: nothing could be listed around one without a root."""
-    query = "SELECT 1 FROM inodes WHERE store = ? AND number = ?"
-    if connection.execute(query, (tree, ROOT_NUMBER)).fetchone() is None:
-        make_root(connection, tree, _time_ns(entry))
-        note_joined(connection)
+def _place(
+    connection: sqlite3.Connection, store_id: bytes, members: Mapping[bytes, Iterable[str]], *, replace: bool
+) -> None:
+    """Note, by version, who is to hold it. `replace`: some of them were placed before."""
+    for version_id in members if replace else ():
+        connection.execute("DELETE FROM placements WHERE feed_id = ? AND version_id = ?", (store_id, version_id))
+    rows = [(store_id, id_, one, rank) for id_ in members for rank, one in enumerate(dict.fromkeys(members[id_]))]
+    connection.executemany("INSERT INTO placements VALUES (?, ?, ?, ?)", rows)
 
 
 def _time_ns(entry: ParsedEntry) -> int:
@@ -127,16 +114,11 @@ def _time_ns(entry: ParsedEntry) -> int:
 
 
 def _apply_encrypted(
-    database: Database,
-    connection: sqlite3.Connection,
-    tree: int,
-    entry: ParsedEntry,
-    store_key: bytes,
-    tables: InodeTables | None,
+    database: Database, tree: int, entry: ParsedEntry, store_key: bytes, tables: InodeTables | None
 ) -> str:
     """Tree operations in order, each once; what readers see. Answers as `attempt` wants it."""
     encrypted = feed_pb2.StoreSealed.FromString(decrypt_part(entry, store_key))
-    operations, seq = list(encrypted.operations), entry.header.seq
+    connection, operations, seq = database.connection(), list(encrypted.operations), entry.header.seq
     # Rows have the entry's seq, which a lease may have taken meanwhile, and its time where an operation has none.
     if tables is not None and tables.seq == seq and all(operation.time_nanoseconds for operation in operations):
         connection.executemany(_ABSORB, [(one.id.writer, one.id.random, tree, seq) for one in operations])
@@ -155,11 +137,8 @@ def _apply_encrypted(
                 (tree, lease.first, lease.count, lease.member_domain),
             )
             next_number = max(next_number, lease.first + lease.count)
-    if next_number:
-        connection.execute(
-            "UPDATE store_numbers SET next_number = max(next_number, ?) WHERE store = ?",
-            (min(next_number, MAX_NUMBER), tree),
-        )
+    statement = "UPDATE store_numbers SET next_number = max(next_number, ?) WHERE store = ?"
+    connection.execute(statement, (min(next_number, MAX_NUMBER), tree))
     _drop_queued(connection, entry.header.feed_id, operations)
     if any(operation.WhichOneof("change") in _MOVING for operation in operations):
         _note_moved_folders(connection, entry.header.feed_id)
@@ -228,13 +207,7 @@ def forget_public(connection: sqlite3.Connection, feed: int, store_id: bytes) ->
 
 
 def open_entry(
-    database: Database,
-    connection: sqlite3.Connection,
-    tree: int,
-    entry: ParsedEntry,
-    *,
-    is_new: bool = False,
-    applied: InodeTables | None = None,
+    database: Database, tree: int, entry: ParsedEntry, *, is_new: bool = False, applied: InodeTables | None = None
 ) -> bool:
     """Apply the encrypted part of a store's next entry to a tree; False when its key is not here. Inside a change.
 
@@ -242,27 +215,20 @@ def open_entry(
     raised, and nothing is signed. `applied`: the tree on which this home has tried the entry's operations, so that they
     need not be applied again.
     """
+    connection, key = (
+        database.connection(),
+        database.value("SELECT key FROM keys WHERE name = ?", entry.header.key_name),
+    )
+    if entry.encrypted_part and key is None:
+        return False
+    # whatever a store's first entry says, its tree begins: nothing could be listed around one without a root
+    if not database.has("SELECT 1 FROM inodes WHERE store = ? AND number = ?", tree, ROOT_NUMBER):
+        make_root(connection, tree, _time_ns(entry))
+        note_joined(connection)
     if entry.encrypted_part:
-        row = database.row("SELECT key FROM keys WHERE name = ?", entry.header.key_name)
-        if row is None:
-            return False
-        _ensure_root(connection, tree, entry)
-        apply = partial(_apply_encrypted, database, connection, tree, entry, row[0], applied)
+        apply = partial(_apply_encrypted, database, tree, entry, key, applied)
         if reason := (apply() if is_new else attempt(connection, apply)):
             record_refusal(connection, tree, entry.header.seq, 0, reason)
-        return True
-    _ensure_root(connection, tree, entry)
-    public = parse_store_public(entry.public_part)
-    if public.HasField("epoch_start"):
-        open_numbers(connection, tree, entry, public.epoch_start)
+    elif (start := epoch_start_of(entry, "store")) is not None:
+        open_numbers(connection, tree, entry, start)
     return True
-
-
-def parse_stored(connection: sqlite3.Connection, raw: bytes) -> ParsedEntry:
-    """An entry of the table. Raises: Corrupt, since what a disk broke must not be skipped as if its writer meant it."""
-    entry = parse_entry(raw)
-    header = entry.header
-    query = "SELECT 1 FROM entries WHERE feed = (SELECT id FROM feeds WHERE feed_id = ?) AND seq = ? AND hash = ?"
-    if connection.execute(query, (header.feed_id, header.seq, entry.hash)).fetchone() is None:
-        raise Corrupt(f"the stored entry {header.seq} of feed {header.feed_id.hex()[:12]} is broken")
-    return entry
