@@ -381,7 +381,7 @@ def test_a_change_that_its_entry_would_skip_is_refused(federation: TestFederatio
     datastores.configure_datastore(
         alice.writer, control_pb2.CreateDataStoreRequest(path=b"/media/films"), in_place_of=store
     )
-    number = inode_numbers.take_number(alice.writer, store.feed_id)
+    (number,) = inode_numbers.take_some(alice.writer, store.feed_id, 1)
     create = feed_pb2.Create(parent=1, name=b"films", inode=number, mode=0o100644)
     operation = feed_pb2.TreeOperation(id=operation_id(alice.own_domain), create=create)
     staged = [submit_pb2.StagedOperation(operation=operation)]

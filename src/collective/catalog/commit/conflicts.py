@@ -15,7 +15,7 @@ from __future__ import annotations
 import stat
 from dataclasses import dataclass
 
-from collective.catalog.commit.inode_numbers import take_number
+from collective.catalog.commit.inode_numbers import take_some
 from collective.catalog.commit.preconditions import Obstacle, View, Violation, new_name, token_of
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.tree.namespace import conflict_name
@@ -180,13 +180,18 @@ class ConflictResolver:
 
     def resolve(self, operation: feed_pb2.TreeOperation, obstacle: Obstacle) -> Kept | None:
         """Give an operation another place, in place; None when it must be refused."""
-        kind = operation.WhichOneof("change")
         if obstacle.violation in (Violation.NAME_TAKEN, Violation.PARENT_GONE):
             return self._elsewhere(operation, obstacle)
-        if kind == "set_content" and obstacle.violation is Violation.CONTENT_CHANGED:
-            return self._beside(operation, obstacle)
-        if kind == "set_content" and obstacle.violation is Violation.INODE_GONE:
-            return self._recreated(operation, obstacle)
+        if not operation.HasField("set_content"):
+            return None
+        inode, content = operation.set_content.inode, operation.set_content.content
+        if obstacle.violation is Violation.CONTENT_CHANGED and (place := self._view.place(inode)):
+            node = self._view.existing(inode)
+            like = feed_pb2.Create(mode=node.mode, uid=node.uid, gid=node.gid)
+            return self._new_file(operation, place, like, token_of(content), obstacle)
+        if obstacle.violation is Violation.INODE_GONE:
+            place = self._view.tables.last_place(inode) or (ROOT_NUMBER, b"nameless %d" % inode)
+            return self._new_file(operation, place, feed_pb2.Create(mode=stat.S_IFREG | 0o644), b"", obstacle)
         return None
 
     def _elsewhere(self, operation: feed_pb2.TreeOperation, obstacle: Obstacle) -> Kept | None:
@@ -205,20 +210,6 @@ class ConflictResolver:
         self._add_name_redirect(*wanted, change.inode, (parent, name))
         return Kept(self._view.path(*wanted), parent, name, obstacle.reason)
 
-    def _beside(self, operation: feed_pb2.TreeOperation, obstacle: Obstacle) -> Kept | None:
-        """Turn the new content into a file of its own beside the one that was changed."""
-        change = operation.set_content
-        node, place = self._view.existing(change.inode), self._view.place(change.inode)
-        if place is None:
-            return None
-        like = feed_pb2.Create(mode=node.mode, uid=node.uid, gid=node.gid)
-        return self._new_file(operation, place, like, token_of(change.content), obstacle)
-
-    def _recreated(self, operation: feed_pb2.TreeOperation, obstacle: Obstacle) -> Kept | None:
-        inode = operation.set_content.inode
-        place = self._view.tables.last_place(inode) or (ROOT_NUMBER, b"nameless %d" % inode)
-        return self._new_file(operation, place, feed_pb2.Create(mode=stat.S_IFREG | 0o644), b"", obstacle)
-
     def _new_file(
         self,
         operation: feed_pb2.TreeOperation,
@@ -231,7 +222,7 @@ class ConflictResolver:
         parent = self._view.nearest_folder(place[0])
         if parent is None:
             return None
-        number = take_number(self._feeds, self._view.store.feed_id)
+        (number,) = take_some(self._feeds, self._view.store.feed_id, 1)
         name = self._free_name(parent, place[1], operation)
         change = operation.set_content
         self._add_inode_redirect(change.inode, token, number)

@@ -25,6 +25,7 @@ from collective.wire import feed_pb2
 BLOCK_COUNT = 65_536
 EPOCH_OFFSETS = NUMBER_GAP // 4  # places after a gap at which an epoch's first lease can begin
 MAX_UNUSED_BLOCKS = 64  # of one member: 4 million numbers with not one file to show for it
+_OVERLAPPING = "SELECT 1 FROM number_leases WHERE store = ? AND first < ? AND first + count > ?"
 
 
 def lease_numbers(writer: FeedWriter, store_id: bytes, domain: str, count: int) -> range:
@@ -73,8 +74,7 @@ def leased_to(writer: FeedWriter, store: int, domain: str) -> list[range]:
 def was_lost(writer: FeedWriter, store: int, number: int) -> bool:
     """Whether a number lies in a gap that a new epoch left. No member gets it any more: a lost entry may have used
     it."""
-    query = "SELECT 1 FROM number_leases WHERE store = ? AND first <= ? AND first + count > ?"
-    if writer.database.has(query, store, number, number):
+    if writer.database.has(_OVERLAPPING, store, number + 1, number):
         return False
     row = writer.database.row("SELECT next_number FROM store_numbers WHERE store = ?", store)
     return row is not None and 0 < number < row[0]
@@ -96,22 +96,20 @@ def take_numbers(writer: FeedWriter, store_id: bytes, count: int) -> range | Non
     The stock of an own DataStore fills itself and never runs out, in recovery mode from the gap.
     """
     with writer.database.change() as connection:
-        query = "SELECT first, count FROM number_stock WHERE feed_id = ? ORDER BY first LIMIT 1"
-        row = connection.execute(query, (store_id,)).fetchone()
-        if row is None:
-            if writer.reader.store(store_id).owner != writer.own_domain:
-                return None
-            if writer.is_unverified(store_id):
-                add_numbers(writer, store_id, _numbers_of_unverified(writer, store_id))
-            else:
-                add_numbers(writer, store_id, lease_numbers(writer, store_id, writer.own_domain, count))
-            row = connection.execute(query, (store_id,)).fetchone()
-        first, held = row
-        taken = min(max(count, 1), held)
-        connection.execute("DELETE FROM number_stock WHERE feed_id = ? AND first = ?", (store_id, first))
-        if taken < held:
-            connection.execute("INSERT INTO number_stock VALUES (?, ?, ?)", (store_id, first + taken, held - taken))
-        return range(first, first + taken)
+        query = "SELECT first, first + count FROM number_stock WHERE feed_id = ? ORDER BY first LIMIT 1"
+        if (row := writer.database.row(query, store_id)) is not None:
+            held = range(*row)
+            connection.execute("DELETE FROM number_stock WHERE feed_id = ? AND first = ?", (store_id, held.start))
+        elif writer.reader.store(store_id).owner != writer.own_domain:
+            return None
+        elif writer.is_unverified(store_id):
+            held = _numbers_of_unverified(writer, store_id)
+        else:
+            held = lease_numbers(writer, store_id, writer.own_domain, count)
+        taken = held[: max(count, 1)]
+        if left := held[len(taken) :]:
+            add_numbers(writer, store_id, left)
+        return taken
 
 
 def _numbers_of_unverified(writer: FeedWriter, store_id: bytes) -> range:
@@ -128,8 +126,7 @@ def block_in_gap(writer: FeedWriter, store: int, number: int) -> feed_pb2.Number
     first = number // BLOCK_COUNT * BLOCK_COUNT
     if not first or first + BLOCK_COUNT > writer.reader.next_number(store):
         return None
-    overlapping = "SELECT 1 FROM number_leases WHERE store = ? AND first < ? AND first + count > ?"
-    if writer.database.has(overlapping, store, first + BLOCK_COUNT, first):
+    if writer.database.has(_OVERLAPPING, store, first + BLOCK_COUNT, first):
         return None
     return feed_pb2.NumberLease(member_domain=writer.own_domain, first=first, count=BLOCK_COUNT)
 
@@ -143,8 +140,3 @@ def take_some(writer: FeedWriter, store_id: bytes, count: int) -> range:
             "its owner gives more as soon as it can be reached",
         )
     return taken
-
-
-def take_number(writer: FeedWriter, store_id: bytes) -> int:
-    """One number. Raises: as `take_some`."""
-    return take_some(writer, store_id, 1)[0]

@@ -21,7 +21,7 @@ from collective.catalog.models import DataStore
 from collective.catalog.queries.committed_tree import check_readable
 from collective.catalog.queries.reader import Reader
 from collective.catalog.tree.inode_tables import InodeRow, InodeTables
-from collective.catalog.tree.namespace import located
+from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK
 from collective.catalog.tree.operations import MAX_DEPTH, RENAME_EXCHANGE, RENAME_NO_REPLACE, ROOT_NUMBER
 from collective.wire import feed_pb2
 
@@ -78,7 +78,12 @@ class View:
         self.tables = InodeTables(reader.database, tree, reader.head(store.feed_id).seq + 1, 0)
         self.node, self.place = self.tables.find, self.tables.place
         namespace = reader.tree.committed().namespace
-        self._nested, self._roots = namespace.children, namespace.roots
+        self._roots = namespace.roots
+        self._nested = {  # by folder, the names that lead to DataStores inside this one
+            ino & NUMBER_MASK: names
+            for ino, names in namespace.children.items()
+            if ino >> NUMBER_BITS == store.inode_prefix
+        }
 
     def existing(self, number: int) -> InodeRow:
         """An inode that is known to be there."""
@@ -89,14 +94,14 @@ class View:
     def child(self, parent: int, name: bytes) -> InodeRow | None:
         """What stands under a name; a DataStore that stands there inside this one is no part of its tree."""
         number = self.tables.target(parent, name)
-        if number is None or name in self._nested.get(located(self.store, parent), ()):
+        if number is None or name in self._nested.get(parent, ()):
             return None
         return self.node(number)
 
     def would_hide(self, operation: feed_pb2.TreeOperation) -> bool:
         """Whether a DataStore inside this one has the name that an operation gives, or needs a folder there."""
-        place = new_name(operation)
-        if place is None or (ino := self._nested.get(located(self.store, place[0]), {}).get(place[1])) is None:
+        place = new_name(operation) if self._nested else None
+        if place is None or (ino := self._nested.get(place[0], {}).get(place[1])) is None:
             return False
         if self.tables.target(*place) is not None:  # the rules of the tree judge that
             return False
@@ -105,7 +110,7 @@ class View:
 
     def is_empty(self, number: int) -> bool:
         """Whether a directory has no names, and no DataStore inside."""
-        return not self._nested.get(located(self.store, number)) and not self.tables.has_names(number)
+        return not self._nested.get(number) and not self.tables.has_names(number)
 
     def nearest_folder(self, number: int) -> int | None:
         """The directory itself, or the nearest existing one above its last place; the top for an unknown number; None

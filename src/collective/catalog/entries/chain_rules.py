@@ -96,9 +96,7 @@ def judge(head: FeedState, entry: ParsedEntry, epoch_start: feed_pb2.EpochStart 
             return Step.LEFT
         if header.seq <= head.seq:
             return Step.KNOWN  # dropped after a snapshot: what stood there was checked when it came
-        check_follows(head, entry, epoch_start)
-        return Step.NEXT
-    if epoch_start is not None and head.seq and _is_past(head, epoch_start.base):
+    elif epoch_start is not None and head.seq and _is_past(head, epoch_start.base):
         _check_opening(entry, epoch_start.base)
         return Step.UNAPPLY
     check_follows(head, entry, epoch_start)

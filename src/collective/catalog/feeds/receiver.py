@@ -66,15 +66,17 @@ class FeedReceiver:
             kind, owner = self._applier.verify(entry)
             if feed is not None and feed.forked:
                 raise Conflict(f"feed {feed.feed_id.hex()[:12]} is forked; nothing more of it is taken")
+            own = self._writer.writes(kind, owner)
             try:
-                if self._writer.writes(kind, owner) and not self._takes_back(feed, entry):
-                    assert feed is not None
-                    if kind != "root" or not self._is_of_another_home(feed, entry):
+                if own and not self._writer.is_unverified(entry.header.feed_id):
+                    if feed is None:
+                        self._writer.mark_unverified(entry.header.feed_id, "its entries are with others alone")
+                    elif kind != "root" or not self._is_of_another_home(feed, entry):
                         return self._own_came(feed, entry, standing)
-                    if entry.header.epoch_number <= feed.head.epoch_number:
+                    elif entry.header.epoch_number <= feed.head.epoch_number:
                         self._set_aside(entry)
                         return False
-                return self._take(feed, entry, kind, owner, standing, at_once=at_once)
+                return self._take(feed, entry, kind, standing, own=own, at_once=at_once)
             except Fork:
                 self._keep_fork(entry)
                 raise
@@ -93,18 +95,11 @@ class FeedReceiver:
             return True
         raise Gap(f"entry {entry.header.seq} is of an epoch whose beginning has not come", "it is pulled")
 
-    def _takes_back(self, feed: Feed | None, entry: ParsedEntry) -> bool:
-        """Whether an own feed accepts entries from others. A feed with no entries here starts to."""
-        if feed is None and not self._writer.is_unverified(entry.header.feed_id):
-            self._writer.mark_unverified(entry.header.feed_id, "its entries are with others alone")
-        return self._writer.is_unverified(entry.header.feed_id)
-
     def _take(
-        self, feed: Feed | None, entry: ParsedEntry, kind: str, owner: str, standing: bytes | None, *, at_once: bool
+        self, feed: Feed | None, entry: ParsedEntry, kind: str, standing: bytes | None, *, own: bool, at_once: bool
     ) -> bool:
         head = feed.head if feed else FeedState()
         start = epoch_start_of(entry, kind)
-        own = self._writer.writes(kind, owner)
         match judge(head, entry, start, standing):
             case Step.KNOWN:
                 return False

@@ -18,7 +18,7 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 from google.protobuf.message import Message
 
-from collective.catalog.entries.entry import MAX_OPERATIONS, Body, build_entry, parse_entry, position_of
+from collective.catalog.entries.entry import MAX_OPERATIONS, Body, build_entry, position_in, position_of
 from collective.catalog.entries.head_files import FolderHeadKeeper
 from collective.catalog.feeds import rollback_check
 from collective.catalog.feeds.applier import EntryApplier
@@ -303,7 +303,7 @@ class FeedWriter:
             secret.next_number = max(
                 ROOT_NUMBER + 1,
                 self.reader.next_number(store.store_number),
-                *(min(op.create.inode, MAX_NUMBER - 1) + 1 for op in operations if op.HasField("create")),
+                min(max([one.create.inode for one in operations], default=0) + 1, MAX_NUMBER),
                 *(lease.first + lease.count for lease in leases),
             )
             return self._append(
@@ -338,7 +338,7 @@ class FeedWriter:
         first = self.entries_after(member_feed, 0, max_entries=1)
         if not first:
             raise Misconfigured("the member feed has no first entry")
-        position = position_of(parse_entry(first[0]))
+        position = position_in(first[0])
         return feed_pb2.StoreStart(member_feed_id=member_feed, signing_key_entry=position)
 
     def _append(
