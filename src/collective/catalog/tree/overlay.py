@@ -146,12 +146,12 @@ class Overlay:
 
     # ------------------------------------------------------------ open files
 
-    def keep(self, ino: int) -> None:
+    def keep(self, ino: int, *, anew: bool = False) -> None:
         """Keep an inode gettable (with link count 0) when its last name goes: a program has it open.
 
-        Keeping twice is keeping once; who counts handles is the caller. Raises: NotFound.
+        Keeping twice is keeping once, unless `anew`; who counts handles is the caller. Raises: NotFound.
         """
-        if ino not in self.kept:
+        if anew or ino not in self.kept:
             node = self.get(ino)
             content = self.content(node) if stat.S_ISREG(node.mode) else None
             self.kept[ino] = Kept(node, content, dict(self.xattrs(ino)))
@@ -208,9 +208,10 @@ class Overlay:
         except NotFound:
             return None
 
-    def _is_gone(self, ino: int) -> bool:
+    def _check_not_removed(self, ino: int) -> None:
         override = self.nodes.get(ino)
-        return override is not None and override.node is None and self.standing_again(ino) is None
+        if override is not None and override.node is None and self.standing_again(ino) is None:
+            raise NotFound("there is no such file any more")
 
     def lookup(self, parent_ino: int, name: bytes) -> Node:
         override = self.name_override(parent_ino, name)
@@ -247,14 +248,12 @@ class Overlay:
         for name in names.between(after, last) if names is not None else ():
             if added == limit:
                 break
-            child = overridden[name].child
-            if not child:
-                continue
-            try:
-                merged.append((name, self.get(child)))
-                added += 1
-            except NotFound:
-                continue  # another home removed meanwhile what was renamed or linked here
+            if child := overridden[name].child:
+                try:
+                    merged.append((name, self.get(child)))
+                    added += 1
+                except NotFound:
+                    continue  # another home removed meanwhile what was renamed or linked here
         if added:
             merged.sort(key=lambda pair: pair[0])
         return merged
@@ -272,8 +271,7 @@ class Overlay:
             return content
         kept = self.kept.get(node.ino)
         try:
-            if self._is_gone(node.ino):
-                raise NotFound("there is no such file any more")
+            self._check_not_removed(node.ino)
             content = self.base.content(node)
         except NotFound:
             if kept is None or kept.content is None:
@@ -285,8 +283,7 @@ class Overlay:
 
     def xattrs(self, ino: int) -> Mapping[bytes, bytes]:
         try:
-            if self._is_gone(ino):
-                raise NotFound("there is no such file any more")
+            self._check_not_removed(ino)
             shown = {} if ino in self.fresh else dict(self.base.xattrs(ino))
         except NotFound:
             self._orphan(ino)  # raises when it is not open either
@@ -415,11 +412,8 @@ class StoreState:
 
     def remove(self, number: int, parent: int, name: bytes) -> None:
         ino = self._prefix | number
-        kept = self._overlay.kept.get(ino)
-        if kept is not None:
-            kept.node = self._overlay.get(ino)
-            kept.content = self._overlay.content(kept.node) if stat.S_ISREG(kept.node.mode) else None
-            kept.xattrs = dict(self._overlay.xattrs(ino))
+        if ino in self._overlay.kept:
+            self._overlay.keep(ino, anew=True)
         override = self._override(number)
         override.node = override.content = None
         self._overlay.places.pop(ino, None)
