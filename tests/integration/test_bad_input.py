@@ -39,6 +39,15 @@ def test_missing_home(federation: Federation, tmp_path: Path) -> None:
     assert not (tmp_path / "nowhere").exists(), "asking makes no home"
 
 
+def test_arguments_that_no_request_can_hold(alice: Home) -> None:
+    invite, change = ("federation", "invite", "create"), ("datastore", "set", "/media")
+    clear(alice.run(*invite, "--max-uses", "9" * 12), "too large")
+    clear(alice.run(*invite, "--datastores", "/caf\udce9"), "/caf\\xe9 is not UTF-8")
+    clear(alice.run(*change, "--keep-versions", "9" * 30), "too large")
+    clear(alice.run(*change, "--quota", "9" * 400), "too large")
+    clear(alice.run(*change, "--metadata", "a=\udce9"), "not UTF-8")
+
+
 def test_wrong_certificate(federation: Federation, alice: Home, tmp_path: Path) -> None:
     """A member of another federation is refused, and the reason is told."""
     stranger = Federation(tmp_path / "other")

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import io
 import os
+import re
 import sys
 import traceback
 from collections.abc import Iterable, Sequence
@@ -15,7 +16,7 @@ import click
 from collective import __version__
 from collective.cli.lazy import LazyGroup
 from collective.cli.printing import print_error, print_usage, say
-from collective.core.errors import CollectiveError, NotFound, codes_of
+from collective.core.errors import CollectiveError, NotFound, Refused, codes_of
 from collective.core.pasted import option_words
 
 
@@ -118,9 +119,24 @@ def main(arguments: Sequence[str] | None = None) -> None:
     except Exception as error:
         if os.environ.get("COLLECTIVE_DEBUG"):
             traceback.print_exc()
+        if (mistake := _unfit_argument(error, words)) is not None:
+            print_error(mistake)
+            _leave(codes_of(mistake).exit_code)
         say(f"collective: internal error: {type(error).__name__}: {error}", err=True)
         say("  set COLLECTIVE_DEBUG=1 and run it again to see where; please report it", err=True)
         _leave(1)
+
+
+def _unfit_argument(error: Exception, words: Sequence[str]) -> Refused | None:
+    """What to say when a request cannot hold something that was typed, so that the coordinator never judges it."""
+    if not isinstance(error, ValueError | OverflowError):
+        return None
+    if re.search("utf-?8", str(error), re.IGNORECASE):
+        for word in filter(re.compile("[\udc80-\udcff]").search, words):  # how Python reads bytes that are no text
+            return Refused(f"{os.fsencode(word).decode(errors='backslashreplace')} is not UTF-8 text")
+    if re.match("Value out of range|cannot convert float infinity", str(error)):  # protobuf's words, and those of int
+        return Refused(f"a number, size or duration in this command is too large ({error})")
+    return None
 
 
 def _hint_for_mounted(paths: Iterable[str]) -> str:
