@@ -49,8 +49,8 @@ class ControlService:
         owner = domain_meant(self.catalog.reader, request.owner)
         if owner != self.catalog.own_domain:
             raise Refused(
-                f"{request.owner} is another member; a DataStore is made by its owner",
-                f"run this at {member_identity(owner)}'s home, or leave --owner out",
+                f"{request.owner} is another member; only its owner makes or changes a DataStore",
+                f"run this at {member_identity(owner)}'s home",
             )
         notes: list[str] = []
         self._resolve_members(request.limits)
