@@ -726,7 +726,7 @@ def test_a_hard_link_is_not_lost_when_its_first_name_is_replaced(
     (folder / "b").hardlink_to(folder / "a")
 
     def then_replace(*arguments: Any) -> list[local_tree.LocalFile]:
-        found = local_tree.read_tree(*arguments)
+        found = list(local_tree.read_tree(*arguments))
         (folder / "a").unlink()
         (folder / "a").write_text("new")
         return found

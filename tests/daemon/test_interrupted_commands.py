@@ -80,7 +80,7 @@ async def test_put_goes_on_when_its_ticket_is_voided(tmp_path: Path) -> None:
 
     side = Mock(dial=partial(parts.dial_as, parts.credentials("alice", "client", ComponentKind.CLIENT)))
     control, advance = CoordinatorCalls(answer, Mock()), Mock()
-    files = read_tree(source, b"/media/in", result.left_out, result.failures)
+    files = list(read_tree(source, b"/media/in", result.left_out, result.failures))
     try:
         await put._Put(control, side, Mock(readable=False), "", result, Progress(0, advance), None, 0).run(files, None)
     finally:

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import os
-from contextlib import nullcontext
 from pathlib import Path
-from types import SimpleNamespace
 from unittest.mock import AsyncMock, Mock
 
 import pytest
@@ -86,13 +84,14 @@ def test_files_of_two_disks_with_one_inode_number_are_not_one_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A pool or a server shows both as one device. The second would get the content of the first."""
-    entries = []
+    entries = {}
     for name, size_bytes, mtime_ns in (("a", 1, 1), ("a too", 1, 1), ("b", 2, 1), ("c", 1, 2)):
         status = Mock(st_mode=0o100644, st_dev=1, st_ino=2, st_nlink=2, st_size=size_bytes, st_mtime_ns=mtime_ns)
-        entries.append(SimpleNamespace(name=name, stat=Mock(return_value=status)))
+        entries[name] = status
     with monkeypatch.context() as patch:
-        patch.setattr(os, "scandir", lambda folder: nullcontext(entries))
-        found = read_tree(tmp_path, b"/in", LeftOut(), Failures())
+        patch.setattr(os, "listdir", lambda folder: entries)
+        patch.setattr(os, "lstat", lambda path: entries[os.path.basename(path)])
+        found = list(read_tree(tmp_path, b"/in", LeftOut(), Failures()))
     assert [file.same_file for file in found[1:]] == [b"", b"/in/a", b"", b""]
 
 
@@ -120,7 +119,7 @@ def test_a_folder_is_stored_without_the_home_in_it(tmp_path: Path) -> None:
         (folder / "one").touch()
     note_disk(home, "node-01", disk)
     left_out = LeftOut()
-    found = read_tree(tmp_path, b"/all", left_out, Failures(), judge_own_folders(home, tmp_path))
+    found = list(read_tree(tmp_path, b"/all", left_out, Failures(), judge_own_folders(home, tmp_path)))
     assert {file.path for file in found} == {b"/all", b"/all/.local", b"/all/films", b"/all/films/one"}
     assert len(left_out.notes()) == 2
 
@@ -133,7 +132,7 @@ def test_what_belongs_to_another_home_stays_there(tmp_path: Path) -> None:
     (tmp_path / "node" / "identity" / "member-ca.crt").touch()
     (tmp_path / "film").touch()
     home, left_out = HomeFolder(tmp_path / "home"), LeftOut()
-    found = read_tree(tmp_path, b"/all", left_out, Failures(), judge_own_folders(home, tmp_path))
+    found = list(read_tree(tmp_path, b"/all", left_out, Failures(), judge_own_folders(home, tmp_path)))
     assert {file.path for file in found} == {b"/all", b"/all/film"}
     assert len(left_out.notes()) == 2
     for source in ("disk", "disk/chunks", "node/identity/member-ca.crt"):

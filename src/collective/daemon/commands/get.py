@@ -21,6 +21,7 @@ from collective.catalog.queries.past_tree import PastTree
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Full, Misconfigured, NotFound, Refused
 from collective.core.layout import SEGMENT_BYTES
+from collective.core.spool import Spool
 from collective.core.whole_files import sync_folder
 from collective.daemon.commands.fetch_file import (
     SET_ID_BITS,
@@ -96,7 +97,7 @@ async def get_path(
                 raise Refused(
                     f"{destination} is neither a file nor a folder", "name - to write to stdout, and redirect it"
                 )
-            await _Copy(side, tree, result).run(node, destination, advance)
+            await _Copy(side, tree, result, home.path).run(node, destination, advance)
         result.served_by = side.fetcher.bytes_by_member()
     result.seconds = clock.monotonic() - began
     return result
@@ -105,14 +106,15 @@ async def get_path(
 class _Copy:
     """One folder, or one file, on its way."""
 
-    def __init__(self, side: ReadSide, tree: FileTree, result: GetResult) -> None:
+    def __init__(self, side: ReadSide, tree: FileTree, result: GetResult, spool_folder: Path) -> None:
         self._side = side
         self._tree = tree
         self._result = result
-        self._folders: list[tuple[Node, Path]] = []
-        self._files: list[tuple[Node, Path]] = []
+        self._folders: Spool[tuple[Node, Path]] = Spool(spool_folder)
+        self._files: Spool[tuple[Node, Path]] = Spool(spool_folder)
+        self._total_bytes = 0
         self._first_names: dict[int, Path] = {}
-        self._other_names: list[tuple[Node, Path]] = []
+        self._other_names: Spool[tuple[Node, Path]] = Spool(spool_folder)
         self._errors: dict[int, CollectiveError] = {}  # by ino
         self._gate = asyncio.Semaphore(FILES_AT_ONCE)
 
@@ -121,7 +123,7 @@ class _Copy:
             self._take(node, destination)
         else:
             await asyncio.to_thread(self._walk, node, destination)
-        progress = Progress(sum(child.size_bytes for child, _ in self._files), advance)
+        progress = Progress(self._total_bytes, advance)
         for portion in portions(self._files, lambda file: file[0].size_bytes):
             self._ask_together(child for child, _ in portion)
             async with asyncio.TaskGroup() as group:
@@ -141,12 +143,13 @@ class _Copy:
         waiting = [(top, destination)]
         while waiting:
             folder, target = waiting.pop()
-            self._folders.append((folder, target))
-            folded: dict[str, Path] = {}
+            self._folders.extend([(folder, target)])
+            folded: dict[str, bytes] = {}
             for name, child in folder_entries(self._tree.list, folder.ino):
                 inside = target / os.fsdecode(name)
                 try:
-                    check_apart(folded.setdefault(inside.name.casefold(), inside), inside)
+                    if (first := folded.setdefault(inside.name.casefold(), name)) != name:
+                        check_apart(target / os.fsdecode(first), inside)
                     if child.is_directory and not child.readable:
                         self._result.left_out.add("left out, because this home may not read it", inside)
                         continue
@@ -166,9 +169,10 @@ class _Copy:
         Misconfigured, Full."""
         if stat.S_ISREG(node.mode):
             if node.link_count > 1 and self._first_names.setdefault(node.ino, target) != target:
-                self._other_names.append((node, target))
+                self._other_names.extend([(node, target)])
             else:
-                self._files.append((node, target))
+                self._files.extend([(node, target)])
+                self._total_bytes += node.size_bytes
         elif stat.S_ISCHR(node.mode) or stat.S_ISBLK(node.mode):
             self._result.left_out.add("device files are left out", target)  # made by root, they would open its disks
         else:
@@ -196,8 +200,7 @@ class _Copy:
                 xattrs = self._attributes(node, target)
                 resumed = await fetch_file(self._side, self._tree, node, target, xattrs, progress.of_file())
             except CollectiveError as error:
-                self._result.failures.add(target, error)
-                self._errors[node.ino] = error
+                self._errors[node.ino] = self._result.failures.add(target, error)
                 return
         if node.mode & SET_ID_BITS:
             self._result.left_out.add("copied without its set-user-ID and set-group-ID bits", target)

@@ -10,6 +10,7 @@ import stat
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass
+from functools import cached_property
 from pathlib import Path
 
 from collective.chunks.disk import MARKER
@@ -31,10 +32,14 @@ LOCAL_KINDS = frozenset({"btrfs", "bcachefs", "zfs", "tmpfs", "overlay", "ecrypt
 class LocalFile:
     """One name below what is put. `path` is where it goes; `same_file` the path of an earlier name of this file."""
 
-    source: Path
+    source_text: str  # a Path takes several times as long to read from a spool
     path: bytes
     status: os.stat_result
     same_file: bytes = b""
+
+    @cached_property
+    def source(self) -> Path:
+        return Path(self.source_text)
 
     @property
     def has_content(self) -> bool:
@@ -67,7 +72,7 @@ def read_tree(
     left_out: LeftOut,
     failures: Failures,
     judge: Callable[[LocalFile], str] = lambda folder: "",
-) -> list[LocalFile]:
+) -> Iterator[LocalFile]:
     """What is to be stored, folders before what lies in them. A link that is named itself is followed. `judge` says why
     a folder is left out with all that is in it, "" for one that is not.
 
@@ -80,21 +85,22 @@ def read_tree(
     except OSError as error:
         raise Misconfigured(f"cannot read {source}: {error.strerror}") from error
     if stat.S_ISREG(status.st_mode):
-        return [LocalFile(source, path, status)]
+        yield LocalFile(str(source), path, status)
+        return
     if not stat.S_ISDIR(status.st_mode):
         raise Refused(f"{source} is neither a file nor a folder")
-    found: list[LocalFile] = []
-    waiting = [LocalFile(source, path, status)]
+    waiting = [LocalFile(str(source), path, status)]
     first_names: dict[tuple[int, ...], bytes] = {}
     while waiting:
         folder = waiting.pop()
-        found.append(folder)
+        yield folder
         for file in _inside(folder, left_out, failures, first_names):
             if file.is_folder and (reason := judge(file)):
                 left_out.add(reason, file.source)
+            elif file.is_folder:
+                waiting.append(file)
             else:
-                (waiting if file.is_folder else found).append(file)
-    return found
+                yield file
 
 
 def _inside(
@@ -102,16 +108,15 @@ def _inside(
 ) -> Iterator[LocalFile]:
     """One folder's names, sorted."""
     try:
-        with os.scandir(folder.source) as scanned:
-            entries = sorted(scanned, key=lambda entry: entry.name)
+        names = sorted(os.listdir(folder.source))
     except OSError as error:
         failures.add(folder.source, Misconfigured(f"cannot read {folder.source}: {error.strerror}"))
         return
-    for entry in entries:
-        source = folder.source / entry.name
-        path = folder.path.rstrip(b"/") + b"/" + os.fsencode(entry.name)
+    for name in names:
+        source = os.path.join(folder.source, name).removeprefix("./")
+        path = folder.path.rstrip(b"/") + b"/" + os.fsencode(name)
         try:
-            status = entry.stat(follow_symlinks=False)
+            status = os.lstat(source)
         except OSError as error:  # gone since it was listed, for one
             failures.add(source, Misconfigured(f"cannot read {source}: {error.strerror}"))
             continue

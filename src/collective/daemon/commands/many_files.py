@@ -84,8 +84,10 @@ class Failures:
 
     errors: list[tuple[str, CollectiveError]] = field(default_factory=list)
 
-    def add(self, name: object, error: CollectiveError) -> None:
-        self.errors.append((str(name), error))
+    def add(self, name: object, error: CollectiveError) -> CollectiveError:
+        """Returns the error as it is kept: without its frames, which may hold the file's content."""
+        self.errors.append((str(name), kept := error.bare()))
+        return kept
 
     def reasons(self, most: int) -> list[tuple[str, CollectiveError]]:
         """The first failures; without those below a folder that is listed, which follow from it."""

@@ -19,6 +19,7 @@ from collective.catalog import DataStore
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Misconfigured, NotFound, Refused
 from collective.core.layout import INLINE_LIMIT_BYTES
+from collective.core.spool import Spool
 from collective.daemon.commands.control import new_commit, open_control
 from collective.daemon.commands.local_tree import LocalFile, describe, judge_own_folders, read_small, read_tree
 from collective.daemon.commands.many_files import Advance, Failures, LeftOut, Progress, portions
@@ -121,7 +122,7 @@ async def put_path(
         check_may_move(source, home.path)
         removal = SourceRemoval(result.left_out)
     judge = judge_own_folders(home, source)
-    files = await asyncio.to_thread(read_tree, source, path, result.left_out, result.failures, judge)
+    files = await asyncio.to_thread(Spool, home.path, read_tree(source, path, result.left_out, result.failures, judge))
     progress = Progress(sum(file.size_bytes for file in files), advance)
     began = clock.monotonic()
     needs_node = any(file.size_bytes > INLINE_LIMIT_BYTES for file in files)
@@ -130,13 +131,12 @@ async def put_path(
             find = side.reader.tree.find
             await asyncio.to_thread(removal.spare_on_shares, files, lambda at: find(at, owner or None) is not None)
         stored: list[_Stored] = []
-        parts = _by_datastore(side, files, owner)
+        parts, standing = _by_datastore(side, files, owner)
         for store, part in parts:
             put = _Put(control, side, store, owner, result, progress, removal, level_timeout_seconds)
             stored += await put.run(part, level)
         if removal is not None:
-            sent = {file.path for _, part in parts for file in part}  # the others are DataStores, or lead to them
-            await asyncio.to_thread(removal.remove_folders, [file for file in files if file.path not in sent])
+            await asyncio.to_thread(removal.remove_folders, standing)
             result.removed, result.kept = removal.removed, removal.kept
         if not files[0].is_folder and result.failures.errors:
             raise result.failures.errors[0][1]
@@ -150,22 +150,30 @@ async def put_path(
     return result
 
 
-def _by_datastore(side: ReadSide, files: Sequence[LocalFile], owner: str) -> list[tuple[DataStore, list[LocalFile]]]:
+def _by_datastore(
+    side: ReadSide, files: Spool[LocalFile], owner: str
+) -> tuple[list[tuple[DataStore, Spool[LocalFile]]], list[LocalFile]]:
     """The files by the DataStore that they go to: others may lie below the one that was named. Raises: NotFound.
 
-    A folder that is a DataStore, or leads to some, is there already and keeps what it has.
+    The second list has the folders that are DataStores, or lead to some: they exist already and keep what they have.
     """
-    found: dict[bytes, tuple[DataStore, list[LocalFile]]] = {}
+    found: dict[bytes, tuple[DataStore, Spool[LocalFile]]] = {}
+    standing = []
     for file in files:
         try:
             store, rest = side.reader.tree.datastore_at(file.path, owner or None)
         except NotFound:
             if file.is_folder and _leads_on(side, file.path, owner):
+                standing.append(file)
                 continue
             raise
-        if rest or not file.is_folder:
-            found.setdefault(store.feed_id, (store, []))[1].append(file)
-    return list(found.values())
+        if file.is_folder and not rest:
+            standing.append(file)
+            continue
+        if store.feed_id not in found:
+            found[store.feed_id] = store, Spool(files.folder)
+        found[store.feed_id][1].extend([file])
+    return list(found.values()), standing
 
 
 def _leads_on(side: ReadSide, path: bytes, owner: str) -> bool:
@@ -192,7 +200,7 @@ class _Put:
     _errors: dict[bytes, CollectiveError] = field(default_factory=dict)  # by path in the library
     _linked: set[bytes] = field(default_factory=set)  # the paths of files that get further names
 
-    async def run(self, files: list[LocalFile], level: str | None) -> list[_Stored]:
+    async def run(self, files: Sequence[LocalFile], level: str | None) -> list[_Stored]:
         """Store them, portion after portion; one is committed while the next is encrypted."""
         self._linked = {file.same_file for file in files}
         first = control_pb2.BeginUploadRequest(path=files[0].path, owner=self.owner)
@@ -211,14 +219,13 @@ class _Put:
                     await committing
                 committing = group.create_task(self._commit(ready))
         failed = {name for name, _ in self.result.failures.errors}
-        folders = [file for file in files if file.is_folder and str(file.source) not in failed]
+        folders = (file for file in files if file.is_folder and str(file.source) not in failed)
         for portion in portions(folders, lambda file: 0):  # again: what was made in them has changed their times
             await self._commit(await self._encrypt(portion))
         return self._stored
 
     def _fail(self, file: LocalFile, error: CollectiveError) -> None:
-        self._errors[file.path] = error
-        self.result.failures.add(file.source, error)
+        self._errors[file.path] = self.result.failures.add(file.source, error)
 
     # ------------------------------------------------------------ contents
 

@@ -16,6 +16,7 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Full, Misconfigured
 from collective.core.observe import SILENT
 from collective.core.sizes import format_size
+from collective.core.spool import Spool
 from collective.daemon.commands.fetch_file import stream_file
 from collective.daemon.commands.many_files import Advance, Failures, LeftOut, Progress
 from collective.daemon.disk_cache import open_disk_cache
@@ -48,8 +49,8 @@ async def warm_path(home: Home, path: bytes, owner: str, advance: Advance, clock
         open_disk_cache(home, side.reader, folder, limit_bytes, clock, SILENT, keeps=True) as cache,
     ):
         side.fetcher.cache = cache
-        found = list(_contents(side, path, owner, result))
-        wanted = [(name, content) for name, content in found if not _lies_here(side, content)]
+        found = Spool(home.path, _contents(side, path, owner, result))
+        wanted = Spool(home.path, ((name, content) for name, content in found if not _lies_here(side, content)))
         result.own_files = len(found) - len(wanted)
         needed = sum(content.size_bytes for _, content in wanted)
         if needed > limit_bytes - limit_bytes // KEPT_PART:
