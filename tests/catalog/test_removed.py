@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import stat
+from functools import partial
 
 import pytest
 from support.catalogs import TestFederation, commit_path, operation_id, plan_path, put, tree_of
@@ -10,11 +11,12 @@ from support.catalogs import TestFederation, commit_path, operation_id, plan_pat
 from collective.catalog import Catalog, datastores, rights
 from collective.catalog.commit import outbox
 from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
-from collective.catalog.models import Inline
+from collective.catalog.models import Inline, folder_entries
 from collective.catalog.queries.past_tree import PastTree
-from collective.catalog.requests import versions
+from collective.catalog.requests import packed_numbers, versions
 from collective.catalog.requests.removed import list_removed
 from collective.catalog.retention import release
+from collective.core import spool
 from collective.core.errors import Conflict, NotFound
 from collective.wire import control_pb2, feed_pb2
 
@@ -59,6 +61,31 @@ def test_a_folder_that_was_removed_comes_back_whole(federation: TestFederation, 
     files = [path for path, (mode, _, _) in before.items() if stat.S_ISREG(mode)]
     assert [after[path] for path in files] == [before[path] for path in files]
     assert alice.reader.tree.content(alice.reader.tree.resolve(b"/photos/2026/summer/one.jpg")) == Inline(b"one")
+
+
+def test_a_plan_that_is_too_long_for_memory_restores_the_same(alice: Catalog, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(spool, "PAGE_ITEMS", 1)
+    monkeypatch.setattr(packed_numbers, "MAX_UNPACKED", 1)
+    before = names_and_sizes(alice)
+    remove(alice, b"/photos/2026")
+    bring_back(alice, b"/photos/2026")
+    assert names_and_sizes(alice).keys() == before.keys()
+    assert alice.reader.tree.content(alice.reader.tree.resolve(b"/photos/2026/summer/one.jpg")) == Inline(b"one")
+
+
+def test_a_past_folder_is_the_same_in_pages_of_any_size(federation: TestFederation, alice: Catalog) -> None:
+    """Names that stayed, went, came later and were used again alternate."""
+    for name in b"abcghk":
+        put(alice, b"/photos/in/%c" % name, b"old")
+    past = PastTree(alice.reader, int((federation.clock.wall() + 1) * 1e9))
+    federation.clock.advance(HOUR)
+    for name in b"bck":
+        remove(alice, b"/photos/in/%c" % name)
+    for name in b"cdefhz":
+        put(alice, b"/photos/in/%c" % name, b"newer")
+    for limit in (1, 2, 3, 100):
+        found = folder_entries(partial(past.list, limit=limit), past.resolve(b"/photos/in").ino)
+        assert [(name[0], node.size_bytes) for name, node in found] == [(name, 3) for name in b"abcghk"]
 
 
 def test_what_went_last_from_a_folder_that_stands_comes_back(federation: TestFederation, alice: Catalog) -> None:

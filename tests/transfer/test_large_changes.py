@@ -7,11 +7,12 @@ from collections.abc import Callable
 from typing import Any, cast
 
 import pytest
-from support.catalogs import commit_path, operation_id, put
+from support.catalogs import commit_path, operation_id, plan_path, put
 from support.writing import FOLDER, World, WritingMember
 
 from collective.catalog import datastores
 from collective.catalog.commit import outbox
+from collective.core import spool
 from collective.core.address import FederatedAddress
 from collective.core.errors import Conflict, Refused
 from collective.net.methods import Caller
@@ -73,6 +74,17 @@ async def test_others_have_their_turn_while_a_large_folder_is_copied_and_removed
     assert turns.member.names(b"/media") == [b"copy"]
     assert turns.names() == before
     assert max(turns.changed) <= OPERATIONS_AT_ONCE
+
+
+def test_a_large_plan_keeps_few_operations_in_memory(turns: Turns, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each takes kilobytes, and a plan may have a million."""
+    monkeypatch.setattr(spool, "PAGE_ITEMS", 100)
+    remove = control_pb2.RemovePath(path=b"/media/many", recursive=True)
+    plan = plan_path(turns.member.catalog.writer, operation_id(), remove, "")
+    first = plan.staged[0]
+    assert len({one.operation.id.random for one in plan.staged}) > FILES
+    assert plan.staged[0] == first
+    assert plan.staged[0] is not first
 
 
 async def test_a_removal_that_was_interrupted_is_simply_done_again(turns: Turns) -> None:

@@ -10,12 +10,13 @@ snapshot stands for, the times of the changes they made say it.
 from __future__ import annotations
 
 import builtins
+import json
 import stat
-from bisect import bisect_right
 from collections.abc import Iterable
 
-from collective.catalog.models import DataStore, Inline, Node, VersionReference, content_in, folder_entries
-from collective.catalog.queries.committed_tree import CHILDREN
+from collective.catalog.models import DataStore, Inline, Node, VersionReference, content_in
+from collective.catalog.queries.committed_tree import CommittedTree
+from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.queries.reader import Reader
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, located
@@ -25,6 +26,7 @@ from collective.wire import feed_pb2
 
 FOLDER_MODE = stat.S_IFDIR | 0o755  # of folders removed before their attributes were kept
 FILE_MODE = stat.S_IFREG | 0o644
+_GONE_FROM = "FROM gone INDEXED BY gone_by_name WHERE store = ? AND parent = ?"
 KINDS = (stat.S_IFREG, stat.S_IFDIR, stat.S_IFLNK)
 
 
@@ -39,7 +41,6 @@ class PastTree:
         self._at_ns = at_ns
         self._is_one_store = bool(store_id)
         self._last_changes = {store_id: last_change} if store_id else {}  # by DataStore
-        self._listed: tuple[int, builtins.list[tuple[bytes, Node]]] | None = None  # the folder listed last
 
     def resolve(self, path: bytes, owner: str | None = None) -> Node:
         """Raises: NotFound, Refused (not readable here)."""
@@ -51,7 +52,7 @@ class PastTree:
         if self._last_change(store) < CHANGES_PER_SEQ:  # before its first entry
             raise NotFound(f"there was no {store.path.decode(errors='replace')} at that time")
         for name in filter(None, rest.split(b"/")):
-            child = dict(self._all(node.ino)).get(name) if node.is_directory else None
+            child = self._child(store, node, name) if node.is_directory else None
             if child is None:
                 raise NotFound(f"there was no {path.decode(errors='replace')} at that time")
             node = child
@@ -59,11 +60,19 @@ class PastTree:
 
     def list(self, ino: int, after: bytes = b"", limit: int = 1000) -> builtins.list[tuple[bytes, Node]]:
         """A page of a folder: names above `after` in byte order. Raises: NotFound, Refused."""
-        if self._store_of(ino) is None:
+        if (store := self._store_of(ino)) is None:
             return self._reader.tree.list(ino, after, limit)
-        found = self._all(ino)
-        start = bisect_right(found, after, key=lambda pair: pair[0])
-        return found[start : start + limit]
+        folder = ino & NUMBER_MASK
+        query = f"SELECT DISTINCT name {_GONE_FROM} AND name > ? ORDER BY name LIMIT ?"
+        found: dict[bytes, Node] = {}
+        while len(found) < limit:
+            standing = dict(self._present.list(ino, after, limit))
+            gone = self._reader.database.column(query, store.store_number, folder, after, limit)
+            if not (pages := [page for page in (standing, gone) if page]):
+                break
+            after = min(map(max, pages))  # up to here both are complete
+            found |= self._as_then(store, folder, standing, min(map(min, pages)), after)
+        return sorted(found.items())[:limit]
 
     def content(self, node: Node) -> Inline | VersionReference:
         """Where the file's content of that time is. Raises: NotFound (given up since)."""
@@ -90,38 +99,45 @@ class PastTree:
         prefix = ino >> NUMBER_BITS
         return next((one for one in self._reader.datastores() if one.inode_prefix == prefix and one.readable), None)
 
-    def _all(self, ino: int) -> builtins.list[tuple[bytes, Node]]:
-        if self._listed is None or self._listed[0] != ino:
-            store = self._store_of(ino)
-            if store is None:
-                return self._reader.tree.list(ino)
-            self._listed = (ino, sorted(self._folder_then(store, ino & NUMBER_MASK).items()))
-        return self._listed[1]
+    @property
+    def _present(self) -> JoinedTree | CommittedTree:
+        """A restore must not bring back what a queued change has moved."""
+        return self._reader.tree if self._is_one_store else self._reader.tree.committed()
 
-    def _folder_then(self, store: DataStore, folder: int) -> dict[bytes, Node]:
-        last = self._last_change(store)
-        found = self._standing(store, folder, last)
-        rows = self._reader.database.rows(
-            "SELECT name, inode FROM gone INDEXED BY gone_by_name WHERE store = ? AND parent = ? AND change > ?"
-            " ORDER BY change DESC",
-            store.store_number,
-            folder,
-            last,
-        )
+    def _child(self, store: DataStore, folder: Node, name: bytes) -> Node | None:
+        try:
+            standing = {name: self._present.lookup(folder.ino, name)}
+        except NotFound:
+            standing = {}
+        if folder.store_id != store.feed_id:  # it leads to other DataStores
+            return standing.get(name)
+        return self._as_then(store, folder.number, standing, name, name).get(name)
+
+    def _as_then(
+        self, store: DataStore, folder: int, standing: dict[bytes, Node], low: bytes, high: bytes
+    ) -> dict[bytes, Node]:
+        """What had the names from `low` to `high` in a folder; `standing` is what has them now, and perhaps more."""
+        last, place = self._last_change(store), (store.store_number, folder, low, high)
+        found = self._standing(store, folder, {name: node for name, node in standing.items() if name <= high}, last)
+        query = f"SELECT name, inode {_GONE_FROM} AND name BETWEEN ? AND ? AND change > ? ORDER BY change DESC"
+        rows = self._reader.database.rows(query, *place, last)
         for name, number in rows:  # of several under one name the one that went first stood there
             node = self._removed_since(store, number, last)
             if node is not None:
                 found[name] = node
         return found
 
-    def _standing(self, store: DataStore, folder: int, last: int) -> dict[bytes, Node]:
-        """What stands in a folder now and existed then, by name."""
+    def _standing(self, store: DataStore, folder: int, nodes: dict[bytes, Node], last: int) -> dict[bytes, Node]:
+        """Those of a folder's present nodes that existed then, by name."""
         found: dict[bytes, Node] = {}
-        query = f"SELECT i.number, i.content_change {CHILDREN}"
-        made = dict(self._reader.database.rows(query, store.store_number, folder))
-        # a restore must not bring back what a queued change has moved
-        tree = self._reader.tree if self._is_one_store else self._reader.tree.committed()
-        for name, node in folder_entries(tree.list, located(store, folder)):
+        query = (
+            "SELECT number, content_change FROM inodes WHERE store = ?1 AND number IN (SELECT value FROM json_each(?3))"
+            " AND EXISTS (SELECT 1 FROM links INDEXED BY links_by_inode"
+            " WHERE store = ?1 AND inode = number AND parent = ?2)"
+        )
+        numbers = json.dumps([node.number for node in nodes.values()])
+        made = dict(self._reader.database.rows(query, store.store_number, folder, numbers))
+        for name, node in nodes.items():
             change = made.get(node.number)
             if node.store_id != store.feed_id:  # another DataStore that stands inside, or a folder leading to one
                 if not self._is_one_store:

@@ -18,6 +18,7 @@ from collective.catalog.models import Node
 from collective.catalog.requests.planner import PAGE_NAMES, Planner, locate, shown_path
 from collective.catalog.state.kept_files import KeptFiles, refusal
 from collective.core.errors import Conflict, NotFound, Refused
+from collective.core.spool import Spool
 from collective.wire import control_pb2, feed_pb2
 
 
@@ -30,7 +31,7 @@ def plan_remove(plan: Planner, names: list[bytes], request: control_pb2.RemovePa
     parent, standing = plan.existing(request.path, names)
     if standing.is_directory and not request.recursive and plan.tree.list(standing.ino, b"", 1):
         raise Conflict(f"{shown} is not empty", "remove it with rm -r")
-    found = [feed_pb2.Unlink(parent=parent, name=names[-1], inode=standing.number)]
+    found = Spool(plan.staged.folder, [(parent, names[-1], standing.number)])
     folders = [standing] if standing.is_directory else []
     kept = KeptFiles(plan.writer.reader, plan.store, plan.now) if plan.store.limits.append_only else None
     while folders:
@@ -38,12 +39,12 @@ def plan_remove(plan: Planner, names: list[bytes], request: control_pb2.RemovePa
         for page in plan.pages(folder):
             if kept is not None and any(kept.is_kept(child.number) for _, child in page):
                 raise Refused(refusal(plan.store))  # before a half of it is gone
-            found += [feed_pb2.Unlink(parent=folder.number, name=name, inode=child.number) for name, child in page]
+            found.extend((folder.number, name, child.number) for name, child in page)
             folders += [child for _, child in page if child.is_directory]
             yield
-    while found:  # what lies in a folder goes before it
-        plan.unlink(found.pop())
-        if len(found) % PAGE_NAMES == 0:
+    for parent, name, number in reversed(found):  # what lies in a folder goes before it
+        plan.unlink(feed_pb2.Unlink(parent=parent, name=name, inode=number))
+        if len(plan.staged) % PAGE_NAMES == 0:
             yield
 
 

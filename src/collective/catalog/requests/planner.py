@@ -9,8 +9,8 @@ says what it expects to find.
 from __future__ import annotations
 
 import stat
-from collections.abc import Iterator
-from dataclasses import dataclass, field
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
 
 from blake3 import blake3
 
@@ -19,10 +19,12 @@ from collective.catalog.commit.preconditions import token_of
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore, Node
 from collective.catalog.queries.past_tree import inodes_at, last_attributes
+from collective.catalog.requests.packed_numbers import PackedNumbers
 from collective.catalog.tree.namespace import located
 from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER
 from collective.core.address import validate_name
 from collective.core.errors import Conflict, NotFound
+from collective.core.spool import Spool
 from collective.wire import feed_pb2, submit_pb2
 
 DIRECTORY_MODE = stat.S_IFDIR | 0o755
@@ -35,7 +37,7 @@ class Plan:
     """Changes of one DataStore, in order. Empty when everything that was asked for exists already."""
 
     store: DataStore
-    staged: list[submit_pb2.StagedOperation] = field(default_factory=list)
+    staged: Sequence[submit_pb2.StagedOperation] = ()
 
 
 def shown_path(path: bytes, owner: str = "") -> str:
@@ -76,8 +78,8 @@ class Planner:
         self._actor = actor
         self.now = now
         self._time_ns = int(now * 1e9)
-        self.staged: list[submit_pb2.StagedOperation] = []
-        self.made: dict[tuple[int, bytes], int] = {}  # (directory, name) -> number of what this plan creates
+        self.staged: Spool[submit_pb2.StagedOperation] = Spool(writer.database.path.parent)
+        self.made: PackedNumbers[tuple[int, bytes]] = PackedNumbers()  # what this plan creates, by directory and name
         self._directories: dict[tuple[bytes, ...], int] = {(): ROOT_NUMBER}
         self._numbers = range(0)  # taken and not used yet
         self._take_count = 1  # next time
@@ -96,8 +98,8 @@ class Planner:
         operation = feed_pb2.TreeOperation(actor=self._actor, **change)  # type: ignore[arg-type]
         operation.id.random = blake3(self._random + place + operation.SerializeToString()).digest(16)
         operation.id.writer, operation.time_nanoseconds = self.writer.own_domain, self._time_ns
-        self.staged.append(submit_pb2.StagedOperation(operation=operation))
-        return self.staged[-1]
+        self.staged.append(staged := submit_pb2.StagedOperation(operation=operation))
+        return staged
 
     def number(self) -> int:
         """An inode number that is not in use. Raises: Unreachable when only the owner has more."""

@@ -44,7 +44,9 @@ def planning(
     """
     if type(change) in _IN_STEPS:
         plan, names = _begin(writer, id_, change, actor)
-        yield from _IN_STEPS[type(change)](plan, names, change)
+        for _ in _IN_STEPS[type(change)](plan, names, change):
+            plan.staged.spill()
+            yield
         return plan.plan()
     with writer.database.change():
         plan, names = _begin(writer, id_, change, actor)

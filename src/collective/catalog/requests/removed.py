@@ -7,16 +7,17 @@ file that was removed from it weeks before stays removed.
 from __future__ import annotations
 
 import stat
-from collections.abc import Iterator
-from dataclasses import dataclass
+from array import array
+from collections.abc import Iterator, Sequence
 from shlex import quote
-from typing import Any
+from typing import Any, NamedTuple
 
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore, Node
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.committed_tree import CHILDREN
 from collective.catalog.queries.past_tree import PastTree, held_names, inodes_at, inodes_named
+from collective.catalog.requests.packed_numbers import PackedNumbers
 from collective.catalog.requests.path_changes import copy_node
 from collective.catalog.requests.planner import (
     PAGE_NAMES,
@@ -30,6 +31,7 @@ from collective.catalog.requests.second_names import PAUSE_NS, bring_names_alone
 from collective.catalog.tree.inode_tables import COUNTED_BY, count_files, is_removed_folder
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.errors import Conflict, NotFound
+from collective.core.spool import Spool
 from collective.wire import control_pb2
 
 MAX_LISTED = 10_000
@@ -156,11 +158,10 @@ def _below(writer: FeedWriter, store: DataStore, number: int) -> tuple[int, int]
 # ---------------------------------------------------------------- bringing back
 
 
-@dataclass(frozen=True)
-class _Removal:
-    """From `place`, a folder's number and a name. `filled`: the change that gave the inode its last content."""
+class _Removal(NamedTuple):
+    """`is_last`: nothing was removed under its name later. `filled`: the change that gave it its last content."""
 
-    place: tuple[int, bytes]
+    is_last: bool
     filled: int
     change: int
     at_ns: int
@@ -185,15 +186,17 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
         raise
     place: list[bytes] | None = None
     for start in starts:  # the newest of which something is missing
-        removals = []
+        removals: Spool[_Removal] = Spool(plan.staged.folder)
         for some in _removals(writer, plan.store, start):
-            removals += some
+            removals.extend(some)
             yield
         if not removals:
             continue
         made: set[int] = set()
-        brought: dict[int, int] = {}
-        for moment in _moments(removals):
+        brought: PackedNumbers[int] = PackedNumbers()
+        first = _first_of_last_go(removals)
+        yield
+        for moment in _moments(removals, first.change):
             past = PastTree(writer.reader, 0, store_id=plan.store.feed_id, last_change=moment)
             try:
                 then = past.resolve(request.path, plan.store.owner if request.owner else None)
@@ -202,7 +205,6 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
             place = to_names if then.is_directory else plan.file_place(request.destination, to_names, names[-1])
             yield from _bring_tree(plan, past, then, place, made, brought)
         if plan.staged:
-            first = _first_of_last_go(removals)
             going = first.change, max(removal.change for removal in removals)
             elsewhere, since_ns = bool(request.destination), first.at_ns - PAUSE_NS
             yield from bring_second_names(plan, going, brought, made, since_ns=since_ns, elsewhere=elsewhere)
@@ -222,7 +224,7 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
 
 
 def _bring_tree(
-    plan: Planner, past: PastTree, then: Node, names: list[bytes], made: set[int], brought: dict[int, int]
+    plan: Planner, past: PastTree, then: Node, names: list[bytes], made: set[int], brought: PackedNumbers[int]
 ) -> Iterator[None]:
     """Make what a tree held and nothing stands for; `made`: the folders that the plan makes; `brought`: all that
     it makes, and the folders that stand there, by the numbers that they had."""
@@ -236,7 +238,9 @@ def _bring_tree(
             after = page[-1][0]
             yield
             with plan.writer.database.change():
-                waiting += [(child, _bring(plan, past, child, number, name, made, brought)) for name, child in page]
+                for name, child in page:
+                    if (inside := _bring(plan, past, child, number, name, made, brought)) and child.is_directory:
+                        waiting.append((child, inside))
 
 
 def _stood_at(plan: Planner, request: control_pb2.RestoreRemoved, names: list[bytes]) -> list[int]:
@@ -304,13 +308,13 @@ def _removals(writer: FeedWriter, store: DataStore, start: int) -> Iterator[list
         """(inode when something was removed from inside it, else 0; its removal)."""
         rows = writer.database.rows(
             "SELECT g.inode * EXISTS (SELECT 1 FROM gone i WHERE i.store = ?1 AND i.parent = g.inode),"
-            f" g.parent, g.name, h.change, g.change, h.replaced_ns FROM gone g {_KEPT}"
-            f" WHERE g.store = ?1 AND {condition}",
+            " g.change = max(g.change) OVER (PARTITION BY g.name), h.change, g.change, h.replaced_ns"
+            f" FROM gone g {_KEPT} WHERE g.store = ?1 AND {condition}",
             store.store_number,
             store.feed_id,
             number,
         )
-        return [(inode, _Removal((parent, name), *changes)) for inode, parent, name, *changes in rows]
+        return [(inode, _Removal(*removal)) for inode, *removal in rows]
 
     yield [removal for _, removal in removed("g.inode = ?3", start)]
     folders = [start]
@@ -323,37 +327,37 @@ def _removals(writer: FeedWriter, store: DataStore, start: int) -> Iterator[list
         folders += writer.database.column(subfolders, store.store_number, folder)
 
 
-def _first_of_last_go(removals: list[_Removal]) -> _Removal:
+def _first_of_last_go(removals: Sequence[_Removal]) -> _Removal:
     """The first of those that follow each other up to the last without a pause."""
-    ordered = sorted(removals, key=lambda removal: removal.change, reverse=True)
+    changes, times_ns = array("q", (one.change for one in removals)), array("q", (one.at_ns for one in removals))
+    ordered = sorted(range(len(removals)), key=changes.__getitem__, reverse=True)
     first = ordered[0]
-    for removal in ordered:
-        if first.at_ns - removal.at_ns > PAUSE_NS:
+    for place in ordered:
+        if times_ns[first] - times_ns[place] > PAUSE_NS:
             break
-        first = removal
-    return first
+        first = place
+    return removals[first]
 
 
-def _moments(removals: list[_Removal]) -> list[int]:
-    """The changes after which the tree held what went last together, all with their last contents; the newest first.
+def _moments(removals: Spool[_Removal], first: int) -> Iterator[int]:
+    """The changes after which the tree held what went from the change `first` on, with last contents; newest first.
 
     Mostly one, before the first removal. More when files were made between removals. What had another's name before it,
     as when a program saves by renaming, is an earlier version, and does not count.
     """
-    first = _first_of_last_go(removals).change
-    ordered = sorted(removals, key=lambda removal: removal.change)
-    left = list({removal.place: removal for removal in ordered if removal.change >= first}.values())
-    moments: list[int] = []
-    while left and len(moments) < MAX_MOMENTS:
+    left = Spool(removals.folder, (removal for removal in removals if removal.is_last and removal.change >= first))
+    for _ in range(MAX_MOMENTS):
         newest = max(removal.filled for removal in left)
         moment = min(removal.change for removal in left if removal.change > newest) - 1
-        moments.append(moment)
-        left = [removal for removal in left if not removal.filled <= moment < removal.change]
-    return moments if not left else [*moments, first - 1]
+        yield moment
+        left = Spool(left.folder, (removal for removal in left if not removal.filled <= moment < removal.change))
+        if not left:
+            return
+    yield first - 1
 
 
 def _bring(
-    plan: Planner, past: PastTree, node: Node, parent: int, name: bytes, made: set[int], brought: dict[int, int]
+    plan: Planner, past: PastTree, node: Node, parent: int, name: bytes, made: set[int], brought: PackedNumbers[int]
 ) -> int:
     """Make what stood under a name, unless something stands there; the folder's number now, 0: nothing goes inside."""
     number = plan.made.get((parent, name))

@@ -6,9 +6,10 @@ Only the entries that removed these names have them.
 from __future__ import annotations
 
 import stat
-from collections.abc import Generator, Iterator, Mapping, Set
+from collections.abc import Generator, Iterator, Set
 
 from collective.catalog.entries.entry import decode, decrypt_part, parse_entry
+from collective.catalog.requests.packed_numbers import PackedNumbers
 from collective.catalog.requests.planner import Planner, committed_mode
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 from collective.catalog.tree.operations import ROOT_NUMBER
@@ -24,7 +25,7 @@ _ENTRIES = "FROM entries e JOIN feeds f ON f.id = e.feed WHERE f.feed_id = ?"
 def bring_second_names(
     plan: Planner,
     changes: tuple[int, int],
-    brought: Mapping[int, int],
+    brought: PackedNumbers[int],
     made: Set[int],
     *,
     since_ns: int,
@@ -55,7 +56,7 @@ def bring_second_names(
                     number = name.inode
                 if number is None or (elsewhere and name.parent not in brought):
                     continue
-                parent = brought.get(name.parent, name.parent)
+                parent = brought.get(name.parent) or name.parent
                 if (parent, name.name) not in plan.made and (parent in made or _is_free(plan, parent, name.name)):
                     plan.link(number, parent, name.name)
 
@@ -123,7 +124,7 @@ def _folders_in(plan: Planner, number: int) -> set[int]:
     return set(below)
 
 
-def _is_lost(plan: Planner, operation: feed_pb2.TreeOperation, brought: Mapping[int, int], since_ns: int) -> bool:
+def _is_lost(plan: Planner, operation: feed_pb2.TreeOperation, brought: PackedNumbers[int], since_ns: int) -> bool:
     """Whether it took a name in a restored folder from a file that is still there."""
     return (
         operation.HasField("unlink")

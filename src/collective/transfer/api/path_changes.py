@@ -30,7 +30,7 @@ from collective.core.address import FederatedAddress, member_identity
 from collective.core.errors import CollectiveError, Conflict, Full, Refused, Unreachable
 from collective.net.methods import Caller
 from collective.transfer.api.control import actor_of, owner_named, shown
-from collective.transfer.time_slices import by_count, in_slices
+from collective.transfer.time_slices import in_slices
 from collective.transfer.writes.commit_service import CommitService
 from collective.transfer.writes.number_stock import NumberStock
 from collective.transfer.writes.upload_service import LEVEL_LOCAL, UploadService
@@ -183,7 +183,7 @@ class PathChangeService:
         is_unsettled = outbox.has_work(self.catalog.writer, plan.store.feed_id, refused=True)
         reply = _reply(request, plan.store)
         reply.changes = len(plan.staged)
-        await self._ask(plan.store, _parts(plan), reply)
+        await self._ask(plan, _parts(plan), reply)
         if not plan.staged:  # all that was asked is there already
             reply.position.CopyFrom(self.catalog.reader.heads()[plan.store.feed_id])
         if is_unsettled:
@@ -206,8 +206,8 @@ class PathChangeService:
             left = _parts(plan)
             if request.WhichOneof("change") not in ("put_file", "put_many"):
                 with contextlib.suppress(Unreachable):
-                    await self._ask(store, left, reply)
-            staged = [await self.submit.enqueue(store, part) for part in left]
+                    await self._ask(plan, left, reply)
+            staged = [await self.submit.enqueue(store, plan.staged[part]) for part in left]
         answers = [await changes.reply() for changes in staged]
         try:
             for answer in answers:
@@ -219,12 +219,10 @@ class PathChangeService:
             _judge_found(request, plan, reply)
         return reply
 
-    async def _ask(
-        self, store: DataStore, left: deque[list[submit_pb2.StagedOperation]], reply: control_pb2.CommitReply
-    ) -> None:
+    async def _ask(self, plan: Plan, left: deque[slice], reply: control_pb2.CommitReply) -> None:
         """Have the parts done in order, and remove each from `left`. Raises: Unreachable, and as `_judge`."""
         while left:
-            answer = await self.submit.submit(store.feed_id, left[0], compare_and_set=True)
+            answer = await self.submit.submit(plan.store.feed_id, plan.staged[left[0]], compare_and_set=True)
             self._judge(answer, reply)
             left.popleft()
 
@@ -343,16 +341,16 @@ def _reply(
     return control_pb2.CommitReply(store_id=store.feed_id, version_id=version_id, level=LEVEL_LOCAL, position=position)
 
 
-def _parts(plan: Plan) -> deque[list[submit_pb2.StagedOperation]]:
+def _parts(plan: Plan) -> deque[slice]:
     """The plan in portions of one call and entry each, between which other changes are committed."""
-    return deque(by_count(plan.staged, OPERATIONS_AT_ONCE))
+    return deque(slice(at, at + OPERATIONS_AT_ONCE) for at in range(0, len(plan.staged), OPERATIONS_AT_ONCE))
 
 
 def _judge_found(request: control_pb2.CommitRequest, plan: Plan, reply: control_pb2.CommitReply) -> None:
     """Say `staged` when some of the files to be put were there already as asked, while changes of this home wait or
     were refused: they may be in no entry, and `put --move` must not delete the only other copy."""
     files = [request.put_file] if request.HasField("put_file") else request.put_many.files
-    operations = [one.operation for one in plan.staged]
+    operations = [one.operation for one in plan.staged] if files else []
     brought = sum(one.WhichOneof("change") in ("create", "set_content", "link") for one in operations)
     if not reply.staged and brought < sum(not stat.S_ISDIR(file.mode) for file in files):
         reply.staged = True

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import os
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 
@@ -169,6 +169,7 @@ class _Splitting:
         self._find_layouts(old, {node.version_id for _, _, node in found if node.version_id is not None})
         contents: dict[bytes, feed_pb2.Content] = {}
         for parent, name, node in found:
+            plan.staged.spill()
             if node.number in numbers:  # one more name of a file
                 plan.link(numbers[node.number], numbers[parent.number], name)
                 continue
@@ -203,11 +204,12 @@ class _Splitting:
         plan = self._plan(old)
         for parent, name, node in reversed(found):  # what lies in a folder goes before it
             plan.add(unlink=feed_pb2.Unlink(parent=parent.number, name=name, inode=node.number))
+            plan.staged.spill()
         above = self._writer.reader.tree.get(place[0])
         plan.add(unlink=feed_pb2.Unlink(parent=above.number, name=place[1], inode=folder.number))
         self._append(old, plan.plan().staged)
 
-    def _append(self, store: DataStore, staged: list[submit_pb2.StagedOperation]) -> None:
+    def _append(self, store: DataStore, staged: Sequence[submit_pb2.StagedOperation]) -> None:
         for piece in pieces(staged):
             layouts = [one.layout for one in piece if one.HasField("layout")]
             self._writer.append_store(
