@@ -10,6 +10,7 @@ from collective.catalog.models import HeldHere, MissingCopy
 from collective.catalog.state.stores import SNAPSHOT_COPIES
 from collective.core.errors import NotFound
 from collective.core.layout import decode_page
+from collective.core.spool import Spool
 from collective.wire import feed_pb2
 
 EXCEPTIONS_INLINE = 64  # in the form for readers that know no names
@@ -331,11 +332,10 @@ def missing_copies_numbered(writer: FeedWriter, member: str, numbers: Sequence[i
 def versions_with_chunks(writer: FeedWriter, chunk_ids: set[bytes]) -> dict[bytes, set[tuple[bytes, bytes]]]:
     """Chunk id -> the (store, version) kept at this home that list it. Reads every page: not for event loops."""
     found: dict[bytes, set[tuple[bytes, bytes]]] = {id_: set() for id_ in chunk_ids}
-    rows = writer.database.rows(
-        f"SELECT v.feed_id, v.version_id, v.layout FROM versions v WHERE NOT v.released AND {_KEPT_HERE}",
-        writer.own_domain,
-    )
-    for store_id, version_id, layout in rows:
+    query = f"SELECT v.feed_id, v.version_id, v.layout FROM versions v WHERE NOT v.released AND {_KEPT_HERE}"
+    with writer.database.each(query, writer.own_domain) as rows:
+        versions = Spool(writer.database.path.parent, rows)  # an open query would keep the write-ahead log growing
+    for store_id, version_id, layout in versions:
         for page in writer.reader.pages_of(feed_pb2.Layout.FromString(layout)):
             for chunk in decode_page(page):
                 if chunk.id in found:

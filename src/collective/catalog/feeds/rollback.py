@@ -50,12 +50,10 @@ def unapply(applier: EntryApplier, connection: sqlite3.Connection, feed: Feed, k
             f" {feed.dropped_seq} that stands for its entries here",
             "its owner started from a copy that is too old; the newest copy of its database mends it",
         )
-    gone = applier.database.column(
-        "SELECT entry FROM entries WHERE feed = ? AND seq > ? ORDER BY seq", feed.id, kept_seq
-    )
-    for raw in gone:
+    later = "FROM entries WHERE feed = ? AND seq > ?"
+    for (raw,) in connection.execute(f"SELECT entry {later} ORDER BY seq", (feed.id, kept_seq)):
         keep_abandoned(connection, parse_entry(raw))
-    connection.execute("DELETE FROM entries WHERE feed = ? AND seq > ?", (feed.id, kept_seq))
+    count = connection.execute(f"DELETE {later}", (feed.id, kept_seq)).rowcount
     _forget(connection, feed)
     if kept_seq:
         if feed.kind == "store":
@@ -67,7 +65,7 @@ def unapply(applier: EntryApplier, connection: sqlite3.Connection, feed: Feed, k
         connection.execute("DELETE FROM feeds WHERE id = ?", (feed.id,))
     applying.note_change(connection)
     applying.note_joined(connection)
-    return len(gone)
+    return count
 
 
 def _forget(connection: sqlite3.Connection, feed: Feed) -> None:

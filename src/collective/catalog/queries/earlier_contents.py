@@ -9,14 +9,17 @@ The DataStore must be readable here. Chunks whose list is missing here do not co
 
 from __future__ import annotations
 
+import sys
 from collections import Counter
 from collections.abc import Iterator, Set
+from itertools import islice
 from typing import NamedTuple
 
 from collective.catalog.models import DataStore
 from collective.catalog.queries.reader import Reader
 from collective.core.layout import decode_page
 from collective.core.sizes import KIB, MIB
+from collective.core.spool import Spool
 from collective.wire import feed_pb2
 
 COMPARED_BYTES = 64 * KIB  # smaller ones are not compared: they may be many, and matter little
@@ -33,38 +36,37 @@ class EarlierContent(NamedTuple):
     member: str
 
 
-def earlier_contents(reader: Reader, store: DataStore) -> list[EarlierContent]:
+def earlier_contents(reader: Reader, store: DataStore) -> Iterator[EarlierContent]:
     """The earlier contents that are stored in chunks. Reads all of them: not for event loops."""
-    rows = [
-        _Row(ended, version, size, member_of(actor), inode)
-        for ended, version, size, actor, inode in reader.database.rows(
-            "SELECT max(h.replaced_change), h.version_id, h.size_bytes, h.actor, h.inode FROM history h"
-            " WHERE h.store = ?1 AND h.version_id IS NOT NULL"
-            " AND NOT EXISTS (SELECT 1 FROM inodes i WHERE i.version_id = h.version_id AND i.store = ?1)"
-            " AND NOT EXISTS (SELECT 1 FROM versions v WHERE v.version_id = h.version_id AND v.feed_id = ?2"
-            " AND v.released) GROUP BY h.version_id",
-            store.store_number,
-            store.feed_id,
+    with reader.database.each(
+        "SELECT max(h.replaced_change), h.version_id, h.size_bytes, h.actor, h.inode FROM history h"
+        " WHERE h.store = ?1 AND h.version_id IS NOT NULL"
+        " AND NOT EXISTS (SELECT 1 FROM inodes i WHERE i.version_id = h.version_id AND i.store = ?1)"
+        " AND NOT EXISTS (SELECT 1 FROM versions v WHERE v.version_id = h.version_id AND v.feed_id = ?2"
+        " AND v.released) GROUP BY h.version_id"
+        " ORDER BY 1 DESC, 2 DESC",  # what several have goes with the one that ended last
+        store.store_number,
+        store.feed_id,
+    ) as selected:
+        rows = Spool(
+            reader.database.path.parent,
+            (_Row(ended, version, size, member_of(actor), inode) for ended, version, size, actor, inode in selected),
         )
-    ]
-    rows.sort(reverse=True)  # what several have goes with the one that ended last
     lists = _ChunkLists(reader, store)
-    found: list[EarlierContent] = []
     of_file: dict[tuple[int, bytes], list[_Row]] = {}
     for row in _different(rows, lists):
         if row.size_bytes > CHUNK_BYTES:
             of_file.setdefault(lists.file(row.inode), []).append(row)
         else:
-            found.append(EarlierContent(row.ended, row.size_bytes, row.member))
+            yield EarlierContent(row.ended, row.size_bytes, row.member)
     for (_, standing), versions in of_file.items():
         if not standing and len(versions) == 1:
-            found.append(EarlierContent(versions[0].ended, versions[0].size_bytes, versions[0].member))
+            yield EarlierContent(versions[0].ended, versions[0].size_bytes, versions[0].member)
             continue
         seen: set[bytes] = set()
         lists.add_chunks(standing, seen)
         for row in versions:
-            found.append(EarlierContent(row.ended, lists.add_chunks(row.version, seen), row.member))
-    return found
+            yield EarlierContent(row.ended, lists.add_chunks(row.version, seen), row.member)
 
 
 def small_earlier_bytes(reader: Reader, store: DataStore) -> Counter[str]:
@@ -78,12 +80,10 @@ def small_earlier_bytes(reader: Reader, store: DataStore) -> Counter[str]:
 
 def member_of(actor: str) -> str:
     """The member domain of the component that an entry names."""
-    return actor.rpartition("@")[2]
+    return sys.intern(actor.rpartition("@")[2])  # a million rows may name it
 
 
 class _Row(NamedTuple):
-    """`ended` first: rows are sorted by it."""
-
     ended: int
     version: bytes
     size_bytes: int
@@ -91,15 +91,16 @@ class _Row(NamedTuple):
     inode: int
 
 
-def _different(rows: list[_Row], lists: _ChunkLists) -> Iterator[_Row]:
+def _different(rows: Spool[_Row], lists: _ChunkLists) -> Iterator[_Row]:
     """The rows whose bytes no present file has, and no row before."""
-    standing = lists.standing_like({row.size_bytes for row in rows if row.size_bytes >= COMPARED_BYTES})
+    sizes = Counter(row.size_bytes for row in rows if row.size_bytes >= COMPARED_BYTES)
+    standing = lists.standing_like(sizes.keys())
     if len(standing) > COMPARED_AT_MOST:
         standing = {}
-    sizes = Counter(row.size_bytes for row in rows) + Counter(standing.values())
+    sizes.update(standing.values())
     seen = {lists.names(version) for version in standing}
     for row in rows:
-        if row.size_bytes >= COMPARED_BYTES and sizes[row.size_bytes] > 1:
+        if sizes[row.size_bytes] > 1:
             names = lists.names(row.version)
             if names in seen:
                 continue
@@ -115,15 +116,15 @@ class _ChunkLists:
         self._store = store
 
     def standing_like(self, sizes: Set[int]) -> dict[bytes, int]:
-        """Versions of files that are there, of one of these sizes: version -> size."""
+        """Versions of files that are there, of one of these sizes: version -> size. Stops at one too many."""
         if not sizes:
             return {}
-        rows = self._reader.database.rows(
+        with self._reader.database.each(
             "SELECT version_id, size_bytes FROM inodes WHERE store = ? AND version_id IS NOT NULL AND size_bytes >= ?",
             self._store.store_number,
             min(sizes),
-        )
-        return {version: size for version, size in rows if size in sizes}
+        ) as rows:
+            return dict(islice((row for row in rows if row[1] in sizes), COMPARED_AT_MOST + 1))
 
     def names(self, version: bytes) -> tuple[bytes, ...]:
         """Hashes of its lists: equal when the chunks are."""

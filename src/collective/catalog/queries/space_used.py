@@ -113,11 +113,11 @@ class EarlierBook:
         head = reader.head(store.feed_id)
         known = self._known.get(store.feed_id)
         if known is None or (known[0] != head.hash and (exactly or head.seq >= known[1])):
-            contents = earlier_contents(reader, store)
-            found = small_earlier_bytes(reader, store)
-            for content in contents:
+            found, count = small_earlier_bytes(reader, store), 0
+            for content in earlier_contents(reader, store):
+                count += 1
                 found[content.member] += content.size_bytes
-            again = head.seq + max(FEW_ENTRIES, len(contents) // CONTENTS_PER_ENTRY)
+            again = head.seq + max(FEW_ENTRIES, count // CONTENTS_PER_ENTRY)
             known = self._known[store.feed_id] = (head.hash, again, found)
         return known[2]
 

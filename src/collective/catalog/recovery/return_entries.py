@@ -7,7 +7,6 @@ each operation is absorbed once. They stay here as evidence.
 from __future__ import annotations
 
 from dataclasses import dataclass
-from itertools import accumulate
 
 from collective.catalog.feeds.writer import FeedWriter
 from collective.core.sizes import MIB
@@ -40,18 +39,24 @@ def superseded_entries(writer: FeedWriter) -> list[SupersededEntries]:
         owner = signer if kind == "root" else feed_owner
         if owner in ("", writer.own_domain):
             continue
-        rows = writer.database.rows(
-            "SELECT hash, entry FROM abandoned WHERE feed_id = ? AND handed_epoch < ?"
-            " ORDER BY epoch_number, seq LIMIT ?",
-            feed_id,
-            epoch,
-            MAX_BATCH_ENTRIES,
-        )
-        totals = accumulate(len(raw) for _, raw in rows)
-        count = max(1, sum(total <= MAX_BATCH_BYTES for total in totals))
-        hashes, entries = zip(*rows[:count], strict=True)
+        query = "SELECT hash, entry FROM abandoned WHERE feed_id = ? AND handed_epoch < ? ORDER BY epoch_number, seq"
+        batch: list[tuple[bytes, bytes]] = []
+        size_bytes = 0
+        with writer.database.each(f"{query} LIMIT ?", feed_id, epoch, MAX_BATCH_ENTRIES) as rows:
+            for hash_, raw in rows:
+                size_bytes += len(raw)
+                if batch and size_bytes > MAX_BATCH_BYTES:
+                    break
+                batch.append((hash_, raw))
+        hashes, entries = zip(*batch, strict=True)
         found.append(SupersededEntries(owner, feed_id, epoch, hashes, entries))
     return found
+
+
+def superseded_state(writer: FeedWriter) -> object:
+    """Differs whenever `superseded_entries` may find more, without reading all entries as that does."""
+    query = "SELECT (SELECT count(*) FROM abandoned), group_concat(epoch_number) FROM feeds"  # none is ever deleted
+    return writer.database.row(query), writer.reader.root_state().signer
 
 
 def note_returned(writer: FeedWriter, superseded: SupersededEntries) -> None:

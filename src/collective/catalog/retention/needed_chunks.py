@@ -185,12 +185,12 @@ class _Search:
 
     def taken_back(self) -> None:
         """Versions of entries that a later epoch left behind, and that did not come again yet."""
-        for feed_id, raw in self._writer.database.rows(
-            "SELECT a.feed_id, a.entry FROM abandoned a JOIN datastores d USING (feed_id)"
-        ):
-            for layout in parse_store_public(parse_entry(raw).public_part).layouts:
-                if not self._writer.reader.has_version(feed_id, layout.version_id):
-                    self._keep(feed_id, layout)
+        query = "SELECT a.feed_id, a.entry FROM abandoned a JOIN datastores d USING (feed_id)"
+        with self._writer.database.each(query) as rows:
+            for feed_id, raw in rows:
+                for layout in parse_store_public(parse_entry(raw).public_part).layouts:
+                    if not self._writer.reader.has_version(feed_id, layout.version_id):
+                        self._keep(feed_id, layout)
 
     def queued(self) -> Iterator[None]:
         after = 0

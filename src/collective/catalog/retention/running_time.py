@@ -6,6 +6,9 @@ at least as old as the note. Running time that a crash loses makes contents youn
 
 from __future__ import annotations
 
+from bisect import bisect_left
+from itertools import accumulate
+
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore
 from collective.catalog.queries.earlier_contents import earlier_contents
@@ -45,14 +48,12 @@ def endings_of(writer: FeedWriter, store: DataStore) -> list[tuple[int, int]]:
     notes = writer.database.rows(
         "SELECT seq, running_seconds FROM noted_heads WHERE feed_id = ? ORDER BY running_seconds", store.feed_id
     )
-    contents = sorted(earlier_contents(writer.reader, store))
-    found: list[tuple[int, int]] = []
-    at = 0
-    for seq, noted in [*notes, (1 << 50, now + DAY_SECONDS)]:
-        size_bytes = 0
-        while at < len(contents) and contents[at].ended < (seq + 1) * CHANGES_PER_SEQ:
-            size_bytes += contents[at].size_bytes
-            at += 1
-        if size_bytes:
-            found.append((max(0, noted + store.limits.keep_seconds - now), size_bytes))
-    return found
+    notes.append((1 << 50, now + DAY_SECONDS))
+    seqs, sizes = list(accumulate((seq for seq, _ in notes), max)), [0] * len(notes)
+    for content in earlier_contents(writer.reader, store):
+        sizes[bisect_left(seqs, content.ended // CHANGES_PER_SEQ)] += content.size_bytes
+    return [
+        (max(0, noted + store.limits.keep_seconds - now), size_bytes)
+        for (_, noted), size_bytes in zip(notes, sizes, strict=True)
+        if size_bytes
+    ]

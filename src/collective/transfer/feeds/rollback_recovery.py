@@ -112,10 +112,15 @@ class SupersededSender:
     catalog: Catalog
     coordinators: PeerCalls
     _not_before: dict[str, float] = field(default_factory=dict)  # owner -> monotonic seconds
+    _all_returned: object = None  # the state at which nothing was left to send
 
     async def tick(self, now: float) -> None:
         """One round, `now` in monotonic seconds. A call that fails is made again later."""
-        for superseded in return_entries.superseded_entries(self.catalog.writer):
+        if (state := return_entries.superseded_state(self.catalog.writer)) == self._all_returned:
+            return
+        if not (batches := return_entries.superseded_entries(self.catalog.writer)):
+            self._all_returned = state
+        for superseded in batches:
             if self._not_before.get(superseded.owner, 0.0) > now:
                 continue
             try:
