@@ -13,10 +13,10 @@ from collective.catalog.commit import outbox
 from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
 from collective.catalog.models import Inline, folder_entries
 from collective.catalog.queries.past_tree import PastTree
-from collective.catalog.requests import packed_numbers, versions
+from collective.catalog.requests import versions
 from collective.catalog.requests.removed import list_removed
 from collective.catalog.retention import release
-from collective.core import spool
+from collective.core import packed_map, spool
 from collective.core.errors import Conflict, NotFound
 from collective.wire import control_pb2, feed_pb2
 
@@ -65,7 +65,7 @@ def test_a_folder_that_was_removed_comes_back_whole(federation: TestFederation, 
 
 def test_a_plan_that_is_too_long_for_memory_restores_the_same(alice: Catalog, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(spool, "PAGE_ITEMS", 1)
-    monkeypatch.setattr(packed_numbers, "MAX_UNPACKED", 1)
+    monkeypatch.setattr(packed_map, "PLAIN_ITEMS", 1)
     before = names_and_sizes(alice)
     remove(alice, b"/photos/2026")
     bring_back(alice, b"/photos/2026")

@@ -258,7 +258,7 @@ def test_a_new_name_shows_and_a_number_from_before_is_found(homes: Homes) -> Non
 
 def test_numbers_of_files_are_forgotten_with_their_names(homes: Homes, monkeypatch: pytest.MonkeyPatch) -> None:
     """Those of folders and of open files stay valid; a file that is looked up again has the number that it had."""
-    monkeypatch.setattr("collective.mount.merged.tree.MOST_NAMES", 7)
+    monkeypatch.setattr("collective.mount.merged.tree.MOST_NAMES_OF_SMALL", 7)
     for path in (b"a/1", b"a/2", b"a/sub/3", b"b/4", b"b/5", b"b/6", b"b/7", b"b/8"):
         put(homes.carol, b"/media/" + path)
     tree = homes.tree
@@ -274,6 +274,16 @@ def test_numbers_of_files_are_forgotten_with_their_names(homes: Homes, monkeypat
     assert removed not in tree._places
     assert tree.parent(opened) == tree.parent(folder) == homes.ino("a")
     assert homes.ino("a/2") == closed
+
+
+def test_small_folders_do_not_push_a_large_one_out(homes: Homes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It takes long to read again."""
+    monkeypatch.setattr("collective.mount.merged.tree.MOST_NAMES_OF_SMALL", 1)
+    monkeypatch.setattr("collective.mount.merged.tree.LARGE", 1)
+    paths = "large/1", "large/2", "a/3", "b/4"
+    for path in paths:
+        put(homes.carol, f"/media/{path}".encode())
+    assert [ino in homes.tree._places for ino in [*map(homes.ino, paths)]] == [True, True, False, True]
 
 
 def test_datastores_inside_others_and_folders_in_them_are_joined(homes: Homes) -> None:

@@ -8,8 +8,10 @@ long as they have at most a quarter.
 from __future__ import annotations
 
 import fcntl
+import heapq
 import os
-from collections.abc import Callable, Iterable, Iterator
+from collections import Counter
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
@@ -17,6 +19,7 @@ from typing import NamedTuple
 from collective.chunks.read_cache import BLOCK_BYTES, EDGES, KEPT, NEW, PAGES
 from collective.core.errors import CollectiveError
 from collective.core.sizes import GIB
+from collective.core.spool import Spool
 
 STEPS = 32  # the folder is looked through when one part in so many of the limit was written; others write meanwhile
 ORDER = (((PAGES,), 1 / 16), ((EDGES,), 1 / 4), ((NEW,), 1 / 10), ((NEW, KEPT), 0), ((EDGES, PAGES), 0))
@@ -33,20 +36,32 @@ class CachedFile(NamedTuple):
     path: str
 
 
-def choose_victims(files: Iterable[CachedFile], excess_bytes: int, limit_bytes: int) -> Iterator[CachedFile]:
+def choose_victims(files: Sequence[CachedFile], excess_bytes: int, limit_bytes: int) -> Iterator[CachedFile]:
     """What goes so that `excess_bytes` become free."""
-    order = sorted(files, key=lambda file: file.used)
-    gone = set()
+    taken: Counter[str] = Counter()  # bytes by area
+    for file in files:
+        taken[file.area] += file.size_bytes
+    gone: set[str] = set()
     for areas, share in ORDER:
-        above_bytes = sum(file.size_bytes for file in order if file.area in areas and file.path not in gone)
-        above_bytes -= int(share * limit_bytes)
-        for file in order:
-            if excess_bytes <= 0 or above_bytes <= 0:
-                break
-            if file.area in areas and file.path not in gone:
-                above_bytes, excess_bytes = above_bytes - file.size_bytes, excess_bytes - file.size_bytes
-                gone.add(file.path)
-                yield file
+        wanted_bytes = min(excess_bytes, sum(taken[area] for area in areas) - int(share * limit_bytes))
+        if wanted_bytes <= 0:
+            continue
+        for file in _oldest((file for file in files if file.area in areas and file.path not in gone), wanted_bytes):
+            taken[file.area] -= file.size_bytes
+            excess_bytes -= file.size_bytes
+            gone.add(file.path)
+            yield file
+
+
+def _oldest(files: Iterable[CachedFile], wanted_bytes: int) -> list[CachedFile]:
+    """The oldest that have `wanted_bytes` together, in order. Only they stay in memory: a cache may have millions."""
+    heap: list[tuple[float, int, CachedFile]] = []  # the newest on top
+    for place, file in enumerate(files):
+        heapq.heappush(heap, (-file.used, -place, file))
+        wanted_bytes -= file.size_bytes
+        while wanted_bytes + heap[0][2].size_bytes <= 0:
+            wanted_bytes += heapq.heappop(heap)[2].size_bytes
+    return [file for _, _, file in sorted(heap, reverse=True)]
 
 
 class CacheRoom:
@@ -87,7 +102,7 @@ class CacheRoom:
             self._folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             with (self._folder / "lock").open("w") as lock:
                 fcntl.flock(lock, fcntl.LOCK_EX)
-                files = list(self._files())
+                files = Spool(self._folder, self._files())
                 used = sum(file.size_bytes for file in files)
                 allowed = min(self._limit_bytes - 2 * self._step_bytes, used + self._spare_bytes() - self._step_bytes)
                 for file in choose_victims(files, used - allowed, self._limit_bytes) if used > allowed else ():

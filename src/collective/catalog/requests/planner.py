@@ -19,11 +19,11 @@ from collective.catalog.commit.preconditions import token_of
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore, Node
 from collective.catalog.queries.past_tree import inodes_at, last_attributes
-from collective.catalog.requests.packed_numbers import PackedNumbers
 from collective.catalog.tree.namespace import located
 from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER
 from collective.core.address import validate_name
 from collective.core.errors import Conflict, NotFound
+from collective.core.packed_map import PackedMap
 from collective.core.spool import Spool
 from collective.wire import feed_pb2, submit_pb2
 
@@ -79,7 +79,7 @@ class Planner:
         self.now = now
         self._time_ns = int(now * 1e9)
         self.staged: Spool[submit_pb2.StagedOperation] = Spool(writer.database.path.parent)
-        self.made: PackedNumbers[tuple[int, bytes]] = PackedNumbers()  # what this plan creates, by directory and name
+        self.made: PackedMap[tuple[int, bytes]] = PackedMap()  # what this plan creates, by directory and name
         self._directories: dict[tuple[bytes, ...], int] = {(): ROOT_NUMBER}
         self._numbers = range(0)  # taken and not used yet
         self._take_count = 1  # next time

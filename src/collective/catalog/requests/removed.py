@@ -17,7 +17,6 @@ from collective.catalog.models import DataStore, Node
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.committed_tree import CHILDREN
 from collective.catalog.queries.past_tree import PastTree, held_names, inodes_at, inodes_named
-from collective.catalog.requests.packed_numbers import PackedNumbers
 from collective.catalog.requests.path_changes import copy_node
 from collective.catalog.requests.planner import (
     PAGE_NAMES,
@@ -31,6 +30,7 @@ from collective.catalog.requests.second_names import PAUSE_NS, bring_names_alone
 from collective.catalog.tree.inode_tables import COUNTED_BY, count_files, is_removed_folder
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.errors import Conflict, NotFound
+from collective.core.packed_map import PackedMap
 from collective.core.spool import Spool
 from collective.wire import control_pb2
 
@@ -193,7 +193,7 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
         if not removals:
             continue
         made: set[int] = set()
-        brought: PackedNumbers[int] = PackedNumbers()
+        brought: PackedMap[int] = PackedMap()
         first = _first_of_last_go(removals)
         yield
         for moment in _moments(removals, first.change):
@@ -224,7 +224,7 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
 
 
 def _bring_tree(
-    plan: Planner, past: PastTree, then: Node, names: list[bytes], made: set[int], brought: PackedNumbers[int]
+    plan: Planner, past: PastTree, then: Node, names: list[bytes], made: set[int], brought: PackedMap[int]
 ) -> Iterator[None]:
     """Make what a tree held and nothing stands for; `made`: the folders that the plan makes; `brought`: all that
     it makes, and the folders that stand there, by the numbers that they had."""
@@ -357,7 +357,7 @@ def _moments(removals: Spool[_Removal], first: int) -> Iterator[int]:
 
 
 def _bring(
-    plan: Planner, past: PastTree, node: Node, parent: int, name: bytes, made: set[int], brought: PackedNumbers[int]
+    plan: Planner, past: PastTree, node: Node, parent: int, name: bytes, made: set[int], brought: PackedMap[int]
 ) -> int:
     """Make what stood under a name, unless something stands there; the folder's number now, 0: nothing goes inside."""
     number = plan.made.get((parent, name))

@@ -9,11 +9,11 @@ import stat
 from collections.abc import Generator, Iterator, Set
 
 from collective.catalog.entries.entry import decode, decrypt_part, parse_entry
-from collective.catalog.requests.packed_numbers import PackedNumbers
 from collective.catalog.requests.planner import Planner, committed_mode
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.errors import Conflict, Corrupt, NotFound
+from collective.core.packed_map import PackedMap
 from collective.wire import feed_pb2
 
 PAUSE_NS = 600 * 10**9  # what was removed with longer ones between was not removed together
@@ -25,7 +25,7 @@ _ENTRIES = "FROM entries e JOIN feeds f ON f.id = e.feed WHERE f.feed_id = ?"
 def bring_second_names(
     plan: Planner,
     changes: tuple[int, int],
-    brought: PackedNumbers[int],
+    brought: PackedMap[int],
     made: Set[int],
     *,
     since_ns: int,
@@ -124,7 +124,7 @@ def _folders_in(plan: Planner, number: int) -> set[int]:
     return set(below)
 
 
-def _is_lost(plan: Planner, operation: feed_pb2.TreeOperation, brought: PackedNumbers[int], since_ns: int) -> bool:
+def _is_lost(plan: Planner, operation: feed_pb2.TreeOperation, brought: PackedMap[int], since_ns: int) -> bool:
     """Whether it took a name in a restored folder from a file that is still there."""
     return (
         operation.HasField("unlink")

@@ -45,7 +45,8 @@ INO_BITS = 63
 TRASH = b".Trash-"  # before the names of folders with what was trashed
 NAMES_PER_TURN, PAUSE_SECONDS = 1000, 0.001
 LARGE = 2000  # names: compared in 3 ms
-MOST_NAMES = 1_000_000  # of folders that are remembered: 200 MB
+MOST_NAMES = 1_000_000  # of large folders that are remembered, 520 bytes each
+MOST_NAMES_OF_SMALL = 200_000  # those are quick to read again
 MOST_CHOSEN = 10_000
 MOST_NOT_FOUND = 10_000  # stale handles of NFS clients: 1 MB
 _new_tuple = tuple.__new__
@@ -101,6 +102,25 @@ class _Folder:
         return len(self.names) > LARGE
 
 
+class _Budget:
+    """Limits the names of the folders that are remembered."""
+
+    def __init__(self) -> None:
+        self._total = 0
+        self._names: OrderedDict[int, int] = OrderedDict()  # by ino
+
+    def release(self, ino: int) -> None:
+        self._total -= self._names.pop(ino, 0)
+
+    def take(self, ino: int, names: int, most_names: int) -> Iterator[int]:
+        """Count a folder; yields the oldest others, which must be forgotten for it."""
+        self._names[ino] = names
+        self._total += names
+        while self._total > most_names and (oldest := next(iter(self._names))) != ino:
+            self.release(oldest)
+            yield oldest
+
+
 class MergedTree:
     """The `Names` of a read-only mount; `prepare` may be awaited before a folder is asked for."""
 
@@ -109,8 +129,8 @@ class MergedTree:
         self._paths = paths
         self._clock = clock
         self._places: dict[int, tuple[int, bytes]] = {}  # what was given out: ino -> (ino of the folder, key)
-        self._folders: OrderedDict[int, _Folder] = OrderedDict()
-        self._names_kept = 0
+        self._folders: dict[int, _Folder] = {}
+        self._large, self._small = _Budget(), _Budget()
         self._chosen = BoundedMap[int, int](MOST_CHOSEN)
         self._open: dict[int, int] = {}  # ino -> the inode of the library that programs are reading as it
         self._preparing: dict[int, asyncio.Task[None]] = {}
@@ -282,18 +302,19 @@ class MergedTree:
         return True
 
     def _keep(self, ino: int, folder: _Folder) -> _Folder:
-        if (before := self._folders.pop(ino, None)) is not None:
+        if (before := self._folders.get(ino)) is not None:
             self._forget(before, folder.entries)
-        self._names_kept += len(folder.names)
+        self._large.release(ino)
+        self._small.release(ino)
         self._folders[ino] = folder
-        while self._names_kept > MOST_NAMES and len(self._folders) > 1:
-            self._forget(self._folders.popitem(last=False)[1], {})
+        budget, most_names = (self._large, MOST_NAMES) if folder.is_large else (self._small, MOST_NAMES_OF_SMALL)
+        for oldest in budget.take(ino, len(folder.names), most_names):
+            self._forget(self._folders.pop(oldest), {})
         return folder
 
     def _forget(self, folder: _Folder, staying: Mapping[bytes, Entry]) -> None:
         """Drop the places of a listing's files. Should the kernel still know one, it gets ESTALE and looks the name up
         again. It cannot do so for what programs hold: open files, and folders."""
-        self._names_kept -= len(folder.names)
         for key, ino in zip(folder.keys, folder.numbers, strict=True):
             stays = key in staying or ino in self._open or folder.entries[key].kind == stat.S_IFDIR
             if not stays and ino in self._places:
