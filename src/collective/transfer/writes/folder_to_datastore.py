@@ -123,7 +123,7 @@ class _Splitting:
     _request: control_pb2.CreateDataStoreRequest
     _actor: str
     _now: float
-    _layouts: dict[bytes, feed_pb2.Layout] = field(default_factory=dict)  # by the old version's id
+    _layouts: dict[bytes, bytes] = field(default_factory=dict)  # by the old version's id; parsed, each takes 1 kB
     _key_pages: dict[bytes, bytes] = field(default_factory=dict)
 
     def run(self) -> DataStore:
@@ -167,16 +167,18 @@ class _Splitting:
         for xattr, value in plan.tree.xattrs(folder.ino).items():
             plan.add(set_xattr=feed_pb2.SetXattr(inode=ROOT_NUMBER, name=xattr, value=value))
         self._find_layouts(old, {node.version_id for _, _, node in found if node.version_id is not None})
-        contents: dict[bytes, feed_pb2.Content] = {}
+        contents: dict[bytes | None, bytes] = {}
         for parent, name, node in found:
             plan.staged.spill()
             if node.number in numbers:  # one more name of a file
                 plan.link(numbers[node.number], numbers[parent.number], name)
                 continue
-            layout, place = None, len(plan.staged)
-            if node.version_id is not None and node.version_id not in contents:
-                contents[node.version_id], layout = self._version(new, node)
-            content = contents.get(node.version_id) if node.version_id is not None else None
+            content, layout, place = None, None, len(plan.staged)
+            if node.version_id in contents:
+                content = feed_pb2.Content.FromString(contents[node.version_id])
+            elif node.version_id is not None:
+                content, layout = self._version(new, node)
+                contents[node.version_id] = content.SerializeToString()
             numbers[node.number] = copy_node(plan, node, numbers[parent.number], name, content)
             creation = plan.staged[place].operation  # quotas, and who needs DELETE, go by its writer and actor
             creation.id.writer, creation.actor = self._authors(old, node)
@@ -221,7 +223,8 @@ class _Splitting:
     def _find_layouts(self, old: DataStore, wanted: set[bytes]) -> None:
         """Raises: Conflict (not all of these versions are whole here)."""
         for ids in by_count(sorted(wanted), LIST_NAMES):
-            self._layouts |= self._writer.reader.held_layouts(old.feed_id, ids)
+            for id_, layout in self._writer.reader.held_layouts(old.feed_id, ids).items():
+                self._layouts[id_] = layout.SerializeToString()
         if lacking := len(wanted) - len(self._layouts):
             raise Conflict(
                 f"{format_count(lacking, 'file')} in it are not whole at this home",
@@ -232,8 +235,7 @@ class _Splitting:
         """The same chunks, with a list of their keys that the new DataStore's readers can open."""
         reader, reference = self._writer.reader, self._writer.reader.tree.content(node)
         assert isinstance(reference, VersionReference)
-        made = feed_pb2.Layout()
-        made.CopyFrom(self._layouts[reference.version_id])
+        made = feed_pb2.Layout.FromString(self._layouts.pop(reference.version_id))
         made.version_id = os.urandom(VERSION_ID_BYTES)
         placed = reader.placed_members(reference.store_id, reference.version_id)
         made.members[:] = list(dict.fromkeys([self._writer.own_domain, *placed]))
