@@ -11,7 +11,7 @@ import pytest
 from support.catalogs import TestFederation, put_versions
 from support.memory import tmp_path as tmp_path
 
-from collective.catalog import datastores, holdings
+from collective.catalog import datastores
 from collective.catalog.retention.pins import pin
 from collective.catalog.retention.popular import popular_files
 from collective.core.errors import Unreachable
@@ -34,11 +34,10 @@ async def test_a_pinned_file_is_fetched_when_a_home_that_has_it_is_back(tmp_path
     is_away = True
 
     class Repair:
-        async def make_whole(self, version: tuple[bytes, bytes]) -> None:
+        async def fetch(self, version: tuple[bytes, bytes], needing: object) -> None:
             tried.append(version[1])
             if is_away:
                 raise Unreachable("alice is away")
-            holdings.hold(bob.writer, version[0], [version[1]])
 
     async def fetch_pages(store_id: bytes, version_id: bytes, names: list[bytes]) -> bool:
         return True
@@ -59,6 +58,12 @@ async def test_a_pinned_file_is_fetched_when_a_home_that_has_it_is_back(tmp_path
     await kept.tick(start + 2 * PAUSE_SECONDS)
     assert tried == [first, first, second]
     assert bob.own_domain in bob.reader.holders(store, second)
+    several = put_versions(alice, store, 5, [alice.own_domain])
+    federation.sync()
+    before = bob.reader.head(bob.writer.own_member_feed()).seq
+    await kept.tick(start + 2 * PAUSE_SECONDS)
+    assert all(bob.own_domain in bob.reader.holders(store, version) for version in several)
+    assert bob.reader.head(bob.writer.own_member_feed()).seq == before + 1, "small files share an entry"
     federation.close()
 
 
@@ -74,9 +79,8 @@ async def test_a_film_seen_on_two_days_is_fetched_while_a_fifth_is_free(tmp_path
     status = lane_pb2.NodeStatusReply(free_bytes=9999, capacity_bytes=25_000)
 
     class Repair:
-        async def make_whole(self, version: tuple[bytes, bytes]) -> None:
+        async def fetch(self, version: tuple[bytes, bytes], needing: object) -> None:
             fetched.append(version[1])
-            holdings.hold(bob.writer, version[0], [version[1]])
 
     class Nodes:
         def all(self) -> list[Any]:
@@ -129,7 +133,7 @@ async def test_many_pinned_files_that_cannot_be_had_are_throttled_and_logged_onc
     monkeypatch.setattr(kept_copies, "missing_versions", search)
     monkeypatch.setattr(kept_copies, "RETRIES_PER_SECOND", 1)
     alice.observer = log = Mock()
-    kept, start = KeptCopies(alice, Mock(make_whole=fetch), AsyncMock()), federation.clock.monotonic()
+    kept, start = KeptCopies(alice, Mock(fetch=fetch), AsyncMock()), federation.clock.monotonic()
     for seconds, searches, fetches in [(0, 1, 100), (8, 1, 100), (71.5, 2, 170)]:
         await kept.tick(start + seconds)
         assert (search.call_count, fetch.call_count) == (searches, fetches)

@@ -758,7 +758,7 @@ async def test_the_report_gives_only_reasons_of_files_that_are_being_repaired(wo
     def fetch(version: tuple[bytes, bytes], *unused: object) -> None:
         raise Unreachable(reasons[version[1]])
 
-    care._fetch = AsyncMock(side_effect=fetch)
+    care.fetch = AsyncMock(side_effect=fetch)
     await care.tick(0)
     holdings.hold(world.alice.writer, world.store, [whole])
     repaired, _ = lost_file_findings(world.alice.writer, care.reasons)

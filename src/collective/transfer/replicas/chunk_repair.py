@@ -169,7 +169,7 @@ class ChunkRepair:
                 version = current.waiting.popleft()
                 if holdings.is_missing_here(self.catalog.writer, version):  # the list may be days old
                     try:
-                        await self._fetch(version, needing)
+                        await self.fetch(version, needing)
                         whole.setdefault(version[0], []).append(version[1])
                         self.reasons.pop(version, None)
                     except CollectiveError as error:
@@ -285,15 +285,9 @@ class ChunkRepair:
             self._repaired.setdefault(node.address, set()).update(elsewhere)
         return [chunk for chunk in chunks if chunk[0] not in there]
 
-    async def make_whole(self, version: Version) -> None:
-        """Fetch the chunks of a version that own nodes lack, and state that it is here. Its pages are. Raises:
-        Unreachable, Full and others."""
-        async with contextlib.AsyncExitStack() as needing:
-            await self._fetch(version, needing)
-            await self.catalog.change(holdings.hold, version[0], [version[1]])
-
-    async def _fetch(self, version: Version, needing: contextlib.AsyncExitStack) -> None:
-        """The chunks of a version that own nodes lack; none of it is deleted here while `needing` is open."""
+    async def fetch(self, version: Version, needing: contextlib.AsyncExitStack) -> None:
+        """Fetch the chunks of a version that own nodes lack; its pages are here. None of it is deleted while `needing`
+        is open, in which the caller states the copy. Raises: Unreachable, Full and others."""
         pages = self._pages(version)
         await needing.enter_async_context(self.guard.needing(id_ for id_, _ in chunks_of_pages(pages)))
         if lacking := await self._lacking(version):

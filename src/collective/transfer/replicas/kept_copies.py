@@ -8,22 +8,26 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable
+from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from functools import partial
 
-from collective.catalog import Catalog, DataStore
+from collective.catalog import Catalog, DataStore, holdings
 from collective.catalog.recovery.missing_pages import missing_pages
 from collective.catalog.retention import popular
 from collective.catalog.retention.pins import missing_versions, pinned
 from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.rare_events import RareEvents
+from collective.core.sizes import MIB
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.free_space import nodes_room
 from collective.transfer.replicas.chunk_repair import ChunkRepair
+from collective.transfer.time_slices import by_size
 
 PAUSE_SECONDS = 60.0  # after a content could not be had …
 RETRIES_PER_SECOND = 100  # … or longer, where so many failed that they would be tried more often than this
+TOGETHER_FILES, TOGETHER_BYTES = 128, 32 * MIB  # share an entry, which every home keeps
 SEARCH_PAUSE_FACTOR = 20  # a search reads all that is pinned: the next waits so many times as long, unless pins change
 
 
@@ -55,30 +59,42 @@ class KeptCopies:
         lacking = [await asyncio.to_thread(missing_versions, self.catalog.writer, one) for one in pins]
         self._search_pause.begin(now, SEARCH_PAUSE_FACTOR * (self.catalog.clock.monotonic() - began))
         for one, versions in zip(pins, lacking, strict=True):
-            for version_id, _ in versions:
-                if now >= self._not_before.get(version_id, 0.0):
-                    await self.fetch(one.store.feed_id, version_id)
-                    await asyncio.sleep(0)  # a fetch may fail without waiting for anything
+            due = (version for version in versions if now >= self._not_before.get(version[0], 0.0))
+            for part in by_size(due, lambda version: version[1], TOGETHER_BYTES, TOGETHER_FILES):
+                await self.fetch(one.store.feed_id, *(version_id for version_id, _ in part))
         if not any(lacking):
             self._whole = state
             self.reasons.clear()
             self._not_before.clear()
 
-    async def fetch(self, store_id: bytes, version_id: bytes) -> None:
-        """Bring a content here, or keep the reason why that does not work now."""
-        try:
-            for name in missing_pages(self.catalog.reader, store_id, version_id):
-                if not await self.fetch_pages(store_id, version_id, [name]):
-                    raise Unreachable("no home that has the file sent the list of its chunks")
-            await self.repair.make_whole((store_id, version_id))
-        except CollectiveError as error:
-            if self.reasons.get(version_id) != error.message:
-                self._failures.warning("pin.failed", version=version_id.hex(), reason=error.message)
-            self.reasons[version_id] = error.message
-            pause = max(PAUSE_SECONDS, len(self.reasons) / RETRIES_PER_SECOND)
-            self._not_before[version_id] = self.catalog.clock.monotonic() + pause
-        else:
-            self.reasons.pop(version_id, None)
+    async def fetch(self, store_id: bytes, *version_ids: bytes) -> None:
+        """Bring contents here and state them in one entry, or keep the reason why that does not work now."""
+        whole = []
+        async with AsyncExitStack() as needing:
+            for version_id in version_ids:
+                try:
+                    for name in missing_pages(self.catalog.reader, store_id, version_id):
+                        if not await self.fetch_pages(store_id, version_id, [name]):
+                            raise Unreachable("no home that has the file sent the list of its chunks")
+                    await self.repair.fetch((store_id, version_id), needing)
+                    whole.append(version_id)
+                    self.reasons.pop(version_id, None)
+                except CollectiveError as error:
+                    self._failed(version_id, error)
+                    await asyncio.sleep(0)  # a fetch may fail without waiting for anything
+            try:
+                if whole:
+                    await self.catalog.change(holdings.hold, store_id, whole)
+            except CollectiveError as error:
+                for version_id in whole:
+                    self._failed(version_id, error)
+
+    def _failed(self, version_id: bytes, error: CollectiveError) -> None:
+        if self.reasons.get(version_id) != error.message:
+            self._failures.warning("pin.failed", version=version_id.hex(), reason=error.message)
+        self.reasons[version_id] = error.message
+        pause = max(PAUSE_SECONDS, len(self.reasons) / RETRIES_PER_SECOND)
+        self._not_before[version_id] = self.catalog.clock.monotonic() + pause
 
 
 @dataclass
