@@ -6,6 +6,7 @@ import random
 import tempfile
 from collections.abc import Iterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from hypothesis import given
@@ -407,3 +408,14 @@ def test_blocks_of_superseded_snapshots_do_not_pile_up(folded: tuple[TestFederat
         put(alice, b"/media/more-%d" % number)
         bases.append(point(alice, store) if number < 4 else fold(alice.writer, store).seq)
     assert set(alice.database.column("SELECT base_seq FROM snapshot_blocks")) == {base, *bases[2:4], bases[-1]}
+
+
+def test_large_blocks_are_not_gathered_in_memory() -> None:
+    """Blocks of small files have megabytes each."""
+    database = Mock()
+    snapshot_blocks.keep_blocks(database, b"store", 1, [b"head", *[bytes(3 << 20)] * 5], encrypted=True)
+    assert [[row[3] for row in call.args[1]] for call in database.execute_many.call_args_list] == [
+        [1, 2],
+        [3, 4],
+        [5, 0],
+    ]

@@ -254,7 +254,8 @@ def check_tree(sql: Callable[[], sqlite3.Connection], tree: int) -> Iterator[Non
         raise Corrupt("a snapshot's tree has names that lead nowhere, or folders in a circle")
 
 
-BLOCKS_PER_CHANGE = 32  # a few megabytes: the writer thread is free in between
+BLOCKS_PER_CHANGE = 32  # the writer thread is free in between
+BYTES_PER_CHANGE = 4 << 20  # fewer blocks where they hold the contents of small files
 
 
 def keep_blocks(
@@ -267,7 +268,14 @@ def keep_blocks(
     )
     rows = ((store_id, base_seq, encrypted, number, block) for number, block in enumerate(blocks))
     first_last = chain(rows, list(islice(rows, 1)))
-    while batch := list(islice(first_last, BLOCKS_PER_CHANGE)):
+    while True:
+        batch, size_bytes = [], 0
+        for row in islice(first_last, BLOCKS_PER_CHANGE):
+            batch.append(row)
+            if (size_bytes := size_bytes + len(row[-1])) >= BYTES_PER_CHANGE:
+                break
+        if not batch:
+            return
         database.execute_many("INSERT INTO snapshot_blocks VALUES (?, ?, ?, ?, ?)", batch)
 
 
