@@ -13,10 +13,10 @@ from collective.catalog.commit import outbox
 from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
 from collective.catalog.models import Inline, folder_entries
 from collective.catalog.queries.past_tree import PastTree
-from collective.catalog.requests import versions
+from collective.catalog.requests import packed_map, versions
 from collective.catalog.requests.removed import list_removed
 from collective.catalog.retention import release
-from collective.core import packed_map, spool
+from collective.core import spool
 from collective.core.errors import Conflict, NotFound
 from collective.wire import control_pb2, feed_pb2
 

@@ -19,11 +19,11 @@ from collective.catalog.commit.preconditions import token_of
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import DataStore, Node
 from collective.catalog.queries.past_tree import inodes_at, last_attributes
+from collective.catalog.requests.packed_map import PackedMap
 from collective.catalog.tree.namespace import located
 from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER
 from collective.core.address import validate_name
 from collective.core.errors import Conflict, NotFound
-from collective.core.packed_map import PackedMap
 from collective.core.spool import Spool
 from collective.wire import feed_pb2, submit_pb2
 

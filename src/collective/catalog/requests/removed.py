@@ -17,6 +17,7 @@ from collective.catalog.models import DataStore, Node
 from collective.catalog.permissions import path_covers
 from collective.catalog.queries.committed_tree import CHILDREN
 from collective.catalog.queries.past_tree import PastTree, held_names, inodes_at, inodes_named
+from collective.catalog.requests.packed_map import PackedMap
 from collective.catalog.requests.path_changes import copy_node
 from collective.catalog.requests.planner import (
     PAGE_NAMES,
@@ -30,7 +31,6 @@ from collective.catalog.requests.second_names import PAUSE_NS, bring_names_alone
 from collective.catalog.tree.inode_tables import COUNTED_BY, count_files, is_removed_folder
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.errors import Conflict, NotFound
-from collective.core.packed_map import PackedMap
 from collective.core.spool import Spool
 from collective.wire import control_pb2
 

@@ -9,11 +9,11 @@ import stat
 from collections.abc import Generator, Iterator, Set
 
 from collective.catalog.entries.entry import decode, decrypt_part, parse_entry
+from collective.catalog.requests.packed_map import PackedMap
 from collective.catalog.requests.planner import Planner, committed_mode
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.errors import Conflict, Corrupt, NotFound
-from collective.core.packed_map import PackedMap
 from collective.wire import feed_pb2
 
 PAUSE_NS = 600 * 10**9  # what was removed with longer ones between was not removed together
