@@ -391,6 +391,24 @@ async def test_a_caller_that_is_taken_in_meanwhile_keeps_its_connection(wires, f
     assert wires.data_server._acceptor.greeting_count == 0, "a greeting is cut after some seconds"
 
 
+async def test_a_greeting_that_is_cut_as_it_reaches_the_server_leaves_no_tunnel(wires, monkeypatch):
+    """A tunnel that stays counts against its member, and the server waits for it when it stops."""
+    gate = (await wires.serve(table()))._gate
+    connect, tunnels = gate._connect, []
+
+    async def cut_on_arrival(name, inner):
+        greeting, made = asyncio.current_task(), inner.connection_made
+        inner.connection_made = lambda transport: (made(transport), greeting.cancel())
+        tunnels.append(gate._tunnels[name])
+        await connect(name, inner)
+
+    monkeypatch.setattr(gate, "_connect", cut_on_arrival)
+    with pytest.raises(Unreachable):
+        await wires.ask(wires.channels(), PING)
+    gate._tunnels.clear()  # or a failure here would hang the test's end
+    await asyncio.wait_for(tunnels[0].ended.wait(), 5)
+
+
 async def test_a_removed_member_is_not_called_and_its_streams_end(wires, federation):
     """Removal closes our channels to that member."""
 

@@ -126,6 +126,7 @@ class Gate:
             await asyncio.get_running_loop().create_connection(lambda: inner, sock=inside)
         except BaseException:
             inside.close()
+            inner.connection_lost(None)  # uvloop closes a transport that it has just made without saying so
             raise
 
     def _judge(self, tunnel: _Tunnel) -> None:
