@@ -179,3 +179,11 @@ def test_the_error_that_ends_a_process_is_in_its_log(
     assert isinstance(error, Misconfigured)
     (line,) = shown(tmp_path, "--level", "error", "--since", "1h", "--process", words[0])
     assert line.endswith(f"process.failed  reason={error.message}  hint={error.hint}")
+
+
+def test_a_failed_start_makes_no_log_in_another_users_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """After a slip with sudo the log would be root's, and the coordinator could not start its node."""
+    (tmp_path / "identity").mkdir()
+    monkeypatch.setattr(os, "geteuid", lambda: tmp_path.stat().st_uid + 1)
+    assert isinstance(CliRunner().invoke(collective, ["--home", str(tmp_path), "node"]).exception, Misconfigured)
+    assert not (tmp_path / "node.log").exists()

@@ -75,7 +75,9 @@ def logging_failure(home: Path, process: str) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        if os.path.isdir(home / "identity"):  # a folder that is no home gets no log
+        identity = home / "identity"
+        # only in a home of this user's: its owner could not write to a log that root has made
+        if os.path.isdir(identity) and identity.stat().st_uid == os.geteuid():
             why = {"reason": f"{type(error).__name__}: {error}"}
             if isinstance(error, CollectiveError):
                 why = {"reason": error.message, "hint": error.hint}
