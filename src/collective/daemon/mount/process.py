@@ -172,7 +172,8 @@ async def _serve(parts: _Parts, record: Path, stack: AsyncExitStack, is_ready: C
     if servers:
         keep_up(media.run)
     if parts.committer is not None and writer is not None:
-        keep_up(partial(parts.committer.run, writer))
+        # not kept up: it survives mistakes by itself, and one while it closes must not start it anew
+        background.append(group.create_task(parts.committer.run(writer)))
     with until_stopped() as stop:
         serving = group.create_task(
             run_mount(library, settings, observer, writer=writer, on_ready=on_ready, reader=parts.reader)
