@@ -19,11 +19,10 @@ from collective.catalog.retention.pins import missing_versions, pinned
 from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.rare_events import RareEvents
-from collective.core.sizes import MIB
+from collective.core.sizes import MIB, by_size
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.free_space import nodes_room
 from collective.transfer.replicas.chunk_repair import ChunkRepair
-from collective.transfer.time_slices import by_size
 
 PAUSE_SECONDS = 60.0  # after a content could not be had …
 RETRIES_PER_SECOND = 100  # … or longer, where so many failed that they would be tried more often than this
