@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 
+import pytest
 from support.catalogs import TestFederation, commit_path, operation_id
 
 from collective.catalog import Catalog, datastores
@@ -69,3 +70,19 @@ def test_each_byte_of_earlier_contents_counts_once(federation: TestFederation) -
     assert taken(alice) == 4, "of three equal files one"
     remove(alice, b"/media/image")
     assert taken(alice) == 7
+
+
+def test_copies_of_one_version_count_once_among_the_compared_files(
+    federation: TestFederation, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("collective.catalog.queries.earlier_contents.COMPARED_AT_MOST", 2)
+    alice = federation.catalogs["alice"]
+    datastores.create_datastore(alice.writer, b"/media", 0, 0, {})
+    for name in (b"a", b"b"):
+        path = b"/media/" + name
+        store(alice, path, [name])
+        store(alice, path + b" again", [name])
+        remove(alice, path + b" again")
+        for copy in (b"1", b"2"):
+            commit_path(alice, operation_id(), control_pb2.CopyPath(source=path, destination=path + copy), "")
+    assert taken(alice) == 0

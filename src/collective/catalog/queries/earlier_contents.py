@@ -12,7 +12,6 @@ from __future__ import annotations
 import sys
 from collections import Counter
 from collections.abc import Iterator, Set
-from itertools import islice
 from typing import NamedTuple
 
 from collective.catalog.models import DataStore
@@ -124,7 +123,13 @@ class _ChunkLists:
             self._store.store_number,
             min(sizes),
         ) as rows:
-            return dict(islice((row for row in rows if row[1] in sizes), COMPARED_AT_MOST + 1))
+            found = {}
+            for version, size_bytes in rows:  # copies of a file share its version
+                if size_bytes in sizes:
+                    found[version] = size_bytes
+                if len(found) > COMPARED_AT_MOST:
+                    break
+            return found
 
     def names(self, version: bytes) -> tuple[bytes, ...]:
         """Hashes of its lists: equal when the chunks are."""
