@@ -233,7 +233,7 @@ class FileSystem:
 
     def _removed_directory(self, ino: int) -> Node | None:
         """A directory without a name that is open, or is a process's working directory."""
-        opened = (handle.node.without_name() for handle in self._directories if handle.node.ino == ino)
+        opened = (handle.node.without_name() for handle in self._directories.values() if handle.node.ino == ino)
         return self._removed_directories.get(ino) or next(opened, None)
 
     def forgotten(self, inos: Iterable[int]) -> None:
@@ -310,7 +310,7 @@ class FileSystem:
     def needs_attributes(self, number: int, position: int) -> bool:
         """Whether the kernel gets the entries after `position` with their attributes, which it then caches. Those past
         `WITH_ATTRIBUTES` have them only if the program asks for attributes while it lists."""
-        return position < WITH_ATTRIBUTES or self._directories.get(number).wants_attributes
+        return position < WITH_ATTRIBUTES or self._directories[number].wants_attributes
 
     def readdir(self, number: int, position: int, *, names_alone: bool = False) -> Sequence[tuple[int, bytes, Any]]:
         """Entries after `position`, a batch at most, each with the position behind it and its node; empty at the end.
@@ -319,7 +319,7 @@ class FileSystem:
         They are what stands there at this moment: the kernel takes each but `.` and `..` for the answer to a lookup.
         With `names_alone` it does not, and a node has a number and a type alone.
         """
-        handle = self._directories.get(number)
+        handle = self._directories[number]
         if not position:
             handle.names.clear()
             handle.told = 0
@@ -373,13 +373,13 @@ class FileSystem:
 
     def reads_on(self, number: int, position: int) -> bool:
         """Whether a listing is read from its beginning, or from where it was read to last."""
-        return position in (0, self._directories.get(number).reached)
+        return position in (0, self._directories[number].reached)
 
     def note_listed(
         self, number: int, entries: Sequence[tuple[int, bytes, Node]], *, names_alone: bool = False
     ) -> None:
         """These entries of a listing were sent to the kernel, in one answer."""
-        handle = self._directories.get(number)
+        handle = self._directories[number]
         if handle.alone is not None:
             self._told_alone.pop(handle.alone, None)
             handle.alone = None
@@ -402,9 +402,8 @@ class FileSystem:
         if handle.alone is not None:
             self._told_alone.pop(handle.alone, None)
 
-    async def fsyncdir(self, number: int) -> None:
+    async def fsyncdir(self) -> None:
         """The names made so far survive power loss. Raises: CollectiveError."""
-        self._directories.get(number)
         await self._files.sync_names()
 
     # ------------------------------------------------------------------ files
@@ -517,14 +516,14 @@ class FileSystem:
         """Others replaced a file that a program here has locked: show the new content when the lock is gone, and the
         kernel has nothing of the one before."""
         pause = LOCK_LOOK_SECONDS
-        while self._files.keeps(opened):
+        while opened.keeps:
             await asyncio.sleep(pause)
             pause = min(2 * pause, LONGEST_LOCK_LOOK_SECONDS)
             if self._files.is_locked(opened.ino):
                 continue
             reads = opened.cached_reads
             await self._take_back(Stale(opened.ino))
-            if opened.cached_reads == reads and self._files.keeps(opened) and not self._files.is_locked(opened.ino):
+            if opened.cached_reads == reads and opened.keeps and not self._files.is_locked(opened.ino):
                 self._files.renew(opened)
 
     async def preallocate(self, ino: int, mode: int, offset: int, length: int) -> None:

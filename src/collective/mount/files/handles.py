@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 import errno
-from collections.abc import Hashable, Iterator
+from collections.abc import Hashable
 from dataclasses import dataclass, field
-from typing import Generic, TypeVar
+from typing import TypeVar
 
 from collective.catalog.models import Node
 from collective.core.bounded_map import BoundedMap
@@ -26,7 +26,7 @@ class OpenInode:
     apart), and the `node` it last was. `seen`: the library's change counter when that was looked up; CHANGED_HERE when
     a program of this machine wrote to it since. `cached_reads`: how often the kernel asked for pages to keep, and
     `dropped_reads` how many of these had been asked for when it was last made to drop its pages. No such page lies
-    behind `cached_end`."""
+    behind `cached_end`. `keeps`: it has the content from before others replaced it, since a program locked it."""
 
     ino: int
     node: Node
@@ -38,6 +38,7 @@ class OpenInode:
     cached_reads: int = 0
     dropped_reads: int = 0
     cached_end: int = 0
+    keeps: bool = False
 
 
 @dataclass(eq=False, slots=True)
@@ -72,65 +73,26 @@ class DirectoryHandle:
     wants_attributes: bool = False  # the program asked for them then
 
 
-class HandleTable(Generic[Handle]):
-    """Numbers for handles, never 0, not reused."""
+class HandleTable(dict[int, Handle]):
+    """Handles by their numbers, which are never 0 and not reused. An unknown number raises OSError (EBADF)."""
 
-    def __init__(self) -> None:
-        self._handles: dict[int, Handle] = {}
-        self._last = 0
+    _last = 0
 
-    def __len__(self) -> int:
-        return len(self._handles)
-
-    def __iter__(self) -> Iterator[Handle]:
-        return iter(self._handles.values())
+    def __missing__(self, number: int) -> Handle:
+        raise OSError(errno.EBADF, "no such handle")
 
     def add(self, handle: Handle) -> int:
         """Raises: OSError (EMFILE)."""
-        if len(self._handles) >= MAXIMUM_HANDLES:
+        if len(self) >= MAXIMUM_HANDLES:
             raise OSError(errno.EMFILE, "too many open files in the mount")
         self._last += 1
-        self._handles[self._last] = handle
+        self[self._last] = handle
         return self._last
 
-    def get(self, number: int) -> Handle:
-        """Raises: OSError (EBADF)."""
-        try:
-            return self._handles[number]
-        except KeyError:
-            raise OSError(errno.EBADF, "no such handle") from None
-
     def remove(self, number: int) -> Handle:
-        """Raises: OSError (EBADF)."""
-        handle = self.get(number)
-        del self._handles[number]
+        handle = self[number]
+        del self[number]
         return handle
-
-
-class LastOpened:
-    """The content with which each inode was opened last: the kernel's cached pages belong to it."""
-
-    def __init__(self) -> None:
-        self._keys = BoundedMap[int, Hashable](REMEMBERED_INODES)
-
-    def opened(self, ino: int, key: Hashable) -> bool:
-        """Record the opening. Whether the kernel's cached pages are still valid."""
-        same = self._keys.get(ino) == key
-        self._keys[ino] = key
-        return same
-
-    def had(self, ino: int, key: Hashable) -> bool:
-        """Whether it was opened with this content last."""
-        return self._keys.get(ino) == key
-
-    def became(self, ino: int, key: Hashable) -> None:
-        """A program of this machine changed the content: the kernel's pages are those of the new one."""
-        if ino in self._keys:
-            self._keys[ino] = key
-
-    def replaced(self, ino: int) -> None:
-        """Others changed the content while it is open: the kernel may have pages of both."""
-        self._keys.pop(ino, None)
 
 
 class KnownEnds:

@@ -25,9 +25,17 @@ from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
 from collective.catalog.models import Inline, Node, VersionReference
+from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, NotFound
 from collective.mount.files.file_contents import FileContents
-from collective.mount.files.handles import CHANGED_HERE, FileHandle, HandleTable, KnownEnds, LastOpened, OpenInode
+from collective.mount.files.handles import (
+    CHANGED_HERE,
+    REMEMBERED_INODES,
+    FileHandle,
+    HandleTable,
+    KnownEnds,
+    OpenInode,
+)
 from collective.mount.library_interface import Names
 from collective.mount.read.contents import content_key
 from collective.mount.read.reader import ContentReader
@@ -61,9 +69,8 @@ class OpenFiles:
         self._handles: HandleTable[FileHandle] = HandleTable()
         self._open: dict[int, OpenInode] = {}
         self.open_inos = self._open.keys()
-        self._last_opened = LastOpened()
+        self._cached_keys = BoundedMap[int, Hashable](REMEMBERED_INODES)  # the content whose pages the kernel has
         self._ends = KnownEnds()
-        self._kept: set[int] = set()  # those that keep the content from before
         self.is_locked: Callable[[int], bool] = lambda ino: False
         """Whether a program of this machine has locked the file."""
         self.on_kept: Callable[[OpenInode], None] = lambda opened: None
@@ -100,7 +107,7 @@ class OpenFiles:
         Raises: OSError (EISDIR, EMFILE), CollectiveError.
         """
         number = self.hold(node, flags, by_root=by_root)
-        handle = self._handles.get(number)
+        handle = self._handles[number]
         opened, handle.thread = handle.opened, thread
         if opened.content is not None and not flags & os.O_TRUNC:  # else it was cut off already, and nobody reads it
             try:
@@ -111,7 +118,8 @@ class OpenFiles:
         if handle.writes:
             self._counted(handle, writing=True)
             self._ends.opened(node.ino, node.size_bytes if kernel_size is None else kernel_size)
-        keeps_cache = self._last_opened.opened(node.ino, opened.key)
+        keeps_cache = self._cached_keys.get(node.ino) == opened.key
+        self._cached_keys[node.ino] = opened.key
         if opened.content is not None and not handle.writes and not keeps_cache:
             self.reader.prepare(opened.content)
         return OpenedFile(number, keeps_cache)
@@ -124,9 +132,9 @@ class OpenFiles:
         if opened is None:
             self.on_opened(node)
             opened = self._open[node.ino] = OpenInode(node.ino, node)
-        if self.keeps(opened) and not self.is_locked(node.ino):
+        if opened.keeps and not self.is_locked(node.ino):
             self.renew(opened)  # the kernel drops its pages when it hears of another content
-        if not self.keeps(opened):
+        if not opened.keeps:
             opened.node = node
         access = flags & os.O_ACCMODE
         handle = FileHandle(
@@ -154,7 +162,7 @@ class OpenFiles:
         if not stat.S_ISREG(node.mode) or node.ino in self._open or self._dirty(node.ino) is not None:
             return None
         contents = self._view.content(node)
-        if isinstance(contents, Inline) or self._last_opened.had(node.ino, content_key(contents)):
+        if isinstance(contents, Inline) or self._cached_keys.get(node.ino) == content_key(contents):
             return None
         return contents
 
@@ -170,7 +178,7 @@ class OpenFiles:
             return
         if opened.content is not None:
             self.reader.close(opened.content)
-        self._kept.discard(opened.ino)
+        opened.keeps = False
         del self._open[opened.ino]
         self.on_closed(opened.ino)
         if self._written is not None:
@@ -197,27 +205,23 @@ class OpenFiles:
             self._written.write_back.end_rest(ino)
 
     def invalidate_pages(self, ino: int) -> None:
-        """What was written here is not shown any more: the kernel drops its pages when the file is opened next."""
-        self._last_opened.replaced(ino)
+        """Have the kernel drop a file's pages when it is opened next."""
+        self._cached_keys.pop(ino, None)
 
     def _look(self, opened: OpenInode, node: Node, counter: int) -> None:
         """From now on read the library's content of a file that is not dirty, at this state of the library; unless it
         is another one while a program has the file locked."""
         contents = self._view.content(node)
         if opened.key is not None and opened.seen != CHANGED_HERE and opened.key != self._key(contents):
-            if not self.keeps(opened) and self.is_locked(opened.ino):
-                self._kept.add(opened.ino)
+            if not opened.keeps and self.is_locked(opened.ino):
+                opened.keeps = True
                 self.on_kept(opened)
-            if self.keeps(opened):
+            if opened.keeps:
                 opened.seen = counter
                 return
         opened.node = node
         self._use(opened, contents)
         opened.seen = counter
-
-    def keeps(self, opened: OpenInode) -> bool:
-        """Whether the file keeps the content that it had before others replaced it."""
-        return opened.ino in self._kept and self._open.get(opened.ino) is opened
 
     def as_read(self, node: Node) -> Node:
         """The node of the content that programs read. From now on that is the one whose size the kernel is sent here: a
@@ -230,14 +234,14 @@ class OpenFiles:
             with suppress(NotFound):
                 node = self._view.get(node.ino)
                 self._look(opened, node, counter)
-        if not self.keeps(opened):
+        if not opened.keeps:
             return node
         opened.cached_reads += 1
         return opened.node
 
     def renew(self, opened: OpenInode) -> None:
         """The lock is gone, and the kernel has nothing of the file."""
-        self._kept.discard(opened.ino)
+        opened.keeps = False
         with suppress(NotFound):
             opened.node = self._view.get(opened.ino)
             self._use(opened, self._view.content(opened.node))
@@ -245,7 +249,7 @@ class OpenFiles:
     def _use_base(self, opened: OpenInode, dirty: DirtyFile) -> None:
         """From now on read the content below the changes made here."""
         opened.seen = CHANGED_HERE
-        self._kept.discard(opened.ino)
+        opened.keeps = False
         self._use(opened, dirty.base)
 
     @staticmethod
@@ -264,10 +268,10 @@ class OpenFiles:
             opened.content = self.reader.open(contents)
         if opened.key is None:
             pass  # `open` looks whether the kernel's pages are of this one
-        elif opened.seen == CHANGED_HERE:
-            self._last_opened.became(opened.ino, key)
+        elif opened.seen == CHANGED_HERE and opened.ino in self._cached_keys:
+            self._cached_keys[opened.ino] = key  # the changes went through the kernel's pages
         else:
-            self._last_opened.replaced(opened.ino)
+            self.invalidate_pages(opened.ino)  # it may have pages of both
         opened.key = key
         if before is not None:
             self.reader.close(before)
@@ -276,7 +280,7 @@ class OpenFiles:
 
     async def read(self, number: int, offset: int, length: int) -> bytes | memoryview:
         """The bytes are valid until the caller's next `await`. Raises: OSError, CollectiveError, TimeoutError."""
-        handle = self._handles.get(number)
+        handle = self._handles[number]
         opened = handle.opened
         if not handle.direct:
             opened.cached_reads += 1
@@ -329,7 +333,7 @@ class OpenFiles:
 
     async def write(self, number: int, offset: int, data: bytes) -> int:
         """Returns the inode number. Raises: OSError (EBADF, ENOSPC), CollectiveError."""
-        handle = self._handles.get(number)
+        handle = self._handles[number]
         if not handle.writes or self._written is None:
             raise OSError(errno.EBADF, "not open for writing")
         opened = handle.opened
@@ -355,7 +359,7 @@ class OpenFiles:
         writes past them, it drops what it has when the write begins, and not what others read until the end. Source:
         generic_file_direct_write in the kernel's mm/filemap.c.
         """
-        handle = self._handles.get(number)
+        handle = self._handles[number]
         opened = handle.opened
         was_read = opened.dropped_reads != opened.cached_reads and offset < opened.cached_end
         return opened if handle.direct and was_read else None
@@ -363,7 +367,7 @@ class OpenFiles:
     def loses_set_ids(self, number: int, by_root: bool | None) -> Node | None:
         """The file of a handle, when a write through it takes set-user-id or set-group-id bits away. Where the writer
         is not known, who opened it counts."""
-        handle = self._handles.get(number)
+        handle = self._handles[number]
         keeps_them = handle.by_root if by_root is None else by_root
         return handle.opened.node if handle.opened.node.mode & SET_IDS and not keeps_them else None
 
@@ -427,14 +431,14 @@ class OpenFiles:
 
     def flush(self, number: int) -> None:
         """close(2). Raises: the error that the content met on its way to the library."""
-        handle = self._handles.get(number)
+        handle = self._handles[number]
         if handle.writes and self._written is not None:
             handle.flushed = True
             self._written.write_back.closing(handle.opened.ino)
 
     async def fsync(self, number: int) -> None:
         """Raises: OSError, CollectiveError: what was written may not be safe."""
-        handle = self._handles.get(number)
+        handle = self._handles[number]
         if self._written is not None:
             await self._written.sync(handle.opened.ino)
 

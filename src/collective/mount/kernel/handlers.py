@@ -318,7 +318,7 @@ class Operations(pyfuse3.Operations):
 
     @_in_time
     async def fsyncdir(self, fh: int, datasync: bool) -> None:
-        await self._files.fsyncdir(fh)
+        await self._files.fsyncdir()
 
     @_at_once
     def releasedir(self, fh: int) -> None:
