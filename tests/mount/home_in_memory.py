@@ -252,7 +252,7 @@ async def mount_in_memory(
     committer.give_up = writing.give_up
     try:
         async with reader, writing:
-            cache = KernelCache(writing.view, 5.0, writing.certain_since)
+            cache = KernelCache(writing.view, 5.0, writing.view.leased.certain_since)
             files = FileSystem(writing.view, writing.files, cache, clock.monotonic, committer.space, writing.changes)
             yield Mount(files, writing, committer)
     finally:

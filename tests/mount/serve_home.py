@@ -20,7 +20,7 @@ from support.catalogs import TestFederation
 from collective.core.observe import SILENT, Observer
 from collective.core.sizes import MIB
 from collective.mount.coordinator_interface import Author
-from collective.mount.files.file_system import FileSystem
+from collective.mount.files.open_files import OpenFiles
 from collective.mount.journal.directory import JournalFolder
 from collective.mount.journal.journal import JournalSettings
 from collective.mount.kernel.session import run_mount
@@ -40,14 +40,14 @@ class PrintingObserver(Observer):
 
 def note_syncs(file: Path) -> None:
     """Add a character to the file with each sync of a file's content."""
-    sync = FileSystem.fsync
+    sync = OpenFiles.fsync
 
-    async def noted(self: FileSystem, number: int) -> None:
+    async def noted(self: OpenFiles, number: int) -> None:
         await sync(self, number)
         file.write_text(file.read_text() + ".")
 
     file.write_text("")
-    FileSystem.fsync = noted
+    OpenFiles.fsync = noted
 
 
 async def serve(folder: Path, federation: TestFederation) -> None:

@@ -528,7 +528,6 @@ async def test_the_next_episode_comes_in_the_last_quarter(
     settings = MountSettings(tmp_path, cache_folder=tmp_path)
     async with ContentReader(Sources(sources.open), settings, observer) as reader:
         files = OpenFiles(names, reader)
-        files.on_nearly_played = Prefetcher(names, files.unread, reader, lambda: 0.0).nearly_played
         handle = files.open(names.get(first), os.O_RDONLY).handle
         for offset in range(0, size * 3 // 4, MIB):
             await files.read(handle, offset, MIB)

@@ -458,9 +458,9 @@ async def test_what_the_kernel_was_told_under_a_lease_is_not_asked_again(home: H
     made = await first.files.make(top(first), b"folder", folder())
     await first.settled()
     now = first.files._now()
-    assert now - 10 < first.writing.certain_since(made.ino) <= now, "before the lease it was anybody's"
+    assert now - 10 < first.writing.view.leased.certain_since(made.ino) <= now, "before the lease it was anybody's"
     await create(second, made.ino, b"file")
-    assert first.writing.certain_since(made.ino) == inf
+    assert first.writing.view.leased.certain_since(made.ino) == inf
 
 
 # ------------------------------------------------------------ another member's DataStore
@@ -939,7 +939,7 @@ async def test_a_direct_write_leaves_no_page_that_was_read_before(home: Home, mo
         await kernel_answers.wait()
         dropped.append(stale)
 
-    monkeypatch.setattr(mount.files, "_take_back", take_back)
+    monkeypatch.setattr(mount.writing.files, "take_back", take_back)
     machine = (await mount.files.open(disk.ino, os.O_RDWR | os.O_DIRECT)).handle
     copying = (await mount.files.open(disk.ino, os.O_RDONLY)).handle
     await mount.files.read(machine, 0, 4096)
@@ -979,7 +979,7 @@ async def test_a_name_that_is_being_created_is_not_taken_back(
         await alice.files.rename((top(alice), b"new"), (top(alice), b"state"), 0)
         await alice.settled()
 
-    monkeypatch.setattr(mount.files, "_take_back", take_back)
+    monkeypatch.setattr(mount.writing.files, "take_back", take_back)
     monkeypatch.setattr(mount.files._changes, "refresh_names", replaced_meanwhile)
     opened, _ = await mount.files.create(top(mount), b"state", file(), os.O_WRONLY)
     mount.files.release(opened.handle)

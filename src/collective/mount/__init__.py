@@ -5,7 +5,7 @@ Words: a *content* is one version of a file being read; a *slot* holds a chunk's
 has them first, *writeback* brings them there; the *overlay* shows what is under way; a *lease* is the right to change a
 directory without asking.
 
-    a read     kernel (session -> handlers) -> files (file_system -> open_files) -> read (reader -> cache, read_ahead)
+    a read     kernel (session -> handlers) -> files/open_files -> read (reader -> cache, read_ahead)
     a change   handlers -> file_system -> changes (tree_changes -> commit_policy) -> journal -> overlay
     a write    handlers -> file_system -> open_files -> journal -> the dirty file's extents
     later      writeback/pipeline -> the coordinator, the nodes -> the names show it -> the overlay forgets it

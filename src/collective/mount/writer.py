@@ -121,10 +121,6 @@ class Writer:
         first = islice(self.write_back.unsent(), limit)
         return describe(first, self._library, self.view.store, self.view.place_of, numbers)
 
-    def certain_since(self, parent_ino: int) -> float:
-        """Since when (monotonic seconds) only this mount can have changed a directory; else infinite."""
-        return self.view.leased.certain_since(parent_ino)
-
     def refresh(self) -> None:
         """Call it after the database changed."""
         self.view.committed.refresh()

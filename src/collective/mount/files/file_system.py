@@ -10,22 +10,21 @@ import asyncio
 import errno
 import os
 import stat
-from collections.abc import Awaitable, Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import nullcontext, suppress
 from dataclasses import replace
 from typing import Any, TypeVar
 
 from collective.catalog.models import Node
 from collective.core.errors import CollectiveError, NotFound
-from collective.core.tasks import Tasks
 from collective.mount.changes.operations import RENAME_EXCHANGE, AttributeChange, NewInode
 from collective.mount.changes.tree_changes import TreeChanges
-from collective.mount.files.handles import DirectoryHandle, HandleTable, OpenInode
+from collective.mount.files.handles import DirectoryHandle, HandleTable
 from collective.mount.files.kernel_cache import MAXIMUM_CACHED, Entry, KernelCache, Stale
 from collective.mount.files.looked_up_again import LookedUpAgain
 from collective.mount.files.open_files import OpenedFile, OpenFiles
-from collective.mount.files.prefetch import Prefetcher, has_chunks
-from collective.mount.library_interface import ListedNode, Names, Preparation, Space
+from collective.mount.files.prefetch import has_chunks
+from collective.mount.library_interface import ListedNode, Names, Space
 
 LISTING_BATCH = 1000
 ONE_PAGE = 64  # entries
@@ -37,26 +36,17 @@ only when it has all names has to ask for each of these."""
 SELF_AND_PARENT = (b".", b"..")  # the first positions of a listing
 MAXIMUM_NAME_BYTES = 255
 MAXIMUM_LOOKS = 10  # for a file that others replace again and again
-DROP_SECONDS = 0.1
-"""How long a direct write waits until the kernel has dropped old pages. One that is still being read may stand in the
-kernel's queue behind such writes: it is dropped once they are answered."""
+SET_IDS = stat.S_ISUID | stat.S_ISGID
 DATABASE_LOGS = (b"-journal", b"-wal", b"-shm")
-LOCK_LOOK_SECONDS, LONGEST_LOCK_LOOK_SECONDS = 0.02, 1.0
-"""How often it is looked whether a lock is gone: a program may hold it for a query, or for as long as it runs."""
 XATTR_FAMILIES = (b"user.", b"trusted.")
 """Attributes that programs keep; `security.` and `system.` (ACLs) mean something to one machine's kernel only."""
 AnyNode = TypeVar("AnyNode", bound=ListedNode)
 READS_AFTER_SECONDS = 0.0003  # a program reads so soon after it opened a file: the next files are fetched after that
 
 
-async def _nothing_cached(stale: Stale) -> None:
-    """Without a kernel there is nothing to invalidate."""
-
-
 class FileSystem:
     """One mounted tree, by inos of the names. `now` is monotonic seconds. `view` is the names as this mount shows
-    them. `take_back` has the kernel forget a name;
-    `is_locked(ino)` tells whether a program of this machine has locked a file."""
+    them. Reading, syncing and closing a file are the methods of `files`."""
 
     def __init__(
         self,
@@ -66,27 +56,18 @@ class FileSystem:
         now: Callable[[], float],
         space: Callable[[], Space],
         changes: TreeChanges | None = None,
-        take_back: Callable[[Stale], Awaitable[None]] = _nothing_cached,
-        preparation: Preparation | None = None,
-        is_locked: Callable[[int], bool] = lambda ino: False,
     ) -> None:
         self._view = view
         self._files = files
         self._kernel_cache = kernel_cache
         self._now = now
-        self._space = space
+        self.space = space
         self._changes = changes
-        self._take_back = take_back
-        self._preparation = preparation
+        self._preparation = preparation = files.preparation
         self.root_ino = view.root().ino
-        lists_quickly = preparation.lists_quickly if preparation is not None else lambda folder: True
-        self._prefetcher = Prefetcher(view, files.unread, files.reader, now, lists_quickly)
-        self.again = LookedUpAgain(view, files, self.release)
-        self._dropping = Tasks()
-        files.is_locked, files.on_kept = is_locked, self._renew_later
-        files.on_nearly_played = self._prefetcher.nearly_played
-        if preparation is not None:
-            files.on_opened, files.on_closed = preparation.opened, preparation.closed
+        self.again = LookedUpAgain(view, files)
+        self.read, self.flush, self.release = files.read, files.flush, files.release
+        self.fsync, self.fsyncdir = files.fsync, files.sync_names
         self._stood = (0, 0)  # an inode that was there, and the library's change counter then
         self._logs_made_here: set[int] = set()
         self._directories: HandleTable[DirectoryHandle] = HandleTable()
@@ -175,9 +156,6 @@ class FileSystem:
             raise OSError(errno.EINVAL, "not a symbolic link")
         return node.symlink_target or b""
 
-    def space(self) -> Space:
-        return self._space()
-
     def _changing(self) -> TreeChanges:
         if self._changes is None:
             raise OSError(errno.EROFS, "the mount is read-only")
@@ -248,11 +226,8 @@ class FileSystem:
         self._kernel_cache.changed_here(entry[0])
         self._kernel_cache.changed_here(removed)
 
-    def stands(self, parent_ino: int, name: bytes, ino: int) -> bool:
-        """Whether the name still belongs to that inode: others may have moved what was just made."""
-        return self._standing(parent_ino, name, ino) is not None
-
-    def _standing(self, parent_ino: int, name: bytes, ino: int) -> Node | None:
+    def standing(self, parent_ino: int, name: bytes, ino: int) -> Node | None:
+        """The node, if the name still belongs to that inode: others may have moved what was just made."""
         try:
             node = self._view.lookup(parent_ino, name)
         except CollectiveError:
@@ -402,16 +377,12 @@ class FileSystem:
         if handle.alone is not None:
             self._told_alone.pop(handle.alone, None)
 
-    async def fsyncdir(self) -> None:
-        """The names made so far survive power loss. Raises: CollectiveError."""
-        await self._files.sync_names()
-
     # ------------------------------------------------------------------ files
 
     async def open(self, ino: int, flags: int, *, by_root: bool = True, thread: int = 0) -> OpenedFile:
         """Makes no call, but for O_TRUNC. Raises: OSError (EROFS, EISDIR, ESTALE, …), CollectiveError."""
         to_read = _only_reads(flags)
-        if self._preparation is not None and not self._files.is_open(ino):
+        if self._preparation is not None and ino not in self._files.open_inos:
             await self._preparation.file(ino)
         found = self.again.opens(thread, ino) if to_read else None
         if found is None:
@@ -425,7 +396,7 @@ class FileSystem:
             opened = self._files.open(node, flags, kernel_size=self._kernel_cache.size_of(ino), thread=thread)
             entry = self._kernel_cache.name_of(ino)
             if entry is not None and not opened.keep_cache and has_chunks(node):
-                asyncio.get_running_loop().call_later(READS_AFTER_SECONDS, self._prefetcher.opened, *entry, node)
+                asyncio.get_running_loop().call_later(READS_AFTER_SECONDS, self._files.prefetcher.opened, *entry, node)
             return opened
         node = self._changing().writable(ino)
         empties = flags & os.O_TRUNC and not node.is_directory
@@ -444,7 +415,7 @@ class FileSystem:
         """Have the kernel ask for the size of a file that others changed, or it cuts the new content where the old one
         ended. The node as it is after that."""
         if self._kernel_cache.has_other_attributes(node):
-            await self._take_back(Stale(node.ino, attributes_only=True))
+            await self._files.take_back(Stale(node.ino, attributes_only=True))
             with suppress(NotFound):
                 return self._view.get(node.ino)
         return node
@@ -461,9 +432,9 @@ class FileSystem:
             return None
         if to_write and self._changes is not None:
             await self._changes.refresh_names(entry[0])
-        node = self._standing(*entry, ino)
+        node = self.standing(*entry, ino)
         if node is None:
-            await self._take_back(Stale(*entry))
+            await self._files.take_back(Stale(*entry))
             raise OSError(errno.ESTALE, "the name stands for another file since")
         return node
 
@@ -487,44 +458,17 @@ class FileSystem:
         self._note_cached(node, parent_ino, name)
         return self._files.open(node, flags, by_root=not new.uid), node
 
-    async def read(self, number: int, offset: int, length: int) -> bytes | memoryview:
-        """The bytes are valid until the caller's next `await`. Raises: OSError (ESTALE), CollectiveError,
-        TimeoutError."""
-        return await self._files.read(number, offset, length)
-
     async def write(self, number: int, offset: int, data: bytes, *, by_root: bool | None = None) -> None:
-        """In the journal when this returns. `by_root` None: who writes is not known. Raises: OSError,
-        CollectiveError."""
-        node = self._files.loses_set_ids(number, by_root)
-        if node is not None:
-            await self._content_changes(node, by_root=False)
-        self._kernel_cache.changed_here(await self._files.write(number, offset, data))
-        opened = self._files.with_old_pages(number, offset)
-        if opened is not None:
-            await asyncio.wait({self._dropping.start(self._drop_pages(opened))}, timeout=DROP_SECONDS)
-
-    async def _drop_pages(self, opened: OpenInode) -> None:
-        """Have the kernel drop the pages that it has or waits for."""
-        reads = opened.cached_reads
-        await self._take_back(Stale(opened.ino))
-        opened.dropped_reads = max(opened.dropped_reads, reads)
-
-    def _renew_later(self, opened: OpenInode) -> None:
-        self._dropping.start(self._renew_unlocked(opened))
-
-    async def _renew_unlocked(self, opened: OpenInode) -> None:
-        """Others replaced a file that a program here has locked: show the new content when the lock is gone, and the
-        kernel has nothing of the one before."""
-        pause = LOCK_LOOK_SECONDS
-        while opened.keeps:
-            await asyncio.sleep(pause)
-            pause = min(2 * pause, LONGEST_LOCK_LOOK_SECONDS)
-            if self._files.is_locked(opened.ino):
-                continue
-            reads = opened.cached_reads
-            await self._take_back(Stale(opened.ino))
-            if opened.cached_reads == reads and opened.keeps and not self._files.is_locked(opened.ino):
-                self._files.renew(opened)
+        """In the journal when this returns. `by_root` None: who writes is not known, and who opened the file counts.
+        Raises: OSError, CollectiveError."""
+        handle = self._files.handles[number]
+        opened = handle.opened
+        if opened.node.mode & SET_IDS:
+            await self._content_changes(opened.node, by_root=handle.by_root if by_root is None else by_root)
+        await self._files.write(handle, offset, data)
+        self._kernel_cache.changed_here(opened.ino)
+        if handle.direct and offset < opened.cached_end:
+            await self._files.drop_old_pages(opened)
 
     async def preallocate(self, ino: int, mode: int, offset: int, length: int) -> None:
         """fallocate(2). Raises: OSError (EOPNOTSUPP, EFBIG, …), CollectiveError (Full, …)."""
@@ -532,19 +476,6 @@ class FileSystem:
         await self._content_changes(node, by_root=False)
         await self._files.preallocate(node, mode, offset, offset + length)
         self._kernel_cache.changed_here(ino)
-
-    async def stop(self) -> None:
-        """The kernel is made to drop nothing more when this returns."""
-        await self._dropping.cancel()
-
-    def flush(self, number: int) -> None:
-        self._files.flush(number)
-
-    async def fsync(self, number: int) -> None:
-        await self._files.fsync(number)
-
-    def release(self, number: int) -> None:
-        self._files.release(number)
 
 
 def _only_reads(flags: int) -> bool:

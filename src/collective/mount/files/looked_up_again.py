@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import stat
-from collections.abc import Callable, Mapping
+from collections.abc import Mapping
 from typing import NamedTuple
 
 from collective.catalog.models import Node
@@ -30,12 +30,11 @@ class _Found(NamedTuple):
 
 
 class LookedUpAgain:
-    """What threads found lately, by thread number and ino; a number of 0 says nothing. `release` closes a handle."""
+    """What threads found lately, by thread number and ino; a number of 0 says nothing."""
 
-    def __init__(self, view: Names, files: OpenFiles, release: Callable[[int], None]) -> None:
+    def __init__(self, view: Names, files: OpenFiles) -> None:
         self._view = view
         self._files = files
-        self._release = release
         self._found: dict[int, dict[int, _Found]] = {}
 
     def begin(self, thread: int) -> None:
@@ -52,7 +51,7 @@ class LookedUpAgain:
         try:
             found = _Found(node, dict(self._view.xattrs(node.ino)))
             if stat.S_ISREG(node.mode):
-                asyncio.get_running_loop().call_later(KEPT_SECONDS, self._release, self._files.hold(node))
+                asyncio.get_running_loop().call_later(KEPT_SECONDS, self._files.release, self._files.hold(node))
         except NotFound:
             return False
         except CollectiveError:  # the open will meet it, and say so

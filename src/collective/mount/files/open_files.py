@@ -17,16 +17,18 @@ after other changes: what is closed and not released yet is sent before them as 
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import os
 import stat
-from collections.abc import AsyncIterator, Callable, Hashable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable
 from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
 from collective.catalog.models import Inline, Node, VersionReference
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, NotFound
+from collective.core.tasks import Tasks
 from collective.mount.files.file_contents import FileContents
 from collective.mount.files.handles import (
     CHANGED_HERE,
@@ -36,19 +38,29 @@ from collective.mount.files.handles import (
     KnownEnds,
     OpenInode,
 )
-from collective.mount.library_interface import Names
+from collective.mount.files.kernel_cache import Stale
+from collective.mount.files.prefetch import Prefetcher
+from collective.mount.library_interface import Names, Preparation
 from collective.mount.read.contents import content_key
 from collective.mount.read.reader import ContentReader
 from collective.mount.writeback.dirty_files import DirtyFile
-from collective.mount.writeback.extents import BASE
+from collective.mount.writeback.extents import BASE, Piece
 
 PAGE_BYTES = 4096
-SET_IDS = stat.S_ISUID | stat.S_ISGID
 WRITING_FLAGS = (os.O_WRONLY, os.O_RDWR)
 KEEP_SIZE, PUNCH_HOLE, ZERO_RANGE = 0x01, 0x02, 0x10
 """Flags of fallocate(2); the kernel refuses others itself. Source: linux/falloc.h."""
 ZEROED_BYTES = 1 << 20  # written at a time …
 MOST_ZEROED_BYTES = 1 << 30  # … and by one call, which has to be answered in time
+DROP_SECONDS = 0.1
+"""How long a direct write waits until the kernel has dropped old pages. One that is still being read may stand in the
+kernel's queue behind such writes: it is dropped once they are answered."""
+LOCK_LOOK_SECONDS, LONGEST_LOCK_LOOK_SECONDS = 0.02, 1.0
+"""How often it is looked whether a lock is gone: a program may hold it for a query, or for as long as it runs."""
+
+
+async def _nothing_cached(stale: Stale) -> None:
+    """Without a kernel there is nothing to invalidate."""
 
 
 class OpenedFile(NamedTuple):
@@ -59,27 +71,37 @@ class OpenedFile(NamedTuple):
 
 
 class OpenFiles:
-    """All open files of a mount. `written` is None where nothing can be written."""
+    """All open files of a mount. `written` is None where nothing can be written. A session with the kernel sets
+    `is_locked` and `take_back`."""
 
-    def __init__(self, view: Names, reader: ContentReader, written: FileContents | None = None) -> None:
+    def __init__(
+        self,
+        view: Names,
+        reader: ContentReader,
+        written: FileContents | None = None,
+        preparation: Preparation | None = None,
+    ) -> None:
         self._view = view
         self.reader = reader
         self._written = written
+        self.preparation = preparation
+        lists_quickly = preparation.lists_quickly if preparation is not None else lambda folder: True
+        self.prefetcher = Prefetcher(view, self.unread, reader, asyncio.get_running_loop().time, lists_quickly)
+        self._dropping = Tasks()
         self._dirty = written.write_back.dirty.get if written is not None else lambda ino: None
-        self._handles: HandleTable[FileHandle] = HandleTable()
+        self.handles: HandleTable[FileHandle] = HandleTable()
         self._open: dict[int, OpenInode] = {}
         self.open_inos = self._open.keys()
         self._cached_keys = BoundedMap[int, Hashable](REMEMBERED_INODES)  # the content whose pages the kernel has
         self._ends = KnownEnds()
         self.is_locked: Callable[[int], bool] = lambda ino: False
         """Whether a program of this machine has locked the file."""
-        self.on_kept: Callable[[OpenInode], None] = lambda opened: None
-        """Called when a file begins to keep the content from before; `renew` ends that."""
-        self.on_nearly_played: Callable[[int], None] = lambda ino: None
-        """Called when a program that reads a file in order comes to its last quarter."""
-        self.on_opened: Callable[[Node], None] = lambda node: None
-        self.on_closed: Callable[[int], None] = lambda ino: None
-        """Called for a file's first handle, and after its last."""
+        self.take_back: Callable[[Stale], Awaitable[None]] = _nothing_cached
+        """Has the kernel drop a name, attributes or pages."""
+
+    async def stop(self) -> None:
+        """The kernel is made to drop nothing more when this returns."""
+        await self._dropping.cancel()
 
     def is_open(self, ino: int) -> bool:
         return ino in self._open
@@ -107,7 +129,7 @@ class OpenFiles:
         Raises: OSError (EISDIR, EMFILE), CollectiveError.
         """
         number = self.hold(node, flags, by_root=by_root)
-        handle = self._handles[number]
+        handle = self.handles[number]
         opened, handle.thread = handle.opened, thread
         if opened.content is not None and not flags & os.O_TRUNC:  # else it was cut off already, and nobody reads it
             try:
@@ -130,10 +152,11 @@ class OpenFiles:
             raise OSError(errno.EISDIR, "a directory")
         opened = self._open.get(node.ino)
         if opened is None:
-            self.on_opened(node)
+            if self.preparation is not None:
+                self.preparation.opened(node)
             opened = self._open[node.ino] = OpenInode(node.ino, node)
         if opened.keeps and not self.is_locked(node.ino):
-            self.renew(opened)  # the kernel drops its pages when it hears of another content
+            self._renew(opened)  # the kernel drops its pages when it hears of another content
         if not opened.keeps:
             opened.node = node
         access = flags & os.O_ACCMODE
@@ -152,7 +175,7 @@ class OpenFiles:
                 self._use_base(opened, dirty)
             elif node.link_count or opened.key is None:  # else removed while it was open: its content is the one it had
                 self._look(opened, node, self._view.change_counter())
-            return self._handles.add(handle)
+            return self.handles.add(handle)
         except BaseException:
             self._leave(handle)
             raise
@@ -168,7 +191,7 @@ class OpenFiles:
 
     def release(self, number: int) -> None:
         """Close a handle."""
-        self._leave(self._handles.remove(number))
+        self._leave(self.handles.remove(number))
 
     def _leave(self, handle: FileHandle) -> None:
         opened = handle.opened
@@ -180,7 +203,8 @@ class OpenFiles:
             self.reader.close(opened.content)
         opened.keeps = False
         del self._open[opened.ino]
-        self.on_closed(opened.ino)
+        if self.preparation is not None:
+            self.preparation.closed(opened.ino)
         if self._written is not None:
             self._written.released(opened.ino)
 
@@ -215,7 +239,7 @@ class OpenFiles:
         if opened.key is not None and opened.seen != CHANGED_HERE and opened.key != self._key(contents):
             if not opened.keeps and self.is_locked(opened.ino):
                 opened.keeps = True
-                self.on_kept(opened)
+                self._dropping.start(self._renew_unlocked(opened))
             if opened.keeps:
                 opened.seen = counter
                 return
@@ -239,7 +263,21 @@ class OpenFiles:
         opened.cached_reads += 1
         return opened.node
 
-    def renew(self, opened: OpenInode) -> None:
+    async def _renew_unlocked(self, opened: OpenInode) -> None:
+        """Others replaced a file that a program here has locked: show the new content when the lock is gone, and the
+        kernel has nothing of the one before."""
+        pause = LOCK_LOOK_SECONDS
+        while opened.keeps:
+            await asyncio.sleep(pause)
+            pause = min(2 * pause, LONGEST_LOCK_LOOK_SECONDS)
+            if self.is_locked(opened.ino):
+                continue
+            reads = opened.cached_reads
+            await self.take_back(Stale(opened.ino))
+            if opened.cached_reads == reads and opened.keeps and not self.is_locked(opened.ino):
+                self._renew(opened)
+
+    def _renew(self, opened: OpenInode) -> None:
         """The lock is gone, and the kernel has nothing of the file."""
         opened.keeps = False
         with suppress(NotFound):
@@ -280,7 +318,7 @@ class OpenFiles:
 
     async def read(self, number: int, offset: int, length: int) -> bytes | memoryview:
         """The bytes are valid until the caller's next `await`. Raises: OSError, CollectiveError, TimeoutError."""
-        handle = self._handles[number]
+        handle = self.handles[number]
         opened = handle.opened
         if not handle.direct:
             opened.cached_reads += 1
@@ -288,31 +326,26 @@ class OpenFiles:
         dirty = self._dirty(opened.ino)
         if dirty is not None:
             self._use_base(opened, dirty)
-            return await self._read_dirty(handle, dirty, offset, length)
-        counter = self._view.change_counter()
-        if opened.seen != counter:
+            pieces = dirty.plan(offset, length)
+            if len(pieces) != 1 or pieces[0].seq != BASE:
+                return await self._read_pieces(handle, pieces, offset)
+            length = pieces[0].end - offset
+        elif opened.seen != (counter := self._view.change_counter()):
             with suppress(NotFound):  # removed: its content is the one it had
                 self._look(opened, self._view.get(opened.ino), counter)
-        return await self._read_base(handle, offset, length)
-
-    async def _read_base(self, handle: FileHandle, offset: int, length: int) -> bytes | memoryview:
-        opened = handle.opened
         if opened.content is None:
             return opened.inline[offset : offset + length]
         if offset >= opened.content.last_quarter and self.reader.is_nearly_played(opened.content):
-            self.on_nearly_played(opened.ino)
+            self.prefetcher.nearly_played(opened.ino)
         opened.content.thread = handle.thread
         return await self.reader.read(opened.content, offset, length, direct=handle.direct)
 
-    async def _read_dirty(self, handle: FileHandle, dirty: DirtyFile, offset: int, length: int) -> bytes | memoryview:
+    async def _read_pieces(self, handle: FileHandle, pieces: list[Piece], offset: int) -> bytes | memoryview:
         assert self._written is not None
-        pieces = dirty.plan(offset, length)
         if not pieces:
             return b""
         if len(pieces) == 1 and pieces[0].seq > 0:
             return self._written.written(pieces[0])
-        if len(pieces) == 1 and pieces[0].seq == BASE:
-            return await self._read_base(handle, offset, pieces[0].end - offset)
         content, inline = handle.opened.content, handle.opened.inline
         whole = bytearray(pieces[-1].end - offset)
         below = []
@@ -331,9 +364,8 @@ class OpenFiles:
 
     # ------------------------------------------------------------------ writing
 
-    async def write(self, number: int, offset: int, data: bytes) -> int:
-        """Returns the inode number. Raises: OSError (EBADF, ENOSPC), CollectiveError."""
-        handle = self._handles[number]
+    async def write(self, handle: FileHandle, offset: int, data: bytes) -> None:
+        """Raises: OSError (EBADF, ENOSPC), CollectiveError."""
         if not handle.writes or self._written is None:
             raise OSError(errno.EBADF, "not open for writing")
         opened = handle.opened
@@ -352,24 +384,18 @@ class OpenFiles:
             offset = (dirty or opened.node).size_bytes
         await self._written.write(opened.node, offset, data)
         opened.seen = CHANGED_HERE
-        return opened.ino
 
-    def with_old_pages(self, number: int, offset: int) -> OpenInode | None:
-        """The file to which this handle just wrote at `offset`, if the kernel may keep pages of before: where a program
-        writes past them, it drops what it has when the write begins, and not what others read until the end. Source:
-        generic_file_direct_write in the kernel's mm/filemap.c.
-        """
-        handle = self._handles[number]
-        opened = handle.opened
-        was_read = opened.dropped_reads != opened.cached_reads and offset < opened.cached_end
-        return opened if handle.direct and was_read else None
+    async def drop_old_pages(self, opened: OpenInode) -> None:
+        """After a write past the kernel's pages. The kernel drops what it has when the write begins, and not what
+        others read until the end. Source: generic_file_direct_write in the kernel's mm/filemap.c."""
+        if opened.dropped_reads != opened.cached_reads:
+            await asyncio.wait({self._dropping.start(self._drop_pages(opened))}, timeout=DROP_SECONDS)
 
-    def loses_set_ids(self, number: int, by_root: bool | None) -> Node | None:
-        """The file of a handle, when a write through it takes set-user-id or set-group-id bits away. Where the writer
-        is not known, who opened it counts."""
-        handle = self._handles[number]
-        keeps_them = handle.by_root if by_root is None else by_root
-        return handle.opened.node if handle.opened.node.mode & SET_IDS and not keeps_them else None
+    async def _drop_pages(self, opened: OpenInode) -> None:
+        """Have the kernel drop the pages that it has or waits for."""
+        reads = opened.cached_reads
+        await self.take_back(Stale(opened.ino))
+        opened.dropped_reads = max(opened.dropped_reads, reads)
 
     def attributes_changed(self, node: Node) -> None:
         """A program of this machine changed them."""
@@ -431,14 +457,14 @@ class OpenFiles:
 
     def flush(self, number: int) -> None:
         """close(2). Raises: the error that the content met on its way to the library."""
-        handle = self._handles[number]
+        handle = self.handles[number]
         if handle.writes and self._written is not None:
             handle.flushed = True
             self._written.write_back.closing(handle.opened.ino)
 
     async def fsync(self, number: int) -> None:
         """Raises: OSError, CollectiveError: what was written may not be safe."""
-        handle = self._handles[number]
+        handle = self.handles[number]
         if self._written is not None:
             await self._written.sync(handle.opened.ino)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 
 from collective.core.observe import Observer
@@ -62,14 +62,14 @@ async def _take_back(kernel_cache: KernelCache, note: Callable[[Stale], None]) -
         if stale is not None:
             batch.append(stale)
         if compared % COMPARISONS_PER_BATCH == 0:
-            await take_back(batch, kernel_cache, note)
+            await take_back(kernel_cache, note, *batch)
             batch = []
         elif compared % COMPARISONS_PER_TURN == 0:
             await asyncio.sleep(0)
-    await take_back(batch, kernel_cache, note)
+    await take_back(kernel_cache, note, *batch)
 
 
-async def take_back(batch: Sequence[Stale], kernel_cache: KernelCache, note: Callable[[Stale], None]) -> None:
+async def take_back(kernel_cache: KernelCache, note: Callable[[Stale], None], *batch: Stale) -> None:
     """Have the kernel forget these; it has when this returns. Cancelled meanwhile, this waits for it."""
 
     def send() -> None:

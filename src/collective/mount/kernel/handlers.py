@@ -392,7 +392,7 @@ class Operations(pyfuse3.Operations):
     def _entry(self, parent: int, name: bytes, node: Node) -> pyfuse3.EntryAttributes:
         """What was made under a name; the kernel keeps the name only if it is true at this moment."""
         found = self._attributes(node)
-        if not self._files.stands(self._ino(parent), name, node.ino):
+        if self._files.standing(self._ino(parent), name, node.ino) is None:
             found.entry_timeout = 0
         return found
 

@@ -76,13 +76,20 @@ async def run_mount(
     reader = reader or ContentReader(library.sources, settings, observer)
     with await asyncio.to_thread(Mountpoint, settings.mountpoint, allow_other=settings.allow_other) as mountpoint:
         async with reader, AsyncExitStack() as stack:
-            writing = None
+            names, writing, changes = library.names, None, None
             if writer is not None and not settings.read_only:
                 writing = await stack.enter_async_context(writer)
-            note = partial(_note, library.names.root().ino, observer)
+                names, files, changes = writing.view, writing.files, writing.changes
+                kernel_cache = KernelCache(names, settings.names_timeout_seconds, writing.view.leased.certain_since)
+            else:
+                files = OpenFiles(names, reader, preparation=library.preparation)
+                kernel_cache = KernelCache(names, settings.names_timeout_seconds)
+            note = partial(_note, names.root().ino, observer)
             locks = FileLocks()
-            files, kernel_cache = _file_system(library, reader, writing, settings, note, locks)
-            operations = Operations(files, settings, observer)
+            files.is_locked, files.take_back = locks.has, partial(take_back, kernel_cache, note)
+            now = asyncio.get_running_loop().time
+            file_system = FileSystem(names, files, kernel_cache, now, library.space, changes)
+            operations = Operations(file_system, settings, observer)
             watch = DeviceWatch(
                 pyfuse3.asyncio.ClosedResourceError, lambda: operations.is_waiting or reader.is_fetching
             )
@@ -98,39 +105,13 @@ async def run_mount(
             if not preallocation.works:
                 observer.info("mount.without_preallocation", reason="this build of pyfuse3 is of an unknown form")
             try:
-                changed = _nothing if writing is None else writing.refresh
+                changed = (lambda: None) if writing is None else writing.refresh
                 keeping = follow_changes(library.names, kernel_cache, note, library.changes, observer, changed)
                 await _serve(reader, files, mountpoint, settings, observer, keeping, locks, on_ready)
             finally:
                 watch.close()
                 await preallocation.finish()
                 pyfuse3.close(unmount=True)
-
-
-def _file_system(
-    library: Library,
-    reader: ContentReader,
-    writing: Writer | None,
-    settings: MountSettings,
-    note: Callable[[Stale], None],
-    locks: FileLocks,
-) -> tuple[FileSystem, KernelCache]:
-    """Read-only without `writing`."""
-    if writing is None:
-        names, files, changes = library.names, OpenFiles(library.names, reader), None
-        cache = KernelCache(names, settings.names_timeout_seconds)
-    else:
-        names, files, changes = writing.view, writing.files, writing.changes
-        cache = KernelCache(names, settings.names_timeout_seconds, writing.certain_since)
-
-    async def take_back_one(stale: Stale) -> None:
-        await take_back([stale], cache, note)
-
-    now = asyncio.get_running_loop().time
-    file_system = FileSystem(
-        names, files, cache, now, library.space, changes, take_back_one, library.preparation, locks.has
-    )
-    return file_system, cache
 
 
 class _Refusals(logging.Handler):
@@ -145,10 +126,6 @@ class _Refusals(logging.Handler):
         reason = record.getMessage()
         if not reason.endswith(os.strerror(errno.ENOENT)):  # who asked was killed meanwhile
             self._observer.warning("mount.answer_refused", reason=reason)
-
-
-def _nothing() -> None:
-    """Nothing has to be looked at again when the names changed."""
 
 
 def _mount(
@@ -177,7 +154,7 @@ def _mount(
 
 async def _serve(
     reader: ContentReader,
-    files: FileSystem,
+    files: OpenFiles,
     mountpoint: Mountpoint,
     settings: MountSettings,
     observer: Observer,
