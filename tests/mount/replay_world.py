@@ -240,6 +240,7 @@ async def mounted(
         SILENT,
         lambda one: settled.extend(one.seqs),
         lambda _: may_rest,
+        lambda ino: None,
     )
     try:
         mount = Mount(world, journal, dirty, committer, replay, clock, settled)

@@ -45,7 +45,7 @@ class Program:
 def test_a_disk_image_in_use_is_sent_rarely() -> None:
     """For a day a virtual machine writes 4 KiB somewhere every 10 seconds, and pauses between."""
     machine = Program(25 * CHUNK)
-    machine.file.writers = 1
+    machine.table.writers[machine.file.ino] = 1
     for now in range(0, 86400, 10):
         machine.write(now, now * 7919 * 4096 % (25 * CHUNK - 4096), 4096)
         if machine.timing.is_over(machine.file, now + 9):
@@ -89,7 +89,7 @@ def test_where_others_shall_have_it_soon_nothing_rests() -> None:
 
 def test_the_changes_of_a_day_are_sent_however_busy_a_program_is() -> None:
     disk = Program(10_000 * CHUNK)
-    disk.file.writers = 1
+    disk.table.writers[disk.file.ino] = 1
     for chunk in range(10_000):
         disk.write(1.0, chunk * CHUNK, 1)
     disk.write(LONGEST_SECONDS, 0, 1)

@@ -38,7 +38,6 @@ from collective.mount.writeback.dirty_files import DirtyTable
 from collective.mount.writeback.pipeline import WriteBack
 from collective.mount.writeback.storage_need import StorageNeed
 from collective.mount.writeback.unsent import describe
-from collective.wire import feed_pb2
 
 DRAIN_SECONDS = 8.0
 """How long an unmount waits for what is not sent yet; the rest stays in the journal for the next mount."""
@@ -69,12 +68,20 @@ class Writer:
         leases = Leases(committer, lambda *key: self.write_back.settle(*key), clock.monotonic)
         self.view = view = TreeView(library, leases, dirty, committer, author.domain, clock.monotonic)
         self.write_back: WriteBack = WriteBack(
-            journal, dirty, committer, reader.sources.open, author, clock, observer, view.settled, self._may_rest
+            journal,
+            dirty,
+            committer,
+            reader.sources.open,
+            author,
+            clock,
+            observer,
+            view.settled,
+            view.may_rest,
+            view.journal_of,
         )
         self._rules = StoreRules(library, view, dirty, author.domain, clock)
         self._contents = FileContents(view, self._rules, leases, self.write_back, committer, wall_ns, observer)
         self.files = OpenFiles(view, reader, self._contents)
-        self._contents.is_open = self.files.is_open
         self.stuck = StuckChanges(view, self.write_back, self.files, observer)
         commits = Commits(author.domain, view, self.write_back, leases, committer, observer)
         numbers = InodeNumbers(committer, leases)
@@ -127,9 +134,3 @@ class Writer:
         self.view.refresh()
         self.stuck.hide_superseded()
         self._contents.look_at_reserved()
-
-    def _may_rest(self, store_id: bytes) -> bool:
-        """Whether changes may stay in the journal for long: only where a copy on this home's disk is safe enough."""
-        with suppress(NotFound):
-            return self.view.store(store_id).strategy == feed_pb2.MEDIA
-        return False

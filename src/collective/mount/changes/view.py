@@ -29,13 +29,16 @@ from collective.mount.changes.leases import DirectoryKey, Leases
 from collective.mount.changes.operations import AttributeChange
 from collective.mount.changes.trash import Trash, is_trash
 from collective.mount.coordinator_interface import Committer
-from collective.mount.writeback.dirty_files import DirtyTable
+from collective.mount.writeback.dirty_files import DirtyFile, DirtyTable
 from collective.mount.writeback.file_flushes import Settled
 from collective.mount.writeback.flush import Flush
 from collective.wire import feed_pb2
 
 MAXIMUM_DEPTH = 1024  # no path is deeper (catalog/tree/operations)
 CONTENT_SEQ = 0  # no record of the journal has it
+DATABASE_JOURNALS = (b"-journal", b"-wal")
+"""How SQLite names them, after the database. Locks are not seen at other homes, so who found one there would take it
+for what a dead program left, and roll the database back. Source: sqlite.org/lockingv3.html, section 4.1."""
 
 
 class LeasedNames:
@@ -290,6 +293,23 @@ class TreeView:
     def needs_upload(self, node: Node) -> bool:
         """Whether a file has changes that a node must store before the library can show them."""
         return node.size_bytes > INLINE_LIMIT_BYTES and self._dirty.get(node.ino) is not None
+
+    def journal_of(self, ino: int) -> DirtyFile | None:
+        """The journal with which a database is to be repaired if the program that changes it dies just now."""
+        if (place := self.place_of(ino)) is None:
+            return None
+        for suffix in DATABASE_JOURNALS:
+            with suppress(NotFound, Refused):
+                journal = self._dirty.get(self.lookup(place[0], place[1] + suffix).ino)
+                if journal is not None and journal.size_bytes:
+                    return journal
+        return None
+
+    def may_rest(self, store_id: bytes) -> bool:
+        """Whether changes may stay in the journal for long: only where a copy on this home's disk is safe enough."""
+        with suppress(NotFound):
+            return self.store(store_id).strategy == feed_pb2.MEDIA
+        return False
 
     def content_lost_with(self, node: Node) -> feed_pb2.Content | None:
         """What goes with the name of a file that has no other; None also while the library does not have it."""

@@ -25,8 +25,9 @@ from collective.core.layout import CHUNKS_PER_PAGE, INLINE_LIMIT_BYTES, MAX_CHUN
 from collective.core.observe import Observer
 from collective.mount.changes.leases import Leases
 from collective.mount.changes.store_rules import StoreRules
-from collective.mount.changes.view import TreeView
+from collective.mount.changes.view import DATABASE_JOURNALS, TreeView
 from collective.mount.coordinator_interface import Committer
+from collective.mount.files.handles import OpenInode
 from collective.mount.writeback.dirty_files import Base, DirtyFile, base_size
 from collective.mount.writeback.extents import Piece
 from collective.mount.writeback.pipeline import WriteBack
@@ -39,9 +40,6 @@ counts what survives a power failure as enough."""
 LEASE_SECONDS = 12.0  # longer than a holder may take to send what it has
 LARGE_BYTES = 1 << 38  # smaller files are within every limit
 REWRITE_SHARE = 2  # a document that is saved anew may have grown; room for so many times what it had is enough
-DATABASE_JOURNALS = (b"-journal", b"-wal")
-"""How SQLite names them, after the database. Locks are not seen at other homes, so who found one there would take it
-for what a dead program left, and roll the database back. Source: sqlite.org/lockingv3.html, section 4.1."""
 SHARED_MEMORY = b"-shm"
 """The memory that programs of one machine share to read a database in WAL mode: of use to no other, nor after them.
 Source: the WAL-index in SQLite's walformat.html."""
@@ -70,8 +68,7 @@ class FileContents:
         self._committer = committer
         self._wall_ns = wall_ns
         self._observer = observer
-        write_back.journal_of = self._journal_of
-        self.is_open: Callable[[int], bool] = lambda ino: False
+        self.open_inodes: dict[int, OpenInode] = {}  # by ino; `OpenFiles` adds and removes them
         self.alone: dict[str, int] = {}
         """How many fsyncs there were since one reached the second home, by path of a DataStore that asks for it."""
 
@@ -215,7 +212,7 @@ class FileContents:
         """Whether a name belongs to a database that is open here. Other files may end so too: `libxcb-shm`."""
         if name.endswith(SHARED_MEMORY):
             with suppress(NotFound):
-                return self.is_open(self._view.lookup(folder_ino, name.removesuffix(SHARED_MEMORY)).ino)
+                return self._view.lookup(folder_ino, name.removesuffix(SHARED_MEMORY)).ino in self.open_inodes
         return False
 
     def _base(self, node: Node) -> Base:
@@ -224,17 +221,6 @@ class FileContents:
             return self._view.content(node)
         except NotFound:
             raise OSError(errno.ESTALE, "the file was removed elsewhere") from None
-
-    def _journal_of(self, ino: int) -> DirtyFile | None:
-        """The journal with which a database is to be repaired if the program that changes it dies just now."""
-        if (place := self._view.place_of(ino)) is None:
-            return None
-        for suffix in DATABASE_JOURNALS:
-            with suppress(NotFound, Refused):
-                journal = self._dirty.get(self._view.lookup(place[0], place[1] + suffix).ino)
-                if journal is not None and journal.size_bytes:
-                    return journal
-        return None
 
     def released(self, ino: int) -> None:
         """No program has the file open any more."""

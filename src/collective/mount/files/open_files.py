@@ -90,7 +90,7 @@ class OpenFiles:
         self._dropping = Tasks()
         self._dirty = written.write_back.dirty.get if written is not None else lambda ino: None
         self.handles: HandleTable[FileHandle] = HandleTable()
-        self._open: dict[int, OpenInode] = {}
+        self._open = written.open_inodes if written is not None else {}
         self.open_inos = self._open.keys()
         self._cached_keys = BoundedMap[int, Hashable](REMEMBERED_INODES)  # the content whose pages the kernel has
         self._ends = KnownEnds()

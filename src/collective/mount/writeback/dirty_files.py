@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import math
 from collections import OrderedDict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
@@ -116,7 +116,7 @@ class DirtyFile:
     keep_end: int = 0
     provisional: bool = False
     unowned: bool = False
-    writers: int = 0
+    writers_by_ino: Mapping[int, int] = field(default_factory=dict)  # of the table, while that shows the file
     busy: int = 0
     touched: float = 0.0
     frozen: Frozen | None = None
@@ -136,6 +136,11 @@ class DirtyFile:
     def __post_init__(self) -> None:
         self.chunks = ChangedChunks(base_size(self.base))
         self.hole_bytes = _hole_bytes(self.base)
+
+    @property
+    def writers(self) -> int:
+        """How many handles may still write to it."""
+        return self.writers_by_ino.get(self.ino, 0)
 
     @property
     def dirty(self) -> bool:
@@ -407,6 +412,7 @@ class DirtyTable:
 
     def __init__(self, need: StorageNeed) -> None:
         self.need = need
+        self.writers: dict[int, int] = {}  # by ino, also of files that are not changed yet
         self._files: OrderedDict[int, DirtyFile] = OrderedDict()
         self._by_number: dict[tuple[bytes, int], DirtyFile] = {}
         self._shown: dict[int, DirtyFile] = {}
@@ -443,12 +449,14 @@ class DirtyTable:
     def add(self, file: DirtyFile) -> None:
         self._files[file.ino] = self._shown[file.ino] = file
         self._by_number[file.store_id, file.ino & NUMBER_MASK] = file
+        file.writers_by_ino = self.writers
         file.chunks.count_in(self.need, file.ino)
 
     def hide(self, file: DirtyFile) -> None:
         """Programs get the library's content, while the changes wait to be sent. They cannot change it meanwhile: a
         journal has one base for each file."""
         self._shown.pop(file.ino, None)
+        file.writers_by_ino = {}
 
     def touch(self, file: DirtyFile, now: float) -> None:
         """The file was changed just now."""

@@ -68,7 +68,8 @@ class WriteBack:
     """The way of all changes. An async context manager: inside it the background work runs.
 
     `on_settled` gets what the home's own database shows from now on. `may_rest`: whether the
-    journal is safe enough for what changes in a DataStore; it can be sent rarely then.
+    journal is safe enough for what changes in a DataStore; it can be sent rarely then. `journal_of` finds the unsent
+    rollback journal or log of a database.
     """
 
     def __init__(
@@ -82,6 +83,7 @@ class WriteBack:
         observer: Observer,
         on_settled: Callable[[Settled], None],
         may_rest: Callable[[bytes], bool],
+        journal_of: Callable[[int], DirtyFile | None],
     ) -> None:
         self.journal = journal
         self.dirty = dirty
@@ -92,7 +94,6 @@ class WriteBack:
         self._queues: dict[bytes, StoreQueue] = {}
         self._group: asyncio.TaskGroup | None = None
         self._tasks: list[asyncio.Task[None]] = []
-        self._writers: dict[int, int] = {}
         self._closing: dict[int, None] = {}  # closed, and not released yet
         self._replaced: dict[DirtyFile, float] = {}  # until when their uploads go on, by the event loop's clock
         self._next_sync = 0.0
@@ -102,8 +103,7 @@ class WriteBack:
         uploads = Uploads(journal, committer, open_source, self._pace, author)
         self._contents = Contents(journal, dirty, uploads, self._timing, clock, observer, self._queue)
         journal.on_pressure = self._relieve
-        self.journal_of: Callable[[int], DirtyFile | None] = lambda ino: None
-        """The journal with which a database is to be repaired if the program that changes it dies just now."""
+        self._journal_of = journal_of
 
     @property
     def trouble(self) -> str:
@@ -220,7 +220,7 @@ class WriteBack:
         finally:
             file.busy -= 1
             self._contents.changed(file, seq)
-        self._touched(file)
+        self.dirty.touch(file, self._clock.monotonic())
         if file.for_recovery:
             return
         gathered = min(max(GATHERED_BYTES, file.size_bytes // 8), GATHERED_MOST_BYTES)
@@ -258,10 +258,6 @@ class WriteBack:
             file.truncated(seq, size_bytes, time_ns)
         finally:
             self._contents.changed(file, seq)
-        self._touched(file)
-
-    def _touched(self, file: DirtyFile) -> None:
-        file.writers = self._writers.get(file.ino, 0)
         self.dirty.touch(file, self._clock.monotonic())
 
     # ------------------------------------------------------------ the life of files
@@ -272,15 +268,18 @@ class WriteBack:
 
     def opened(self, ino: int) -> None:
         """One more handle that may write to the file."""
-        self._count_writers(ino, 1)
+        self.dirty.writers[ino] = self.dirty.writers.get(ino, 0) + 1
 
     def closed(self, ino: int) -> None:
         """One less. With the last the content is sent, unless it rests; a small one goes with a create in the queue."""
-        if self._count_writers(ino, -1) or (file := self.dirty.get(ino)) is None:
+        if (writers := self.dirty.writers.pop(ino, 0)) > 1:
+            self.dirty.writers[ino] = writers - 1
+            return
+        if (file := self.dirty.get(ino)) is None:
             return
         if file.for_recovery:
             return  # it is removed in a moment, or left behind by a program that died
-        journal = self.journal_of(ino) if file.in_place else None
+        journal = self._journal_of(ino) if file.in_place else None
         if journal is not None or self._timing.is_due(file, self._clock.monotonic()):
             self._contents.ask(file, last=True)
         if journal is not None:
@@ -303,7 +302,7 @@ class WriteBack:
     def _send_closing(self) -> None:
         closing, self._closing = self._closing, {}
         for file in map(self.dirty.get, closing):
-            if file is None or file.for_recovery or (file.in_place and self.journal_of(file.ino) is not None):
+            if file is None or file.for_recovery or (file.in_place and self._journal_of(file.ino) is not None):
                 continue
             if self._timing.is_due(file, self._clock.monotonic()):
                 self._contents.ask(file)
@@ -318,16 +317,6 @@ class WriteBack:
         """What is changed next comes after the content of a file that was closed."""
         if (file := self.dirty.get(ino)) is not None and not file.writers and file.unsent_since < math.inf:
             self._contents.ask(file, last=True)
-
-    def _count_writers(self, ino: int, step: int) -> int:
-        count = max(0, self._writers.get(ino, 0) + step)
-        if count:
-            self._writers[ino] = count
-        else:
-            self._writers.pop(ino, None)
-        if (file := self.dirty.get(ino)) is not None:
-            file.writers = count
-        return count
 
     def removed(self, ino: int, *, is_open: bool) -> None:
         """The file's last name is gone."""
@@ -344,7 +333,7 @@ class WriteBack:
 
     def forget(self, ino: int) -> None:
         """The file is gone, and no program has it open: what is not sent is dropped, within REPLACED_SECONDS."""
-        self._writers.pop(ino, None)
+        self.dirty.writers.pop(ino, None)
         if (file := self.dirty.get(ino)) is None:
             return
         flushes = self._contents.flushes_of(ino)
@@ -477,7 +466,7 @@ class WriteBack:
         for file in self.dirty:
             if not file.records or self._contents.is_under_way(file.ino) or not self._timing.is_over(file, now):
                 continue
-            if not (file.writers and file.in_place and self.journal_of(file.ino) is not None):
+            if not (file.writers and file.in_place and self._journal_of(file.ino) is not None):
                 self._contents.ask(file, last=not file.writers)
         self._timing.tidy(now)
         self._fewest_records = min(self._fewest_records, self.journal.unsettled_count)
