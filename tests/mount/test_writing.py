@@ -300,7 +300,7 @@ async def test_a_file_changed_at_two_mounts_in_turns_is_one_file(home: Home, see
         match random.choice(["write", "write", "write", "cut", "close", "sync", "settle", "read"]):
             case "write":
                 if appending[turn]:  # the kernel gives the end as it knows it
-                    await mount.files.write(handle, random.choice(mount.writing.files._ends._ends[ino]), data)
+                    await mount.files.write(handle, random.choice(mount.writing.files.ends._ends[ino]), data)
                     offset = len(model)
                 else:
                     await mount.files.write(handle, offset, data)

@@ -36,6 +36,7 @@ only when it has all names has to ask for each of these."""
 SELF_AND_PARENT = (b".", b"..")  # the first positions of a listing
 MAXIMUM_NAME_BYTES = 255
 MAXIMUM_LOOKS = 10  # for a file that others replace again and again
+CHANGING_FLAGS = os.O_WRONLY | os.O_RDWR | os.O_TRUNC
 SET_IDS = stat.S_ISUID | stat.S_ISGID
 DATABASE_LOGS = (b"-journal", b"-wal", b"-shm")
 XATTR_FAMILIES = (b"user.", b"trusted.")
@@ -75,10 +76,11 @@ class FileSystem:
         self._told_alone: dict[Entry, DirectoryHandle] = {}
         self._removed_directories: dict[int, Node] = {}  # through this mount, until the kernel forgets them
 
-    def _note_cached(self, node: Node, parent_ino: int = 0, name: bytes = b"") -> None:
+    def _note_cached(self, node: Node, parent_ino: int = 0, name: bytes = b"") -> Node:
         """The kernel caches a node, as the entry `name` of `parent_ino` when given."""
         self._kernel_cache.add(node, self._now(), parent_ino, name)
-        self._files.note_sizes([node])
+        self._files.ends.set_known_size(node.ino, node.size_bytes)
+        return node
 
     # ------------------------------------------------------------------ names
 
@@ -91,11 +93,8 @@ class FileSystem:
         try:
             node = self._view.get(ino)
         except NotFound:
-            removed = self._removed_directory(ino)
-            return removed if removed is not None else self._files.node_of_removed(ino)
-        node = self._files.as_read(node)
-        self._note_cached(node)
-        return node
+            return self._removed_directory(ino) or self._files.node_of_removed(ino)
+        return self._note_cached(self._files.as_read(node))
 
     def stored_bytes(self, node: Node) -> int:
         """What a file takes: its size without holes, but for those whose room is reserved."""
@@ -146,9 +145,7 @@ class FileSystem:
             if self.again.keeps(thread, node):
                 break
             node = self._view.lookup(parent_ino, name)
-        node = self._files.as_read(node)
-        self._note_cached(node, parent_ino, name)
-        return node
+        return self._note_cached(self._files.as_read(node), parent_ino, name)
 
     def readlink(self, ino: int, thread: int = 0) -> bytes:
         node = self.again.get(thread, ino)
@@ -163,16 +160,10 @@ class FileSystem:
 
     async def make(self, parent_ino: int, name: bytes, new: NewInode) -> Node:
         """mkdir, mknod, symlink."""
-        node = await self._changing().make(parent_ino, name, new)
-        self._kernel_cache.changed_here(parent_ino)
-        self._note_cached(node, parent_ino, name)
-        return node
+        return self._added_name(parent_ino, name, await self._changing().make(parent_ino, name, new))
 
     async def link(self, ino: int, parent_ino: int, name: bytes) -> Node:
-        node = await self._changing().link(ino, parent_ino, name)
-        self._kernel_cache.changed_here(parent_ino)
-        self._note_cached(node, parent_ino, name)
-        return node
+        return self._added_name(parent_ino, name, await self._changing().link(ino, parent_ino, name))
 
     async def unlink(self, parent_ino: int, name: bytes) -> None:
         if name.endswith(DATABASE_LOGS) and self._may_be_used_elsewhere(parent_ino, name):
@@ -219,6 +210,10 @@ class FileSystem:
         if self._removed_directories:
             for ino in inos:
                 self._removed_directories.pop(ino, None)
+
+    def _added_name(self, parent_ino: int, name: bytes, node: Node) -> Node:
+        self._kernel_cache.changed_here(parent_ino)
+        return self._note_cached(node, parent_ino, name)
 
     def _removed_name(self, entry: Entry, removed: int) -> None:
         """Update the kernel's cache after a removal that the kernel asked for."""
@@ -370,7 +365,9 @@ class FileSystem:
                 self._told_alone[handle.alone] = handle
                 return
             self._kernel_cache.add_entries(entries, self._now(), handle.node.ino)
-            self._files.note_sizes(node for _, _, node in entries)
+            if ends := self._files.ends:
+                for _, _, node in entries:
+                    ends.set_known_size(node.ino, node.size_bytes)
 
     def releasedir(self, number: int) -> None:
         handle = self._directories.remove(number)
@@ -381,7 +378,7 @@ class FileSystem:
 
     async def open(self, ino: int, flags: int, *, by_root: bool = True, thread: int = 0) -> OpenedFile:
         """Makes no call, but for O_TRUNC. Raises: OSError (EROFS, EISDIR, ESTALE, …), CollectiveError."""
-        to_read = _only_reads(flags)
+        to_read = not flags & CHANGING_FLAGS
         if self._preparation is not None and ino not in self._files.open_inos:
             await self._preparation.file(ino)
         found = self.again.opens(thread, ino) if to_read else None
@@ -391,7 +388,7 @@ class FileSystem:
 
     async def _open(self, ino: int, flags: int, found: Node | None, *, by_root: bool, thread: int = 0) -> OpenedFile:
         """As `open`, of an inode that has its name still; `found` if it was looked up for that."""
-        if _only_reads(flags):
+        if not flags & CHANGING_FLAGS:
             node = await self._with_present_size(found or self._view.get(ino))
             opened = self._files.open(node, flags, kernel_size=self._kernel_cache.size_of(ino), thread=thread)
             entry = self._kernel_cache.name_of(ino)
@@ -407,7 +404,7 @@ class FileSystem:
                 await self._files.truncate(node, 0)
                 self._kernel_cache.changed_here(ino)
                 node = self._view.get(ino)
-                self._files.note_sizes([node])  # the kernel cuts it too
+                self._files.ends.set_known_size(ino, node.size_bytes)  # the kernel cuts it too
             node = await self._with_present_size(node)
             return self._files.open(node, flags, by_root=by_root, kernel_size=self._kernel_cache.size_of(ino))
 
@@ -454,8 +451,7 @@ class FileSystem:
             return opened, self.getattr(node.ino)  # as it is after a truncation
         if name.endswith(DATABASE_LOGS):
             self._logs_made_here.add(node.ino)
-        self._kernel_cache.changed_here(parent_ino)
-        self._note_cached(node, parent_ino, name)
+        self._added_name(parent_ino, name, node)
         return self._files.open(node, flags, by_root=not new.uid), node
 
     async def write(self, number: int, offset: int, data: bytes, *, by_root: bool | None = None) -> None:
@@ -467,7 +463,7 @@ class FileSystem:
             await self._content_changes(opened.node, by_root=handle.by_root if by_root is None else by_root)
         await self._files.write(handle, offset, data)
         self._kernel_cache.changed_here(opened.ino)
-        if handle.direct and offset < opened.cached_end:
+        if handle.flags & os.O_DIRECT and offset < opened.cached_end:
             await self._files.drop_old_pages(opened)
 
     async def preallocate(self, ino: int, mode: int, offset: int, length: int) -> None:
@@ -476,10 +472,6 @@ class FileSystem:
         await self._content_changes(node, by_root=False)
         await self._files.preallocate(node, mode, offset, offset + length)
         self._kernel_cache.changed_here(ino)
-
-
-def _only_reads(flags: int) -> bool:
-    return flags & os.O_ACCMODE == os.O_RDONLY and not flags & os.O_TRUNC
 
 
 def _without_set_ids(node: Node, asked: AttributeChange, *, by_root: bool) -> AttributeChange:

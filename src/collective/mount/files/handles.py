@@ -43,16 +43,13 @@ class OpenInode:
 
 @dataclass(eq=False, slots=True)
 class FileHandle:
-    """One `open` of a file. `maps`: it can be changed in a mapping; `appends`: whatever is written goes behind the end;
-    `direct`: past the kernel's pages (O_DIRECT); `flushed`: closed, as far as the kernel sent; `counted`: among those
-    that may write; `by_root`: opened by root, whose writes leave set-user-id and set-group-id bits as they are;
-    `thread` opened it for reading."""
+    """One `open` of a file, with the `flags` of open(2); with O_DIRECT it goes past the kernel's pages. `flushed`:
+    closed, as far as the kernel sent; `counted`: among those that may write; `by_root`: opened by root, whose writes
+    leave set-user-id and set-group-id bits as they are; `thread` opened it for reading."""
 
     opened: OpenInode
-    writes: bool = False
-    maps: bool = False
-    appends: bool = False
-    direct: bool = False
+    flags: int
+    writes: bool
     flushed: bool = False
     counted: bool = False
     by_root: bool = True
@@ -127,5 +124,5 @@ class KnownEnds:
     def wrote(self, ino: int, offset: int, end: int) -> bool:
         """The kernel writes [offset, end). Whether it begins where the file ends, as far as it knows."""
         ends = self._ends.get(ino, (offset,))
-        self._ends[ino] = tuple(dict.fromkeys(max(one, end) for one in ends))
+        self._ends[ino] = (end,) if end >= max(ends) else tuple(dict.fromkeys(max(one, end) for one in ends))
         return offset in ends

@@ -21,7 +21,7 @@ import asyncio
 import errno
 import os
 import stat
-from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
 from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
@@ -93,7 +93,7 @@ class OpenFiles:
         self._open = written.open_inodes if written is not None else {}
         self.open_inos = self._open.keys()
         self._cached_keys = BoundedMap[int, Hashable](REMEMBERED_INODES)  # the content whose pages the kernel has
-        self._ends = KnownEnds()
+        self.ends = KnownEnds()
         self.is_locked: Callable[[int], bool] = lambda ino: False
         """Whether a program of this machine has locked the file."""
         self.take_back: Callable[[Stale], Awaitable[None]] = _nothing_cached
@@ -115,12 +115,6 @@ class OpenFiles:
 
     # ------------------------------------------------------------------ open and close
 
-    def note_sizes(self, nodes: Iterable[Node]) -> None:
-        """The kernel was sent these files' sizes."""
-        if self._ends:
-            for node in nodes:
-                self._ends.set_known_size(node.ino, node.size_bytes)
-
     def open(
         self, node: Node, flags: int, *, by_root: bool = True, kernel_size: int | None = None, thread: int = 0
     ) -> OpenedFile:
@@ -128,9 +122,9 @@ class OpenFiles:
 
         Raises: OSError (EISDIR, EMFILE), CollectiveError.
         """
-        number = self.hold(node, flags, by_root=by_root)
+        number = self.hold(node, flags)
         handle = self.handles[number]
-        opened, handle.thread = handle.opened, thread
+        opened, handle.by_root, handle.thread = handle.opened, by_root, thread
         if opened.content is not None and not flags & os.O_TRUNC:  # else it was cut off already, and nobody reads it
             try:
                 self.reader.check_right(opened.content.reference)
@@ -139,45 +133,37 @@ class OpenFiles:
                 raise
         if handle.writes:
             self._counted(handle, writing=True)
-            self._ends.opened(node.ino, node.size_bytes if kernel_size is None else kernel_size)
+            self.ends.opened(node.ino, node.size_bytes if kernel_size is None else kernel_size)
         keeps_cache = self._cached_keys.get(node.ino) == opened.key
         self._cached_keys[node.ino] = opened.key
         if opened.content is not None and not handle.writes and not keeps_cache:
             self.reader.prepare(opened.content)
         return OpenedFile(number, keeps_cache)
 
-    def hold(self, node: Node, flags: int = os.O_RDONLY, *, by_root: bool = True) -> int:
+    def hold(self, node: Node, flags: int = os.O_RDONLY) -> int:
         """One more handle, of which the kernel knows nothing yet. Raises: as `open`."""
         if node.is_directory:
             raise OSError(errno.EISDIR, "a directory")
-        opened = self._open.get(node.ino)
-        if opened is None:
-            if self.preparation is not None:
-                self.preparation.opened(node)
-            opened = self._open[node.ino] = OpenInode(node.ino, node)
-        if opened.keeps and not self.is_locked(node.ino):
-            self._renew(opened)  # the kernel drops its pages when it hears of another content
-        if not opened.keeps:
-            opened.node = node
-        access = flags & os.O_ACCMODE
-        handle = FileHandle(
-            opened,
-            writes=access in WRITING_FLAGS,
-            maps=access == os.O_RDWR,
-            appends=bool(flags & os.O_APPEND),
-            direct=bool(flags & os.O_DIRECT),
-            by_root=by_root,
-        )
+        opened = self._open.get(node.ino) or OpenInode(node.ino, node)
+        handle = FileHandle(opened, flags, writes=flags & os.O_ACCMODE in WRITING_FLAGS)
+        number = self.handles.add(handle)
+        self._open[node.ino] = opened
         opened.handles.add(handle)
         try:
+            if self.preparation is not None and len(opened.handles) == 1:
+                self.preparation.opened(node)
+            if opened.keeps and not self.is_locked(node.ino):
+                self._renew(opened)  # the kernel drops its pages when it hears of another content
+            if not opened.keeps:
+                opened.node = node
             dirty = self._dirty(node.ino)
             if dirty is not None:
                 self._use_base(opened, dirty)
             elif node.link_count or opened.key is None:  # else removed while it was open: its content is the one it had
                 self._look(opened, node, self._view.change_counter())
-            return self.handles.add(handle)
+            return number
         except BaseException:
-            self._leave(handle)
+            self.release(number)
             raise
 
     def unread(self, node: Node) -> VersionReference | None:
@@ -191,9 +177,7 @@ class OpenFiles:
 
     def release(self, number: int) -> None:
         """Close a handle."""
-        self._leave(self.handles.remove(number))
-
-    def _leave(self, handle: FileHandle) -> None:
+        handle = self.handles.remove(number)
         opened = handle.opened
         self._counted(handle, writing=False)
         opened.handles.discard(handle)
@@ -320,7 +304,7 @@ class OpenFiles:
         """The bytes are valid until the caller's next `await`. Raises: OSError, CollectiveError, TimeoutError."""
         handle = self.handles[number]
         opened = handle.opened
-        if not handle.direct:
+        if not (direct := bool(handle.flags & os.O_DIRECT)):
             opened.cached_reads += 1
             opened.cached_end = max(opened.cached_end, offset + length)
         dirty = self._dirty(opened.ino)
@@ -328,7 +312,7 @@ class OpenFiles:
             self._use_base(opened, dirty)
             pieces = dirty.plan(offset, length)
             if len(pieces) != 1 or pieces[0].seq != BASE:
-                return await self._read_pieces(handle, pieces, offset)
+                return await self._read_pieces(opened, pieces, offset, direct=direct)
             length = pieces[0].end - offset
         elif opened.seen != (counter := self._view.change_counter()):
             with suppress(NotFound):  # removed: its content is the one it had
@@ -338,15 +322,17 @@ class OpenFiles:
         if offset >= opened.content.last_quarter and self.reader.is_nearly_played(opened.content):
             self.prefetcher.nearly_played(opened.ino)
         opened.content.thread = handle.thread
-        return await self.reader.read(opened.content, offset, length, direct=handle.direct)
+        return await self.reader.read(opened.content, offset, length, direct=direct)
 
-    async def _read_pieces(self, handle: FileHandle, pieces: list[Piece], offset: int) -> bytes | memoryview:
+    async def _read_pieces(
+        self, opened: OpenInode, pieces: list[Piece], offset: int, *, direct: bool
+    ) -> bytes | memoryview:
         assert self._written is not None
         if not pieces:
             return b""
         if len(pieces) == 1 and pieces[0].seq > 0:
             return self._written.written(pieces[0])
-        content, inline = handle.opened.content, handle.opened.inline
+        content, inline = opened.content, opened.inline
         whole = bytearray(pieces[-1].end - offset)
         below = []
         for piece in pieces:  # the journal's part first: what waits below must not see it go
@@ -358,7 +344,7 @@ class OpenFiles:
             if content is None:
                 data: bytes | memoryview = inline[piece.start : piece.end]
             else:
-                data = await self.reader.read(content, piece.start, piece.end - piece.start, direct=handle.direct)
+                data = await self.reader.read(content, piece.start, piece.end - piece.start, direct=direct)
             whole[piece.start - offset : piece.end - offset] = data
         return memoryview(whole)
 
@@ -371,8 +357,8 @@ class OpenFiles:
         opened = handle.opened
         handle.flushed = False
         self._counted(handle, writing=True)
-        at_end = self._ends.wrote(opened.ino, offset, offset + len(data))
-        is_append = handle.appends and (at_end or not _may_be_mapped(opened, offset))
+        at_end = self.ends.wrote(opened.ino, offset, offset + len(data))
+        is_append = handle.flags & os.O_APPEND and (at_end or not _may_be_mapped(opened, offset))
         await self._written.hold(opened.node)
         dirty = self._dirty(opened.ino)
         if dirty is None:  # the first write after an upload
@@ -407,7 +393,7 @@ class OpenFiles:
         """Raises: OSError (EISDIR, EROFS), CollectiveError."""
         async with self.changing(node) as written:
             await written.truncate(await self._held(node), size_bytes)
-            self._ends.cut(node.ino, size_bytes)
+            self.ends.cut(node.ino, size_bytes)
 
     async def preallocate(self, node: Node, mode: int, start: int, end: int) -> None:
         """Reserve room for [start, end), or make it zeros, as the flags of fallocate(2) in `mode` say. Raises: OSError,
@@ -424,7 +410,7 @@ class OpenFiles:
                 node, keep_size = await self._held(node), bool(mode & KEEP_SIZE)
                 await written.reserve(node, start, end, keep_size=keep_size)
                 if end > node.size_bytes and not keep_size:
-                    self._ends.cut(node.ino, end)
+                    self.ends.cut(node.ino, end)
 
     @asynccontextmanager
     async def changing(self, node: Node) -> AsyncIterator[FileContents]:
@@ -477,4 +463,4 @@ class OpenFiles:
 def _may_be_mapped(opened: OpenInode, offset: int) -> bool:
     """Whether a write may be of pages that were changed in a mapping: they come through any handle that may write, also
     one that appends."""
-    return offset % PAGE_BYTES == 0 and any(handle.maps for handle in opened.handles)
+    return offset % PAGE_BYTES == 0 and any(handle.flags & os.O_ACCMODE == os.O_RDWR for handle in opened.handles)
