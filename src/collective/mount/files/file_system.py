@@ -64,7 +64,7 @@ class FileSystem:
         self._now = now
         self.space = space
         self._changes = changes
-        self._preparation = preparation = files.preparation
+        self.preparation = preparation = files.preparation
         self.root_ino = view.root().ino
         self.again = LookedUpAgain(view, files)
         self.read, self.flush, self.release = files.read, files.flush, files.release
@@ -83,11 +83,6 @@ class FileSystem:
         return node
 
     # ------------------------------------------------------------------ names
-
-    async def prepare(self, ino: int) -> None:
-        """To be awaited before a folder's names are asked."""
-        if self._preparation is not None:
-            await self._preparation.folder(ino)
 
     def getattr(self, ino: int) -> Node:
         try:
@@ -379,8 +374,8 @@ class FileSystem:
     async def open(self, ino: int, flags: int, *, by_root: bool = True, thread: int = 0) -> OpenedFile:
         """Makes no call, but for O_TRUNC. Raises: OSError (EROFS, EISDIR, ESTALE, …), CollectiveError."""
         to_read = not flags & CHANGING_FLAGS
-        if self._preparation is not None and ino not in self._files.open_inos:
-            await self._preparation.file(ino)
+        if self.preparation is not None and ino not in self._files.open_inos:
+            await self.preparation.file(ino)
         found = self.again.opens(thread, ino) if to_read else None
         if found is None:
             found = await self.check_name(ino, to_write=not to_read)

@@ -15,11 +15,8 @@ class Deadlines:
 
     def __init__(self, seconds: float) -> None:
         self._seconds = seconds
-        self._due: dict[Worker, float] = {}  # the first deadline first
+        self.due: dict[Worker, float] = {}  # the first deadline first
         self._loop: asyncio.AbstractEventLoop | None = None  # while the timer is set
-
-    def __len__(self) -> int:
-        return len(self._due)
 
     def begin(self) -> Worker:
         """The running task, which is cancelled unless `end` is called for it in time."""
@@ -28,23 +25,23 @@ class Deadlines:
             self._loop.call_later(self._seconds, self._cancel_late)
         worker = asyncio.current_task(self._loop)
         assert worker is not None
-        self._due[worker] = monotonic() + self._seconds
+        self.due[worker] = monotonic() + self._seconds
         return worker
 
     def is_late(self, worker: Worker) -> bool:
         """Whether it was cancelled for its deadline, and for nothing else."""
-        return worker not in self._due and worker.cancelling() == 1
+        return worker not in self.due and worker.cancelling() == 1
 
     def end(self, worker: Worker) -> None:
-        if self._due.pop(worker, None) is None:
+        if self.due.pop(worker, None) is None:
             worker.uncancel()
 
     def _cancel_late(self) -> None:
         assert self._loop is not None
-        for worker, due in list(self._due.items()):
+        for worker, due in list(self.due.items()):
             if due > monotonic():
                 self._loop.call_later(due - monotonic(), self._cancel_late)
                 return
-            del self._due[worker]
+            del self.due[worker]
             worker.cancel()
         self._loop = None

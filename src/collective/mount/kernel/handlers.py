@@ -4,9 +4,9 @@ Every exception that leaves a handler must be a FUSEError, else its caller hangs
 `_at_once` or `_in_time`. A buffer returned by `read` is written to the kernel before the event loop gets its turn, so
 views into cache slots are safe.
 
-What the kernel does by itself: permission bits (default_permissions), locks within the mount (flock and fcntl: no
-handler, so it keeps them itself), the umask of the caller, `.` and `..` in paths. Its write-back cache stays off: a
-write is journalled before the program that wrote goes on.
+What the kernel does by itself: permission bits and access(2) (default_permissions), locks within the mount (flock and
+fcntl: no handler, so it keeps them itself), the umask of the caller, `.` and `..` in paths. Its write-back cache stays
+off: a write is journalled before the program that wrote goes on.
 """
 
 from __future__ import annotations
@@ -46,11 +46,6 @@ T = TypeVar("T")
 
 
 Handler = Callable[Concatenate["Operations", P], Coroutine[Any, Any, T]]
-
-
-def kernel_ino(root_ino: int, ino: int) -> int:
-    """The number the kernel knows this inode by."""
-    return KERNEL_ROOT_INO if ino == root_ino else ino
 
 
 def _at_once(handler: Callable[Concatenate[Operations, P], T]) -> Handler[P, T]:
@@ -125,7 +120,7 @@ class Operations(pyfuse3.Operations):
     @property
     def is_waiting(self) -> bool:
         """Whether any request waits at this moment."""
-        return bool(self.deadlines or self.read_deadlines)
+        return bool(self.deadlines.due or self.read_deadlines.due)
 
     def refusal(self, error: Exception, handler: Callable[..., object], asked: Sequence[Any]) -> pyfuse3.FUSEError:
         """The answer for what a handler raised with these arguments. What is unexpected is EIO; each EIO is logged.
@@ -158,8 +153,10 @@ class Operations(pyfuse3.Operations):
 
     @_in_time
     async def lookup(self, parent_inode: int, name: bytes, ctx: pyfuse3.RequestContext) -> pyfuse3.EntryAttributes:
-        await self._files.prepare(self._ino(parent_inode))
-        return self._attributes(self._files.lookup(self._ino(parent_inode), name, ctx.pid))
+        parent = self._ino(parent_inode)
+        if self._files.preparation is not None:
+            await self._files.preparation.folder(parent)
+        return self._attributes(self._files.lookup(parent, name, ctx.pid))
 
     @_at_once
     def getattr(self, inode: int, ctx: object) -> pyfuse3.EntryAttributes:
@@ -168,11 +165,6 @@ class Operations(pyfuse3.Operations):
     @_at_once
     def readlink(self, inode: int, ctx: pyfuse3.RequestContext) -> bytes:
         return self._files.readlink(inode, ctx.pid)
-
-    @_at_once
-    def access(self, inode: int, mode: int, ctx: object) -> bool:
-        self._files.getattr(self._ino(inode))
-        return True  # bits and owners are the kernel's business (default_permissions)
 
     async def forget(self, inode_list: Sequence[tuple[int, int]]) -> None:
         """Inode numbers come from the names and live for ever; nothing is kept per lookup but what was removed."""
@@ -294,7 +286,8 @@ class Operations(pyfuse3.Operations):
 
     @_in_time
     async def opendir(self, inode: int, ctx: object) -> int:
-        await self._files.prepare(self._ino(inode))
+        if self._files.preparation is not None:
+            await self._files.preparation.folder(self._ino(inode))
         return self._files.opendir(self._ino(inode))
 
     @_at_once
@@ -333,9 +326,7 @@ class Operations(pyfuse3.Operations):
         new = NewInode(stat.S_IFREG | stat.S_IMODE(mode), ctx.uid, ctx.gid)
         direct = os.O_DIRECT if self.direct_io.suits(flags) else 0
         opened, node = await self._files.create(self._ino(parent_inode), name, new, flags | direct)
-        if flags & os.O_DIRECT:
-            self._interrupts.openers[opened.handle] = ctx.pid
-        return self._file_info(opened, direct=bool(direct)), self._entry(parent_inode, name, node)
+        return self._file_info(opened, flags, ctx.pid, direct=bool(direct)), self._entry(parent_inode, name, node)
 
     @_in_time
     async def open(self, inode: int, flags: int, ctx: pyfuse3.RequestContext) -> pyfuse3.FileInfo:
@@ -344,11 +335,11 @@ class Operations(pyfuse3.Operations):
             opened = await self._files.open(inode, flags | direct, by_root=not ctx.uid, thread=ctx.pid)
         except NotFound:  # replaced since its name was looked up: the kernel looks again, once
             raise OSError(errno.ESTALE, "another file has the name") from None
-        if flags & os.O_DIRECT:
-            self._interrupts.openers[opened.handle] = ctx.pid
-        return self._file_info(opened, direct=bool(direct))
+        return self._file_info(opened, flags, ctx.pid, direct=bool(direct))
 
-    def _file_info(self, opened: OpenedFile, *, direct: bool) -> pyfuse3.FileInfo:
+    def _file_info(self, opened: OpenedFile, flags: int, thread: int, *, direct: bool) -> pyfuse3.FileInfo:
+        if flags & os.O_DIRECT:
+            self._interrupts.openers[opened.handle] = thread
         if direct:
             self.direct_io.handles.add(opened.handle)
         return pyfuse3.FileInfo(fh=opened.handle, direct_io=direct, keep_cache=opened.keep_cache)

@@ -35,7 +35,7 @@ from collective.mount.kernel import apparmor
 from collective.mount.kernel.cache_invalidation import follow_changes, take_back
 from collective.mount.kernel.file_locks import FileLocks
 from collective.mount.kernel.handler_table import OwnHandler, in_new_session
-from collective.mount.kernel.handlers import Operations, kernel_ino
+from collective.mount.kernel.handlers import KERNEL_ROOT_INO, Operations
 from collective.mount.kernel.mount_point import (
     DEFAULT_REQUESTS,
     Mountpoint,
@@ -194,7 +194,7 @@ async def _serve(
 
 def _note(root_ino: int, observer: Observer, stale: Stale) -> None:
     """Have the kernel forget. In a thread: may wait for requests that the event loop answers."""
-    ino = kernel_ino(root_ino, stale.ino)
+    ino = KERNEL_ROOT_INO if stale.ino == root_ino else stale.ino
     try:
         if stale.name is None:
             pyfuse3.invalidate_inode(ino, attr_only=stale.attributes_only)
