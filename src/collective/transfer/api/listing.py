@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from itertools import islice
 from typing import Protocol
 
 from collective.catalog import Node
+from collective.catalog.models import folder_entries
 from collective.catalog.queries.reader import Reader
 from collective.wire import control_pb2
 
@@ -27,33 +29,26 @@ def list_tree(
     if not node.is_directory:
         yield control_pb2.ListFilesReply(files=[file_info(reader, path, node)])
         return
-    reply = control_pb2.ListFilesReply()
-    for inside, child in _walk(tree, path.rstrip(b"/"), node, recursive=recursive):
-        reply.files.append(file_info(reader, inside, child))
-        if len(reply.files) == FILES_PER_MESSAGE:
-            yield reply
-            reply = control_pb2.ListFilesReply()
-    if reply.files:
-        yield reply
+    entries = _walk(tree, path.rstrip(b"/"), node, recursive=recursive)
+    while files := [file_info(reader, *entry) for entry in islice(entries, FILES_PER_MESSAGE)]:
+        yield control_pb2.ListFilesReply(files=files)
 
 
 def _walk(tree: Tree, folder: bytes, node: Node, *, recursive: bool) -> Iterator[tuple[bytes, Node]]:
-    open_folders = [_entries(tree, folder, node)]
+    def page_of(ino: int, after: bytes) -> list[tuple[bytes, Node]]:
+        return tree.list(ino, after, FILES_PER_MESSAGE)
+
+    open_folders = [(folder, folder_entries(page_of, node.ino))]
     while open_folders:
-        for path, child in open_folders[-1]:
+        folder, entries = open_folders[-1]
+        for name, child in entries:
+            path = folder + b"/" + name
             yield path, child
             if recursive and child.is_directory and child.readable:
-                open_folders.append(_entries(tree, path, child))
+                open_folders.append((path, folder_entries(page_of, child.ino)))
                 break
         else:
             open_folders.pop()
-
-
-def _entries(tree: Tree, folder: bytes, node: Node) -> Iterator[tuple[bytes, Node]]:
-    after = b""
-    while page := tree.list(node.ino, after, FILES_PER_MESSAGE):
-        after = page[-1][0]
-        yield from ((folder + b"/" + name, child) for name, child in page)
 
 
 def file_info(reader: Reader, path: bytes, node: Node) -> control_pb2.FileInfo:
