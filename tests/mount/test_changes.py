@@ -151,7 +151,7 @@ def test_a_name_that_became_another_files_is_doubted_while_it_is_known(names: Me
     for ino, now in ((film, 0.0), (better, 1.0)):
         cache.add(names.get(ino), now, ROOT_INO, b"link")
     assert cache.doubtful_name(film, 2.0) == (ROOT_INO, b"link")
-    cache.forget_entry(ROOT_INO, b"link")
+    cache.take_entry((ROOT_INO, b"link"))
     assert cache.doubtful_name(film, 2.0) is None
 
 

@@ -116,7 +116,7 @@ class Writer:
             f"the last {'fsync' if count == 1 else f'{count} fsyncs'} in {path} found no second home"
             for path, count in self._contents.alone.items()
         ]
-        return next(iter([*filter(None, [self.write_back.trouble]), *alone]), "")
+        return self.write_back.trouble or next(iter(alone), "")
 
     def space(self) -> Space:
         """The figures of `df`: neither data in the journal nor space beyond a quota is free."""

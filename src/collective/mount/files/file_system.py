@@ -212,7 +212,7 @@ class FileSystem:
 
     def _removed_name(self, entry: Entry, removed: int) -> None:
         """Update the kernel's cache after a removal that the kernel asked for."""
-        self._kernel_cache.forget_entry(*entry)
+        self._kernel_cache.take_entry(entry)
         self._kernel_cache.changed_here(entry[0])
         self._kernel_cache.changed_here(removed)
 

@@ -11,6 +11,7 @@ from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
+from functools import cache
 from math import inf
 
 from collective.catalog.models import Node
@@ -102,9 +103,10 @@ class KernelCache:
         entries[entry] = (ino, now)
         self._name_of[ino] = entry
         if len(entries) > MAXIMUM_CACHED:
-            self._take_entry(next(iter(entries)))
+            self.take_entry(next(iter(entries)))
 
-    def _take_entry(self, entry: Entry) -> tuple[int, float] | None:
+    def take_entry(self, entry: Entry) -> tuple[int, float] | None:
+        """The kernel does not have this name any more. Its inode, and when it was cached."""
         cached = self._entries.pop(entry, None)
         if cached is not None and self._name_of.get(cached[0]) == entry:
             del self._name_of[cached[0]]
@@ -115,13 +117,9 @@ class KernelCache:
         self._nodes.pop(ino, None)
         self._sizes_dropped.pop(ino, None)
 
-    def forget_entry(self, parent_ino: int, name: bytes) -> None:
-        """The kernel asked for this name to go."""
-        self._take_entry((parent_ino, name))
-
     def renamed(self, old: Entry, new: Entry, now: float, *, exchanged: bool) -> None:
         """The kernel asked for a rename: what it has cached of the old name now belongs to the new one."""
-        moved, replaced = self._take_entry(old), self._take_entry(new)
+        moved, replaced = self.take_entry(old), self.take_entry(new)
         for entry, cached in ((new, moved), (old, replaced if exchanged else None)):
             if cached is not None:
                 self._put_entry(entry, cached[0], now)
@@ -160,12 +158,13 @@ class KernelCache:
             if stale.name is not None:
                 cached = self._entries.get((stale.ino, stale.name))
                 if cached is not None and cached[1] <= began:
-                    self._take_entry((stale.ino, stale.name))
+                    self.take_entry((stale.ino, stale.name))
 
     def stale(self, now: float) -> Iterator[Stale | None]:
         """Stale entries, to be dropped by the kernel; None for each comparison, so that the caller can pause."""
         self._forget(now)
-        certain = _OncePerDirectory(self._certain_since)  # what changes after a lease's end is looked at after that
+        # once for each directory: what changes after a lease's end is looked at after that
+        certain = cache(lambda ino: self._certain_since(ino) if ino else inf)
         all_nodes = now >= self._attributes_due
         if all_nodes:
             self._attributes_due = now + ATTRIBUTES_SECONDS
@@ -174,7 +173,7 @@ class KernelCache:
         names: dict[int, dict[bytes, None]] = {}  # by folder, mostly in the order in which they were listed
         self._owed = False
         for at, (ino, (node, cached_at, parent)) in enumerate(list(self._nodes.items())):
-            if all_nodes or cached_at < certain[parent]:
+            if all_nodes or cached_at < certain(parent):
                 nodes[ino] = node
                 parent_ino, name = self._name_of.get(ino, (0, b""))
                 names.setdefault(parent_ino, {})[name] = None
@@ -183,7 +182,7 @@ class KernelCache:
             if not at % SORTED_AT_ONCE:
                 yield None
         for at, (entry, (ino, cached_at)) in enumerate(list(self._entries.items())):
-            if cached_at < certain[entry[0]]:
+            if cached_at < certain(entry[0]):
                 entries[entry] = ino
                 names.setdefault(entry[0], {})[entry[1]] = None
             if not at % SORTED_AT_ONCE:
@@ -240,7 +239,7 @@ class KernelCache:
         while self._nodes and next(iter(self._nodes.values()))[1] < oldest:
             self._nodes.popitem(last=False)
         while self._entries and next(iter(self._entries.values()))[1] < oldest:
-            self._take_entry(next(iter(self._entries)))
+            self.take_entry(next(iter(self._entries)))
         if len(self._name_of) > len(self._entries) + MOST_REPLACED:
             self._name_of = {ino: entry for ino, entry in self._name_of.items() if entry in self._entries}
 
@@ -255,17 +254,6 @@ class KernelCache:
             return self._names.lookup(parent_ino, name).ino
         except CollectiveError:  # gone, or not readable any more: the kernel must ask again
             return None
-
-
-class _OncePerDirectory(dict[int, float]):
-    """Since when each directory is certain, asked once."""
-
-    def __init__(self, certain_since: Callable[[int], float]) -> None:
-        self._certain_since = certain_since
-
-    def __missing__(self, ino: int) -> float:
-        since = self[ino] = self._certain_since(ino) if ino else inf
-        return since
 
 
 def _attributes(node: Node) -> tuple[object, ...]:
