@@ -399,7 +399,7 @@ def test_a_journal_over_an_older_database_loses_nothing(alice: Home, tmp_path: P
 
     wait_for(lambda: all(content in in_the_library() for content in kept.values()), "everything that was fsynced")
     assert (tmp_path / "back" / "new").read_bytes() == kept["new"]
-    assert alice.ok("pending", "--json").json["pending"] == []
+    wait_for(lambda: alice.ok("pending", "--json").json["pending"] == [], "the next report of the mount")
     (top / "afterwards").write_bytes(b"afterwards")
     wait_for(lambda: "afterwards" in alice.ok("ls", "/media").out.split(), "new files to be made")
     assert not [name for name in os.listdir(top) if name.startswith("afterwards (")]
