@@ -83,7 +83,7 @@ class Disk:
         self._files = Descriptors(OPEN_FILES)
         self._unreadable: dict[bytes, int] = {}  # id -> encrypted size, in the order in which they are tried again
         self._unreadable_changes = 0  # each ends the pause
-        self._were_unreadable: set[bytes] = set()  # before this opening
+        self._were_unreadable: set[bytes] = set()  # as REASONS lists them when the disk is opened
         self._retry = Backoff(10.0, 3600.0)  # a bad sector stalls the disk for seconds
         self._committer = GroupCommitter(directory)
         self.is_local = syncs_as_one(lock_descriptor)  # FUSE and network file systems have their own ideas of O_DIRECT

@@ -86,7 +86,7 @@ class LocalDiscovery:
         self._unavailable = ""
 
     def instance(self, member: str) -> str:
-        """The name under which a member of this federation is announced; nobody has to be trusted to compute it."""
+        """The name under which a member of this federation is announced; computing it needs no trust."""
         digest = blake3(f"{self._root} {member}".encode(), derive_key_context=INSTANCE_CONTEXT).hexdigest(8)
         return f"{member.partition('.')[0][:NAME_CHARACTERS]}-{digest}"
 

@@ -43,7 +43,7 @@ async def succeed(
 ) -> tuple[str, str]:
     """Make `home` that of a new member who has all rights in what the stolen home owned; (old domain, new domain).
 
-    The old member's home must be recovered in `home.stolen`. `waiting` is told for whom it waits. `without`: members
+    The old member's home must be recovered in `home.stolen`. `waiting` gets what this waits for. `without`: members
     that are gone for good.
 
     Raises: Misconfigured (a home already), Refused, Unreachable, Corrupt.

@@ -267,12 +267,12 @@ class Batch:
 
     def _done(self, sent: feed_pb2.TreeOperation, conflict: tuple[bytes, str] | None) -> Outcome:
         """The outcome of a committed change; `conflict`: the other name that it got, and why. Where a content became a
-        file, that name derives from the existing file's, so only a writer who may read is told it."""
+        file, that name derives from the existing file's, so only a writer who may read receives it."""
         if conflict is None:
             return Outcome(outcome=submit_pb2.APPLIED)
         name, reason = conflict
-        is_told = not sent.HasField("set_content") or self._rights.may_read(sent.actor)
-        return Outcome(outcome=submit_pb2.CONFLICT, reason=reason, name=name if is_told else b"")
+        may_see_name = not sent.HasField("set_content") or self._rights.may_read(sent.actor)
+        return Outcome(outcome=submit_pb2.CONFLICT, reason=reason, name=name if may_see_name else b"")
 
     def not_allowed(self, operation: feed_pb2.TreeOperation) -> str:
         """Why the writer may not make this change; "" when it may. The answer does not depend on what exists."""

@@ -153,7 +153,7 @@ class OpenFiles:
             if self.preparation is not None and len(opened.handles) == 1:
                 self.preparation.opened(node)
             if opened.keeps and not self.is_locked(node.ino):
-                self._renew(opened)  # the kernel drops its pages when it hears of another content
+                self._renew(opened)  # the kernel drops its pages when `open` reports another content
             if not opened.keeps:
                 opened.node = node
             dirty = self._dirty(node.ino)

@@ -79,7 +79,7 @@ class Call:
             receiver.failed(error)
 
     def let_go(self) -> Receiver | None:
-        """The caller's memory is no longer written to: the rest of the reply is discarded. Returns who still waited."""
+        """Stop writing to the caller's memory, and discard the rest of the reply. Returns who still waited."""
         receiver, self.receiver, self.into = self.receiver, None, None
         if self.destination is not None:
             self.destination.view = None
@@ -159,7 +159,7 @@ class AskingHalf:
         return call
 
     def give_up(self, call: Call) -> None:
-        """The answer is no longer wanted, or has arrived."""
+        """The caller has the answer, or has given it up."""
         call.let_go()
         if self._asked.pop(call.call_id, None) is None:
             return
