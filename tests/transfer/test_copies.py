@@ -490,6 +490,26 @@ async def test_a_version_that_nobody_holds_is_not_on_its_way(world: World) -> No
     assert not maker.reasons
 
 
+async def test_a_version_lost_after_its_chunks_arrived_is_acknowledged_by_the_host(world: World) -> None:
+    """The sender was killed before it asked for the statement."""
+    store_id, alice = store_of(world), world.federation.catalogs["alice"]
+    unsent, arrived = put_versions(alice, store_id, 2, [ALICE, BOB])
+    pages = alice.reader.pages_of(alice.reader.layout(store_id, arrived))
+    world.nodes[BOB].chunks.update(dict(chunks_of_pages(pages)))
+    world.nodes[ALICE].holds_all = False
+    holdings.lose(alice.writer, [(store_id, unsent), (store_id, arrived)])
+    world.federation.sync()
+    maker = world.maker()
+    for away in ({BOB}, set(), set()):
+        world.away, world.calls = away, 0
+        await world.rounds(maker, 1)
+        assert not maker.reasons
+        world.federation.clock.advance(sender.WITHDRAW_SECONDS)
+    assert alice.reader.holders(store_id, arrived) == [BOB]
+    assert alice.reader.holders(store_id, unsent) == []
+    assert world.calls == 0, "a host that has answered is not asked again"
+
+
 def test_nothing_is_on_its_way_to_or_from_a_removed_member(world: World) -> None:
     store_id, (alice, bob, _) = store_of(world, 1), world.federation.catalogs.values()
     _, at_bob = put_versions(alice, store_id, 2, [ALICE, BOB])

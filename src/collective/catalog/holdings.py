@@ -329,6 +329,22 @@ def missing_copies_numbered(writer: FeedWriter, member: str, numbers: Sequence[i
     return [MissingCopy(*row) for row in rows]
 
 
+def lost_before_copied(writer: FeedWriter, member: str, oldest: int) -> list[MissingCopy]:
+    """Versions that this home was to send to a member and has lost, and that no other home holds; of each DataStore
+    among so many of the oldest that the member lacks."""
+    rows = writer.database.rows(
+        "SELECT w.number, v.feed_id, v.version_id FROM datastores d CROSS JOIN feeds f USING (feed_id)"
+        " CROSS JOIN missing_copies w ON w.number IN (SELECT number FROM missing_copies WHERE domain = ?2"
+        " AND feed_id = d.feed_id ORDER BY seq LIMIT ?3) CROSS JOIN versions v ON v.feed_id = w.feed_id"
+        f" AND v.version_id = w.version_id WHERE d.owner IN (?1, ?2) AND v.writer = ?1 AND NOT {STATED_HERE}"
+        f" AND NOT EXISTS ({_HELD_BY_OTHERS}) AND {_LIVE}",
+        writer.own_domain,
+        member,
+        oldest,
+    )
+    return [MissingCopy(*row) for row in rows]
+
+
 def versions_with_chunks(writer: FeedWriter, chunk_ids: set[bytes]) -> dict[bytes, set[tuple[bytes, bytes]]]:
     """Chunk id -> the (store, version) kept at this home that list it. Reads every page: not for event loops."""
     found: dict[bytes, set[tuple[bytes, bytes]]] = {id_: set() for id_ in chunk_ids}

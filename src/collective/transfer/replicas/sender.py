@@ -13,7 +13,9 @@ import asyncio
 import heapq
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence, Set
+from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import accumulate, groupby
 
 from collective.catalog import Catalog, MissingCopy, holdings
@@ -21,7 +23,7 @@ from collective.catalog.holdings import missing_copies_numbered
 from collective.catalog.retention import release
 from collective.catalog.retention.surplus_copies import Version
 from collective.core.backoff import Backoff
-from collective.core.errors import CollectiveError, Corrupt, NotFound, Unreachable
+from collective.core.errors import CollectiveError, Corrupt, NotFound, Refused, Unreachable
 from collective.core.layout import bytes_beyond
 from collective.core.sizes import MIB, by_size
 from collective.core.tasks import end_all
@@ -39,6 +41,7 @@ TOGETHER_BYTES = 64 * MIB  # … up to so many bytes: a second at 500 Mbit/s, tw
 MANY_COPIES = 64  # small ones that wait: a folder is being stored, and what follows within …
 GATHER_SECONDS = 0.5  # … joins them, since a round costs the homes as much as a dozen files
 ROUNDS_AT_ONCE = 2  # of small ones: while one is being stated the next is on its way
+INTERRUPTED_COPIES = 2 * ROUNDS_AT_ONCE * COPIES_PER_CALL  # more than are on their way to a member at once
 FIRST_CHUNKS, FEWEST_CHUNKS, MOST_CHUNKS = 16, 2, 256  # that a call brings; the receiving disk keeps what arrived …
 PUSH_SECONDS = 5.0  # … and after about so long people see that it moves, also on a thin line
 FIRST_BYTES = 2 * MIB  # up to which the first call brings more chunks than that: each call opens a connection
@@ -133,6 +136,7 @@ class ReplicaSender:
     _busy: dict[tuple[str, bool], asyncio.Task[None]] = field(default_factory=dict)
     _whole: set[tuple[str, bytes]] = field(default_factory=set)  # (member, version) to be offered whole next time
     _withdraw_at: dict[str, float] = field(default_factory=dict)  # by member, in monotonic seconds
+    _asked_about: set[int] = field(default_factory=set)  # numbers of lost versions that may have arrived
     _pushing: int = 0  # chunks are on their way on so many connections
 
     async def tick(self, now: float) -> None:
@@ -179,6 +183,18 @@ class ReplicaSender:
                 found = await asyncio.to_thread(release.unnamed_missing_at, self.catalog.writer, store, member)
                 for part in by_count(found, release.AT_ONCE):
                     await self.catalog.change(release.withdraw_unnamed, store.feed_id, part, member)
+            with suppress(CollectiveError):  # nothing is on its way, so nothing has failed
+                await self._complete_interrupted(member)
+
+    async def _complete_interrupted(self, member: str) -> None:
+        """Ask a member once to acknowledge what was lost here before it had a copy. If the chunks had arrived when the
+        transfer broke off, it becomes a holder, and repair fetches them back. Raises: as the call."""
+        lost = await asyncio.to_thread(holdings.lost_before_copied, self.catalog.writer, member, INTERRUPTED_COPIES)
+        for some in by_count([one for one in lost if one.number not in self._asked_about], COPIES_PER_CALL):
+            for copies in _together(self._readable(member, some, lambda missing, reason: None)):
+                with suppress(NotFound, Refused):
+                    await self.coordinators.call(member, COMPLETE_COPY, _completion(copies), CALL_TIMEOUT_SECONDS)
+                self._asked_about.update(copy.missing.number for copy in copies)
 
     async def _go_on(self, member: str, progress: _Progress) -> None:
         """One round after the other, until the list is at its end. Raises: Unreachable and others."""
@@ -190,7 +206,7 @@ class ReplicaSender:
             if not found:
                 return
             try:
-                for together in _together(self._readable(member, progress, found)):
+                for together in _together(self._readable(member, found, partial(self._put_off, member, progress))):
                     if await self._deliver(member, progress, together):
                         progress.silence.reset()
             except Exception:
@@ -243,8 +259,10 @@ class ReplicaSender:
             progress.logged_at = now
             self._failed(member, reason, missing.version_id)
 
-    def _readable(self, member: str, progress: _Progress, found: Sequence[MissingCopy]) -> Iterator[_Copy]:
-        """Those whose pages are here."""
+    def _readable(
+        self, member: str, found: Sequence[MissingCopy], on_unreadable: Callable[[MissingCopy, str], None]
+    ) -> Iterator[_Copy]:
+        """Those whose pages are here; `on_unreadable` gets each of the others, with the reason."""
         layouts: dict[Version, feed_pb2.Layout] = {}
         for store_id in {missing.store_id for missing in found}:
             version_ids = [missing.version_id for missing in found if missing.store_id == store_id]
@@ -266,7 +284,7 @@ class ReplicaSender:
                 self._whole.discard((member, missing.version_id))  # once: there may be room for what changed alone
                 yield _Copy(missing, layout.layout_hash, pages, key_pages, chunks, lacking)
             except (Corrupt, NotFound) as error:
-                self._put_off(member, progress, missing, error.message)
+                on_unreadable(missing, error.message)
 
     def _lacking_bytes(self, member: str, missing: MissingCopy, layout: feed_pb2.Layout, pages: Sequence[bytes]) -> int:
         """The encrypted bytes that a member lacks which holds another content of the same file."""
