@@ -1,6 +1,7 @@
 """A home on a small server: a quarter of a core and 1 GB of memory for coordinator, node and mount together.
 
     python benchmarks/small_server.py [--cores 0.25] [--memory 1000000000] [--folder DIR] [--seconds 60]
+                                      [--files 50000]
 
 alice's home has the quota; bob's, carol's and dave's have none. It measures each of these:
 
@@ -9,14 +10,16 @@ alice's home has the quota; bob's, carol's and dave's have none. It measures eac
     scan      the same, while a media server at bob's reads the first and last bytes of each file in alice's library
     own scan  the same, while one at alice's does so through her mount, with her quota
     storing   alice puts a film of 1 GB, which is copied to bob
+    importing the films play while alice copies files of 30 KB into her mount, until all have a second copy
 
-blocks of 1 MiB that came after they should be shown, the longest wait for one, the share of one core and the wake-ups
-of alice's processes, and the most memory that each had. At the end, how many processes the kernel killed.
+It prints the blocks of 1 MiB that came after they should be shown, the longest wait for one, the share of one core and
+the wake-ups of alice's processes, and the most memory that each had. At the end, how many processes the kernel killed.
 """
 
 from __future__ import annotations
 
 import argparse
+import itertools
 import json
 import os
 import shutil
@@ -24,6 +27,7 @@ import tempfile
 import threading
 import time
 from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import checkout  # noqa: F401  # first: it finds everything below
@@ -39,6 +43,7 @@ BYTES_PER_SECOND = 10_000_000 / 8
 AHEAD_SECONDS = 2.0
 LIBRARY_FILES, LIBRARY_BYTES, LOOK_BYTES = 500, 300_000, 64 << 10
 STORED_BYTES = 1_000_000_000
+SMALL_BYTES, FILES_PER_FOLDER = 30_000, 100
 SETTLE_SECONDS = 20.0
 
 
@@ -57,6 +62,7 @@ class Player:
             began = time.monotonic()
             at = self.blocks * BLOCK_BYTES % (size - BLOCK_BYTES)
             assert len(os.pread(descriptor, BLOCK_BYTES, at)) == BLOCK_BYTES
+            os.posix_fadvise(descriptor, at, BLOCK_BYTES, os.POSIX_FADV_DONTNEED)  # the film may be played again
             now = time.monotonic()
             if self.blocks:
                 self.late += now > due
@@ -67,18 +73,40 @@ class Player:
         os.close(descriptor)
 
 
-def scan(library: Path, ended: threading.Event) -> int:
-    """Look at each file as a media server does, again and again; how many were looked at."""
-    looked = 0
-    while True:
-        for path in sorted(library.iterdir()):
-            if ended.is_set():
-                return looked
-            with path.open("rb") as file:
-                file.read(LOOK_BYTES)
-                file.seek(-LOOK_BYTES, os.SEEK_END)
-                file.read()
-            looked += 1
+def rest(seconds: float) -> dict[str, object]:
+    time.sleep(seconds)
+    return {}
+
+
+def scan(library: Path, seconds: float) -> dict[str, object]:
+    """Look at each file as a media server does, again and again."""
+    paths, looked, end = itertools.cycle(sorted(library.iterdir())), 0, time.monotonic() + seconds
+    while time.monotonic() < end:
+        with next(paths).open("rb") as file:
+            file.read(LOOK_BYTES)
+            file.seek(-LOOK_BYTES, os.SEEK_END)
+            file.read()
+        looked += 1
+    return {"scanned_per_second": round(looked / seconds, 1)}
+
+
+def import_files(home: Home, folder: Path, count: int) -> dict[str, object]:
+    """Create small files in a mount, and wait for their second copies."""
+    began = time.monotonic()
+    for number in range(count):
+        parent = folder / str(number // FILES_PER_FOLDER)
+        if number % FILES_PER_FOLDER == 0:
+            parent.mkdir(parents=True)
+        (parent / str(number)).write_bytes(os.urandom(SMALL_BYTES))
+
+    def are_copied() -> bool:
+        (store,) = home.status()["datastores"]
+        return store["files_by_copies"].get("2", 0) > FILMS + LIBRARY_FILES + count
+
+    while not are_copied():
+        assert time.monotonic() - began < 3600, "the second copies were not made within an hour"
+        time.sleep(10)  # `status` runs within the quota too
+    return {"files_per_second": round(count / (time.monotonic() - began))}
 
 
 def watch(home: Home, work: Callable[[], dict[str, object]]) -> dict[str, object]:
@@ -96,25 +124,24 @@ def watch(home: Home, work: Callable[[], dict[str, object]]) -> dict[str, object
     }
 
 
-def play(films: Path, seconds: float, library: Path | None = None) -> dict[str, object]:
-    """Ten films for a while, and a scan beside them."""
+def play(films: Path, work: Callable[[], dict[str, object]]) -> dict[str, object]:
+    """Ten films for as long as the work beside them takes."""
     drop_caches()
-    ended, looked = threading.Event(), [0]
+    ended = threading.Event()
     players = [Player(films / f"{number}.bin", ended) for number in range(FILMS)]
-    threads = [threading.Thread(target=player.play) for player in players]
-    if library is not None:
-        threads.append(threading.Thread(target=lambda: looked.append(scan(library, ended))))
-    for thread in threads:
-        thread.start()
-    ended.wait(seconds)
-    ended.set()
-    for thread in threads:
-        thread.join()
+    with ThreadPoolExecutor(FILMS) as threads:
+        playing = [threads.submit(player.play) for player in players]
+        try:
+            found = work()
+        finally:
+            ended.set()
+    for one in playing:
+        one.result()
     return {
         "blocks": sum(player.blocks for player in players),
         "late": sum(player.late for player in players),
         "longest_wait_seconds": round(max(player.longest_seconds for player in players), 2),
-    } | ({"scanned_per_second": round(looked[-1] / seconds, 1)} if library is not None else {})
+    } | found
 
 
 def store(home: Home, film: Path) -> dict[str, object]:
@@ -134,7 +161,7 @@ def make_files(folder: Path, seconds: float) -> None:
     make_noise(folder / "stored.bin", STORED_BYTES)
 
 
-def measure(folder: Path, quota: Quota, seconds: float) -> None:
+def measure(folder: Path, quota: Quota, seconds: float, files: int) -> None:
     make_files(folder, seconds)
     federation = Federation(folder / "homes")
     try:
@@ -165,17 +192,14 @@ def measure(folder: Path, quota: Quota, seconds: float) -> None:
         )
         time.sleep(SETTLE_SECONDS)
 
-        def rest() -> dict[str, object]:
-            time.sleep(seconds)
-            return {}
-
         for name, work in {
-            "idle": rest,
-            "films": lambda: play(films, seconds),
-            "scan": lambda: play(films, seconds, library),
-            "own scan": lambda: play(films, seconds, own),
+            "idle": lambda: rest(seconds),
+            "films": lambda: play(films, lambda: rest(seconds)),
+            "scan": lambda: play(films, lambda: scan(library, seconds)),
+            "own scan": lambda: play(films, lambda: scan(own, seconds)),
             "storing": lambda: store(alice, folder / "stored.bin"),
-            "idle again": rest,
+            "importing": lambda: play(films, lambda: import_files(alice, own.parent / "imported", files)),
+            "idle again": lambda: rest(seconds),
         }.items():
             if name == "storing":
                 alice.ok("datastore", "set", "/films", "--replicas", "2")
@@ -190,12 +214,13 @@ def main() -> None:
     parser.add_argument("--cores", type=float, default=0.25)
     parser.add_argument("--memory", type=int, default=1_000_000_000, help="bytes")
     parser.add_argument("--seconds", type=float, default=60.0, help="of each part")
+    parser.add_argument("--files", type=int, default=50_000, help="how many alice imports")
     parser.add_argument("--folder", type=Path, help="where to work (default: a new folder in TMPDIR)")
     arguments = parser.parse_args()
     folder = Path(tempfile.mkdtemp(prefix="collective-bench-", dir=arguments.folder))
     quota = Quota(arguments.cores, arguments.memory)
     try:
-        measure(folder, quota, arguments.seconds)
+        measure(folder, quota, arguments.seconds, arguments.files)
     finally:
         shutil.rmtree(folder, ignore_errors=True)
         quota.end()
