@@ -161,7 +161,7 @@ class TestFolderComponent:
         out = tmp_path / "identity"
         sign_component(out, folder, ComponentKind.CLIENT, "tv", NOW, capabilities=frozenset({"read"}))
         before = Credentials.load(out, "tv")
-        renew_component(out, folder, "tv", NOW + 60 * 86400)
+        renew_component(out, folder, "TV", NOW + 60 * 86400)
         after = Credentials.load(out, "tv")
         assert after.certificate != before.certificate
         assert after.identity.not_after > before.identity.not_after
@@ -185,7 +185,9 @@ class TestFolderComponent:
         with pytest.raises(Conflict, match="another member"):
             sign_component(tmp_path / "bob", folder, ComponentKind.NODE, "node-09", NOW, "alice")
 
-    @pytest.mark.parametrize("name", ["root-ca", "member-ca", "bob-ca", "signing", "card", "a/b", "../x", "", "a b"])
+    @pytest.mark.parametrize(
+        "name", ["root-ca", "member-ca", "bob-ca", "Member-CA", "signing", "card", "a/b", "../x", "", "a b"]
+    )
     def test_names_that_are_refused(self, folder: Path, tmp_path: Path, name: str) -> None:
         sign_member(folder, folder, ALICE, NOW)
         with pytest.raises(Refused):

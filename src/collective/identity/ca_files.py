@@ -125,7 +125,7 @@ def sign_component(
     In another folder than the CA's the two CA certificates are laid beside them, so that the folder is the identity
     folder of a home. Raises: Refused, Conflict, Misconfigured.
     """
-    if name in RESERVED_NAMES or name.endswith("-ca"):
+    if name.lower() in RESERVED_NAMES or name.lower().endswith("-ca"):
         raise Refused(f"{name!r} is the name of another file of an identity folder", "name it like node-02")
     authority = _load_authority(authority_directory, member)
     key = generate_leaf_key()
@@ -151,9 +151,9 @@ def sign_component(
 def renew_component(directory: Path, authority_directory: Path, name: str, now: float, member: str = "") -> Written:
     """A new certificate for the key and with the kind and capabilities that `name` has. Raises: as `sign_component`."""
     authority = _load_authority(authority_directory, member)
-    path = directory / f"{name}.crt"
+    path = directory / f"{name.lower()}.crt"
     identity = read_identity(load_certificate(path))
-    key = load_private_key(directory / f"{name}.key")
+    key = load_private_key(path.with_suffix(".key"))
     if identity.member_domain != authority.member_domain or not isinstance(key, EllipticCurvePrivateKey):
         raise Refused(f"{path} is not a component of {authority.member_domain}", "name its CA's folder with --ca")
     leaf = authority.issue(
