@@ -100,3 +100,12 @@ def test_the_number_of_files_is_limited(federation: TestFederation) -> None:
     assert [file.version_id for file in popular.popular_files(alice.writer)] == versions[2:]
     popular.forget_other_stores(alice.writer, ())
     assert not popular.popular_files(alice.writer)
+
+
+def test_a_film_that_was_seen_long_ago_is_popular_after_two_more_days(federation: TestFederation) -> None:
+    alice = federation.catalogs["alice"]
+    store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 1, {})
+    (film,) = put_versions(alice, store.feed_id, 1, [alice.own_domain])
+    for day, count in ((0, 0), (40, 0), (41, 1)):
+        popular.note_read(alice.writer, {film: NOON + day * DAY}, {store.store_number})
+        assert len(popular.popular_files(alice.writer)) == count

@@ -94,7 +94,7 @@ def _note(writer: FeedWriter, place: str, now: int) -> None:
     if writer.database.meta(POPULAR + place) is not None or (first is not None and is_later_day(first, now)):
         _forget(writer, [_READ + place])
         writer.database.set_meta(POPULAR + place, now)
-    elif first is None:
+    elif first is None or now - first > REMEMBERED_SECONDS:
         writer.database.set_meta(_READ + place, now)
 
 
