@@ -17,13 +17,13 @@ from collective.wire import control_pb2, feed_pb2
 CHUNK = 8 * MIB
 
 
-def store(catalog: Catalog, path: bytes, chunks: list[bytes]) -> None:
+def store(catalog: Catalog, path: bytes, chunks: list[bytes], chunk_bytes: int = CHUNK) -> None:
     """A file of these chunks, as `put` stores it."""
-    page, key_page = encode_page([ChunkReference(id_ * 32, CHUNK) for id_ in chunks]), os.urandom(60)
+    page, key_page = encode_page([ChunkReference(id_ * 32, chunk_bytes) for id_ in chunks]), os.urandom(60)
     layout = feed_pb2.Layout(
         version_id=os.urandom(16),
-        size_bytes=CHUNK * len(chunks),
-        chunk_size_bytes=CHUNK,
+        size_bytes=chunk_bytes * len(chunks),
+        chunk_size_bytes=chunk_bytes,
         coding=feed_pb2.Coding(k=1),
         pages=[page_name(page)],
         key_pages=[page_name(key_page)],
@@ -86,3 +86,11 @@ def test_copies_of_one_version_count_once_among_the_compared_files(
         for copy in (b"1", b"2"):
             commit_path(alice, operation_id(), control_pb2.CopyPath(source=path, destination=path + copy), "")
     assert taken(alice) == 0
+
+
+def test_a_backup_of_two_small_chunks_counts_with_the_replaced_one(federation: TestFederation) -> None:
+    alice = federation.catalogs["alice"]
+    backups = datastores.create_datastore(alice.writer, b"/backups", feed_pb2.BACKUP, 0, {})
+    for last in (b"b", b"c"):
+        store(alice, b"/backups/mail", [b"a", last], backups.chunk_size_bytes)
+    assert [content.size_bytes for content in earlier_contents(alice.reader, backups)] == [4 * MIB]

@@ -17,13 +17,12 @@ from typing import NamedTuple
 from collective.catalog.models import DataStore
 from collective.catalog.queries.reader import Reader
 from collective.core.layout import decode_page
-from collective.core.sizes import KIB, MIB
+from collective.core.sizes import KIB
 from collective.core.spool import Spool
 from collective.wire import feed_pb2
 
 COMPARED_BYTES = 64 * KIB  # smaller ones are not compared: they may be many, and matter little
 COMPARED_AT_MOST = 20_000  # files that are there, beside all earlier contents: half a second
-CHUNK_BYTES = 8 * MIB  # a file of one chunk has nothing in common with another
 
 
 class EarlierContent(NamedTuple):
@@ -54,7 +53,7 @@ def earlier_contents(reader: Reader, store: DataStore) -> Iterator[EarlierConten
     lists = _ChunkLists(reader, store)
     of_file: dict[tuple[int, bytes], list[_Row]] = {}
     for row in _different(rows, lists):
-        if row.size_bytes > CHUNK_BYTES:
+        if row.size_bytes > store.chunk_size_bytes:  # a file of one chunk has nothing in common with another
             of_file.setdefault(lists.file(row.inode), []).append(row)
         else:
             yield EarlierContent(row.ended, row.size_bytes, row.member)
