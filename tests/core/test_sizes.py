@@ -24,7 +24,9 @@ def test_durations(text: str, seconds: float) -> None:
     assert parse_duration(text) == seconds
 
 
-@pytest.mark.parametrize("text", ["", "30", "s", "30 parsecs", "30s!", "-30s", "1,5h", "30s 5"])
+@pytest.mark.parametrize(
+    "text", ["", "30", "s", "30 parsecs", "30s!", "-30s", "1,5h", "30s 5", pytest.param("9" * 400 + "d", id="endless")]
+)
 def test_what_is_no_duration(text: str) -> None:
     """Refused with how it is written: a number alone could be anything."""
     with pytest.raises(Misconfigured, match="not a duration") as caught:
@@ -34,13 +36,22 @@ def test_what_is_no_duration(text: str) -> None:
 
 @pytest.mark.parametrize(
     ("text", "size_bytes"),
-    [("25TB", 25 * 10**12), ("25 tb", 25 * 10**12), ("512MiB", 512 << 20), ("1000", 1000), ("1.5k", 1500)],
+    [
+        ("25TB", 25 * 10**12),
+        ("25 tb", 25 * 10**12),
+        ("512MiB", 512 << 20),
+        ("1000", 1000),
+        ("1.5k", 1500),
+        ("8.2MB", 8_200_000),
+    ],
 )
 def test_sizes(text: str, size_bytes: int) -> None:
     assert parse_size(text) == size_bytes
 
 
-@pytest.mark.parametrize("text", ["", "many", "25,5TB", "1 000GB", "-1GB", "25 TB free"])
+@pytest.mark.parametrize(
+    "text", ["", "many", "25,5TB", "1 000GB", "-1GB", "25 TB free", pytest.param("9" * 400, id="endless")]
+)
 def test_what_is_no_size(text: str) -> None:
     with pytest.raises(Misconfigured, match="not a size") as caught:
         parse_size(text)

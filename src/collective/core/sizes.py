@@ -17,7 +17,7 @@ _UNITS = {"": 1, "b": 1}
 for _power, _letter in enumerate("kmgtp", start=1):
     _UNITS[_letter] = _UNITS[_letter + "b"] = 1000**_power
     _UNITS[_letter + "ib"] = 1024**_power
-_SIZE = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([a-z]*)\s*", re.IGNORECASE)
+_SIZE = re.compile(r"\s*(\d{1,30}(?:\.\d+)?)\s*([a-z]*)\s*", re.IGNORECASE)
 
 _SECONDS = {
     word: seconds
@@ -31,7 +31,7 @@ _SECONDS = {
     )
     for word in words.split()
 }
-_DURATION = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([a-z]+)\s*", re.IGNORECASE)
+_DURATION = re.compile(r"\s*(\d{1,30}(?:\.\d+)?)\s*([a-z]+)\s*", re.IGNORECASE)
 
 
 def parse_size(text: str) -> int:
@@ -39,7 +39,7 @@ def parse_size(text: str) -> int:
     match = _SIZE.fullmatch(text)
     if match is None or match.group(2).lower() not in _UNITS:
         raise Misconfigured(f"{text!r} is not a size", "write it as 25TB, 2.5TB, 512MiB or a number of bytes")
-    return int(float(match.group(1)) * _UNITS[match.group(2).lower()])
+    return round(float(match.group(1)) * _UNITS[match.group(2).lower()])
 
 
 def format_size(size_bytes: int) -> str:
