@@ -175,3 +175,10 @@ class TestCredentials:
             Credentials.load(directory, "node-02")
         with pytest.raises(Misconfigured, match="missing"):
             Credentials.load(tmp_path / "nowhere", "node-01")
+
+
+def test_a_folder_in_the_place_of_a_key_is_named(tmp_path: Path) -> None:
+    """Docker makes one where the file of a bind mount is missing."""
+    (tmp_path / "coord.key").mkdir()
+    with pytest.raises(Misconfigured, match=r"coord\.key: Is a directory"):
+        read_private(tmp_path / "coord.key")

@@ -108,16 +108,14 @@ def _close_line(path: Path) -> str:
 def read_private(path: Path) -> bytes:
     """Read a secret. Raises: Misconfigured when it is missing or wider than 0600."""
     try:
-        descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+        with path.open("rb") as file:
+            if not (mode := stat.S_IMODE(os.fstat(file.fileno()).st_mode)) & 0o077:
+                return file.read()
     except FileNotFoundError:
         raise Misconfigured(f"{path} is missing", "restore it from a backup of the home") from None
     except OSError as error:
         raise Misconfigured(f"cannot read {path}: {error.strerror}") from error
-    with os.fdopen(descriptor, "rb") as file:
-        mode = stat.S_IMODE(os.fstat(descriptor).st_mode)
-        if mode & 0o077:
-            raise Misconfigured(f"the secret {path} has mode {mode:04o} and can be read by others", _close_line(path))
-        return file.read()
+    raise Misconfigured(f"the secret {path} has mode {mode:04o} and can be read by others", _close_line(path))
 
 
 def save_private_key(path: Path, key: PrivateKey) -> None:
