@@ -14,7 +14,7 @@ from support.catalogs import FEDERATION, TestFederation, operation_id
 from collective.catalog import Catalog, member_feed_id
 from collective.catalog.recovery.root_signing import deputy_for, root_key_of, take_over
 from collective.core.errors import Refused
-from collective.identity import generate_signing_key
+from collective.identity import MemberAuthority, generate_signing_key
 from collective.wire import feed_pb2
 
 
@@ -32,8 +32,9 @@ def make(root: Path, names: tuple[str, ...], deputies: tuple[str, ...]) -> TestF
 
 def admit(federation: TestFederation, name: str, newcomer: str) -> None:
     """At the home that signs; the newcomer's own home is not needed here."""
-    domain, key = f"{newcomer}.{FEDERATION}", generate_signing_key().public_key()
-    ca = federation.authority.sign_member(domain, key, federation.clock.wall()).public_bytes(Encoding.DER)
+    domain, key = f"{newcomer}.{FEDERATION}", generate_signing_key()
+    _, request = MemberAuthority.create_request(domain, key)
+    ca = federation.authority.sign_member(domain, request, federation.clock.wall()).public_bytes(Encoding.DER)
     admission = feed_pb2.AdmitMember(
         member_domain=domain, ca_certificate=ca, generation=1, member_feed_id=member_feed_id(ca)
     )

@@ -108,7 +108,9 @@ class TestAuthority:
         late = ends(federation.root.certificate)
         for moment in (late - 30, late, late + 1000, late + DAY):
             with pytest.raises(Refused, match="ended"):
-                federation.root.sign_member("dave.collective.local", generate_signing_key().public_key(), moment)
+                federation.root.sign_member(
+                    "dave.collective.local", MemberAuthority.create_request("dave.collective.local")[1], moment
+                )
         with pytest.raises(Refused, match="clock"):
             federation.members["alice"].issue(ComponentKind.NODE, "n", generate_leaf_key().public_key(), DAY)
 
@@ -150,7 +152,7 @@ class TestAuthority:
     def test_a_member_domain_has_an_identity(self, federation: Any) -> None:
         """A domain of two labels leaves nothing behind the @ of its identity."""
         with pytest.raises(Refused, match="at least one dot"):
-            federation.root.sign_member("alice.local", generate_signing_key().public_key(), federation.now)
+            federation.root.sign_member("alice.local", MemberAuthority.create_request("alice.local")[1], federation.now)
 
     @pytest.mark.parametrize("name", ["", "a b", "a@b", "/media", "a.b", "*", "n" * 64, "../x"])
     def test_component_names_that_are_refused(self, federation: Any, name: str) -> None:

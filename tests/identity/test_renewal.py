@@ -16,10 +16,10 @@ from collective.core.errors import CollectiveError, Refused
 from collective.identity import (
     ComponentKind,
     Credentials,
+    MemberAuthority,
     RootAuthority,
     TrustStore,
     generate_leaf_key,
-    generate_signing_key,
     is_due,
     load_certificate,
     load_trust_anchor,
@@ -161,7 +161,9 @@ def test_only_what_the_root_signed_for_the_same_key_is_taken(home: Path, federat
     later = federation.root.renewed(federation.now + 3 * YEAR)
     stranger = RootAuthority.create("collective.local", federation.now + 3 * YEAR)
     bob = later.sign_again(federation.members["bob"].certificate, federation.now)
-    other_key = later.sign_member("alice.collective.local", generate_signing_key().public_key(), federation.now)
+    other_key = later.sign_member(
+        "alice.collective.local", MemberAuthority.create_request("alice.collective.local")[1], federation.now
+    )
     for root, ca in ((stranger.certificate, None), (None, bob), (None, other_key), (bob, None)):
         with pytest.raises(Refused):
             take_authorities(home, der(root) if root else b"", der(ca) if ca else b"")

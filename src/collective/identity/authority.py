@@ -84,13 +84,15 @@ class RootAuthority:
     def federation_domain(self) -> str:
         return read_text_extension(self.certificate, OID_FEDERATION_DOMAIN)
 
-    def sign_member(
-        self, member: str, request: x509.CertificateSigningRequest | Ed25519PublicKey, now: float
-    ) -> x509.Certificate:
+    def sign_member(self, member: str, request: x509.CertificateSigningRequest, now: float) -> x509.Certificate:
         """A member CA for the key of a request, whatever subject the request names. Raises: Refused."""
         domain = validate_domain(member)
         check_member_domain(domain, self.federation_domain, ())
-        return self._member_certificate(domain, _requested_key(request), now, _begin(self.certificate))
+        if not request.is_signature_valid:
+            raise Refused("the certificate request is not signed by its own key")
+        if not isinstance(key := request.public_key(), Ed25519PublicKey):
+            raise Refused("a member CA has an Ed25519 key", "make the request with: openssl genpkey -algorithm ed25519")
+        return self._member_certificate(domain, key, now, _begin(self.certificate))
 
     def is_due(self, now: float) -> bool:
         """Whether the root's certificate is to be signed again: half of its time is over, or it has not begun."""
@@ -174,17 +176,6 @@ class MemberAuthority:
     def issue_signing(self, public_key: Ed25519PublicKey, now: float) -> x509.Certificate:
         """The certificate of the key that signs this member's feeds; it lives as long as the CA."""
         return self.issue(ComponentKind.SIGNING, "coord", public_key, now, math.inf)
-
-
-def _requested_key(request: x509.CertificateSigningRequest | Ed25519PublicKey) -> Ed25519PublicKey:
-    if isinstance(request, Ed25519PublicKey):
-        return request
-    if not request.is_signature_valid:
-        raise Refused("the certificate request is not signed by its own key")
-    public_key = request.public_key()
-    if not isinstance(public_key, Ed25519PublicKey):
-        raise Refused("a member CA has an Ed25519 key", "make the request with: openssl genpkey -algorithm ed25519")
-    return public_key
 
 
 def _begin(certificate: x509.Certificate) -> float:
