@@ -12,7 +12,6 @@ import threading
 from collections.abc import Container, Iterable
 
 from collective.catalog.feeds.writer import FeedWriter
-from collective.core.layout import ids_in_page
 from collective.wire import feed_pb2
 
 VERSIONS_AT_ONCE = 64  # films have thousands of chunks each
@@ -55,8 +54,7 @@ class ChunkOrigins:
             for number, store_id, version_id, layout, is_here in rows:
                 self._last = number, store_id, version_id
                 if is_here:
-                    for page in self._writer.reader.pages_of(feed_pb2.Layout.FromString(layout)):
-                        self._add(store_id, ids_in_page(page))
+                    self._add(store_id, self._writer.reader.chunk_ids(feed_pb2.Layout.FromString(layout)))
             return len(rows) == VERSIONS_AT_ONCE
 
     def note(self, store_id: bytes, chunk_ids: Iterable[bytes]) -> None:

@@ -9,7 +9,6 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.models import HeldHere, MissingCopy
 from collective.catalog.state.stores import SNAPSHOT_COPIES
 from collective.core.errors import NotFound
-from collective.core.layout import decode_page
 from collective.core.spool import Spool
 from collective.wire import feed_pb2
 
@@ -352,10 +351,8 @@ def versions_with_chunks(writer: FeedWriter, chunk_ids: set[bytes]) -> dict[byte
     with writer.database.each(query, writer.own_domain) as rows:
         versions = Spool(writer.database.path.parent, rows)  # an open query would keep the write-ahead log growing
     for store_id, version_id, layout in versions:
-        for page in writer.reader.pages_of(feed_pb2.Layout.FromString(layout)):
-            for chunk in decode_page(page):
-                if chunk.id in found:
-                    found[chunk.id].add((store_id, version_id))
+        for id_ in found.keys() & writer.reader.chunk_ids(feed_pb2.Layout.FromString(layout)):
+            found[id_].add((store_id, version_id))
     return found
 
 

@@ -9,6 +9,8 @@ from __future__ import annotations
 import asyncio
 import math
 
+from collective.core.tasks import is_set_within
+
 STEPS_SECONDS = (4.0, 2.0, 1.0)
 IDLE_SECONDS = 4.0  # the longest pause of work that looks more often while there is something to do
 LATE_SECONDS = 0.001  # uvloop counts in milliseconds: a timer that ended just before its moment would end twice
@@ -46,9 +48,6 @@ class Pauses:
         last look and this call must not need another look: there is no `await` between them."""
         if idle:
             self._ended.clear()
-            try:
-                async with asyncio.timeout(up_to(IDLE_SECONDS)):
-                    await self._ended.wait()
-            except TimeoutError:
+            if not await is_set_within(self._ended, up_to(IDLE_SECONDS)):
                 return
         await sleep_about(seconds)

@@ -9,8 +9,7 @@ Everything here is arithmetic and packing; hashing and encrypting live in `chunk
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator, Sequence
-from contextlib import suppress
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from collective.core.errors import Corrupt
@@ -114,32 +113,30 @@ def is_chunk_list(page: bytes) -> bool:
 
 def decode_page(page: bytes) -> tuple[ChunkReference, ...]:
     """The chunks of a public page. Raises: Corrupt."""
-    if not is_chunk_list(page):
-        raise Corrupt("a page of chunk ids has an unknown form, or is too long")
-    return tuple(
-        ChunkReference(None if id_ == _HOLE_ID else id_, size_bytes)
-        for id_, size_bytes in _PAGE_ROW.iter_unpack(page[1:])
-    )
+    return tuple(ChunkReference(None if id_ == _HOLE_ID else id_, size_bytes) for id_, size_bytes in _rows(page))
 
 
 def ids_in_page(page: bytes) -> list[bytes]:
     """The ids of its chunks, without holes; a quarter of the time of `decode_page`. Raises: Corrupt."""
+    return [id_ for id_, _ in _rows(page) if id_ != _HOLE_ID]
+
+
+def _rows(page: bytes) -> Iterator[tuple[bytes, int]]:
     if not is_chunk_list(page):
         raise Corrupt("a page of chunk ids has an unknown form, or is too long")
-    return [id_ for id_, _ in _PAGE_ROW.iter_unpack(memoryview(page)[1:]) if id_ != _HOLE_ID]
+    return _PAGE_ROW.iter_unpack(memoryview(page)[1:])
 
 
 def bytes_beyond(pages: Sequence[bytes], earlier: Sequence[bytes]) -> int:
     """The encrypted bytes of the chunks on these public pages that are not on earlier ones. A broken page has none: it
     must not keep its file from being changed."""
-    there, new = dict(_chunks_on(earlier)), dict(_chunks_on(pages))
+    there, new = chunks_on(earlier), chunks_on(pages)
     return sum(encrypted_size(size_bytes) for id_, size_bytes in new.items() if id_ not in there)
 
 
-def _chunks_on(pages: Sequence[bytes]) -> Iterator[tuple[bytes, int]]:
-    for page in pages:
-        with suppress(Corrupt):
-            yield from ((chunk.id, chunk.size_bytes) for chunk in decode_page(page) if chunk.id is not None)
+def chunks_on(pages: Iterable[bytes]) -> dict[bytes, int]:
+    """The plain sizes of the chunks on public pages, by id. A broken page has none."""
+    return {id_: size for page in filter(is_chunk_list, pages) for id_, size in _rows(page) if id_ != _HOLE_ID}
 
 
 @dataclass(frozen=True)

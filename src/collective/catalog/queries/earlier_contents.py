@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from collective.catalog.models import DataStore
 from collective.catalog.queries.reader import Reader
-from collective.core.layout import decode_page
+from collective.core.layout import chunks_on
 from collective.core.sizes import KIB
 from collective.core.spool import Spool
 from collective.wire import feed_pb2
@@ -132,10 +132,9 @@ class _ChunkLists:
 
     def names(self, version: bytes) -> tuple[bytes, ...]:
         """Hashes of its lists: equal when the chunks are."""
-        row = self._reader.database.row(
-            "SELECT layout FROM versions WHERE feed_id = ? AND version_id = ?", self._store.feed_id, version
-        )
-        return tuple(feed_pb2.Layout.FromString(row[0]).pages) if row is not None else ()
+        query = "SELECT layout FROM versions WHERE feed_id = ? AND version_id = ?"
+        layout = self._reader.database.value(query, self._store.feed_id, version)
+        return tuple(feed_pb2.Layout.FromString(layout or b"").pages)
 
     def file(self, inode: int) -> tuple[int, bytes]:
         """(inode, present version or b"") of the file that an earlier content belongs to. Programs that save by
@@ -156,11 +155,7 @@ class _ChunkLists:
 
     def add_chunks(self, version: bytes, seen: set[bytes]) -> int:
         """Add a version's chunks to `seen`; the plain bytes of those that are new."""
-        new = 0
-        for name in self.names(version) if version else ():
-            page = self._reader.page(name)
-            for chunk in decode_page(page) if page is not None else ():
-                if chunk.id is not None and chunk.id not in seen:
-                    seen.add(chunk.id)
-                    new += chunk.size_bytes
-        return new
+        chunks = chunks_on(self._reader.pages(self.names(version)).values())
+        new = set(chunks) - seen
+        seen |= new
+        return sum(chunks[id_] for id_ in new)

@@ -10,6 +10,7 @@ import stat
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import lru_cache
+from itertools import chain
 from pathlib import Path
 from typing import NamedTuple, Self
 
@@ -28,7 +29,7 @@ from collective.catalog.tree.namespace import free_prefix
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import FederatedAddress, parse_address
 from collective.core.errors import Corrupt, NotFound
-from collective.core.layout import AES_GCM, is_chunk_list
+from collective.core.layout import AES_GCM, ids_in_page, is_chunk_list
 from collective.identity.certificates import OID_FEDERATION_DOMAIN, read_text_extension
 from collective.wire import feed_pb2, submit_pb2
 
@@ -496,6 +497,10 @@ class Reader:
         """The pages that list a version's chunks, in order, as far as they are here. Its owner may have named any
         page: one that is no list counts as missing."""
         return (page for name in layout.pages if (page := self.page(name)) and is_chunk_list(page))
+
+    def chunk_ids(self, layout: feed_pb2.Layout) -> Iterator[bytes]:
+        """The chunks that `pages_of` list, without holes."""
+        return chain.from_iterable(map(ids_in_page, self.pages_of(layout)))
 
     def pages(self, names: Sequence[bytes]) -> dict[bytes, bytes]:
         """Pages by their names, as far as they are here."""

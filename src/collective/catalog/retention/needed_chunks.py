@@ -157,8 +157,7 @@ class _Search:
 
     def left_of(self, layout: feed_pb2.Layout) -> list[bytes]:
         """Those of its chunks that lie here and were not found to be needed."""
-        lists = map(ids_in_page, self._writer.reader.pages_of(layout))
-        return [id_ for ids in lists for id_ in ids if self._chunks.size_of(id_) is not None]
+        return [id_ for id_ in self._writer.reader.chunk_ids(layout) if self._chunks.size_of(id_) is not None]
 
     def _keep(
         self, store_id: bytes, layout: feed_pb2.Layout, *, must_be_here: bool = False, needs_chunks: bool = True

@@ -140,8 +140,7 @@ def keep_chunks(writer: FeedWriter, chunks: Chunks, versions: Iterable[tuple[byt
 
 def chunks_of(writer: FeedWriter, versions: Iterable[tuple[bytes, bytes]]) -> set[bytes]:
     """The chunks that these versions (store, version) list."""
-    layouts = (writer.reader.committed_layout(*version) for version in versions)
-    return {id_ for layout in layouts for page in writer.reader.pages_of(layout) for id_ in ids_in_page(page)}
+    return {id_ for version in versions for id_ in writer.reader.chunk_ids(writer.reader.committed_layout(*version))}
 
 
 def note_long_uploads(writer: FeedWriter, ends_milliseconds: Iterable[int], now_wall: float) -> None:
