@@ -10,7 +10,7 @@ import stat
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import replace
 from functools import lru_cache
-from itertools import chain
+from itertools import chain, takewhile
 from pathlib import Path
 from typing import NamedTuple, Self
 
@@ -30,6 +30,7 @@ from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import FederatedAddress, parse_address
 from collective.core.errors import Corrupt, NotFound
 from collective.core.layout import AES_GCM, ids_in_page, is_chunk_list
+from collective.core.sizes import by_size
 from collective.identity.certificates import OID_FEDERATION_DOMAIN, read_text_extension
 from collective.wire import feed_pb2, submit_pb2
 
@@ -388,8 +389,6 @@ class Reader:
         self, feed_id: bytes, seq: int, *, max_bytes: int = 1 << 20, max_entries: int = 1024
     ) -> list[bytes]:
         """Entries past `seq`, verbatim, at least one when there is any. Raises: Corrupt (a stored one is broken)."""
-        entries: list[bytes] = []
-        total = 0
         with self.database.each(
             "SELECT e.seq, e.hash, e.entry FROM entries e JOIN feeds f ON f.id = e.feed WHERE f.feed_id = ?"
             " AND e.seq > ? ORDER BY e.seq LIMIT ?",
@@ -397,15 +396,10 @@ class Reader:
             seq,
             max_entries,
         ) as rows:
-            for number, digest, entry in rows:
-                if entries and total + len(entry) > max_bytes:
-                    break
-                if not _is_intact(entry, digest):
-                    if entries:
-                        break
-                    raise Corrupt(f"the stored entry {number} of feed {feed_id.hex()[:12]} has a broken hash")
-                entries.append(entry)
-                total += len(entry)
+            batch = next(by_size(rows, lambda row: len(row[2]), max_bytes), [])
+        entries = [row[2] for row in takewhile(lambda row: _is_intact(row[2], row[1]), batch)]
+        if batch and not entries:
+            raise Corrupt(f"the stored entry {batch[0][0]} of feed {feed_id.hex()[:12]} has a broken hash")
         return entries
 
     def feeds_for(self, member_domain: str, now: float) -> set[bytes]:

@@ -9,7 +9,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from collective.catalog.feeds.writer import FeedWriter
-from collective.core.sizes import MIB
+from collective.core.sizes import MIB, by_size
 
 MAX_BATCH_BYTES = MIB  # beside one entry, which may be as large
 MAX_BATCH_ENTRIES = 256
@@ -40,14 +40,8 @@ def superseded_entries(writer: FeedWriter) -> list[SupersededEntries]:
         if owner in ("", writer.own_domain):
             continue
         query = "SELECT hash, entry FROM abandoned WHERE feed_id = ? AND handed_epoch < ? ORDER BY epoch_number, seq"
-        batch: list[tuple[bytes, bytes]] = []
-        size_bytes = 0
         with writer.database.each(f"{query} LIMIT ?", feed_id, epoch, MAX_BATCH_ENTRIES) as rows:
-            for hash_, raw in rows:
-                size_bytes += len(raw)
-                if batch and size_bytes > MAX_BATCH_BYTES:
-                    break
-                batch.append((hash_, raw))
+            batch = next(by_size(rows, lambda row: len(row[1]), MAX_BATCH_BYTES))
         hashes, entries = zip(*batch, strict=True)
         found.append(SupersededEntries(owner, feed_id, epoch, hashes, entries))
     return found
