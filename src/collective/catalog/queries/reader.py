@@ -513,12 +513,7 @@ class Reader:
     def holders(self, store_id: bytes, version_id: bytes) -> list[str]:
         """Who holds a version: placed there, and stated; its writer by the entry, or by having it queued here; this
         home also where it keeps a copy that is not placed here."""
-        found = self.database.column(
-            "SELECT c.domain FROM copies c JOIN members m ON m.domain = c.domain AND NOT m.removed"
-            " WHERE c.feed_id = ? AND c.version_id = ? AND c.held ORDER BY c.rank",
-            store_id,
-            version_id,
-        )
+        found = self._placed_holders(store_id, [version_id]).get(version_id, [])
         kept = "SELECT 1 FROM held WHERE feed_id = ? AND version_id = ?"
         if self.own_domain not in found and self.database.has(kept, store_id, version_id):
             found.append(self.own_domain)
@@ -528,26 +523,24 @@ class Reader:
 
     def held_by_two(self, store_id: bytes, version_ids: Sequence[bytes]) -> set[bytes]:
         """Those versions that two members or more hold as it was placed and stated."""
-        rows = self.database.rows(
-            "SELECT c.version_id FROM copies c JOIN members m ON m.domain = c.domain AND NOT m.removed"
-            f" WHERE c.feed_id = ? AND c.held AND c.version_id IN ({_marks(version_ids)})"
-            " GROUP BY c.version_id HAVING count(*) > 1",
-            store_id,
-            *version_ids,
-        )
-        return {version_id for (version_id,) in rows}
+        return {id_ for id_, holders in self._placed_holders(store_id, version_ids).items() if len(holders) > 1}
 
     def first_holders(self, store_id: bytes, version_ids: Sequence[bytes]) -> dict[bytes, str]:
         """The member to ask for each of these versions: this home where it holds it, else the first that does."""
-        rows = self.database.rows(
+        own, found = self.own_domain, self._placed_holders(store_id, version_ids)
+        return {id_: own if own in holders else holders[0] for id_, holders in found.items()}
+
+    def _placed_holders(self, store_id: bytes, version_ids: Sequence[bytes]) -> dict[bytes, list[str]]:
+        """By version, the members on whom it is placed and that hold it, in order."""
+        found: dict[bytes, list[str]] = {}
+        for version_id, domain in self.database.rows(
             "SELECT c.version_id, c.domain FROM copies c JOIN members m ON m.domain = c.domain AND NOT m.removed"
-            f" WHERE c.feed_id = ? AND c.held AND c.version_id IN ({_marks(version_ids)})"
-            " ORDER BY c.domain = ?, c.rank DESC",
+            f" WHERE c.feed_id = ? AND c.held AND c.version_id IN ({_marks(version_ids)}) ORDER BY c.rank",
             store_id,
             *version_ids,
-            self.own_domain,
-        )
-        return dict(rows)  # the last one counts
+        ):
+            found.setdefault(version_id, []).append(domain)
+        return found
 
     def partial_holders(self, store_id: bytes, version_id: bytes) -> list[str]:
         """Members to ask last: the writer while it lacks a part, who holds what is not placed there any more, and who
