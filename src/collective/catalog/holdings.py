@@ -20,7 +20,7 @@ ANY_NUMBER = 1 << 30  # of copies
 FIRST_HOSTS = 2  # at least, that state at once how far they have a feed
 
 # a version that a file has, or had and can have again; hosts cannot see that and count every one not released
-_LIVE = (
+LIVE = (
     "(EXISTS (SELECT 1 FROM inodes i WHERE i.version_id = v.version_id AND i.store = f.tree)"
     " OR EXISTS (SELECT 1 FROM history y WHERE y.version_id = v.version_id AND y.store = f.tree)"
     " OR EXISTS (SELECT 1 FROM snapshots s WHERE s.feed = f.id"
@@ -244,7 +244,7 @@ _HELD_BY_OTHERS = (
 )
 _TO_FETCH = (
     f"FROM {_LOST_HERE} CROSS JOIN datastores d ON d.feed_id = v.feed_id CROSS JOIN feeds f ON f.feed_id = v.feed_id"
-    f" WHERE (v.writer = ?1 OR d.owner = ?1 AND NOT ({_LIVE} AND EXISTS ({_HELD_BY_OTHERS} AND c.domain = v.writer)))"
+    f" WHERE (v.writer = ?1 OR d.owner = ?1 AND NOT ({LIVE} AND EXISTS ({_HELD_BY_OTHERS} AND c.domain = v.writer)))"
 )
 
 
@@ -287,7 +287,7 @@ _TO_SEND = (
     " CROSS JOIN versions v USING (feed_id, version_id) CROSS JOIN datastores d USING (feed_id)"
     f" CROSS JOIN feeds f USING (feed_id) WHERE m.domain = ?2 AND ({STATED_HERE} OR d.owner = ?1 AND NOT {PLACED_HERE}"
     " AND EXISTS (SELECT 1 FROM copies c WHERE c.feed_id = v.feed_id AND c.version_id = v.version_id"
-    f" AND c.domain NOT IN (?1, ?2) AND c.held)) AND (d.owner <> ?1 AND f.opened_seq < v.seq OR {_LIVE})"
+    f" AND c.domain NOT IN (?1, ?2) AND c.held)) AND (d.owner <> ?1 AND f.opened_seq < v.seq OR {LIVE})"
     " AND ?1 IN (d.owner, v.writer) AND (d.owner = ?1 OR m.domain = d.owner)"
 )
 
@@ -393,7 +393,7 @@ def versions_off_target(
         f" AND ({too_few} OR placed > 1 + (SELECT writer <> ?6 FROM versions WHERE feed_id = ?1"
         " AND version_id = p.version_id)) AND EXISTS (SELECT 1 FROM versions v CROSS JOIN feeds f"
         " ON f.feed_id = v.feed_id WHERE v.feed_id = ?1 AND v.version_id = p.version_id AND NOT v.released"
-        f" AND {_LIVE}) ORDER BY p.version_id LIMIT ?4",
+        f" AND {LIVE}) ORDER BY p.version_id LIMIT ?4",
         store_id,
         after,
         min(replicas, members),
@@ -457,7 +457,7 @@ def held_here(writer: FeedWriter) -> list[HeldHere]:
         " WHERE o.feed_id = c.feed_id AND o.version_id = c.version_id AND o.domain <> ?1 AND o.held) AS alone"
         " FROM copies c WHERE c.domain = ?1 AND c.held AND NOT c.released) c"
         " CROSS JOIN versions v USING (feed_id, version_id) CROSS JOIN feeds f USING (feed_id)"
-        f" WHERE f.opened_seq = 0 OR {_LIVE} GROUP BY v.feed_id",
+        f" WHERE f.opened_seq = 0 OR {LIVE} GROUP BY v.feed_id",
         writer.own_domain,
     )
     held = []

@@ -16,6 +16,7 @@ from dataclasses import dataclass
 
 from collective.catalog.entries.entry import MAX_SEQ
 from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.holdings import LIVE
 from collective.catalog.models import DataStore
 from collective.catalog.queries.past_tree import inodes_at
 from collective.catalog.retention.conditions import rollback_waits_for
@@ -267,12 +268,7 @@ def _release(
 
 # ---------------------------------------------------------------- what nothing names
 
-_UNNAMED = (
-    "NOT v.released AND NOT EXISTS (SELECT 1 FROM inodes i WHERE i.version_id = v.version_id AND i.store = ?2)"
-    " AND NOT EXISTS (SELECT 1 FROM history h WHERE h.version_id = v.version_id AND h.store = ?2)"
-    " AND NOT EXISTS (SELECT 1 FROM snapshots s JOIN feeds f ON f.id = s.feed WHERE f.feed_id = ?1"
-    " AND v.version_id IN (s.public_version, s.sealed_version))"
-)
+_UNNAMED = f"NOT v.released AND NOT (SELECT {LIVE} FROM feeds f WHERE f.feed_id = v.feed_id)"
 
 
 def unnamed(writer: FeedWriter, store_id: bytes) -> Iterator[list[bytes]]:
@@ -280,12 +276,10 @@ def unnamed(writer: FeedWriter, store_id: bytes) -> Iterator[list[bytes]]:
     portion at each step: not for event loops. What is found is judged again where it is released."""
     after = b""
     while True:
-        store = writer.reader.store(store_id)
         rows = writer.database.rows(
-            f"SELECT v.version_id, v.seq <= ?4 AND {_UNNAMED} FROM versions v WHERE v.feed_id = ?1"
-            " AND v.version_id > ?3 ORDER BY v.version_id LIMIT ?5",
+            f"SELECT v.version_id, v.seq <= ?3 AND {_UNNAMED} FROM versions v WHERE v.feed_id = ?1"
+            " AND v.version_id > ?2 ORDER BY v.version_id LIMIT ?4",
             store_id,
-            store.store_number,
             after,
             seq_of_age(writer.reader, store_id, DAY_SECONDS),
             SCANNED_AT_ONCE,
@@ -306,11 +300,10 @@ def release_unnamed(writer: FeedWriter, store_id: bytes, versions: Sequence[byte
 def unnamed_missing_at(writer: FeedWriter, store: DataStore, member: str) -> list[bytes]:
     """Versions that nothing names and that never reached a member. Reads all that it lacks: not for event loops."""
     return writer.database.column(
-        "SELECT version_id FROM missing_copies m CROSS JOIN versions v USING (feed_id, version_id) WHERE m.domain = ?3"
-        f" AND m.feed_id = ?1 AND v.writer <> ?3 AND {_UNNAMED} AND NOT EXISTS (SELECT 1 FROM stated_copies c"
-        " WHERE c.feed_id = ?1 AND c.domain = ?3 AND c.version_id = v.version_id AND c.held)",
+        "SELECT version_id FROM missing_copies m CROSS JOIN versions v USING (feed_id, version_id) WHERE m.domain = ?2"
+        f" AND m.feed_id = ?1 AND v.writer <> ?2 AND {_UNNAMED} AND NOT EXISTS (SELECT 1 FROM stated_copies c"
+        " WHERE c.feed_id = ?1 AND c.domain = ?2 AND c.version_id = v.version_id AND c.held)",
         store.feed_id,
-        store.store_number,
         member,
     )
 
@@ -332,6 +325,5 @@ def _still_unnamed(writer: FeedWriter, store_id: bytes, versions: Sequence[bytes
     """None of them while the DataStore waits for something. Inside a change."""
     if waits_for(writer, store_id):
         return []
-    tree = writer.reader.store(store_id).store_number
-    query = f"SELECT 1 FROM versions v WHERE v.feed_id = ?1 AND v.version_id = ?3 AND {_UNNAMED}"
-    return [version for version in versions if writer.database.has(query, store_id, tree, version)]
+    query = f"SELECT 1 FROM versions v WHERE v.feed_id = ?1 AND v.version_id = ?2 AND {_UNNAMED}"
+    return [version for version in versions if writer.database.has(query, store_id, version)]
