@@ -10,7 +10,6 @@ being written, or of a change that was refused) are named by nothing from the be
 from __future__ import annotations
 
 import json
-from collections import deque
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
@@ -139,20 +138,16 @@ def _is_among_newest(writer: FeedWriter, tree: int, inode: int, change: int, new
     return row is not None and row[0] < newest
 
 
-def inodes_below(writer: FeedWriter, store: DataStore, path: bytes) -> Iterator[list[int]]:
-    """Whatever stands or stood at a path of a DataStore (b"": its top) and below, in portions. Not for event loops."""
-    seen = inodes_at(writer.reader, store, filter(None, path.split(b"/")))
-    waiting = deque(sorted(seen))
-    while waiting:
-        part = [waiting.popleft() for _ in range(min(AT_ONCE, len(waiting)))]
-        yield part
-        for parent in part:
-            for table in ("links", "gone"):
-                query = f"SELECT inode FROM {table} WHERE store = ? AND parent = ?"
-                for (inode,) in writer.database.rows(query, store.store_number, parent):
-                    if inode not in seen:
-                        seen.add(inode)
-                        waiting.append(inode)
+def inodes_below(writer: FeedWriter, store: DataStore, path: bytes) -> list[int]:
+    """Whatever stands or stood at a path of a DataStore (b"": its top) and below. Not for event loops."""
+    return writer.database.column(
+        "WITH RECURSIVE below(n) AS (SELECT value FROM json_each(?2)"
+        " UNION SELECT inode FROM below CROSS JOIN links ON store = ?1 AND parent = n"
+        " UNION SELECT inode FROM below CROSS JOIN gone INDEXED BY gone_by_name ON store = ?1 AND parent = n)"
+        " SELECT n FROM below",
+        store.store_number,
+        json.dumps(sorted(inodes_at(writer.reader, store, filter(None, path.split(b"/"))))),
+    )
 
 
 def would_end(writer: FeedWriter, store: DataStore, inodes: Sequence[int] | None, *, removed_only: bool) -> GivenUp:

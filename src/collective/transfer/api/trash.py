@@ -76,8 +76,7 @@ class TrashService:
         earlier contents of files that still stand. What ended after the entry `last_seq` stays."""
         writer, store_id, inodes = self.catalog.writer, store.feed_id, None
         if folder:
-            below = release.inodes_below(writer, store, folder)
-            inodes = await asyncio.to_thread(lambda: [inode for part in below for inode in part])
+            inodes = await asyncio.to_thread(release.inodes_below, writer, store, folder)
         if dry_run:
             return await asyncio.to_thread(release.would_end, writer, store, inodes, removed_only=removed_only)
         if inodes is None:
