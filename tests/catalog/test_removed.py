@@ -402,7 +402,9 @@ def test_the_past_never_has_a_later_content(federation: TestFederation, alice: C
     federation.clock.advance(HOUR)
     put(alice, path, b"ruined")
     listed = past.resolve(path)
-    release.release_inodes(alice.writer, listed.store_id or b"", [listed.number], removed_only=False)
+    release.release_ended(
+        alice.writer, listed.store_id or b"", release.Rule(release.ALL_OF_THEM, inodes=[listed.number]), 0
+    )
     with pytest.raises(NotFound):
         past.content(listed)
 

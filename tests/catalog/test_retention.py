@@ -31,11 +31,11 @@ MONTH = Rule(30 * DAY_SECONDS)
 ACTOR = "client@alice.media.collective"
 
 
-def give_up(catalog: Catalog, store_id: bytes, rule: Rule, *, removed_only: bool = False) -> GivenUp:
+def give_up(catalog: Catalog, store_id: bytes, rule: Rule) -> GivenUp:
     """All portions."""
     total, after = GivenUp(), 0
     while True:
-        portion = release.release_ended(catalog.writer, store_id, rule, after, removed_only=removed_only)
+        portion = release.release_ended(catalog.writer, store_id, rule, after)
         total += portion
         after = portion.looked_up_to
         if not after:
@@ -132,7 +132,7 @@ def test_only_removed_files_when_that_is_asked_for(federation: TestFederation, s
         put(alice, path, b"one")
         put(alice, path, b"two")
     remove(alice, b"/media/goes")
-    assert give_up(alice, store, Rule(release.ALL_OF_THEM), removed_only=True).contents == 2
+    assert give_up(alice, store, Rule(release.ALL_OF_THEM, removed_only=True)).contents == 2
     assert len(versions.list_versions(alice.writer, b"/media/stays")) == 2
 
 
@@ -278,9 +278,7 @@ def test_emptying_the_trash_keeps_versions_that_were_replaced_by_a_rename(
 
     def empty() -> tuple[int, int]:
         announced = release.would_end(alice.writer, alice.reader.store(store), inodes, removed_only=True).contents
-        if inodes:
-            return announced, release.release_inodes(alice.writer, store, inodes, removed_only=True).contents
-        return announced, give_up(alice, store, Rule(release.ALL_OF_THEM), removed_only=True).contents
+        return announced, give_up(alice, store, Rule(release.ALL_OF_THEM, removed_only=True, inodes=inodes)).contents
 
     assert list_removed(alice.writer, b"/media", "") == []
     assert empty() == (0, 0)
@@ -337,7 +335,7 @@ def test_giving_up_one_file_does_not_read_the_history_of_others(federation: Test
     def cost(count: int) -> int:
         inode = add_history(alice, store, count, "many files")
         with alice.database.change():
-            return steps(alice, lambda: release.release_inodes(alice.writer, store, [inode], removed_only=False))
+            return steps(alice, lambda: give_up(alice, store, Rule(release.ALL_OF_THEM, inodes=[inode])))
 
     few = cost(1)
     assert cost(500) < 2 * few
@@ -380,3 +378,17 @@ def test_chunks_that_are_due_are_found_without_reading_those_that_wait(federatio
     look = partial(due, alice.writer, 0.0, 64, is_full=True)
     assert look() == [rows[0][0]]
     assert steps(alice, look) < len(rows)
+
+
+def test_the_versions_of_one_file_are_given_up_in_portions(
+    federation: TestFederation, store: bytes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """All at once might not fit into an entry."""
+    monkeypatch.setattr(release, "AT_ONCE", 2)
+    alice = federation.catalogs["alice"]
+    for number in range(6):
+        put(alice, b"/media/plan", b"%d" % number)
+        put(alice, b"/media/other", b"%d" % number)
+    before, plan = alice.reader.head(store).seq, alice.reader.tree.resolve(b"/media/plan")
+    assert give_up(alice, store, Rule(release.ALL_OF_THEM, inodes=[plan.number])).contents == 5
+    assert alice.reader.head(store).seq == before + 3

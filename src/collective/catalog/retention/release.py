@@ -50,11 +50,14 @@ _REMOVED_BY = "(SELECT change FROM gone g WHERE g.store = h.store AND g.inode = 
 @dataclass(frozen=True)
 class Rule:
     """How long a DataStore keeps earlier contents. `newest`: so many of a file that stands stay whatever their age.
-    `last_seq`: what ended after this entry stays."""
+    `last_seq`: what ended after this entry stays. `removed_only`: what is not in the trash stays. `inodes`, up to
+    `AT_ONCE`: the contents of all others stay."""
 
     keep_seconds: int
     newest: int = 0
     last_seq: int = MAX_SEQ
+    removed_only: bool = False
+    inodes: Sequence[int] | None = None
 
 
 @dataclass(frozen=True)
@@ -92,21 +95,25 @@ def waits_for(writer: FeedWriter, store_id: bytes) -> list[str]:
 # ---------------------------------------------------------------- what ended
 
 
-def ended(writer: FeedWriter, store: DataStore, rule: Rule, after: int, *, removed_only: bool = False) -> list[Ended]:
-    """The next contents that may go, by the changes that ended them, past `after`. Within the signing transaction."""
+def ended(writer: FeedWriter, store: DataStore, rule: Rule, after: int) -> list[Ended]:
+    """The next `AT_ONCE` contents that may go and one more, by the changes that ended them, past `after`. Within the
+    signing transaction."""
     if rule.keep_seconds == ALL_OF_THEM:
         last = writer.reader.head(store.feed_id).seq
     else:
         last = seq_of_age(writer.reader, store.feed_id, rule.keep_seconds)
+    change, among = "replaced_change", "?6 = 'null'"
+    if rule.inodes is not None:  # with + SQLite does not read the history of all others
+        change, among = "+replaced_change", "inode IN (SELECT value FROM json_each(?6))"
     return writer.database.rows(
-        "SELECT inode, replaced_change FROM history h WHERE store = ?1 AND replaced_change > ?2"
-        f" AND replaced_change < ?3 AND (NOT ?4 OR {_IN_TRASH} AND {_REMOVED_BY} < ?3)"
-        " ORDER BY replaced_change LIMIT ?5",
+        f"SELECT inode, replaced_change FROM history h WHERE store = ?1 AND {among} AND {change} > ?2"
+        f" AND {change} < ?3 AND (NOT ?4 OR {_IN_TRASH} AND {_REMOVED_BY} < ?3) ORDER BY {change} LIMIT ?5",
         store.store_number,
         after,
         (min(last, rule.last_seq) + 1) * CHANGES_PER_SEQ,
-        removed_only,
-        AT_ONCE,
+        rule.removed_only,
+        AT_ONCE + 1,
+        json.dumps(rule.inodes),
     )
 
 
@@ -169,9 +176,7 @@ def would_end(writer: FeedWriter, store: DataStore, inodes: Sequence[int] | None
 # ---------------------------------------------------------------- giving up
 
 
-def release_ended(
-    writer: FeedWriter, store_id: bytes, rule: Rule | None, after: int, *, removed_only: bool = False
-) -> GivenUp:
+def release_ended(writer: FeedWriter, store_id: bytes, rule: Rule | None, after: int) -> GivenUp:
     """Give up a portion of what ended past the change `after`; nothing when the DataStore waits for something.
 
     `rule` None: the DataStore's own, as it is now. `looked_up_to` 0: that was the last.
@@ -181,34 +186,14 @@ def release_ended(
         if waits_for(writer, store_id):
             return GivenUp()
         rule = rule or Rule(store.limits.keep_seconds, store.limits.keep_versions)
-        found = ended(writer, store, rule, after, removed_only=removed_only)
+        found = ended(writer, store, rule, after)
         going = [
             (inode, change)
-            for inode, change in found
+            for inode, change in found[:AT_ONCE]
             if not rule.newest or not _is_among_newest(writer, store.store_number, inode, change, rule.newest)
         ]
         given_up = give_up(writer, store, going)
-        return given_up + GivenUp(looked_up_to=found[-1][1] if len(found) == AT_ONCE else 0)
-
-
-def release_inodes(
-    writer: FeedWriter, store_id: bytes, inodes: Sequence[int], last_seq: int = MAX_SEQ, *, removed_only: bool
-) -> GivenUp:
-    """Give up all earlier contents of up to `AT_ONCE` inodes that ended by an entry, whatever their age."""
-    with writer.database.change():
-        store = writer.reader.store(store_id)
-        if waits_for(writer, store_id):
-            return GivenUp()
-        rows = writer.database.rows(
-            "SELECT inode, max(replaced_change) FROM history h WHERE store = ?1"
-            " AND inode IN (SELECT value FROM json_each(?2))"
-            f" AND +replaced_change < ?4 AND (NOT ?3 OR {_IN_TRASH} AND {_REMOVED_BY} < ?4) GROUP BY inode",
-            store.store_number,
-            json.dumps(inodes),
-            removed_only,
-            (last_seq + 1) * CHANGES_PER_SEQ,
-        )
-        return give_up(writer, store, rows)
+        return given_up + GivenUp(looked_up_to=found[AT_ONCE - 1][1] if len(found) > AT_ONCE else 0)
 
 
 def give_up(writer: FeedWriter, store: DataStore, going: Iterable[Ended]) -> GivenUp:

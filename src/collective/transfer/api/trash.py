@@ -79,15 +79,10 @@ class TrashService:
             inodes = await asyncio.to_thread(release.inodes_below, writer, store, folder)
         if dry_run:
             return await asyncio.to_thread(release.would_end, writer, store, inodes, removed_only=removed_only)
-        if inodes is None:
-            rule = release.Rule(release.ALL_OF_THEM, last_seq=last_seq)
-            given_up = await self.deletion.release_portions(store_id, rule, removed_only=removed_only)
-        else:
-            given_up = release.GivenUp()
-            for part in by_count(inodes, release.AT_ONCE):
-                given_up += await self.catalog.change(
-                    release.release_inodes, store_id, part, last_seq, removed_only=removed_only
-                )
+        given_up = release.GivenUp()
+        for part in [None] if inodes is None else by_count(inodes, release.AT_ONCE):
+            rule = release.Rule(release.ALL_OF_THEM, last_seq=last_seq, removed_only=removed_only, inodes=part)
+            given_up += await self.deletion.release_portions(store_id, rule)
         if given_up.size_bytes:
             self.deletion.soon()
         return given_up

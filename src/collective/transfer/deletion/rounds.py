@@ -183,13 +183,11 @@ class Deletion:
             self.soon()
         return total
 
-    async def release_portions(self, store_id: bytes, rule: Rule | None, *, removed_only: bool = False) -> GivenUp:
+    async def release_portions(self, store_id: bytes, rule: Rule | None) -> GivenUp:
         """Give up what ended in an own DataStore by a rule (None: its own), one transaction after the other."""
         total, after = GivenUp(), 0
         while True:
-            given_up = await self.catalog.change(
-                release.release_ended, store_id, rule, after, removed_only=removed_only
-            )
+            given_up = await self.catalog.change(release.release_ended, store_id, rule, after)
             total += given_up
             after = given_up.looked_up_to
             if not after:
