@@ -7,9 +7,10 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
-from support.catalogs import TestFederation, operation_id
+from support.catalogs import TestFederation, operation_id, put
 
-from collective.catalog import Catalog, Reader
+from collective.catalog import Catalog, Reader, datastores, rights
+from collective.catalog.queries.changed_folders import ChangedFolders
 from collective.core.errors import Corrupt
 from collective.core.layout import AES_GCM, CHACHA20_POLY1305
 from collective.wire import feed_pb2
@@ -69,3 +70,21 @@ def test_a_home_is_read_whatever_its_folder_is_called(tmp_path: Path, folder: st
         with closing(Reader.open(alice.database.path, alice.own_domain)) as reader:
             assert list(reader.active_members()) == [alice.own_domain]
     assert [path.name for path in tmp_path.iterdir()] == [folder]
+
+
+def test_media_servers_hear_of_a_folder_that_came_before_its_key(federation: TestFederation) -> None:
+    alice, bob, _ = federation.catalogs["alice"], federation.add("bob"), federation.add("carol")
+    store = datastores.create_datastore(alice.writer, b"/films", 0, 0, {}).feed_id
+    for name in ("bob", "carol"):
+        datastores.grant(alice.writer, b"/films", [feed_pb2.READ], f"{name}@media.collective")
+    federation.sync()
+    folders = ChangedFolders(bob.reader)
+    folders.next()
+    rights.revoke(alice.writer, b"/films", [], "carol@media.collective", now=federation.clock.wall())
+    datastores.maintain(alice.writer, federation.clock.wall())
+    put(alice, b"/films/new/film", b"under the next key")
+    for entry in alice.writer.entries_beyond(store, bob.reader.heads()[store]):
+        bob.receiver.receive(entry)
+    assert folders.next() == []
+    federation.sync()
+    assert [folder.own_path for folder in folders.next()] == [b"/films/new"]

@@ -20,7 +20,7 @@ class ChangedFolder(NamedTuple):
 
 @dataclass
 class _Seen:
-    """A DataStore when it was looked at: its feed's last entry, the last change of a content, its folders' dates."""
+    """A DataStore at one look: the last entry in its tree, the last change of a content, its folders' dates."""
 
     seq: int
     content_change: int = 0
@@ -44,8 +44,8 @@ class ChangedFolders:
             if feed is None or not store.readable:
                 continue
             before = self._seen.get(store.feed_id)
-            if before is None or before.seq != feed.head.seq:
-                now = self._seen[store.feed_id] = self._look(store, feed.head.seq)
+            if before is None or before.seq != feed.opened_seq:
+                now = self._seen[store.feed_id] = self._look(store, feed.opened_seq)
                 if before is not None:
                     shown = self._reader.tree.shown_path(store)
                     changed += [
