@@ -57,9 +57,7 @@ def check_limits(definition: feed_pb2.DataStoreDefinition) -> None:
         raise Refused("old versions cannot be kept for more than a hundred years")
     if definition.keep_versions > MAX_KEEP_VERSIONS:
         raise Refused(f"{definition.keep_versions} versions are too many", f"{MAX_KEEP_VERSIONS} can be kept")
-    for domain, quota_bytes in definition.member_quotas.items():
+    for domain in definition.member_quotas:
         member_identity(domain)  # as it is shown
-        if quota_bytes > MAX_QUOTA_BYTES:
-            raise Refused("a quota beyond all bounds")
-    if definition.quota_bytes > MAX_QUOTA_BYTES:
+    if max([definition.quota_bytes, *definition.member_quotas.values()]) > MAX_QUOTA_BYTES:
         raise Refused("a quota beyond all bounds")

@@ -4,6 +4,7 @@ statements, invites, key backups."""
 from __future__ import annotations
 
 import sqlite3
+from copy import deepcopy
 from functools import lru_cache
 
 from cryptography import x509
@@ -13,12 +14,12 @@ from collective.catalog.entries.entry import member_feed_id
 from collective.catalog.state.copies import apply_statement
 from collective.catalog.state.datastore_claims import claim
 from collective.catalog.state.validation import (
+    RIGHTS,
     check_definition,
     check_grant,
     check_invite,
     check_key_backup,
     check_key_wrap,
-    known_rights,
 )
 from collective.catalog.tree.operations import LATER_VERSION
 from collective.core.address import validate_domain
@@ -207,12 +208,10 @@ def _define(
 
 def _grant(connection: sqlite3.Connection, domain: str, change: feed_pb2.Grant, seq: int) -> str:
     check_grant(change)
-    rights = known_rights(change)
-    if not rights:
+    stored = deepcopy(change)
+    stored.rights[:] = [right for right in change.rights if right in RIGHTS]
+    if not stored.rights:
         return "a grant of rights of a later version"
-    stored = feed_pb2.Grant()
-    stored.CopyFrom(change)
-    stored.rights[:] = rights  # type: ignore[assignment]  # ints of the enum
     connection.execute(
         "INSERT OR REPLACE INTO grants VALUES (?, ?, ?, ?)", (change.id, domain, seq, stored.SerializeToString())
     )

@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 from collective.catalog.limits import check_limits
 from collective.core.address import parse_address, parse_pattern, validate_domain, validate_name
 from collective.core.errors import Refused
-from collective.core.layout import CHUNKS_PER_PAGE, MAX_CHUNK_SIZE_BYTES, VersionLayout
+from collective.core.layout import MAX_CHUNK_SIZE_BYTES, VersionLayout
 from collective.core.sizes import KIB
 from collective.wire import feed_pb2
 
@@ -79,11 +79,6 @@ def check_grant(grant: feed_pb2.Grant) -> None:
     _check_size(grant)
 
 
-def known_rights(grant: feed_pb2.Grant) -> list[int]:
-    """The rights of a grant that this version knows."""
-    return [right for right in grant.rights if right in RIGHTS]
-
-
 def check_key_wrap(wrap: feed_pb2.KeyWrap) -> None:
     """One DataStore key for one member."""
     _check_ids("a DataStore's feed, key or wrapping key", [wrap.feed_id, wrap.key_name, wrap.recipient_key], HASH_BYTES)
@@ -119,8 +114,6 @@ def check_layout(layout: feed_pb2.Layout) -> None:
     _check_ids("a page", [*layout.pages, *layout.key_pages], HASH_BYTES)
     if not 0 < layout.chunk_size_bytes <= MAX_CHUNK_SIZE_BYTES:
         raise Refused(f"chunks of {layout.chunk_size_bytes} bytes are none")
-    if layout.size_bytes > len(layout.pages) * CHUNKS_PER_PAGE * layout.chunk_size_bytes:
-        raise Refused("a version is larger than the chunks that it lists")
     if VersionLayout(layout.size_bytes, layout.chunk_size_bytes).page_count != len(layout.pages):
         raise Refused("a version lists other chunks than its size asks for")
 
