@@ -29,7 +29,7 @@ from collective.catalog.state.validation import check_datastore_path, check_defi
 from collective.catalog.tree.namespace import free_prefix, marked
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import member_identity, parse_pattern
-from collective.core.errors import Conflict, Misconfigured, NotFound, Refused
+from collective.core.errors import Conflict, NotFound, Refused
 from collective.wire import control_pb2, feed_pb2
 
 KEY_BYTES = 32
@@ -303,7 +303,7 @@ def grant_again(writer: FeedWriter, given: Iterable[feed_pb2.Grant], source: byt
 
     `given`: the grants at, above and below that path, as `Reader.grants` shows them. Raises: as `check_nothing_opens`.
     """
-    key = _key_of(writer, store)
+    key = writer.reader.current_key(store)
     grants = [
         feed_pb2.Grant(
             id=os.urandom(16),
@@ -336,14 +336,7 @@ def _encrypted_folder(writer: FeedWriter, path: bytes, rights: list[int]) -> tup
         )
     if not writer.reader.tree.resolve(path, writer.own_domain).is_directory:
         raise Refused(f"{_text(path)} is no folder")
-    return store, encrypt_sub_path(_key_of(writer, store), store.feed_id, path[len(store.path) :].strip(b"/"))
-
-
-def _key_of(writer: FeedWriter, store: DataStore) -> bytes:
-    key = writer.reader.store_key(store.key_name)
-    if key is None:
-        raise Misconfigured("the DataStore's key is missing here")
-    return key
+    return store, encrypt_sub_path(writer.reader.current_key(store), store.feed_id, path[len(store.path) :].strip(b"/"))
 
 
 def maintain(writer: FeedWriter, now: float) -> bool:

@@ -295,9 +295,7 @@ class FeedWriter:
             store = self.reader.store(store_id)
             if store.owner != self.own_domain:
                 raise Refused(f"{store.owner} writes that DataStore's feed")
-            key = self.reader.store_key(store.key_name)
-            if key is None:
-                raise Misconfigured("the DataStore's key is missing here")
+            key = self.reader.current_key(store)
             public = public or feed_pb2.StorePublic()
             secret = feed_pb2.StoreSealed(operations=operations, leases=leases)
             secret.next_number = max(

@@ -28,7 +28,7 @@ from collective.catalog.queries.root_feed import RootFeed, read_root_feed
 from collective.catalog.tree.namespace import free_prefix
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import FederatedAddress, parse_address
-from collective.core.errors import Corrupt, NotFound
+from collective.core.errors import Corrupt, Misconfigured, NotFound
 from collective.core.layout import AES_GCM, ids_in_page, is_chunk_list
 from collective.core.sizes import by_size
 from collective.identity.certificates import OID_FEDERATION_DOMAIN, read_text_extension
@@ -325,6 +325,12 @@ class Reader:
     def store_key(self, key_name: bytes) -> bytes | None:
         """A DataStore key by its name, None when this home does not hold it."""
         return self.database.value("SELECT key FROM keys WHERE name = ?", key_name)
+
+    def current_key(self, store: DataStore) -> bytes:
+        """The key for what is written into a DataStore now. Raises: Misconfigured."""
+        if (key := self.store_key(store.key_name)) is None:
+            raise Misconfigured("the DataStore's key is missing here")
+        return key
 
     # ------------------------------------------------------------ feeds
 
