@@ -16,8 +16,8 @@ from typing import TYPE_CHECKING, Any
 from simulation.homes import Home, Life
 from simulation.street import Killed, Street
 
-from collective.catalog import FolderHeadKeeper, datastores
-from collective.catalog.entries.entry import build_entry, position_of
+from collective.catalog import FolderHeadKeeper, datastores, position_in
+from collective.catalog.entries.entry import build_entry
 from collective.catalog.feeds.writer import FeedWriter
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError
@@ -104,7 +104,7 @@ class Hostile:
             secret_plain=b"",
             store_key=b"",
         )
-        self._push(life, victim, feed, position_of(entry), [entry.raw])
+        self._push(life, victim, feed, position_in(entry.raw), [entry.raw])
         return "an entry of another's feed that it signed itself"
 
     def _too_much(self, life: Life, victim: Home) -> str:

@@ -9,8 +9,8 @@ from dataclasses import dataclass, field
 from cryptography.hazmat.primitives.serialization import Encoding
 from support.catalogs import FEDERATION, TestFederation
 
-from collective.catalog import Catalog
-from collective.catalog.entries.entry import build_entry, parse_entry, position_of
+from collective.catalog import Catalog, position_in
+from collective.catalog.entries.entry import build_entry, parse_entry
 from collective.core.errors import CollectiveError
 from collective.wire import feed_pb2
 
@@ -97,7 +97,7 @@ class Forger:
             secret_plain=encrypted,
             store_key=store_key,
         )
-        self._heads[feed_id] = position_of(entry)
+        self._heads[feed_id] = position_in(entry.raw)
         self.told.append(entry.raw)
         return entry.raw
 

@@ -13,8 +13,8 @@ from collective.catalog.catalog import Catalog, Write
 from collective.catalog.commit.batch import ChooseMembers
 from collective.catalog.commit.outbox import Pending
 from collective.catalog.database.connection import is_upgraded, upgrade_database
-from collective.catalog.entries.chain_rules import Gap
-from collective.catalog.entries.entry import member_feed_id, position_in
+from collective.catalog.entries.chain_rules import Gap, position_in
+from collective.catalog.entries.entry import member_feed_id
 from collective.catalog.entries.head_files import FolderHeadKeeper
 from collective.catalog.feeds.receiver import GoesBack
 from collective.catalog.feeds.rollback_check import is_returning

@@ -14,7 +14,7 @@ from __future__ import annotations
 from enum import Enum
 from typing import NamedTuple
 
-from collective.catalog.entries.entry import ParsedEntry
+from collective.catalog.entries.entry import ParsedEntry, parse_entry
 from collective.core.errors import Conflict, Corrupt, NotFound
 from collective.wire import feed_pb2
 
@@ -77,6 +77,11 @@ class Feed(NamedTuple):
     forked: bool
     dropped_seq: int
     tree: int
+
+
+def position_in(raw: bytes) -> feed_pb2.Position:
+    """The name of an entry as it came. Raises: Corrupt."""
+    return FeedState.after(parse_entry(raw)).position()
 
 
 def judge(head: FeedState, entry: ParsedEntry, epoch_start: feed_pb2.EpochStart | None, standing: bytes | None) -> Step:

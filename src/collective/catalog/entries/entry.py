@@ -213,33 +213,13 @@ def _sub_path_key(store_key: bytes) -> bytes:
     return HKDF(hashes.SHA256(), 32, None, _SUB_PATH_INFO).derive(store_key)
 
 
-def position_in(raw: bytes) -> feed_pb2.Position:
-    """The name of an entry as it came. Raises: Corrupt."""
-    return position_of(parse_entry(raw))
-
-
-def position_of(entry: ParsedEntry) -> feed_pb2.Position:
-    """The entry's name."""
-    return feed_pb2.Position(
-        epoch_number=entry.header.epoch_number,
-        epoch_id=entry.header.epoch_id,
-        seq=entry.header.seq,
-        hash=entry.hash,
-    )
-
-
 def parse_body(kind: str, public_part: bytes) -> Body:
     """The public part of an entry of a feed of that kind (root, member, store); what cannot be decoded says nothing."""
     if kind == "root":
         return decode(feed_pb2.RootBody, public_part)
     if kind == "member":
-        return parse_member_body(public_part)
+        return decode(feed_pb2.MemberBody, public_part)
     return parse_store_public(public_part)
-
-
-def parse_member_body(public_part: bytes) -> feed_pb2.MemberBody:
-    """As `parse_body`."""
-    return decode(feed_pb2.MemberBody, public_part)
 
 
 def parse_store_public(public_part: bytes) -> feed_pb2.StorePublic:

@@ -19,10 +19,10 @@ from collective.catalog.entries.chain_rules import FeedState, check_follows
 from collective.catalog.entries.entry import (
     Body,
     ParsedEntry,
+    decode,
     epoch_start_of,
     parse_body,
     parse_entry,
-    parse_member_body,
     root_feed_id,
     verify_signature,
 )
@@ -82,7 +82,7 @@ class EntryApplier:
         if row is not None:
             return signing_public_key(row[0], authority, domain)
         if first is not None and first.header.seq == 1:
-            for operation in parse_member_body(first.public_part).operations:
+            for operation in decode(feed_pb2.MemberBody, first.public_part).operations:
                 if operation.HasField("signing_key"):
                     return signing_public_key(operation.signing_key.certificate, authority, domain)
         raise NotFound(f"the signing key of {domain} has not arrived yet")

@@ -9,7 +9,7 @@ from __future__ import annotations
 import sqlite3
 from functools import partial
 
-from collective.catalog.entries.entry import decrypt_part, parse_entry, parse_member_body, parse_store_public
+from collective.catalog.entries.entry import decode, decrypt_part, parse_entry, parse_store_public
 from collective.catalog.feeds.applier import EntryApplier
 from collective.catalog.state import shadow_tree
 from collective.catalog.state.attempts import attempt
@@ -60,7 +60,7 @@ def _reread_statements(connection: sqlite3.Connection) -> None:
     for feed, domain in connection.execute("SELECT id, owner FROM feeds WHERE kind = 'member'").fetchall():
         counting: dict[bytes, list[feed_pb2.Holding]] = {}
         for (raw,) in connection.execute("SELECT entry FROM entries WHERE feed = ? ORDER BY seq", (feed,)):
-            for operation in parse_member_body(parse_entry(raw).public_part).operations:
+            for operation in decode(feed_pb2.MemberBody, parse_entry(raw).public_part).operations:
                 if operation.HasField("holding"):
                     stated = counting.setdefault(operation.holding.feed_id, [])
                     if not operation.holding.by_name:
@@ -87,7 +87,7 @@ def _apply_later_operations(applier: EntryApplier, connection: sqlite3.Connectio
     for tree, seq, number, raw, kind, owner in rows:
         entry, reason = parse_entry(raw), LATER_VERSION
         if kind == "member":
-            change = parse_member_body(entry.public_part).operations[number]
+            change = decode(feed_pb2.MemberBody, entry.public_part).operations[number]
             if change.WhichOneof("change") in ("key_backup", "recovery_notice"):
                 reason = attempt(connection, partial(apply_member_operation, connection, owner, change, entry.header))
         elif key := connection.execute("SELECT key FROM keys WHERE name = ?", (entry.header.key_name,)).fetchone():

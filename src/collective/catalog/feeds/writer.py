@@ -18,7 +18,8 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 from cryptography.hazmat.primitives.serialization import Encoding
 from google.protobuf.message import Message
 
-from collective.catalog.entries.entry import MAX_OPERATIONS, Body, build_entry, position_in, position_of
+from collective.catalog.entries.chain_rules import FeedState, position_in
+from collective.catalog.entries.entry import MAX_OPERATIONS, Body, build_entry
 from collective.catalog.entries.head_files import FolderHeadKeeper
 from collective.catalog.feeds import rollback_check
 from collective.catalog.feeds.applier import EntryApplier
@@ -336,8 +337,7 @@ class FeedWriter:
         first = self.entries_after(member_feed, 0, max_entries=1)
         if not first:
             raise Misconfigured("the member feed has no first entry")
-        position = position_in(first[0])
-        return feed_pb2.StoreStart(member_feed_id=member_feed, signing_key_entry=position)
+        return feed_pb2.StoreStart(member_feed_id=member_feed, signing_key_entry=position_in(first[0]))
 
     def _append(
         self,
@@ -374,6 +374,6 @@ class FeedWriter:
                 store_key=store_key,
             )
             self.applier.apply(connection, entry, is_new=True, applied=applied)
-            self._unannounced[feed_id] = position_of(entry)
+            position = self._unannounced[feed_id] = FeedState.after(entry).position()
             self._announced.setdefault(feed_id, 0)
-            return position_of(entry)
+            return position
