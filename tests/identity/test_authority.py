@@ -19,9 +19,9 @@ from collective.identity import (
     MemberAuthority,
     RootAuthority,
     check_member_domain,
+    fingerprint,
     generate_leaf_key,
     generate_signing_key,
-    root_hash,
     save_certificate,
     save_private_key,
 )
@@ -54,7 +54,7 @@ class TestAuthority:
         assert basic.critical
         assert (basic.value.ca, basic.value.path_length) == (True, 1)
         assert federation.root.federation_domain == "collective.local"
-        assert root_hash(root) == root.fingerprint(hashes.SHA256())
+        assert fingerprint(root) == root.fingerprint(hashes.SHA256())
 
     def test_member_ca(self, federation: Any) -> None:
         """Ed25519, as long as the root, signs leaves only, bound to its member's names by critical constraints."""

@@ -129,7 +129,8 @@ class TestTrustStore:
         presented = [federation.members["bob"].certificate]
         assert store.verify(leaf, presented, now=federation.now)
         store.remove_member("bob.collective.local")
-        assert store.is_removed("bob.collective.local")
+        with pytest.raises(Refused, match="was removed"):
+            store.check_may_call("bob.collective.local")
         assert "bob.collective.local" not in store.members()
         with pytest.raises(Refused, match="was removed"):
             store.verify(leaf, presented, now=federation.now)

@@ -15,7 +15,7 @@ from collective.catalog import Catalog
 from collective.core.address import named_member
 from collective.core.observe import Observer
 from collective.core.tasks import finish
-from collective.identity import root_hash
+from collective.identity import fingerprint
 from collective.wire import admission_pb2, feed_pb2
 
 Result = TypeVar("Result")
@@ -52,7 +52,7 @@ class AdmittingHome:
     def new_terms(self, catalog: Catalog, lifetime_seconds: int, max_uses: int = 1) -> admission_pb2.InviteTerms:
         """The terms that every code of this home has; the caller adds what the code is for."""
         return admission_pb2.InviteTerms(
-            root_hash=root_hash(self.root),
+            root_hash=fingerprint(self.root),
             federation_domain=self.federation_domain,
             inviter=catalog.own_domain,
             expires_milliseconds=int((catalog.clock.wall() + lifetime_seconds) * 1000),

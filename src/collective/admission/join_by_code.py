@@ -29,10 +29,10 @@ from collective.identity import (
     ComponentKind,
     TrustStore,
     ensure_private_directory,
+    fingerprint,
     generate_leaf_key,
     load_private_key,
     read_authority,
-    root_hash,
     save_private_key,
     shown_fingerprint,
 )
@@ -106,7 +106,7 @@ def judge_offer(keys: InviteKeys, raw: bytes, chain: Chain, now: float) -> Offer
         root = x509.load_der_x509_certificate(reply.root_certificate)
     except ValueError as error:
         raise Corrupt("the root certificate in the answer cannot be read") from error
-    if root_hash(root) != terms.root_hash:
+    if fingerprint(root) != terms.root_hash:
         raise Refused(OTHER_FEDERATION)
     ahead = now - reply.wall_milliseconds / 1000
     if abs(ahead) > MAX_CLOCK_DIFFERENCE_SECONDS:

@@ -22,8 +22,8 @@ from collective.catalog.key_backups import key_backup
 from collective.core.errors import Corrupt, Misconfigured
 from collective.identity import (
     MemberAuthority,
+    fingerprint,
     load_certificate,
-    root_hash,
     save_certificate,
     save_private_key,
 )
@@ -47,7 +47,7 @@ def backed_up_keys(directory: Path) -> bytes:
     home = open_home_keys(directory)
     return admission_pb2.BackedUpKeys(
         format=FORMAT,
-        root_hash=root_hash(load_certificate(directory / FIRST_ROOT)),
+        root_hash=fingerprint(load_certificate(directory / FIRST_ROOT)),
         member_ca_key=member_authority(directory).key.private_bytes_raw(),
         signing_key=home.keys.signing_key.private_bytes_raw(),
         card_key=home.keys.wrapping_key.private_bytes_raw(),
@@ -110,7 +110,7 @@ def furnish_again(
         member_ca.verify_directly_issued_by(root)
     except (ValueError, TypeError, InvalidSignature) as error:
         raise Corrupt("the certificate of the member's CA is not one of this federation") from error
-    if root_hash(root) != keys.root_hash or member_ca.public_key() != ca_key.public_key():
+    if fingerprint(root) != keys.root_hash or member_ca.public_key() != ca_key.public_key():
         raise Corrupt("the home that answers belongs to another federation than the key backup")
     secrets = MemberSecrets(
         Ed25519PrivateKey.from_private_bytes(keys.signing_key),

@@ -13,7 +13,6 @@ from collective.identity.certificates import (
     fingerprint,
     read_authority,
     read_identity,
-    root_hash,
     shown_fingerprint,
 )
 from collective.identity.credentials import Credentials
@@ -60,7 +59,6 @@ __all__ = [
     "read_identity",
     "read_private",
     "renew_all",
-    "root_hash",
     "save_certificate",
     "save_private_key",
     "shown_fingerprint",

@@ -168,7 +168,7 @@ def read_authority(authority: x509.Certificate, federation_domain: str) -> str:
 
 
 def fingerprint(certificate: x509.Certificate) -> bytes:
-    """SHA-256 of the DER, 32 bytes."""
+    """SHA-256 of the DER, 32 bytes. That of the first root binds invites and key backups to one federation."""
     return certificate.fingerprint(hashes.SHA256())
 
 
@@ -176,8 +176,3 @@ def shown_fingerprint(certificate: x509.Certificate) -> str:
     """The first half of the fingerprint, for two people to compare."""
     digits = fingerprint(certificate).hex().upper()
     return ":".join(digits[at : at + 4] for at in range(0, 32, 4))
-
-
-def root_hash(certificate: x509.Certificate) -> bytes:
-    """H(root): SHA-256 of the root certificate's DER; what binds a join to one federation."""
-    return fingerprint(certificate)

@@ -138,14 +138,9 @@ class TrustStore:
             if callback in self._subscribers:
                 self._subscribers.remove(callback)
 
-    def is_removed(self, domain: str) -> bool:
-        """Whether a member was removed."""
-        with self._lock:
-            return domain in self._removed
-
     def check_may_call(self, domain: str) -> None:
         """Raises: Refused, for a member that is not even dialled."""
-        if self.is_removed(domain):
+        if domain in self._removed:
             raise Refused(f"{domain} was removed from the federation")
         if not self.is_trusted(domain):
             raise Refused(f"this home does not trust {domain}", "see `federation.trusted_domains` in config.json")

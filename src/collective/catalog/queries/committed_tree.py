@@ -122,7 +122,7 @@ class CommittedTree:
         row = self._database.row(_GET, store.store_number, ino & NUMBER_MASK)
         if row is None:
             raise NotFound("there is no such file any more")
-        return _node(store, row)
+        return _nodes(store, [row])[0]
 
     def _store_of(self, ino: int) -> DataStore:
         store = self.namespace.roots.get(ino & ~NUMBER_MASK | ROOT_NUMBER)
@@ -141,13 +141,11 @@ class CommittedTree:
         standing = self.namespace.children.get(parent_ino, {}).get(name)
         if standing is not None:
             return self.get(standing)
-        if parent_ino in self.namespace.synthetic:
-            raise NotFound(f"there is no {name.decode(errors='replace')}")
-        store = self._readable_store(parent_ino)
-        row = self._database.row(_LOOKUP, store.store_number, parent_ino & NUMBER_MASK, name)
-        if row is None:
-            raise NotFound(f"there is no {name.decode(errors='replace')}")
-        return _node(store, row)
+        if parent_ino not in self.namespace.synthetic:
+            store = self._readable_store(parent_ino)
+            if rows := self._database.rows(_LOOKUP, store.store_number, parent_ino & NUMBER_MASK, name):
+                return _nodes(store, rows)[0]
+        raise NotFound(f"there is no {name.decode(errors='replace')}")
 
     def list(self, ino: int, after: bytes = b"", limit: int = 1000) -> list[tuple[bytes, Node]]:
         """A page of a directory: names above `after` in byte order. Raises: NotFound, Refused."""
@@ -252,10 +250,6 @@ def check_readable(store: DataStore, own_domain: str) -> DataStore:
             f"{store.owner} gives it: collective datastore grant {quote(path)} read {member_identity(own_domain)}",
         )
     return store
-
-
-def _node(store: DataStore, row: Sequence[Any]) -> Node:
-    return _nodes(store, [row])[0]
 
 
 def _nodes(store: DataStore, rows: Sequence[Sequence[Any]]) -> list[Node]:

@@ -40,7 +40,7 @@ def list_versions(writer: FeedWriter, path: bytes, owner: str = "") -> list[cont
                 removed=bool(removed),
             )
             for change, size, mtime, replaced, actor, removed, content in rows
-            if not _was_no_file(content)
+            if _was_file(content)
         ]
     if not found:
         for inode in _inodes_at(writer, store, names, node):
@@ -53,12 +53,9 @@ def list_versions(writer: FeedWriter, path: bytes, owner: str = "") -> list[cont
     return sorted(found, key=lambda version: (version.current, version.seq), reverse=True)
 
 
-def _was_no_file(content: bytes | None) -> bool:
-    """Whether what was removed with that content was a folder or a link."""
-    if content is None:
-        return False
-    mode = feed_pb2.Content.FromString(content).removed.mode
-    return bool(mode) and not stat.S_ISREG(mode)
+def _was_file(content: bytes | None) -> bool:
+    """Whether what had that content was no folder and no link."""
+    return stat.S_ISREG(feed_pb2.Content.FromString(content or b"").removed.mode or stat.S_IFREG)
 
 
 def _of_current(writer: FeedWriter, store: DataStore, node: Node) -> list[control_pb2.FileVersion]:
