@@ -20,15 +20,14 @@ PathChange = (
     | control_pb2.RestoreVersion
     | control_pb2.RestoreRemoved
 )
-# Each takes the planner, the names of the request's path inside its DataStore, and the request.
-_AT_ONCE: dict[type, Callable[[Planner, list[bytes], Any], None]] = {
+# Each takes the planner, the names of the request's path inside its DataStore, and the request. Generators plan in
+# steps, the others at once.
+_PLANNERS: dict[type, Callable[[Planner, list[bytes], Any], Iterator[None] | None]] = {
     control_pb2.PutFile: puts.plan_put,
     control_pb2.PutMany: puts.plan_put_many,
     control_pb2.MovePath: path_changes.plan_move,
     control_pb2.MakeDirectory: path_changes.plan_directory,
     control_pb2.RestoreVersion: versions.plan_restore,
-}
-_IN_STEPS: dict[type, Callable[[Planner, list[bytes], Any], Iterator[None]]] = {
     control_pb2.RemovePath: path_changes.plan_remove,
     control_pb2.CopyPath: path_changes.plan_copy,
     control_pb2.RestoreRemoved: removed.plan_restore_removed,
@@ -42,21 +41,13 @@ def planning(
 
     In steps of a fraction of a second, between which the catalogue may change.
     """
-    if type(change) in _IN_STEPS:
-        plan, names = _begin(writer, id_, change, actor)
-        for _ in _IN_STEPS[type(change)](plan, names, change):
-            plan.staged.spill()
-            yield
-        return plan.plan()
-    with writer.database.change():
-        plan, names = _begin(writer, id_, change, actor)
-        _AT_ONCE[type(change)](plan, names, change)
-        return plan.plan()
-
-
-def _begin(
-    writer: FeedWriter, id_: feed_pb2.OperationId, change: PathChange, actor: str
-) -> tuple[Planner, list[bytes]]:
     path = change.source if isinstance(change, control_pb2.MovePath | control_pb2.CopyPath) else change.path
-    store, names = locate(writer, path, change.owner)
-    return Planner(writer, store, id_, actor, writer.clock.wall()), names
+    with writer.database.change():
+        store, names = locate(writer, path, change.owner)
+        plan = Planner(writer, store, id_, actor, writer.clock.wall())
+        if (steps := _PLANNERS[type(change)](plan, names, change)) is None:
+            return plan.plan()
+    for _ in steps:
+        plan.staged.spill()
+        yield
+    return plan.plan()
