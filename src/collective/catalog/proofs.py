@@ -117,14 +117,10 @@ def note_shown(writer: FeedWriter, domain: str, versions: Iterable[Version]) -> 
 def note_missed(writer: FeedWriter, domain: str, missed: Iterable[tuple[Version, float]]) -> None:
     """Bytes of these copies are missing, at that place in each: they do not count until shown."""
     with writer.database.change() as connection:
-        for (store_id, version_id), place in missed:
-            key = (domain, store_id, version_id)
-            known = connection.execute(
-                "UPDATE unproven_copies SET missed_at = ? WHERE domain = ? AND feed_id = ? AND version_id = ?",
-                (place, *key),
-            )
-            if not known.rowcount:
-                connection.execute("INSERT INTO unproven_copies VALUES (?, ?, ?, ?)", (*key, place))
+        connection.executemany(
+            "INSERT INTO unproven_copies VALUES (?, ?, ?, ?) ON CONFLICT DO UPDATE SET missed_at = excluded.missed_at",
+            [(domain, *version, place) for version, place in missed],
+        )
         note_change(connection)
 
 
