@@ -336,7 +336,7 @@ def lost_before_copied(writer: FeedWriter, member: str, oldest: int) -> list[Mis
         " CROSS JOIN missing_copies w ON w.number IN (SELECT number FROM missing_copies WHERE domain = ?2"
         " AND feed_id = d.feed_id ORDER BY seq LIMIT ?3) CROSS JOIN versions v ON v.feed_id = w.feed_id"
         f" AND v.version_id = w.version_id WHERE d.owner IN (?1, ?2) AND v.writer = ?1 AND NOT {STATED_HERE}"
-        f" AND NOT EXISTS ({_HELD_BY_OTHERS}) AND {_LIVE}",
+        f" AND NOT EXISTS ({_HELD_BY_OTHERS}) AND {LIVE}",
         writer.own_domain,
         member,
         oldest,
