@@ -100,7 +100,10 @@ class Mailbox(socketserver.StreamRequestHandler):
                 self.say("235 welcome")
             elif word == b"STARTTLS":
                 self.say("220 go on")
-                self.request = self.server.tls.wrap_socket(self.request, server_side=True)
+                try:
+                    self.request = self.server.tls.wrap_socket(self.request, server_side=True)
+                except OSError:  # the client does not trust the certificate
+                    return
                 self.rfile, self.wfile = self.request.makefile("rb"), self.request.makefile("wb", 0)  # type: ignore[assignment]
             elif word == b"DATA":
                 self.say("354 go on")
