@@ -9,7 +9,7 @@ from simulation.disks import Disk
 from support.catalogs import a_layout
 from support.writing import World
 
-from collective.catalog import datastores
+from collective.catalog import datastores, holdings
 from collective.catalog.commit import outbox
 from collective.chunks import page_name
 from collective.core.layout import ChunkReference, encode_page
@@ -35,3 +35,24 @@ async def test_files_that_are_queued_or_lack_their_list_count_as_lost(members: W
     unused: Any = None
     found = await NodeWithdrawal(alice.catalog, disk, unused, unused).consequences("node-01")
     assert (found.unknown_reason, found.contents_lost) == ("", 1)
+
+
+@pytest.mark.parametrize(("set_aside", "lost"), [([b"c" * 32], 1), ([b"d" * 32], 0), (None, 1)])
+async def test_a_lost_file_counts_while_the_node_may_have_its_unreadable_chunk(
+    members: World, set_aside: list[bytes] | None, lost: int
+) -> None:
+    """A repair of that disk brings the file back. None: the node does not answer."""
+    alice = members.members["alice"]
+    writer = alice.catalog.writer
+    store = datastores.create_datastore(writer, b"/media", 0, 1, {}).feed_id
+    page = encode_page([ChunkReference(b"c" * 32, 5000)])
+    layout = a_layout(5000, pages=[page_name(page)], members=[alice.domain])
+    holdings.put_pages(writer, {page_name(page): page})
+    writer.append_store(store, feed_pb2.StorePublic(layouts=[layout]))
+    holdings.lose(writer, [(store, layout.version_id)])
+    disk: Any = Disk()
+    (node,) = disk.all()
+    node.missing, node.status = frozenset(set_aside or ()), set_aside and node.status
+    unused: Any = None
+    found = await NodeWithdrawal(alice.catalog, disk, unused, unused).consequences("node-01")
+    assert (found.unknown_reason, found.contents_lost) == ("", lost)

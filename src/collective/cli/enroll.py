@@ -127,4 +127,4 @@ def _print_consequences(name: str, found: control_pb2.RevokeMachineReply) -> Non
     more = ", …" if found.contents_lost > len(found.lost_paths) > 0 else ""
     lost = format_count(found.contents_lost, "file") + (f" ({named}{more})" if named else "")
     say(f"  - lost, since they are on {name} alone: {lost}")
-    say(f"To keep them, start {name} and fetch them first: collective get PATH")
+    say(f"To keep them, start {name}, repair its disk if that fails, and fetch them first: collective get PATH")

@@ -21,7 +21,7 @@ from collective.cli.report_text import (
 from collective.core.errors import NotFound, Refused
 from collective.core.sizes import format_count, format_size
 from collective.daemon.home_folder import CARRIED_NODE
-from collective.health.component_findings import REMOVE_CARRIED, UNREGISTERED
+from collective.health.component_findings import REMOVE_CARRIED, REPAIR_OR_REVOKE, UNREGISTERED, node_contents
 from collective.wire import control_pb2
 
 NODES_UNKNOWN = "the coordinator is not running, so this home's storage nodes are not known"
@@ -65,12 +65,12 @@ def remove(name: str) -> None:
     node = next((node for node in report["nodes"] if node["address"].partition("@")[0] == name), None)
     if node is None:
         raise NotFound(f"this home has no storage node {name}", "`collective node list` shows them")
-    if not node["answers"] or node["chunks"]:
-        left = f"still has {format_size(node['used_bytes'])}" if node["answers"] else "does not answer"
-        raise Refused(
-            f"{name} {left}",
-            f"to move its data: collective node drain {name}; if its disk is gone: collective enroll revoke {name}",
-        )
+    hint = f"to move its data: collective node drain {name}; if its disk is gone: collective enroll revoke {name}"
+    if not node["answers"]:
+        raise Refused(f"{name} does not answer", hint)
+    if node["chunks"]:
+        left = node_contents(node["used_bytes"], node["chunks"])
+        raise Refused(f"{name} still has {left}", hint if node["used_bytes"] else f"{REPAIR_OR_REVOKE} {name}")
     revoke_machine(home, control_pb2.RevokeMachineRequest(name=name, reason="removed", only_if_empty=True))
     print_result({"name": name, "removed": True}, [f"{name} is removed. Stop it on its machine."])
 
@@ -116,7 +116,7 @@ def _node_lines(report: dict[str, Any]) -> Iterator[str]:
         if not node["answers"]:
             yield f"  {name}  does not answer"
             continue
-        used = format_size(node["used_bytes"])
+        used = node_contents(node["used_bytes"], node["chunks"])
         if node.get("draining"):
             state = f"being emptied, {used} left" if node["chunks"] else "empty"
         elif node.get("read_only"):

@@ -32,6 +32,7 @@ SLOW_ANSWERS = 20  # over a minute and a half
 FULL_SHARE = 20  # one part in so many is left
 NAMED_AT_MOST = 3
 HOME_DISK_SHARE, HOME_DISK_BYTES = 100, 100_000_000  # the lesser is little room for a database
+REPAIR_OR_REVOKE = "repair its disk and start it again; or give up what is on it: collective enroll revoke"
 REMOVE_CARRIED = "start the coordinator without --storage, then: collective enroll revoke node-01"
 UNREGISTERED = "has not answered since the coordinator started"
 REPLACED_MEND = "use the other, and stop this one; before that, `collective get` fetches what was stored here alone"
@@ -127,6 +128,11 @@ def _room_findings(name: str, status: lane_pb2.NodeStatusReply, offered_bytes: i
         yield Finding("warning", f"{name} is nearly full", mend, "disk-full", name)
 
 
+def node_contents(used_bytes: int, chunk_count: int) -> str:
+    """What lies on a node. One that has nothing but unreadable chunks counts them, and not their bytes."""
+    return format_count(chunk_count, "unreadable chunk") if chunk_count and not used_bytes else format_size(used_bytes)
+
+
 def drain_notes(nodes: Sequence[NodeRecord], draining: Container[str], carried: str) -> Iterable[Finding]:
     """How far nodes are that are being emptied. `carried`: the one that the coordinator starts itself."""
     for node in nodes:
@@ -134,8 +140,9 @@ def drain_notes(nodes: Sequence[NodeRecord], draining: Container[str], carried: 
         if name not in draining or node.status is None:
             continue
         if node.status.chunk_count:
-            left = format_size(node.status.used_bytes)
-            yield Finding("note", f"{name} is being emptied: {left} are left", "", "node-draining", name)
+            left = node_contents(node.status.used_bytes, node.status.chunk_count)
+            mend = "" if node.status.used_bytes else f"{REPAIR_OR_REVOKE} {node.address.local_part}"
+            yield Finding("note", f"{name} is being emptied: {left} left", mend, "node-draining", name)
         else:
             short = node.address.local_part
             mend = REMOVE_CARRIED if name == carried else f"collective node remove {short}"

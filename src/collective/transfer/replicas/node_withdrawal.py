@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from collective.catalog import Catalog
 from collective.catalog.commit.outbox import queued_versions
-from collective.catalog.holdings import versions_stated_here
+from collective.catalog.holdings import all_lost_here, versions_stated_here
 from collective.chunks.index import ChunkIndex
 from collective.core.errors import CollectiveError, Refused, Unreachable
 from collective.net.calls import NODE_STATUS
@@ -17,6 +17,7 @@ from collective.transfer.nodes.chunk_lists import lacks_pages, list_chunks, unli
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.replicas.chunk_repair import COMPARED_AT_ONCE, ChunkRepair
 from collective.transfer.replicas.node_drain import NodeDrain
+from collective.transfer.time_slices import by_count
 from collective.wire import control_pb2, lane_pb2
 
 NAMED_AT_MOST = 5
@@ -48,7 +49,7 @@ class NodeWithdrawal:
         except CollectiveError as error:
             reply.unknown_reason = error.message
             return reply
-        portions = self._lacking(others)
+        portions = self._lacking(others, self._set_aside(address))
         while (lacking := await asyncio.to_thread(next, portions, None)) is not None:
             for store_id, version_id in lacking:
                 if set(self.catalog.reader.holders(store_id, version_id)) - {self.catalog.own_domain}:
@@ -84,13 +85,21 @@ class NodeWithdrawal:
             raise Unreachable(f"{', '.join(away)} does not answer")
         return await list_chunks(self.nodes, others)
 
-    def _lacking(self, there: ChunkIndex) -> Iterator[list[tuple[bytes, bytes]]]:
-        """Versions that this home has queued or says it holds, and of which chunks may not be there, in portions."""
+    def _set_aside(self, address: str) -> frozenset[bytes] | None:
+        """The ids of the chunks that a node cannot give; None when it does not answer."""
+        return next((node.missing for node in self.nodes.all() if str(node.address) == address and node.status), None)
+
+    def _lacking(self, there: ChunkIndex, set_aside: frozenset[bytes] | None) -> Iterator[list[tuple[bytes, bytes]]]:
+        """Versions that this home has queued or says it holds, and of which chunks may not be there, in portions. Then
+        those that count as lost for a chunk that the node has `set_aside`: a repair of its disk may bring them back."""
         yield [version for version in queued_versions(self.catalog.writer) if not self._is_whole(version, there)]
         after = (b"", b"")
         while versions := versions_stated_here(self.catalog.writer, after, COMPARED_AT_ONCE):
             after = versions[-1]
             yield [version for version in versions if not self._is_whole(version, there)]
+        for lost in by_count(sorted(all_lost_here(self.catalog.writer)), COMPARED_AT_ONCE):
+            wanted = {version: dict(unlisted_chunks(self.catalog.reader, version, there)) for version in lost}
+            yield [version for version in lost if set_aside is None or not set_aside.isdisjoint(wanted[version])]
 
     def _is_whole(self, version: tuple[bytes, bytes], there: ChunkIndex) -> bool:
         return not (lacks_pages(self.catalog.reader, version) or unlisted_chunks(self.catalog.reader, version, there))
