@@ -18,6 +18,7 @@ from collective.cli.logs import logs
 from collective.cli.main import collective
 from collective.core.errors import Misconfigured
 from collective.daemon import log_files
+from collective.daemon.child_processes import start_process
 from collective.daemon.log_files import LogFile, LogTail, last_error
 from collective.daemon.mount.journal_upload import open_log
 from collective.daemon.runtime import LogObserver
@@ -181,9 +182,24 @@ def test_the_error_that_ends_a_process_is_in_its_log(
     assert line.endswith(f"process.failed  reason={error.message}  hint={error.hint}")
 
 
-def test_a_failed_start_makes_no_log_in_another_users_home(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """After a slip with sudo the log would be root's, and the coordinator could not start its node."""
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
+def test_logs_that_root_makes_belong_to_the_owner_of_the_home(tmp_path: Path) -> None:
+    """After a slip with sudo the coordinator could else neither log nor start its node."""
     (tmp_path / "identity").mkdir()
-    monkeypatch.setattr(os, "geteuid", lambda: tmp_path.stat().st_uid + 1)
+    os.chown(tmp_path, 7, 8)
     assert isinstance(CliRunner().invoke(collective, ["--home", str(tmp_path), "node"]).exception, Misconfigured)
-    assert not (tmp_path / "node.log").exists()
+    LogFile(tmp_path / "coordinator.log", io.StringIO())
+
+    async def run_child() -> None:
+        await (await start_process(["--version"], tmp_path / "mount.log")).wait()
+
+    asyncio.run(run_child())
+    assert [(log.stat().st_uid, log.stat().st_gid) for log in tmp_path.glob("*.log")] == [(7, 8)] * 3
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="only root can give a file away")
+def test_a_file_that_a_log_links_to_keeps_its_owner(tmp_path: Path) -> None:
+    os.chown(tmp_path, 7, 8)
+    (tmp_path / "node.log").symlink_to("elsewhere")
+    LogFile(tmp_path / "node.log", io.StringIO())
+    assert (tmp_path / "elsewhere").stat().st_uid == 0

@@ -28,6 +28,7 @@ from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Refused
 from collective.core.observe import SILENT, Field, Observer, Severity
+from collective.daemon.log_files import open_log_file
 from collective.net.methods import RPC, Caller, Handler
 from collective.wire import control_pb2, feed_pb2
 
@@ -100,7 +101,7 @@ class AuditLog:
 
     def sync(self) -> None:
         """Make the lines so far durable, as the changes are that they name. A disk that fails has its own finding."""
-        with suppress(OSError), self._path.open("ab") as file:
+        with suppress(OSError), open_log_file(self._path) as file:
             os.fsync(file.fileno())
 
     def close(self) -> None:
@@ -133,7 +134,7 @@ class AuditLog:
 
     def _write(self, lines: bytes) -> int:
         """Append all of them or none, since half a line would break the chain; the file's size. Raises: OSError."""
-        with self._path.open("ab", buffering=0) as file:
+        with open_log_file(self._path) as file:
             size_bytes = file.tell()
             try:
                 while lines:

@@ -14,7 +14,7 @@ from collective.core.clock import Clock
 from collective.core.full_seconds import up_to
 from collective.core.observe import Observer
 from collective.core.processes import continue_line, is_suspended
-from collective.daemon.log_files import cut_log, last_error
+from collective.daemon.log_files import cut_log, last_error, open_log_file
 from collective.daemon.runtime import PROGRAM
 from collective.transfer.writes.lease_service import LeaseService
 
@@ -132,7 +132,7 @@ async def start_process(
     A child with `stdin=PIPE` ends when that is closed (`stop_process`), others by SIGTERM.
     """
     cut_log(log_path)
-    with log_path.open("ab") as log:
+    with open_log_file(log_path) as log:
         return await asyncio.create_subprocess_exec(
             *PROGRAM, *arguments, stdin=stdin, stdout=log if stdout is None else stdout, stderr=log
         )

@@ -6,6 +6,7 @@
 from __future__ import annotations
 
 import contextlib
+import io
 import json
 import os
 import re
@@ -34,21 +35,35 @@ class LogFile:
         self._lock = threading.RLock()  # the garbage collector may log in the middle of a line
         with contextlib.suppress(OSError, ValueError):
             self._is_stderr = os.path.samestat(os.fstat(stderr.fileno()), path.stat())
-        with contextlib.suppress(OSError):
-            self._descriptor = stderr.fileno() if self._is_stderr else self._open()
+        if self._is_stderr:
+            self._descriptor = stderr.fileno()
+        else:
+            with contextlib.suppress(OSError), open_log_file(path) as file:
+                self._descriptor = os.dup(file.fileno())
 
     def write(self, line: str) -> None:
         """A full disk loses lines and nothing else."""
         with self._lock, contextlib.suppress(OSError):
             if os.fstat(self._descriptor).st_size > MOST_BYTES:
                 cut_log(self._path)  # unless another process of the same log just did
-                with open(self._open(), "ab") as fresh:
+                with open_log_file(self._path) as fresh:
                     os.dup2(fresh.fileno(), self._descriptor, inheritable=self._is_stderr)
             if not self._is_stderr:
                 os.write(self._descriptor, line.encode(errors="replace") + b"\n")
 
-    def _open(self) -> int:
-        return os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC, 0o600)
+
+def open_log_file(path: Path) -> io.FileIO:
+    """Open a log for appending. Root gives a new one to the owner of the home, who could not write to it
+    after a start under sudo. Raises: OSError."""
+    flags = os.O_WRONLY | os.O_CREAT | os.O_APPEND | os.O_CLOEXEC
+    try:
+        descriptor = os.open(path, flags | os.O_EXCL, 0o600)
+    except FileExistsError:  # also a link, whose target must keep its owner
+        return io.FileIO(os.open(path, flags, 0o600), "a")
+    with contextlib.suppress(OSError):  # this user is not root
+        home = path.parent.stat()
+        os.fchown(descriptor, home.st_uid, home.st_gid)
+    return io.FileIO(descriptor, "a")
 
 
 @dataclass(frozen=True)

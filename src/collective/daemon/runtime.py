@@ -75,9 +75,7 @@ def logging_failure(home: Path, process: str) -> Iterator[None]:
     try:
         yield
     except Exception as error:
-        identity = home / "identity"
-        # only in a home of this user's: its owner could not write to a log that root has made
-        if os.path.isdir(identity) and identity.stat().st_uid == os.geteuid():
+        if os.path.isdir(home / "identity"):
             why = {"reason": f"{type(error).__name__}: {error}"}
             if isinstance(error, CollectiveError):
                 why = {"reason": error.message, "hint": error.hint}

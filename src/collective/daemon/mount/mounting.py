@@ -17,6 +17,7 @@ from collective.core.errors import Misconfigured, NotFound, Unreachable
 from collective.core.processes import continue_line, is_suspended, process_start
 from collective.core.system_calls import pidfd_open
 from collective.daemon.home_folder import HomeFolder
+from collective.daemon.log_files import open_log_file
 from collective.daemon.runtime import PROGRAM
 from collective.daemon.unsent_changes import UnsentJournal, read_unsent
 from collective.mount import MountSettings, clean_stale, find_mount, real_directory
@@ -63,7 +64,7 @@ def mount_in_background(home: HomeFolder, settings: MountSettings) -> None:
         *_arguments(settings),
     ]
     log_path = home.path / "mount.log"
-    with log_path.open("ab") as log:
+    with open_log_file(log_path) as log:
         written_before = log.tell()
         process = subprocess.Popen(
             arguments,
