@@ -13,6 +13,7 @@ import contextlib
 from collections.abc import Callable, Sequence, Set
 from dataclasses import dataclass
 from functools import partial
+from shlex import quote
 
 from cryptography import x509
 from google.protobuf.message import DecodeError
@@ -226,7 +227,11 @@ async def enrol(home: Home, code: KnownCode) -> PeerIdentity:
     if (path := home.identity / f"{stays}.crt").exists():  # a node and a client share the member CA's certificate
         other = read_identity(load_certificate(path))
         if other.member_domain != offer.terms.inviter:
-            raise Misconfigured(f"{home.path} belongs to {other.address}", "choose another one with --home")
+            raise Misconfigured(
+                f"{home.path} belongs to {other.address}",
+                "choose another one with --home; if that home is gone, as after `recover --stolen`, remove its"
+                f" certificate, repeat this command, and enrol {stays} again too: rm {quote(str(path))}",
+            )
     ensure_private_directory(home.path)
     join = request_to_enrol(home.identity, code.keys, offer)
     try:
