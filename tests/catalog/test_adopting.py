@@ -303,3 +303,17 @@ def test_replaced_versions_are_released_in_slices(world: World, monkeypatch: pyt
     world.adopt(world.bob)
     query = "SELECT total(released) FROM versions"
     assert [world.erin.database.value(query) for _ in release_replaced(world.erin.writer)] == [2, 3]
+
+
+async def test_a_datastore_inside_an_adopted_one_is_adopted_by_its_path(world: World) -> None:
+    """Until then it shows under another name, which other commands tell."""
+    datastores.create_datastore(world.alice.writer, b"/media/kids", 0, 2, {})
+    datastores.grant(world.alice.writer, b"/media/kids", EVERY_RIGHT, f"bob@{FEDERATION}")
+    world.federation.sync()
+    world.remove_alice()
+    world.adopt(world.bob)
+    service = ControlService(world.bob, Mock())
+    with pytest.raises(Refused, match=f"/media/kids@{ALICE}"):
+        service.datastore_named(b"/media/kids", "")
+    reply = await service.adopt_datastore(Mock(), control_pb2.AdoptDataStoreRequest(path=b"/media/kids"))
+    assert (reply.datastore.path, reply.datastore.owner) == (b"/media/kids", f"bob@{FEDERATION}")

@@ -118,7 +118,10 @@ class ControlService:
         self, caller: Caller, request: control_pb2.AdoptDataStoreRequest
     ) -> control_pb2.DataStoreReply:
         """Make a removed member's DataStore one of this home's. Raises: NotFound, Refused, Conflict, Misconfigured."""
-        old = self.datastore_named(request.path, request.owner)
+        removed = () if request.owner else self.catalog.reader.removed_members()
+        left = [old for one in removed for old in adoptable_from(self.catalog.writer, one) if old.path == request.path]
+        # it shows under another name while a DataStore of another member has its path, or lies around it
+        old = left[0] if len(left) == 1 else self.datastore_named(request.path, request.owner)
         before = self.standing_grants()
         new = await self._adopt(old, request.new_path or old.path)
         info = await asyncio.to_thread(self.info, new)
@@ -169,6 +172,11 @@ class ControlService:
         """The DataStore at a path; `owner` as a person types it, or empty. Raises: NotFound, Refused (a folder)."""
         store, rest = self.catalog.reader.tree.datastore_at(path, owner_named(self.catalog.reader, owner))
         if rest:
+            known = self.catalog.reader.datastores()
+            if meant := [f"{shown(path)}@{one.owner}" for one in known if one.path == path and not one.is_deleted]:
+                raise Refused(
+                    f"{shown(path)} has another owner than {shown(store.path)}", f"write {' or '.join(meant)}"
+                )
             raise Refused(f"{shown(path)} is a folder of the DataStore {shown(store.path)}, not a DataStore itself")
         return store
 
