@@ -8,10 +8,11 @@ from typing import Any
 import pytest
 from click.testing import CliRunner
 
-from collective.cli import storage
+from collective.cli import enroll, storage
 from collective.core.errors import NotFound
 from collective.daemon.home_folder import HomeFolder
 from collective.health.component_findings import unregistered_findings
+from collective.wire import admission_pb2
 
 AWAY = [vars(finding) for finding in unregistered_findings(["node-02@alice.media.collective"])]
 
@@ -57,3 +58,8 @@ def test_a_node_with_unreadable_chunks_alone_does_not_look_empty(report: dict[st
     error = CliRunner().invoke(storage.remove, ["node-02"]).exception
     assert "still has 2 unreadable chunks" in str(error)
     assert "node drain" not in str(error)
+
+
+def test_a_name_like_a_nodes_is_one_in_any_case(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(enroll, "call", lambda *arguments, **options: admission_pb2.CreateInviteReply())
+    assert '"type": "node"' in CliRunner().invoke(enroll.token_command, ["--as", "Node-02", "--json"]).output

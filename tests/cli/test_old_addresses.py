@@ -11,6 +11,7 @@ from support.homes import Home
 
 from collective.cli import calls
 from collective.cli.legacy_addresses import full_address
+from collective.cli.network import _domain_of
 from collective.core.errors import Refused
 from collective.daemon.home import Home as OpenedHome
 
@@ -78,3 +79,8 @@ def test_a_client_says_which_address_to_write(tmp_path: Path, monkeypatch: pytes
     with pytest.raises(Refused) as refused:
         full_address(OpenedHome(tmp_path), "bob")
     assert refused.value.hint == "write bob@garage.collective"
+
+
+def test_ping_takes_an_address_in_any_case(founded: Path) -> None:
+    for typed in ("Alice", "Alice@Media.collective", "ALICE.media.collective", "Coord@Alice.media.collective"):
+        assert _domain_of(OpenedHome(founded), typed) == "alice.media.collective"

@@ -141,7 +141,7 @@ def coordinator(
             storage_bytes=parse_size(storage) if storage else section.storage_capacity,
             pledge_bytes=section.pledge if pledge is None else parse_size(pledge),
             storage_path=home.storage_path(storage_path),
-            without=without,
+            without=tuple(map(str.lower, without)),
             come_back=come_back,
             http=http_place(http) or section.http,
             open_ports=config.network.open_ports if open_ports is None else open_ports,

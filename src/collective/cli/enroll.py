@@ -67,7 +67,7 @@ def enroll(context: click.Context, token: str, via: tuple[str, ...]) -> None:
 @json_option
 def token_command(name: str, kind: str | None, admin: bool) -> None:
     """Create a code with which one more machine joins this home. It is valid for an hour."""
-    kind = kind or ("node" if name.startswith("node-") else "client")
+    kind = kind or ("node" if name.lower().startswith("node-") else "client")
     if admin and kind != "client":
         raise click.UsageError("--admin is for a client")
     component = admission_pb2.ComponentTerms(name=name, kind=kind, capabilities=ADMIN if admin else ())

@@ -57,7 +57,7 @@ def _domain_of(home: Home, typed: str) -> str:
     """The domain that a member's name, domain or identity stands for, or the address of one of its machines."""
     member = full_address(home, typed)
     if "@" not in member:
-        return member
+        return member.lower()
     domain = parse_address(member).domain
     return domain if domain in home.known_domains() else member_domain(member)
 
