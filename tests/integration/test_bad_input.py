@@ -45,6 +45,10 @@ def test_arguments_that_no_request_can_hold(alice: Home) -> None:
     clear(alice.run(*invite, "--datastores", "/caf\udce9"), "/caf\\xe9 is not UTF-8")
     clear(alice.run(*change, "--keep-versions", "9" * 30), "too large")
     clear(alice.run(*change, "--quota", "9" * 400), "too large")
+    clear(alice.run(*change, "--keep", "9" * 30 + "d"), "too large")
+    clear(alice.run("restore", "/media/a", "--version", "9" * 30), "too large for --version")
+    clear(alice.run("pending", "--discard", "9" * 30), "too large for --discard")
+    clear(alice.run("put", __file__, "/media/a", "--timeout", "nan"), "--timeout")
     clear(alice.run(*change, "--metadata", "a=\udce9"), "not UTF-8")
 
 

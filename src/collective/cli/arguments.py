@@ -12,6 +12,7 @@ import click
 
 from collective.cli.printing import note
 from collective.core.address import path_and_owner
+from collective.core.errors import Refused
 from collective.core.pasted import as_typed
 from collective.core.printable import printable
 from collective.core.sizes import format_count, format_size
@@ -64,6 +65,12 @@ def current_home(config_file: Path | None = None) -> Home:
 def plain_path(text: str) -> bytes:
     """The path as typed, where it cannot be followed by an owner."""
     return path_and_owner(text, set())[0]
+
+
+def check_number(option: str, number: float, limit: int = 1 << 32) -> None:
+    """Raises: Refused for a number that a request cannot hold, so that the coordinator could not judge it."""
+    if not 0 <= number < limit:
+        raise Refused(f"{number} is {'too large' if number > 0 else 'not possible'} for {option}")
 
 
 def shown_name(name: bytes, owner: str = "") -> str:

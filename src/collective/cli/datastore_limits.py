@@ -8,6 +8,7 @@ from typing import Any, TypeVar
 import click
 
 from collective.catalog.retention.overflow import OVERFLOW
+from collective.cli.arguments import check_number
 from collective.cli.legacy_addresses import full_address
 from collective.cli.times import shown_duration
 from collective.core.address import member_identity
@@ -65,6 +66,7 @@ def settings_request(
     """`--strategy`, `--replicas` and the `limit_options` as the message that the catalogue applies. Raises:
     Misconfigured, Refused."""
     keep, quota, overflow = options["keep"], options["quota"], options["overflow"]
+    check_number("--keep-versions", options["keep_versions"] or 0)
     limits = control_pb2.DataStoreLimits(
         keep_seconds=int(parse_duration(keep)) if keep is not None else None,
         keep_versions=options["keep_versions"],

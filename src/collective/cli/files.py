@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from collective.cli.arguments import NamedPath, current_home, shown_name
+from collective.cli.arguments import NamedPath, check_number, current_home, shown_name
 from collective.cli.printing import fields_of, json_option, note, print_error, print_json, say, wants_json
 from collective.cli.times import at_option, note_what_is_gone
 from collective.core.address import path_and_owner
@@ -85,6 +85,7 @@ def put(
     if not sources:
         raise click.UsageError("name what to store and where: collective put film.mkv /media/")
     _check_names(sources)
+    check_number("--timeout", timeout)
     folder, owner = path_and_owner(address, home.known_domains())
     raise_memory_thresholds()
     results: list[PutResult] = []

@@ -7,7 +7,7 @@ from shlex import quote
 
 import click
 
-from collective.cli.arguments import Pasted, current_folder, shown_name
+from collective.cli.arguments import Pasted, check_number, current_folder, shown_name
 from collective.cli.calls import call
 from collective.cli.printing import json_option, note, print_json, print_result, say, say_lines, wants_json
 from collective.cli.times import shown_minute
@@ -60,6 +60,7 @@ def create(
     confirm: bool,
 ) -> None:
     """Create an invite code, and print the command for your friend to run."""
+    check_number("--max-uses", max_uses)
     request = admission_pb2.CreateInviteRequest(
         grants=parse_grants(",".join(datastores)),
         lifetime_seconds=max(1, int(parse_duration(expires))),

@@ -99,44 +99,34 @@ def main(arguments: Sequence[str] | None = None) -> None:
         say("interrupted", err=True)
         _leave(130)
     except BrokenPipeError:
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
-        _leave(1)
-    except CollectiveError as error:
-        if isinstance(error, NotFound):
-            error.hint = _hint_for_mounted(word for word in words if word.rstrip("/") in error.message) or error.hint
-        print_error(error)
-        _leave(codes_of(error).exit_code)
-    except OSError as error:  # a file that a person named, or where the output goes
-        if os.environ.get("COLLECTIVE_DEBUG"):
-            traceback.print_exc()
-        where = f": {error.filename}" if error.filename else ""
-        say(f"collective: {error.strerror or error}{where}", err=True)
-        if isinstance(error, PermissionError) and (home := _own_home_around(error.filename)):
-            back = f"sudo chown -R {os.geteuid()} {quote(home)}"
-            say(f"  files here belong to another user, as after a command with sudo; to take them: {back}", err=True)
-        os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())  # what could not be written is not tried again
+        _discard_output()
         _leave(1)
     except Exception as error:
-        if os.environ.get("COLLECTIVE_DEBUG"):
+        if os.environ.get("COLLECTIVE_DEBUG") and not isinstance(error, CollectiveError):
             traceback.print_exc()
-        if (mistake := _unfit_argument(error, words)) is not None:
-            print_error(mistake)
-            _leave(codes_of(mistake).exit_code)
-        say(f"collective: internal error: {type(error).__name__}: {error}", err=True)
-        say("  set COLLECTIVE_DEBUG=1 and run it again to see where; please report it", err=True)
-        _leave(1)
+        print_error(explained := _explain(error, words))
+        if isinstance(error, OSError):
+            _discard_output()
+        _leave(codes_of(explained).exit_code)
 
 
-def _unfit_argument(error: Exception, words: Sequence[str]) -> Refused | None:
-    """What to say when a request cannot hold something that was typed, so that the coordinator never judges it."""
-    if not isinstance(error, ValueError | OverflowError):
-        return None
-    if re.search("utf-?8", str(error), re.IGNORECASE):
+def _explain(error: Exception, words: Sequence[str]) -> CollectiveError:
+    """What the person who typed `words` reads of an error."""
+    if isinstance(error, NotFound):
+        error.hint = _hint_for_mounted(word for word in words if word.rstrip("/") in error.message) or error.hint
+    if isinstance(error, CollectiveError):
+        return error
+    if isinstance(error, OSError):  # a file that a person named, or where the output goes
+        where, hint = f": {error.filename}" if error.filename else "", ""
+        if isinstance(error, PermissionError) and (home := _own_home_around(error.filename)):
+            back = f"sudo chown -R {os.geteuid()} {quote(home)}"
+            hint = f"files here belong to another user, as after a command with sudo; to take them: {back}"
+        return Refused(f"{error.strerror or error}{where}", hint)
+    if isinstance(error, UnicodeError):
         for word in filter(re.compile("[\udc80-\udcff]").search, words):  # how Python reads bytes that are no text
             return Refused(f"{os.fsencode(word).decode(errors='backslashreplace')} is not UTF-8 text")
-    if re.match("Value out of range|cannot convert float infinity", str(error)):  # protobuf's words, and those of int
-        return Refused(f"a number, size or duration in this command is too large ({error})")
-    return None
+    hint = "set COLLECTIVE_DEBUG=1 and run it again to see where; please report it"
+    return CollectiveError(f"internal error: {type(error).__name__}: {error}", hint)
 
 
 def _hint_for_mounted(paths: Iterable[str]) -> str:
@@ -157,6 +147,11 @@ def _own_home_around(file: object) -> str:
             if os.path.isdir(folder / "identity"):  # False also where this user may not look
                 return str(folder) if folder.stat().st_uid == os.geteuid() else ""
     return ""
+
+
+def _discard_output() -> None:
+    """So that Python does not try again to write what could not be written."""
+    os.dup2(os.open(os.devnull, os.O_WRONLY), sys.stdout.fileno())
 
 
 def _leave(code: int) -> None:

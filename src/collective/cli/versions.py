@@ -8,12 +8,12 @@ from shlex import quote
 
 import click
 
-from collective.cli.arguments import current_folder, shown_name, unsent_lines
+from collective.cli.arguments import check_number, current_folder, shown_name, unsent_lines
 from collective.cli.calls import RESTORE_THEN_COPY, call, commit, place_of, places_of
 from collective.cli.printing import fields_of, json_option, note, print_json, print_result, say, say_lines, wants_json
 from collective.cli.times import shown_moment
 from collective.core.errors import NotFound, Unreachable
-from collective.core.sizes import format_count, format_size
+from collective.core.sizes import NUMBER_LIMIT, format_count, format_size
 from collective.daemon.home_folder import HomeFolder
 from collective.daemon.unsent_changes import UnsentJournal, discard_unsent, discardable, read_unsent
 from collective.mount.writeback.described import Described
@@ -69,6 +69,7 @@ def versions(address: str) -> None:
 )
 def restore(address: str, seq: int, destination: str) -> None:
     """Restore an earlier version of the file at ADDRESS, or a removed file. The present version is kept too."""
+    check_number("--version", seq, NUMBER_LIMIT)
     home = current_folder()
     home.check()
     path, target, owner = places_of(home, address, destination or address.rstrip("/") or address, RESTORE_THEN_COPY)
@@ -106,6 +107,8 @@ def pending(discarded: tuple[str, ...], every: bool, more: tuple[str, ...], dry_
     They wait in a mount, or until the owner of their DataStore can be reached, or that owner refused them.
     """
     numbers = _numbers([*discarded, *more])
+    for number in numbers:
+        check_number("--discard", number, NUMBER_LIMIT)
     if bool(discarded) != bool(numbers or every) or (numbers and every):
         raise click.UsageError("write --discard with the numbers that `collective pending` lists, or --discard --all")
     home = current_folder()

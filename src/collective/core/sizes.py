@@ -12,12 +12,13 @@ Item = TypeVar("Item")
 KIB = 1 << 10
 MIB = 1 << 20
 GIB = 1 << 30
+NUMBER_LIMIT = 1 << 63  # messages and the database hold smaller ones
 
 _UNITS = {"": 1, "b": 1}
 for _power, _letter in enumerate("kmgtp", start=1):
     _UNITS[_letter] = _UNITS[_letter + "b"] = 1000**_power
     _UNITS[_letter + "ib"] = 1024**_power
-_SIZE = re.compile(r"\s*(\d{1,30}(?:\.\d+)?)\s*([a-z]*)\s*", re.IGNORECASE)
+_SIZE = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([a-z]*)\s*", re.IGNORECASE)
 
 _SECONDS = {
     word: seconds
@@ -31,7 +32,7 @@ _SECONDS = {
     )
     for word in words.split()
 }
-_DURATION = re.compile(r"\s*(\d{1,30}(?:\.\d+)?)\s*([a-z]+)\s*", re.IGNORECASE)
+_DURATION = re.compile(r"\s*(\d+(?:\.\d+)?)\s*([a-z]+)\s*", re.IGNORECASE)
 
 
 def parse_size(text: str) -> int:
@@ -39,7 +40,13 @@ def parse_size(text: str) -> int:
     match = _SIZE.fullmatch(text)
     if match is None or match.group(2).lower() not in _UNITS:
         raise Misconfigured(f"{text!r} is not a size", "write it as 25TB, 2.5TB, 512MiB or a number of bytes")
-    return round(float(match.group(1)) * _UNITS[match.group(2).lower()])
+    return round(_below_limit(float(match.group(1)) * _UNITS[match.group(2).lower()], text))
+
+
+def _below_limit(number: float, text: str) -> float:
+    if number >= NUMBER_LIMIT:
+        raise Misconfigured(f"{text!r} is too large")
+    return number
 
 
 def format_size(size_bytes: int) -> str:
@@ -72,7 +79,7 @@ def parse_duration(text: str) -> float:
     parts = [(number, unit.lower()) for number, unit in _DURATION.findall(text)]
     if not parts or _DURATION.sub("", text) or any(unit not in _SECONDS for _, unit in parts):
         raise Misconfigured(f"{text!r} is not a duration", "write it as 30s, 15m, 24h or 7d")
-    return sum(float(number) * _SECONDS[unit] for number, unit in parts)
+    return _below_limit(sum(float(number) * _SECONDS[unit] for number, unit in parts), text)
 
 
 def format_span(seconds: float) -> str:
