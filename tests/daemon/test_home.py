@@ -287,3 +287,16 @@ def test_settings_written_before_the_home_was_made_are_kept(tmp_path: Path) -> N
     after = home.config()
     assert after.coordinator == before.coordinator.model_copy(update={"address": f"coord@{member}"})
     assert (after.alerts, after.federation.member_domain) == (before.alerts, member)
+
+
+def test_mounts_follow_the_file_that_the_coordinator_was_started_with(tmp_path: Path) -> None:
+    """What that file leaves out they take from config.json."""
+    home, named = Home(tmp_path), tmp_path / "named.json"
+    home.config_path.write_text('{"network": {"prefer_local": false}, "federation": {"trusted_domains": ["a.b.c"]}}')
+    named.write_text('{"federation": {"trusted_domains": ["bob.b.c"]}}')
+    coordinator = Home(tmp_path, named)
+    coordinator.note_config_file()
+    assert (home.trusted_domains(), home.path_rules().prefer_local) == (("bob.b.c",), False)
+    assert coordinator.path_rules().prefer_local
+    home.note_config_file()  # a start without --config
+    assert home.trusted_domains() == ("a.b.c",)

@@ -53,25 +53,35 @@ class Home(HomeFolder):
     def path_rules(self) -> PathRules:
         """How addresses of other members are chosen: by the default rules, unless a valid configuration has others."""
         with contextlib.suppress(Misconfigured):
-            if self._config_mentions(b"prefer_local", b"fallback_enabled"):
-                return self.config().network.path_rules()
+            if config := self._config_with(b"prefer_local", b"fallback_enabled"):
+                return config.network.path_rules()
         return PathRules()
 
     def trusted_domains(self) -> Sequence[str]:
         """The members that this home deals with; empty for all. Raises: Misconfigured."""
-        return self.config().federation.trusted_domains if self._config_mentions(b'"trusted_domains"') else ()
+        return config.federation.trusted_domains if (config := self._config_with(b'"trusted_domains"')) else ()
 
     def media_servers(self) -> Sequence[MediaServerConfig]:
         """The servers that mounts notify of changes. Raises: Misconfigured."""
-        return self.config().notify if self._config_mentions(b'"notify"') else ()
+        return config.notify if (config := self._config_with(b'"notify"')) else ()
 
-    def _config_mentions(self, *keys: bytes) -> bool:
-        """Whether the file is worth loading for one of these keys: that takes a quarter of a command's start."""
-        try:
-            text = self.config_path.read_bytes()
-        except OSError:
-            return False
-        return any(key in text for key in keys)
+    def note_config_file(self) -> None:
+        """Have mounts and commands follow the coordinator's `--config`, or its start without one."""
+        with contextlib.suppress(OSError):  # it starts on a full disk too
+            if self.config_file:
+                replace_file(self.path / "config-file", bytes(self.config_file.absolute()))
+            else:
+                (self.path / "config-file").unlink()
+
+    def _config_with(self, *keys: bytes) -> CoordinatorConfig | None:
+        """The settings of the first file that mentions one of these keys: the coordinator's, then this process's own.
+        Others are not worth loading, which takes a quarter of a command's start."""
+        noted = text_or_empty(self.path / "config-file")
+        for path in [Path(noted), self.config_path] if noted else [self.config_path]:
+            with contextlib.suppress(OSError):
+                if path.is_file() and any(key in path.read_bytes() for key in keys):  # a pipe is read only once
+                    return Home(self.path, path).config()
+        return None
 
     def storage_path(self, named: str = "") -> str:
         """Where the coordinator's own node keeps its chunks: a folder or a bucket."""

@@ -51,6 +51,7 @@ async def run_coordinator(
         if home.has_left() and not settings.come_back:
             raise Misconfigured("this home left the federation", "to come back: collective coordinator --come-back")
         home.come_back()
+        home.note_config_file()
         context = open_context(home, clock, observer, settings)
         context.catalog.writer.member_responses.excused.update(settings.without)
         parts = CoordinatorServices(context, stop.set)
