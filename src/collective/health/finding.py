@@ -55,10 +55,19 @@ def exit_code(report: Mapping[str, Any]) -> int:
     return UNKNOWN if kinds else HEALTHY
 
 
-def _silent_node_may_hold_files(report: Mapping[str, Any]) -> bool:
-    """Whether a storage node is down that is not known to be empty."""
+def read_problem(report: Mapping[str, Any], unreadable: str = "") -> str:
+    """Why files cannot be read now, or perhaps cannot, in words; "" when nothing says so. `unreadable`: how many, such
+    as `3 files`, where the caller has counted some."""
+    if any(one.get("kind") == "files-lost" for one in report["findings"]):
+        return "Some files cannot be read whole."
+    if unreadable or report["available"] is False:
+        return f"{unreadable or 'Some files'} can be read again when a home or disk answers that is off now."
     empty = {node["address"] for node in report.get("nodes", ()) if node.get("empty")}
-    return any(one.get("kind") in NODES_DOWN and one.get("subject") not in empty for one in report["findings"])
+    if any(one.get("kind") in NODES_DOWN and one.get("subject") not in empty for one in report["findings"]):
+        return "A storage node does not answer. What lies on it alone cannot be read now."
+    if report.get("object_store_errors"):
+        return "An object store reports errors. What lies in it alone may be out of reach now."
+    return ""
 
 
 def summary(report: Mapping[str, Any]) -> str:
@@ -72,16 +81,12 @@ def summary(report: Mapping[str, Any]) -> str:
     match exit_code(report):
         case 0:
             return f"Everything can be read, and {copies}."
-        case 1 if _silent_node_may_hold_files(report):
-            return "A storage node does not answer. What lies on it alone cannot be read now, everything else can."
-        case 1 if report.get("object_store_errors"):
-            return "An object store reports errors. What lies in it alone may be out of reach now, nothing else is."
+        case 1 if problem := read_problem(report):
+            return f"{problem} Everything else can be read."
         case 1:
             return f"Everything can be read, and {copies}; something needs your attention."
-        case 2 if "files-lost" in kinds:
-            return "Some files cannot be read whole."
         case 2:
-            return "Some files can be read again when a home or disk answers that is off now."
+            return read_problem(report)
         case 3 if CHECKING in kinds and report["available"] is not None and report.get("running", True):
             return "The state is not known yet: this home compares the copies that it held with its disks."
     return (

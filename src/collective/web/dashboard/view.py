@@ -12,6 +12,7 @@ from unicodedata import combining
 
 from collective.core.printable import JOINERS, printable
 from collective.core.sizes import format_size, format_watched
+from collective.health.finding import read_problem
 from collective.web.sources import Report
 
 SHOWN_CHARACTERS = 160  # of a name or message; what is longer has its middle left out
@@ -132,7 +133,6 @@ def _answer(report: Report) -> tuple[str, str, str]:
     stores = [store for store in report["datastores"] if store["readable"]]
     unreadable = sum(store["unreadable_now"] or 0 for store in stores)
     below = sum(store["below_target"] for store in stores)
-    lost = any(finding["kind"] == "files-lost" for finding in findings)
     asleep = {note["kind"] for note in report["notes"]} & {"unreadable"}
     if unreadable and asleep and not findings:
         return (
@@ -140,16 +140,8 @@ def _answer(report: Report) -> tuple[str, str, str]:
             "All is well. A machine is off that is not always on.",
             f"{count(unreadable, 'file')} wait for it.",
         )
-    if lost:
-        return "bad", "Some files cannot be read whole.", WHAT_HELPS
-    if unreadable or report["available"] is False:
-        what = count(unreadable, "file") if unreadable else "Some files"
-        return "bad", f"{what} can be read again when a home or disk answers that is off now.", WHAT_HELPS
-    empty = {node["address"] for node in report["nodes"] if node.get("empty")}
-    if any(one["kind"] in ("node-down", "member-node-down") and one["subject"] not in empty for one in findings):
-        return "bad", "A storage node does not answer. What lies on it alone cannot be read now.", WHAT_HELPS
-    if report["object_store_errors"]:
-        return "bad", "An object store reports errors. What lies in it alone may be out of reach now.", WHAT_HELPS
+    if problem := read_problem(report, count(unreadable, "file") if unreadable else ""):
+        return "bad", problem, WHAT_HELPS
     if any(finding["severity"] == "error" for finding in findings):
         return "bad", "Your files can be read, but something is broken.", WHAT_HELPS
     if stores and any(store["unreadable_now"] is None for store in stores):
