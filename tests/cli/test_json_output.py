@@ -12,7 +12,7 @@ from click.testing import CliRunner
 
 from collective.cli import versions
 from collective.cli.main import collective
-from collective.cli.printing import json_option, print_result
+from collective.cli.printing import json_option, print_result, say
 from collective.transfer.replicas.chunk_repair import ChunkRepair
 
 
@@ -59,3 +59,9 @@ def test_the_verdict_of_a_home_that_left_has_its_reasons(home: Path, monkeypatch
     (home / "left").touch()
     report = printed(home, "status")
     assert (report["health"], report["findings"]) == ("HEALTH_OK", [])
+
+
+def test_lines_for_people_stay_out_of_the_document() -> None:
+    command = json_option(click.Command("one", callback=lambda: (say("text"), say("note", err=True), print_result({}))))
+    result = CliRunner().invoke(command, ["--json"])
+    assert (result.stdout, result.stderr) == ("{}\n", "note\n")

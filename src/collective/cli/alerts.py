@@ -7,7 +7,7 @@ from pathlib import Path
 import click
 
 from collective.cli.arguments import config_option, current_home
-from collective.cli.printing import json_option, print_json, say_lines, wants_json
+from collective.cli.printing import json_option, print_result, say_lines
 from collective.core.errors import CollectiveError, Misconfigured
 from collective.daemon.alert_senders import alert_senders
 from collective.health import Finding
@@ -39,14 +39,12 @@ def test(config_file: Path | None) -> None:
     rows = []
     for sender in senders:
         try:
-            missed = sender.send(alert)
-            rows.append({"to": sender.name, "accepted": True, "reason": missed})
+            accepted, reason = True, sender.send(alert)
         except CollectiveError as error:
-            rows.append({"to": sender.name, "accepted": False, "reason": str(error)})
-        if not wants_json():
-            result = ", but ".join(filter(None, ["accepted" if rows[-1]["accepted"] else "", str(rows[-1]["reason"])]))
-            say_lines(f"{sender.name}: {result}".split("\n"))
-    if wants_json():
-        print_json({"sent": rows})
+            accepted, reason = False, str(error)
+        rows.append({"to": sender.name, "accepted": accepted, "reason": reason})
+        result = f"accepted{reason and ', but '}{reason}" if accepted else reason
+        say_lines(f"{sender.name}: {result}".split("\n"))
+    print_result({"sent": rows})
     if not all(row["accepted"] for row in rows):
         raise SystemExit(1)

@@ -34,7 +34,7 @@ def audit(member: str, path: str, since: str, verify: bool) -> None:
         if broken:
             raise Corrupt(f"the audit log was changed: {broken}", "compare it with a backup of the home")
         note(f"{format_count(count, 'line')}, each as it was written")
-        print_result({"verified_lines": count}, [])
+        print_result({"verified_lines": count})
         return
     if "@" in path:
         path = path.removesuffix(f"@{own_domain(home)}")  # as the log has own paths

@@ -9,7 +9,7 @@ from shlex import quote
 import click
 
 from collective.cli.arguments import current_home
-from collective.cli.printing import json_option, print_json, say, say_lines, wants_json
+from collective.cli.printing import json_option, print_result, say, say_lines
 from collective.daemon.runtime import SystemClock
 from collective.identity import ComponentKind
 from collective.identity.ca_files import (
@@ -86,7 +86,7 @@ def sign_member_command(member: str, csr: Path | None, root_directory: Path | No
         root_directory = out if (out / "root-ca.crt").exists() else Path(".")
     made = sign_member(out, root_directory, member, SystemClock().wall(), csr)
     _print_written(made, [], member=made[0].subject)
-    if not wants_json() and csr is None:
+    if csr is None:
         files = root_directory / "root-ca.crt", made[0].files[0], made[1].files[0]
         say("Check: openssl verify -CAfile {} -untrusted {} {}".format(*files))
 
@@ -142,10 +142,8 @@ def sign_component_command(
 
 def _print_written(made: list[Written], next_steps: list[str], **about: str) -> None:
     """Print which files were written, for whom and until when. `about`: further keys for `--json`."""
-    if wants_json():
-        files = [str(path) for one in made for path in one.files]
-        print_json({**about, "files": files, "not_after": [_day(one) for one in made if one.not_after]})
-        return
+    files = [str(path) for one in made for path in one.files]
+    print_result({**about, "files": files, "not_after": [_day(one) for one in made if one.not_after]})
     for one in made:
         until = f", until {_day(one)}" if one.not_after else ""
         say(f"Wrote {', '.join(map(str, one.files))}: {one.subject}{until}")

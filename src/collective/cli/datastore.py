@@ -68,10 +68,8 @@ def create(path: str, owner: str, from_folder: bool, yes: bool, **settings: Any)
     request.may_move_others, request.from_folder = yes, from_folder
     reply = _call_confirmed(home, request)
     note(*reply.notes)
-    print_result(
-        {"created": reply.created, **_as_dict(reply.datastore)},
-        [f"{'Made' if reply.created else 'Set'} {_one_line(reply.datastore)}"],
-    )
+    print_result({"created": reply.created, **_as_dict(reply.datastore)})
+    say(f"{'Made' if reply.created else 'Set'} {_one_line(reply.datastore)}")
 
 
 @datastore.command(name="list")

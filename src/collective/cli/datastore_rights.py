@@ -11,7 +11,7 @@ import click
 from collective.cli.arguments import current_home, plain_path, shown_name
 from collective.cli.calls import call, place_of
 from collective.cli.legacy_addresses import full_address
-from collective.cli.printing import json_option, note, print_json, print_result, say_lines, wants_json
+from collective.cli.printing import json_option, note, print_result
 from collective.cli.times import shown_minute
 from collective.core.errors import Misconfigured, Refused
 from collective.core.pasted import as_typed
@@ -77,16 +77,14 @@ def revoke(path: str, rights_and_subject: tuple[str, ...], dry_run: bool) -> Non
     asked = control_pb2.PlanRevocationRequest(revocation=request) if dry_run else request
     reply = call(home, asked, control_pb2.RevokeRightsReply)
     note(*reply.notes)
-    if wants_json():
-        print_json({"path": path, "dry_run": dry_run, "withdrawn": [grant_dict(one) for one in reply.withdrawn]})
-        return
     lines = []
     for one in reply.withdrawn:
         taken = [right for right in one.rights if not request.rights or right in request.rights]
         done = "Would take back" if dry_run else "Taken back"
         where = shown_name(one.path) if one.path.startswith(plain_path(path) + b"/") else path
         lines.append(f"{done} in {where}: {one.subject} may not {right_words(taken)} any more")
-    say_lines(dict.fromkeys(lines))
+    withdrawn = [grant_dict(one) for one in reply.withdrawn]
+    print_result({"path": path, "dry_run": dry_run, "withdrawn": withdrawn}, dict.fromkeys(lines))
 
 
 @click.command()

@@ -10,7 +10,7 @@ import click
 
 from collective.cli.arguments import LET_SOMEBODY_IN, NOBODY_REACHED, current_home
 from collective.cli.calls import call, read_status
-from collective.cli.printing import json_option, print_json, say, wants_json
+from collective.cli.printing import json_option, print_result, say
 from collective.core.errors import CollectiveError
 from collective.daemon.home import Home
 from collective.daemon.machine_checks import Check, check_machine
@@ -31,14 +31,12 @@ def doctor() -> None:
     home = current_home()
     home.check()
     checks = _look(home)
-    if wants_json():
-        print_json({"checks": [asdict(check) for check in checks]})
-    else:
-        width = max(len(check.subject) for check in checks)
-        for check in checks:
-            say(f"{check.state:<7}  {check.subject:<{width}}  {check.message}", colour=COLOURS[check.state], first=7)
-            if check.mend:
-                say(f"{'':<{width + 11}}{check.mend}")
+    print_result({"checks": [asdict(check) for check in checks]})
+    width = max(len(check.subject) for check in checks)
+    for check in checks:
+        say(f"{check.state:<7}  {check.subject:<{width}}  {check.message}", colour=COLOURS[check.state], first=7)
+        if check.mend:
+            say(f"{'':<{width + 11}}{check.mend}")
     if any(check.state == "error" for check in checks):
         raise SystemExit(1)
 

@@ -8,15 +8,7 @@ from collective.cli.arguments import Pasted, current_folder, current_home, shown
 from collective.cli.calls import call, revoke_machine
 from collective.cli.invites import print_code
 from collective.cli.join_by_invite import find_code, read_code
-from collective.cli.printing import (
-    confirmed,
-    fields_of,
-    json_option,
-    print_json,
-    print_result,
-    say,
-    wants_json,
-)
+from collective.cli.printing import confirmed, fields_of, json_option, print_result, say, wants_json
 from collective.core.errors import Misconfigured, Refused
 from collective.core.sizes import format_count
 from collective.daemon.joining import enrol
@@ -43,9 +35,7 @@ def enroll(context: click.Context, token: str, via: tuple[str, ...]) -> None:
         raise Misconfigured(f"{home.path} is the home of a member", "choose another one with --home")
     home.check_keys_not_lost()
     identity = run(enrol(home, find_code(*read_code(token, via), "component", asks=False)))
-    if wants_json():
-        print_json({"address": str(identity.address), "type": identity.kind.value, "home": str(home.path)})
-        return
+    print_result({"address": str(identity.address), "type": identity.kind.value, "home": str(home.path)})
     say(f"This machine is {identity.address} now.")
     if identity.kind is ComponentKind.NODE:
         say(f"Next, and leave it running: {home.command_line} node --storage 1TB")
@@ -73,8 +63,9 @@ def token_command(name: str, kind: str | None, admin: bool) -> None:
     component = admission_pb2.ComponentTerms(name=name, kind=kind, capabilities=ADMIN if admin else ())
     request = admission_pb2.CreateTokenRequest(component=component)
     reply = call(current_folder(), request, admission_pb2.CreateInviteReply, need_running=True)
-    lines = [f"Code for {name}: {reply.code}", "Valid for an hour. On that machine:"]
-    print_code(reply, "collective enroll --token", "enroll", lines, name=name, type=kind)
+    say(f"Code for {name}: {reply.code}")
+    say("Valid for an hour. On that machine:")
+    print_code(reply, "collective enroll --token", "enroll", name=name, type=kind)
 
 
 @enroll.command("revoke")
@@ -109,11 +100,9 @@ def revoke_command(name: str, reason: str, yes: bool, dry_run: bool) -> None:
 
 
 def _print_consequences(name: str, found: control_pb2.RevokeMachineReply) -> None:
-    if wants_json():
-        counts = fields_of(found, "contents_elsewhere", "contents_lost", "unknown_reason")
-        paths = [path.decode(errors="surrogateescape") for path in found.lost_paths]
-        print_json({"name": name, "revoked": False, **counts, "lost_paths": paths})
-        return
+    counts = fields_of(found, "contents_elsewhere", "contents_lost", "unknown_reason")
+    paths = [path.decode(errors="surrogateescape") for path in found.lost_paths]
+    print_result({"name": name, "revoked": False, **counts, "lost_paths": paths})
     say(f"Revoking {name} means:")
     if found.unknown_reason:
         say(f"  - it is not known which files lie on it alone: {found.unknown_reason}")

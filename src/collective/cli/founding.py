@@ -16,7 +16,7 @@ import click
 from collective.admission.offline_join import bundle_with_key
 from collective.cli.arguments import Pasted, current_home, via_option
 from collective.cli.calls import call
-from collective.cli.printing import json_option, note, print_json, print_result, say, wants_json
+from collective.cli.printing import json_option, note, print_result, say
 from collective.core.address import member_identity, named_member, validate_domain
 from collective.core.errors import Conflict, Corrupt, Misconfigured, NotFound
 from collective.core.whole_files import replacing_file
@@ -84,11 +84,9 @@ def init(
     made = () if no_datastores else DEFAULT_DATASTORES
     found_home(home, SystemClock(), federation_domain, member_domain, reach, made, root_directory)
     paths = [path.decode() for path, _, _ in made]
-    if wants_json():
-        print_json(
-            {"federation": federation_domain, "member": member_domain, "home": str(home.path), "datastores": paths}
-        )
-        return
+    print_result(
+        {"federation": federation_domain, "member": member_domain, "home": str(home.path), "datastores": paths}
+    )
     say(f"Founded {federation_domain}; this home is {member_identity(member_domain)}, in {home.path}.")
     if paths:
         say(f"DataStores made: {', '.join(paths)}")
@@ -120,10 +118,8 @@ def bundle(member: str, request_file: Path | None, out: Path) -> None:
             reply = until_written.enter_context(bundle_with_key(home.identity, member, ask))
         file.write(reply.bundle)
     note(*reply.notes)
-    print_result(
-        {"bundle": str(out), "notes": list(reply.notes)},
-        [f"Wrote {out}. In the new home: collective federation join --bundle {quote(out.name)}"],
-    )
+    print_result({"bundle": str(out), "notes": list(reply.notes)})
+    say(f"Wrote {out}. In the new home: collective federation join --bundle {quote(out.name)}")
 
 
 @click.command()
@@ -174,10 +170,8 @@ def join(
             file.write(request_bundle(home, member, reach))
         names = f"--request {quote(request_file.name)} --out {quote(request_file.with_suffix('.bundle').name)}"
         where = "At the home that admits members"
-        print_result(
-            {"request": str(request_file), "home": str(home.path)},
-            [f"Wrote {request_file}. {where}: collective federation bundle {names}"],
-        )
+        print_result({"request": str(request_file), "home": str(home.path)})
+        say(f"Wrote {request_file}. {where}: collective federation bundle {names}")
         return
     readable: list[str] = []
     confirmed_by = ""
@@ -187,10 +181,8 @@ def join(
         from collective.cli.join_by_invite import join_by_invite  # loads all that a coordinator is made of
 
         joined, confirmed_by, readable = join_by_invite(home, invite, via, member, reach, yes=yes)
-    if wants_json():
-        document = {"federation": joined.federation_domain, "member": joined.member_domain, "home": str(home.path)}
-        print_json({**document, "readable": readable} if invite else document)
-        return
+    document = {"federation": joined.federation_domain, "member": joined.member_domain, "home": str(home.path)}
+    print_result({**document, "readable": readable} if invite else document)
     say(f"This home is {member_identity(joined.member_domain)} of {joined.federation_domain} now.")
     if readable:
         say(f"Shared with it: {', '.join(readable)}.")

@@ -9,7 +9,7 @@ import click
 
 from collective.cli.arguments import Pasted, check_number, current_folder, shown_name
 from collective.cli.calls import call
-from collective.cli.printing import json_option, note, print_json, print_result, say, say_lines, wants_json
+from collective.cli.printing import json_option, note, print_result, say, say_lines, wants_json
 from collective.cli.times import shown_minute
 from collective.core.errors import Refused
 from collective.core.sizes import parse_duration
@@ -79,9 +79,11 @@ def create(
     given = "; ".join(grant_words(request.grants)) or "nothing yet"
     homes = "one home" if max_uses == 1 else f"{max_uses} homes"
     until = shown_minute(reply.expires_milliseconds / 1000)
-    lines = [f"Invite code: {reply.code}", f"Good for {homes} until {until}. Gives: {given}."]
+    say(f"Invite code: {reply.code}")
+    say(f"Good for {homes} until {until}. Gives: {given}.")
     if confirm:
-        lines.append("Access begins when you confirm who joined: collective federation invite confirm NAME")
+        say("Access begins when you confirm who joined: collective federation invite confirm NAME")
+    say("In the new home:")
     more = {
         "places": list(reply.places),
         "expires_milliseconds": reply.expires_milliseconds,
@@ -89,7 +91,7 @@ def create(
         "root_certificate": root,
     }
     command = "collective federation join --invite"
-    print_code(reply, command, "join", [*lines, "In the new home:"], **more)
+    print_code(reply, command, "join", **more)
     if not wants_json():
         say(f"It shows this root certificate when the connection is genuine: {root}")
         say_lines(_qr_code(f"{command} {_with_places(reply)}"))
@@ -101,9 +103,7 @@ def list_command() -> None:
     """List the invites of this home, and who joined with them."""
     request = admission_pb2.ListInvitesRequest()
     reply = call(current_folder(), request, admission_pb2.ListInvitesReply)
-    if wants_json():
-        print_json({"invites": [_as_dict(info) for info in reply.invites]})
-        return
+    print_result({"invites": [_as_dict(info) for info in reply.invites]})
     for info in reply.invites:
         given = "; ".join(grant_words(info.grants)) or "no access"
         uses = f"{len(info.guests)} of {info.max_uses} joined" + (f": {', '.join(info.guests)}" if info.guests else "")
@@ -123,10 +123,8 @@ def confirm(member: str) -> None:
     """Give a member who joined by an invite with --confirm the rights that the invite names."""
     request = admission_pb2.ConfirmMemberRequest(member_domain=member)
     reply = call(current_folder(), request, admission_pb2.ConfirmMemberReply)
-    print_result(
-        {"member": member, "datastores": [_grant_dict(grant) for grant in reply.grants]},
-        [f"{member} may now: {'; '.join(grant_words(reply.grants))}."],
-    )
+    print_result({"member": member, "datastores": [_grant_dict(grant) for grant in reply.grants]})
+    say(f"{member} may now: {'; '.join(grant_words(reply.grants))}.")
 
 
 @invite.command()
@@ -144,13 +142,11 @@ def _with_places(reply: admission_pb2.CreateInviteReply) -> str:
     return f"{reply.code}@{','.join(reply.places)}" if reply.places else reply.code
 
 
-def print_code(
-    reply: admission_pb2.CreateInviteReply, command: str, key: str, lines: Iterable[str], **more: object
-) -> None:
-    """Print a new code: `lines`, then the `command` that uses it, which `--json` has under `key` beside `more`."""
+def print_code(reply: admission_pb2.CreateInviteReply, command: str, key: str, **more: object) -> None:
+    """Print the `command` that uses a new code, which `--json` has under `key` beside `more`."""
     whole = _with_places(reply)
     document = {"code": reply.code, key: f"{command} {whole}", **more}
-    print_result(document, [*lines, "", f"  {command} {quote(whole)}", ""])
+    print_result(document, ["", f"  {command} {quote(whole)}", ""])
 
 
 def _qr_code(text: str) -> list[str]:

@@ -2,13 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-
 import click
 
 from collective.cli.arguments import current_folder, current_home
 from collective.cli.calls import call, read_status
-from collective.cli.printing import json_option, print_json, print_result, say, wants_json
+from collective.cli.printing import json_option, print_result, say, say_lines
 from collective.cli.report_text import describe_peer
 from collective.core.address import member_identity
 from collective.core.errors import Refused
@@ -56,9 +54,9 @@ def remove(member: str, now: bool, dry_run: bool) -> None:
     now = now and not dry_run
     request = control_pb2.RemoveMemberRequest(member=member, really=now)
     reply = call(current_folder(), request, control_pb2.RemoveMemberReply, need_running=True)
-    title = f"{reply.member} is removed, which means:" if reply.removed else f"Removing {reply.member} means:"
-    document = {"member": reply.member, "removed": reply.removed, "means": list(reply.means)}
-    print_result(document, [title, *(f"  - {sentence}" for sentence in reply.means)])
+    print_result({"member": reply.member, "removed": reply.removed, "means": list(reply.means)})
+    say(f"{reply.member} is removed, which means:" if reply.removed else f"Removing {reply.member} means:")
+    say_lines(reply.means, "  - ")
     if not reply.removed and not dry_run:
         raise Refused("nothing was done", f"if that is what you want: collective federation remove {member} --now")
 
@@ -69,21 +67,17 @@ def remove(member: str, now: bool, dry_run: bool) -> None:
 def leave(yes: bool) -> None:
     """Leave the federation: inform the other members and stop this home's coordinator. Nothing is deleted."""
     reply = call(current_folder(), control_pb2.LeaveRequest(really=yes), control_pb2.LeaveReply, need_running=True)
-    told = {"told": list(reply.told), "not_told": list(reply.not_told)}
-    print_result({"left": reply.left, "means": list(reply.means), **told}, _leave_lines(reply))
+    print_result(
+        {"left": reply.left, "means": list(reply.means), "told": list(reply.told), "not_told": list(reply.not_told)}
+    )
+    say("This home left, which means:" if reply.left else "Leaving means:")
+    say_lines(reply.means, "  - ")
     if not reply.left:
         raise Refused("nothing was done", "if that is what you want: collective federation leave --yes")
-
-
-def _leave_lines(reply: control_pb2.LeaveReply) -> Iterator[str]:
-    yield "This home left, which means:" if reply.left else "Leaving means:"
-    for sentence in reply.means:
-        yield f"  - {sentence}"
-    if reply.left:
-        yield f"Informed: {', '.join(reply.told) or 'no member, since none was reached'}."
-        if reply.not_told:
-            yield f"Could not be reached: {', '.join(reply.not_told)}; the other members will inform them."
-        yield "The coordinator stops. To come back: collective coordinator --come-back"
+    say(f"Informed: {', '.join(reply.told) or 'no member, since none was reached'}.")
+    if reply.not_told:
+        say(f"Could not be reached: {', '.join(reply.not_told)}; the other members will inform them.")
+    say("The coordinator stops. To come back: collective coordinator --come-back")
 
 
 @click.group()
@@ -102,9 +96,7 @@ def add(member: str) -> None:
     reply = call(
         current_folder(), control_pb2.AddDeputyRequest(member=member), control_pb2.AddDeputyReply, need_running=True
     )
-    if wants_json():
-        print_json({"deputy": reply.member})
-        return
+    print_result({"deputy": reply.member})
     say(f"{member_identity(reply.member)} is a deputy now: that home has the root key. This cannot be taken back.")
     say("When this home is gone for good, there: collective federation take-over")
 
@@ -119,9 +111,7 @@ def take_over() -> None:
     """
     request = control_pb2.TakeOverRequest()
     reply = call(current_folder(), request, control_pb2.TakeOverReply, TAKE_OVER_SECONDS, need_running=True)
-    if wants_json():
-        print_json({"before": reply.before, "not_asked": list(reply.not_asked)})
-        return
+    print_result({"before": reply.before, "not_asked": list(reply.not_asked)})
     say(f"This home admits members now, in place of {member_identity(reply.before)}'s.")
     if reply.not_asked:
         names = ", ".join(member_identity(domain) for domain in reply.not_asked)

@@ -10,7 +10,7 @@ import click
 
 from collective.cli.arguments import current_home
 from collective.cli.legacy_addresses import full_address
-from collective.cli.printing import json_option, print_json, print_result, say, say_lines, wants_json
+from collective.cli.printing import json_option, print_result, say, say_lines, wants_json
 from collective.cli.report_text import Paths, ask_paths, path_lines
 from collective.core.address import member_domain, parse_address
 from collective.core.errors import Misconfigured, NotFound, Unreachable
@@ -47,8 +47,7 @@ def ping(member: str, count: int) -> None:
                 say_lines(path_lines(run(ask_paths(home)).get(domain, [])))  # and why each fails
             raise
         times.append((time.monotonic() - began) * 1000)
-        if not wants_json():
-            say(f"{address} answered in {times[-1]:.1f} ms (with connecting)")
+        say(f"{address} answered in {times[-1]:.1f} ms (with connecting)")
     paths = run(ask_paths(home)).get(domain, [])
     print_result({"member": member, "milliseconds": times, "paths": paths}, path_lines(paths))
 
@@ -100,8 +99,7 @@ def network(
         raise NotFound(f"{member} is no member", "see `federation members`")
     events = run(_watch(home, domain, kinds, seconds))
     reached = any(path["in_use"] and not path["reason"] for path in events[-1]["paths"])
-    if wants_json():
-        print_json({"member": member, "failed": kinds, "seconds": seconds, "events": events, "reached": reached})
+    print_result({"member": member, "failed": kinds, "seconds": seconds, "events": events, "reached": reached})
     if not reached:
         raise Unreachable(
             f"{domain} could not be reached without {' and '.join(kinds)}",
@@ -117,13 +115,11 @@ async def _watch(home: Home, domain: str, kinds: list[str], seconds: float) -> l
 
     def record(paths: Paths, what: str) -> None:
         events.append({"after_seconds": round(time.monotonic() - began, 1), "event": what, "paths": paths})
-        if not wants_json():
-            say(f"{events[-1]['after_seconds']:6.1f} s  {what}")
+        say(f"{events[-1]['after_seconds']:6.1f} s  {what}")
 
     paths = (await ask_paths(home, domain)).get(domain, [])
     record(paths, f"before: {_describe(paths)}")
-    if not wants_json():
-        say_lines(path_lines(paths), "          ")
+    say_lines(path_lines(paths), "          ")
     ends = time.monotonic() + seconds
     blocks.put(domain, kinds, seconds + SPARE_SECONDS)
     try:

@@ -27,11 +27,12 @@ json_option = click.option(
 
 
 def wants_json() -> bool:
-    """Whether the running command, which has the `json_option`, was given `--json`."""
-    return bool(click.get_current_context().meta["json"])
+    """Whether the running command was given `--json`."""
+    context = click.get_current_context(silent=True)
+    return bool(context and context.meta.get("json"))
 
 
-def print_result(document: object, lines: Iterable[str]) -> None:
+def print_result(document: object, lines: Iterable[str] = ()) -> None:
     """Print a command's result: the document with `--json`, else the lines, which are only generated then."""
     if wants_json():
         print_json(document)
@@ -50,8 +51,11 @@ def say(
 ) -> None:
     """Print one line, on terminals in `colour` or with its `first` characters in it.
 
-    A caller that prints thousands of lines at once need not `flush`.
+    With `--json` nothing is printed to stdout, which is the document's alone. A caller that prints thousands of lines
+    at once need not `flush`.
     """
+    if not err and wants_json():
+        return
     stream = sys.stderr if err else sys.stdout
     text = printable(line)
     if colour and stream.isatty():

@@ -115,12 +115,10 @@ def allow(member: str) -> None:
     """Help the member NAME, whose home was lost: print a code for the new machine. All homes see that you did."""
     request = admission_pb2.AllowRecoveryRequest(member=member)
     reply = call(current_folder(), request, admission_pb2.CreateInviteReply, need_running=True)
-    lines = [
-        f"Code for {member}: {reply.code}",
-        "Good for one hour, and once. Give it only to somebody whose voice or face you know.",
-        "On the new machine, which asks for the recovery words:",
-    ]
-    print_code(reply, "collective recover --code", "recover", lines, expires_milliseconds=reply.expires_milliseconds)
+    say(f"Code for {member}: {reply.code}")
+    say("Good for one hour, and once. Give it only to somebody whose voice or face you know.")
+    say("On the new machine, which asks for the recovery words:")
+    print_code(reply, "collective recover --code", "recover", expires_milliseconds=reply.expires_milliseconds)
 
 
 @click.command()
@@ -156,12 +154,10 @@ def recover(
         domain = _recover(home, code, places, reach)
         if (endpoints or open_ports) and config_before == text_or_empty(home.config_path):
             note(f"{home.config_path} is kept as it was: `network` there says where this home is reached")
-        lines = [
-            f"This home is {member_identity(domain)} again.",
-            next_start(home),
-            "Names come back first. Films play from your friends' homes at once, while copies return to this one.",
-        ]
-        print_result({"member": domain, "home": str(home.path)}, lines)
+        say(f"This home is {member_identity(domain)} again.")
+        say(next_start(home))
+        say("Names come back first. Films play from your friends' homes at once, while copies return to this one.")
+        print_result({"member": domain, "home": str(home.path)})
         return
 
     def waiting(whom: str) -> None:
@@ -173,14 +169,12 @@ def recover(
         ensure_private_directory(home.path)
         _recover(Home(home.stolen), code, places, Reachability(endpoints=[]))
     old, new = run(succeed(home, name, reach, without, SystemClock(), waiting))
-    lines = [
-        f"This home is {member_identity(new)} now, and reads all that {member_identity(old)} had.",
-        "Whoever admits members is asked to remove the old one; its DataStores are yours then, by themselves:",
-        f"  collective federation remove {old.partition('.')[0]}",
-        next_start(home),
-        "Make new recovery words too: collective recovery setup",
-    ]
-    print_result({"member": new, "in_place_of": old, "home": str(home.path)}, lines)
+    say(f"This home is {member_identity(new)} now, and reads all that {member_identity(old)} had.")
+    say("Whoever admits members is asked to remove the old one; its DataStores are yours then, by themselves:")
+    say(f"  collective federation remove {old.partition('.')[0]}")
+    say(next_start(home))
+    say("Make new recovery words too: collective recovery setup")
+    print_result({"member": new, "in_place_of": old, "home": str(home.path)})
 
 
 def _recover(home: Home, typed: str, places: Sequence[str], reach: Reachability) -> str:

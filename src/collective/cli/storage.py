@@ -85,12 +85,10 @@ def layout() -> None:
 def show() -> None:
     """Show who holds how much: this home's nodes and other homes; and what is on its way."""
     report = ask_report(current_folder())
-    if wants_json():
-        said = ("path", "owner", "copies_by_member", "moved_files", "moved_bytes")
-        stores = [{name: store.get(name, 0) for name in said} for store in report["datastores"]]
-        parts = {name: report.get(name) for name in ("nodes", "pledges", "transfers")}
-        print_json({**parts, "datastores": stores})
-        return
+    said = ("path", "owner", "copies_by_member", "moved_files", "moved_bytes")
+    stores = [{name: store.get(name, 0) for name in said} for store in report["datastores"]]
+    parts = {name: report.get(name) for name in ("nodes", "pledges", "transfers")}
+    print_result({**parts, "datastores": stores})
     say_lines([*_node_lines(report), *pledge_lines(report.get("pledges")), *_store_lines(report)])
     for row in report["transfers"]:
         say(f"  on their way {transfer_line(row)}")
@@ -143,9 +141,7 @@ def df() -> None:
     returning = document.get("returning_space")
     nodes = [node for node in document["nodes"] if node["answers"]]
     shared = document.get("pledges")  # a coordinator of an older version says nothing of them
-    if wants_json():
-        print_json({"nodes": nodes, "datastores": stores, "pledges": shared, "returning_space": returning})
-        return
+    print_result({"nodes": nodes, "datastores": stores, "pledges": shared, "returning_space": returning})
     rows = [("", "size", "used", "free")]
     for node in nodes:
         sizes = node["capacity_bytes"], node["used_bytes"], node["free_bytes"]

@@ -18,7 +18,7 @@ from collective.cli.calls import (
     place_of,
     places_of,
 )
-from collective.cli.printing import confirmed, fields_of, json_option, note, print_json, say, wants_json
+from collective.cli.printing import confirmed, fields_of, json_option, note, print_json, print_result, say, wants_json
 from collective.cli.times import shown_moment
 from collective.core.errors import CollectiveError, NotFound, Refused
 from collective.core.sizes import format_count, format_size
@@ -129,10 +129,8 @@ def empty(address: str, versions: bool, dry_run: bool, yes: bool) -> None:
             raise Refused("nothing was deleted: it could not be brought back", "if that is what you want, add --yes")
     request.dry_run = dry_run
     reply = call(home, request, control_pb2.EmptyTrashReply, LARGE_CHANGE_SECONDS, need_running=True)
-    if wants_json():
-        freed = {"contents": reply.contents, "size_bytes": reply.size_bytes}
-        print_json({**freed, "dry_run": dry_run, "waits_for": list(reply.waits_for)})
-    elif not reply.waits_for or dry_run:
+    print_result({**fields_of(reply, "contents", "size_bytes"), "dry_run": dry_run, "waits_for": list(reply.waits_for)})
+    if not reply.waits_for or dry_run:
         done = "Would give up" if dry_run else "Gave up"
         say(
             f"{done} {format_count(reply.contents, 'file')}: {format_size(reply.size_bytes)} come back at each home"
