@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from itertools import chain
 from shlex import quote
 from typing import Any
 
@@ -13,7 +12,7 @@ from collective.cli.calls import call, commit, list_datastores, own_domain, own_
 from collective.cli.datastore_limits import limit_lines, limit_options, settings_request
 from collective.cli.datastore_rights import access_lines, grant, grant_dict, grant_line, revoke, why
 from collective.cli.legacy_addresses import full_address
-from collective.cli.printing import confirmed, fields_of, json_option, note, print_json, print_result, say, wants_json
+from collective.cli.printing import confirmed, fields_of, json_option, note, print_result, say, say_lines
 from collective.cli.times import shown_duration
 from collective.core.errors import Conflict, NotFound, Refused
 from collective.core.sizes import format_count, format_size, parse_duration
@@ -76,7 +75,7 @@ def create(path: str, owner: str, from_folder: bool, yes: bool, **settings: Any)
 @json_option
 def list_() -> None:
     """List all DataStores that this home knows of."""
-    stores = list_datastores(current_home())
+    stores = list_datastores(current_folder())
     print_result({"datastores": [_as_dict(info) for info in stores]}, map(_one_line, stores))
 
 
@@ -85,13 +84,12 @@ def list_() -> None:
 @json_option
 def show(path: str) -> None:
     """Show a DataStore, who has which rights in it, and to which homes copies go."""
-    home = current_home()
-    plain, owner = place_of(home, path)
-    request = control_pb2.ShowDataStoreRequest(path=plain, owner=owner)
-    info = call(home, request, control_pb2.DataStoreReply).datastore
-    hosts = f"copies go to: {', '.join(info.hosts) or 'none yet'}"
-    details = chain([hosts], _setting_lines(info), access_lines(info))
-    print_result(_as_dict(info), chain([_one_line(info)], (f"  {line}" for line in details)))
+    home = current_folder()
+    info = _datastore_at(home, *place_of(home, path))
+    print_result(_as_dict(info), [_one_line(info)])
+    say_lines(
+        [f"copies go to: {', '.join(info.hosts) or 'none yet'}", *_setting_lines(info), *access_lines(info)], "  "
+    )
 
 
 @datastore.command()
@@ -150,9 +148,8 @@ def set_(
         notes[BACKUP_WITHIN] = "" if backup_within == "none" else backup_within
     home = current_home()
     plain = own_path(home, path, "change its settings")
-    # fails where there is none, which the request below would create
-    found = call(home, control_pb2.ShowDataStoreRequest(path=plain), control_pb2.DataStoreReply)
-    request = settings_request(home, plain, found.datastore.owner, settings)
+    found = _datastore_at(home, plain)  # fails where there is none, which the request below would create
+    request = settings_request(home, plain, found.owner, settings)
     request.metadata.update(notes)
     info = call(home, request, control_pb2.DataStoreReply).datastore
     print_result(_as_dict(info), [f"Set {_one_line(info)}", *(f"  {line}" for line in _setting_lines(info))])
@@ -176,11 +173,8 @@ def adopt(path: str, new_path: str | None) -> None:
     reply = call(home, request, control_pb2.DataStoreReply, ADOPT_SECONDS)
     note(*reply.notes)
     info = reply.datastore
-    if wants_json():
-        print_json({"path": info.path.decode(errors="replace"), "owner": info.owner, "files": info.file_count})
-        return
-    holds = f"{format_count(info.file_count, 'file')}, {format_size(info.size_bytes)}"
-    say(f"{shown_name(info.path)} is yours now: {holds}")
+    print_result({"path": info.path.decode(errors="replace"), "owner": info.owner, "files": info.file_count})
+    say(f"{shown_name(info.path)} is yours now: {_contents(info)}")
     if info.versions_below_target:
         note(f"{format_count(info.versions_below_target, 'file')} below their copies; more are made now")
 
@@ -204,20 +198,21 @@ def delete(path: str, recursive: bool, dry_run: bool, undo: bool) -> None:
         note(*call(home, control_pb2.DeleteDataStoreRequest(path=plain, undo=True), control_pb2.DataStoreReply).notes)
         say(f"{path} is there again. Its files: collective trash restore {quote(path)}")
         return
-    info, owner = _own_datastore(home, plain)  # before anything is removed
+    owner = own_domain(home)
+    info = _own_datastore(home, plain, owner)  # before anything is removed
     shown = shown_name(plain)
     listed = control_pb2.ListFilesReply()
     stream(home, control_pb2.ListFilesRequest(path=plain, owner=owner), control_pb2.ListFilesReply, listed.MergeFrom)
     inside = [file for file in listed.files if file.store_id == info.feed_id]
-    holds = f"{format_count(info.file_count, 'file')}, {format_size(info.size_bytes)}"
     if inside and not recursive:
         raise Conflict(
-            f"{shown} holds {holds}", f"delete them too: collective datastore delete {quote(shown)} --recursive"
+            f"{shown} holds {_contents(info)}",
+            f"delete them too: collective datastore delete {quote(shown)} --recursive",
         )
     if info.limits.append_only and info.file_count:
         raise Refused(f"{shown} is append-only: it can be deleted when its files can", "see: collective datastore show")
     if dry_run:
-        say(f"Would delete {shown} of {info.owner}: {holds}")
+        say(f"Would delete {shown} of {info.owner}: {_contents(info)}")
         for one in info.grants:
             if one.path.startswith(plain):  # those above it stay
                 say(f"  would end: {grant_line(one)} in {shown_name(one.path)}")
@@ -227,7 +222,7 @@ def delete(path: str, recursive: bool, dry_run: bool, undo: bool) -> None:
     for file in inside:
         commit(home, is_large=True, remove_path=control_pb2.RemovePath(path=file.path, owner=owner, recursive=True))
     note(*call(home, control_pb2.DeleteDataStoreRequest(path=plain), control_pb2.DataStoreReply).notes)
-    say(f"Deleted {shown}: {holds}")
+    say(f"Deleted {shown}: {_contents(info)}")
     if inside:
         note(f"its files are kept for {shown_duration(info.limits.keep_seconds)}; --undo brings {shown} back")
 
@@ -252,14 +247,14 @@ def _setting_lines(info: control_pb2.DataStoreInfo) -> list[str]:
 def _one_line(info: control_pb2.DataStoreInfo) -> str:
     strategy = feed_pb2.Strategy.Name(info.strategy).lower()
     copies = format_count(info.replicas, "copy", "copies")
-    size = f"{format_count(info.file_count, 'file')}, {format_size(info.size_bytes)}"
-    below = (
-        f"  {format_count(info.versions_below_target, 'file')} below their copies" if info.versions_below_target else ""
-    )
-    return (
-        f"{info.path.decode(errors='replace')}  owner {info.owner}  {strategy}, {copies}"
-        f"  {size if info.readable else 'not readable from here'}{below}"
-    )
+    contents = _contents(info) if info.readable else "not readable from here"
+    if info.versions_below_target:
+        contents += f"  {format_count(info.versions_below_target, 'file')} below their copies"
+    return f"{info.path.decode(errors='replace')}  owner {info.owner}  {strategy}, {copies}  {contents}"
+
+
+def _contents(info: control_pb2.DataStoreInfo) -> str:
+    return f"{format_count(info.file_count, 'file')}, {format_size(info.size_bytes)}"
 
 
 def _as_dict(info: control_pb2.DataStoreInfo) -> dict[str, object]:
@@ -278,16 +273,16 @@ def _as_dict(info: control_pb2.DataStoreInfo) -> dict[str, object]:
     }
 
 
-def _own_datastore(home: HomeFolder, path: bytes) -> tuple[control_pb2.DataStoreInfo, str]:
-    """This member's DataStore at a path, and its domain. Raises: NotFound, Refused (another member's)."""
-    domain = own_domain(home)
-    request = control_pb2.ShowDataStoreRequest(path=path, owner=domain)
+def _datastore_at(home: HomeFolder, path: bytes, owner: str = "") -> control_pb2.DataStoreInfo:
+    return call(home, control_pb2.ShowDataStoreRequest(path=path, owner=owner), control_pb2.DataStoreReply).datastore
+
+
+def _own_datastore(home: HomeFolder, path: bytes, domain: str) -> control_pb2.DataStoreInfo:
+    """This member's DataStore at a path. Raises: NotFound, Refused (another member's)."""
     try:
-        return call(home, request, control_pb2.DataStoreReply).datastore, domain
+        return _datastore_at(home, path, domain)
     except NotFound:
-        request.ClearField("owner")
-        other = call(home, request, control_pb2.DataStoreReply).datastore
         raise Refused(
-            f"{shown_name(path)} is a DataStore of {other.owner}, who alone can delete it",
+            f"{shown_name(path)} is a DataStore of {_datastore_at(home, path).owner}, who alone can delete it",
             f"to remove the files in it: collective rm -r {quote(shown_name(path))}/NAME",
         ) from None
