@@ -112,25 +112,20 @@ def pending(discarded: tuple[str, ...], every: bool, more: tuple[str, ...], dry_
     if bool(discarded) != bool(numbers or every) or (numbers and every):
         raise click.UsageError("write --discard with the numbers that `collective pending` lists, or --discard --all")
     home = current_folder()
-    if numbers and not dry_run:
-        count = _discard(home, numbers)
-        _check_discarded(count, numbers, "were")
-        print_result({"discarded": count}, [f"Discarded {count}."])
-        return
-    changes = _pending_changes(home)
     unsent_journals = read_unsent(home.mounts)
     if every and (left := [str(number) for journal in unsent_journals for number in sorted(discardable(journal))]):
         note(
             "--all leaves unsent changes of mounts, which may still be sent;"
             f" to give them up: collective pending --discard {' '.join(left)}"
         )
-    if every and not dry_run:
-        count = 0
-        while numbers := _refused(changes):  # the list is cut where it is long
-            count += _discard(home, numbers)
-            changes = _pending_changes(home)
+    if discarded and not dry_run:
+        count = _discard(home, numbers)
+        _check_discarded(count, numbers, "were")
+        while every and (refused := _refused(_pending_changes(home))):  # the list is cut where it is long
+            count += _discard(home, refused)
         print_result({"discarded": count}, [f"Discarded {count}."])
         return
+    changes = _pending_changes(home)
     journals = [journal for journal in unsent_journals if journal.reason]
     if discarded:
         numbers = numbers or _refused(changes)
