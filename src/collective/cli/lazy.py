@@ -15,9 +15,10 @@ class LazyGroup(click.Group):
     def __init__(self, *, table: dict[str, tuple[str, str]], **settings: object) -> None:
         super().__init__(**settings)  # type: ignore[arg-type]  # click's own keywords, passed through
         self._table = table
+        self._listed = {name: line for name, (_, line) in table.items() if line}
 
     def list_commands(self, ctx: click.Context) -> list[str]:
-        return [name for name, (_, line) in self._table.items() if line]
+        return list(self._listed)
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name not in self._table:
@@ -25,12 +26,10 @@ class LazyGroup(click.Group):
         module, _, attribute = self._table[cmd_name][0].partition(":")
         gc.disable()  # what is imported stays: looking through it again and again took a tenth of the time
         try:
-            command = getattr(importlib.import_module(f"collective.cli.{module}"), attribute)
+            command: click.Command = getattr(importlib.import_module(f"collective.cli.{module}"), attribute)
         finally:
             gc.freeze()
             gc.enable()
-        if not isinstance(command, click.Command):
-            raise TypeError(f"{module}.{attribute} is not a command")
         return command
 
     def resolve_command(
@@ -48,13 +47,9 @@ class LazyGroup(click.Group):
 
     def shell_complete(self, ctx: click.Context, incomplete: str) -> list[CompletionItem]:
         """Names from the table: loading every command would take as long as a person thinks."""
-        names = [
-            CompletionItem(name, help=line)
-            for name, (_, line) in self._table.items()
-            if line and name.startswith(incomplete)
-        ]
+        names = [CompletionItem(name, help=line) for name, line in self._listed.items() if name.startswith(incomplete)]
         return names + click.Command.shell_complete(self, ctx, incomplete)
 
     def format_commands(self, ctx: click.Context, formatter: click.HelpFormatter) -> None:
         with formatter.section("Commands"):
-            formatter.write_dl([(name, line) for name, (_, line) in self._table.items() if line])
+            formatter.write_dl(list(self._listed.items()))

@@ -90,8 +90,6 @@ def main(arguments: Sequence[str] | None = None) -> None:
     words = sys.argv[1:] if arguments is None else arguments
     try:
         collective.main(args=[*option_words(words)], prog_name="collective", standalone_mode=False)
-    except click.exceptions.Exit as error:
-        _leave(error.exit_code)
     except click.ClickException as error:
         print_usage(error)
         _leave(error.exit_code)
