@@ -19,7 +19,6 @@ from collective.catalog.queries.past_tree import PastTree
 from collective.core.errors import CollectiveError, Conflict, Full, Misconfigured
 from collective.core.tasks import finish
 from collective.daemon.library_client import ReadSide
-from collective.transfer.content.download import VersionSource
 from collective.transfer.version_stream import verified_bytes, write_all, write_version
 
 NAME_BYTES = 255  # the longest name on Linux's file systems
@@ -52,7 +51,31 @@ async def fetch_file(
         advance(len(content.data))
         return 0
     source = await side.open(content)
-    return await _fetch_into(source, content, node, target, xattrs, advance)
+    # named after the version: what is right in it already is not fetched again
+    partial = _partial_name(target, f".part-{content.version_id.hex()[:12]}")
+    try:
+        descriptor = _open_partial(partial)
+        try:
+            _lock(descriptor, partial, target)
+            start = await verified_bytes(source, descriptor, advance)
+            os.ftruncate(descriptor, start)
+            os.lseek(descriptor, start, os.SEEK_SET)
+            await write_version(source, descriptor, start, advance, sparse=True)
+            os.ftruncate(descriptor, source.layout.size_bytes)  # `node` may be that of an earlier version
+            try:
+                await finish(asyncio.get_running_loop().run_in_executor(None, _complete, descriptor, node, xattrs))
+            except OSError:
+                partial.unlink()  # the kernel takes what it dropped for written: the next attempt could not tell
+                raise
+            except asyncio.CancelledError:
+                os.fchmod(descriptor, OWN_BITS)  # so that it can be continued
+                raise
+            partial.replace(target)  # under the lock
+        finally:
+            os.close(descriptor)
+    except OSError as error:
+        raise cannot_write(target, error) from error
+    return start
 
 
 async def stream_file(
@@ -99,41 +122,6 @@ def cannot_write(target: Path, error: OSError) -> CollectiveError:
     """What the person reads when this machine's file system refuses."""
     kind = Full if error.errno in (errno.ENOSPC, errno.EDQUOT) else Misconfigured
     return kind(f"cannot write {target}: {error.strerror}")
-
-
-async def _fetch_into(
-    source: VersionSource,
-    content: VersionReference,
-    node: Node,
-    target: Path,
-    xattrs: Mapping[bytes, bytes],
-    advance: Callable[[int], None],
-) -> int:
-    """Into a partial file named after the version; what is right in it already is not fetched again."""
-    partial = _partial_name(target, f".part-{content.version_id.hex()[:12]}")
-    try:
-        descriptor = _open_partial(partial)
-        try:
-            _lock(descriptor, partial, target)
-            start = await verified_bytes(source, descriptor, advance)
-            os.ftruncate(descriptor, start)
-            os.lseek(descriptor, start, os.SEEK_SET)
-            await write_version(source, descriptor, start, advance, sparse=True)
-            os.ftruncate(descriptor, source.layout.size_bytes)  # `node` may be that of an earlier version
-            try:
-                await finish(asyncio.get_running_loop().run_in_executor(None, _complete, descriptor, node, xattrs))
-            except OSError:
-                partial.unlink()  # the kernel takes what it dropped for written: the next attempt could not tell
-                raise
-            except asyncio.CancelledError:
-                os.fchmod(descriptor, OWN_BITS)  # so that it can be continued
-                raise
-            partial.replace(target)  # under the lock
-        finally:
-            os.close(descriptor)
-    except OSError as error:
-        raise cannot_write(target, error) from error
-    return start
 
 
 def _write_inline(target: Path, content: bytes, node: Node, xattrs: Mapping[bytes, bytes]) -> None:
