@@ -106,11 +106,11 @@ def put(
             problems.setdefault(str(error), error)
     if wants_json() and results:
         print_json({"address": address, **_put_document(results)})
-    found = list(problems.values())
-    for problem in found[:-1]:
-        print_error(problem)
-    if found:
-        raise found[-1]
+    if problems:
+        *others, last = problems.values()
+        for problem in others:
+            print_error(problem)
+        raise last
 
 
 def _check_all_done(result: PutResult) -> None:
@@ -144,16 +144,13 @@ def _check_level(result: PutResult, address: str, level: str | None) -> None:
         )
     if result.asked == "two" and result.level != "two":
         then = "it is copied when the DataStore's owner has taken it" if result.staged else "it goes on being copied"
-        if level is None:
-            note(
-                f"THIS IS NOT SAFE YET: {address} belongs at level two and only this home holds it ({result.reason});"
-                f" {then}, `collective status` tells when both copies are there"
-            )
-        else:
-            raise Refused(
-                f"{address} is stored, but only at level {result.level}: {result.reason}",
-                f"{then}; `collective status` tells when both copies are there",
-            )
+        hint = f"{then}; `collective status` tells when both copies are there"
+        if level is not None:
+            raise Refused(f"{address} is stored, but only at level {result.level}: {result.reason}", hint)
+        note(
+            f"THIS IS NOT SAFE YET: {address} belongs at level two and only this home holds it ({result.reason});"
+            f" {hint}"
+        )
 
 
 def _rate(result: PutResult | GetResult) -> float:
@@ -235,14 +232,13 @@ def get(address: str, destination: str, at: float | None, quiet: bool) -> None:
 
 
 def _print_get(result: GetResult, destination: Path) -> None:
-    rate = _rate(result)
     if wants_json():
         counts = fields_of(result, "files", "bytes", "resumed_bytes", "served_by", "links")
         print_json({"destination": str(destination), **counts, **_speed(result), **_omissions(result)})
         return
     served = ", ".join(f"{member} {format_size(count)}" for member, count in sorted(result.served_by.items()))
     say(
-        f"Fetched {format_count(result.files, 'file')}, {format_size(result.bytes)} at {rate:.0f} MB/s"
+        f"Fetched {format_count(result.files, 'file')}, {format_size(result.bytes)} at {_rate(result):.0f} MB/s"
         + (f" from {served}" if served else "")
     )
     _print_omissions(result)

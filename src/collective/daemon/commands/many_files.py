@@ -57,14 +57,13 @@ class LeftOut:
 
     _found: dict[str, tuple[str, int]] = field(default_factory=dict)
 
-    def add(self, reason: str, name: object) -> None:
-        first, count = self._found.get(reason, (str(name), 0))
-        self._found[reason] = first, count + 1
+    def add(self, reason: str, name: object, count: int = 1) -> None:
+        first, before = self._found.get(reason, (str(name), 0))
+        self._found[reason] = first, before + count
 
     def add_all(self, other: LeftOut) -> None:
         for reason, (name, count) in other._found.items():
-            first, before = self._found.get(reason, (name, 0))
-            self._found[reason] = first, before + count
+            self.add(reason, name, count)
 
     @property
     def count(self) -> int:
