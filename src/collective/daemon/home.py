@@ -331,8 +331,7 @@ class Home(HomeFolder):
             except OSError:
                 return None
             except Misconfigured:
-                seen = stamp
-                return None
+                book = None
             seen = stamp
             return book
 

@@ -208,9 +208,7 @@ class HomeFolder:
     def locked(self, wait_seconds: float = LOCK_WAIT_SECONDS) -> Iterator[None]:
         """Hold the home for writing its feeds. Raises: Conflict while another process does."""
         if not self.path.is_dir():
-            raise Misconfigured(
-                f"there is no home at {self.path}", "make one with `collective federation init`, or name it with --home"
-            )
+            self.check()
         try:
             descriptor = os.open(self.path / "lock", os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
         except PermissionError:
