@@ -5,7 +5,6 @@ It runs the commands that a person would type, and explains what they do.
 
 from __future__ import annotations
 
-import json
 import shutil
 import signal
 import subprocess
@@ -25,10 +24,10 @@ from rich.markup import escape
 from rich.progress import BarColumn, DownloadColumn, Progress, TaskProgressColumn, TextColumn, TransferSpeedColumn
 
 from collective.cli.demo.film import Film, make_film, make_noise, need_ffmpeg, need_room, pace_of, take_film
-from collective.cli.demo.homes import DemoHome, end_group, plain_environment, wait_until
+from collective.cli.demo.homes import DemoHome, end_group, start_group, wait_until
 from collective.cli.demo.mount import CACHE_SIZE, DemoMount, missing_for_mount, timed_read
 from collective.cli.demo.playback import Pacing, Playback, play
-from collective.cli.printing import say
+from collective.cli.printing import print_json
 from collective.core.errors import CollectiveError
 from collective.core.sizes import format_size
 
@@ -77,7 +76,7 @@ def demo(film: Path | None, stop_instead: bool, stream: bool, keep: bool, as_jso
     if not failed:
         story.say("All of it is true: the film played to its end, and its bytes are alice's bytes.", "green")
     if as_json:
-        say(json.dumps(report))
+        print_json(report)
     if failed:
         raise CollectiveError("the demo did not keep what it promises: " + "; ".join(failed))
 
@@ -118,8 +117,11 @@ class Story:
             self.say(f"Not mounting: {missing}. carol streams through the client instead.")
         source, mb_per_s, stop = self._through_client(carol) if missing else self._through_mount(carol, film)
         self.figure("Cold read of a second file", f"{mb_per_s:.0f} MB/s (unpaced, from another home, read only once)")
+        overtime = threading.Timer(film.size_bytes / pace_of(film.size_bytes, film.seconds) + OVERTIME_SECONDS, stop)
+        self._ending.callback(overtime.cancel)
+        overtime.start()
         with source:
-            report, failed = self._watch(source, stop, film, alice, bob, stop_instead)
+            report, failed = self._watch(source, film, alice, bob, stop_instead)
         return report | {"mb_per_s": round(mb_per_s, 1)}, failed
 
     def _leave_folder(self) -> None:
@@ -152,7 +154,7 @@ class Story:
         alice.run(*founding.split(), alice.endpoint)
         alice.start()
         for home in (bob, carol):
-            code = alice.ask("federation", "invite", "create", "--for", home.name, tell=True)["join"].rpartition(" ")[2]
+            code = alice.ask("federation", "invite", "create", "--for", home.name)["join"].rpartition(" ")[2]
             home.run("federation", "join", "--invite", code, "--endpoint", home.endpoint)
             home.start()
         for home in (alice, bob, carol):
@@ -165,8 +167,8 @@ class Story:
         alice.run("datastore", "grant", "/media/movies", "read", carol.identity)
         sample = self._folder / "sample.bin"
         make_noise(sample, SAMPLE_BYTES)
-        alice.ask("put", str(sample), SAMPLE_ADDRESS, "--level", "two", timeout_seconds=300, tell=True)
-        put = alice.ask("put", str(film.path), FILM_ADDRESS, "--level", "two", timeout_seconds=3600, tell=True)
+        alice.ask("put", str(sample), SAMPLE_ADDRESS, "--level", "two", timeout_seconds=300)
+        put = alice.ask("put", str(film.path), FILM_ADDRESS, "--level", "two", timeout_seconds=3600)
         took = f"two members held it {put['level_seconds']:.1f} s after the start"
         self.figure("Put", f"{put['mb_per_s']:.0f} MB/s; {took}")
         if not any(bob.name in holder for holder in put["holders"]):
@@ -174,7 +176,7 @@ class Story:
         self.say(
             "bob holds the second copy. He was granted nothing: he keeps encrypted chunks whose names he cannot read."
         )
-        wait_until(partial(_sees_film, carol), "carol seeing the film")
+        wait_until(lambda: any(store["files"] == 2 for store in carol.status()["datastores"]), "carol seeing the film")
         self.say("carol was granted READ, and sees it.")
 
     def _through_mount(self, carol: DemoHome, film: Film) -> Source:
@@ -191,24 +193,15 @@ class Story:
 
     def _through_client(self, carol: DemoHome) -> Source:
         """What `get … -` writes."""
-        speed = float(carol.ask("get", SAMPLE_ADDRESS, str(self._folder / "sample.got"), tell=True)["mb_per_s"])
+        speed = float(carol.ask("get", SAMPLE_ADDRESS, str(self._folder / "sample.got"))["mb_per_s"])
         carol.tell("get", FILM_ADDRESS, "-")
-        words, environment = carol.words("get", FILM_ADDRESS, "-", "--quiet"), plain_environment()
-        fetcher = subprocess.Popen(
-            words, env=environment, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE, start_new_session=True, bufsize=0
-        )
+        fetcher = start_group(carol.words("get", FILM_ADDRESS, "-", "--quiet"), stdout=subprocess.PIPE, bufsize=0)
         assert fetcher.stdout is not None
         self._ending.callback(end_group, fetcher)
         return fetcher.stdout, speed, partial(end_group, fetcher)
 
     def _watch(
-        self,
-        source: IO[bytes],
-        stop: Callable[[], None],
-        film: Film,
-        alice: DemoHome,
-        bob: DemoHome,
-        stop_instead: bool,
+        self, source: IO[bytes], film: Film, alice: DemoHome, bob: DemoHome, stop_instead: bool
     ) -> tuple[dict[str, object], list[str]]:
         """Play the film; when half of it is through, end alice's processes.
 
@@ -223,9 +216,6 @@ class Story:
             self.say(f"alice's coordinator and node are {act}: processes {processes}. The film plays on.", "red")
             return bob.served_bytes()
 
-        overtime = threading.Timer(film.size_bytes / pacing.bytes_per_second + OVERTIME_SECONDS, stop)
-        overtime.daemon = True
-        overtime.start()
         columns = TextColumn("  playing"), BarColumn(), TaskProgressColumn(), DownloadColumn(), TransferSpeedColumn()
         with ThreadPoolExecutor(1) as beside, Progress(*columns, console=self._console, transient=True) as progress:
             bar = progress.add_task("playing", total=film.size_bytes)
@@ -236,7 +226,6 @@ class Story:
                     struck.append((position, beside.submit(end_alice)))
 
             playback = play(source, pacing, self._folder / "player.log", at)
-        overtime.cancel()
         from_bob = sum(bob.served_bytes() - before.result() for _, before in struck)
         is_equal = playback.sha256 == film.sha256
         whole = max(1, playback.bytes)
@@ -259,13 +248,6 @@ class Story:
             "longest_pause_seconds": round(pacing.longest_pause_seconds, 3),
         }
         return report, shortcomings(playback, film)
-
-
-def _sees_film(home: DemoHome) -> bool:
-    try:
-        return any(str(row["path"]).endswith("film.mkv") for row in home.ask("ls", "/media/movies")["files"])
-    except CollectiveError:
-        return False  # the DataStore's key is on the way to her
 
 
 def shortcomings(playback: Playback, film: Film) -> list[str]:

@@ -57,17 +57,15 @@ def wait_until(condition: Callable[[], bool], what: str, timeout_seconds: float 
         time.sleep(POLL_SECONDS)
 
 
+def start_group(words: list[str], **streams: Any) -> subprocess.Popen[bytes]:
+    """Start a process in a session of its own, for `end_group`."""
+    return subprocess.Popen(words, env=plain_environment(), stdin=subprocess.DEVNULL, start_new_session=True, **streams)
+
+
 def start_logged(words: list[str], log: Path, what: str, is_ready: Callable[[], bool]) -> subprocess.Popen[bytes]:
-    """Start a process in a session of its own and wait until it is ready. Raises: CollectiveError with what it said."""
+    """As `start_group`, and wait until it is ready. Raises: CollectiveError with what it said."""
     with log.open("ab") as sink:
-        process = subprocess.Popen(
-            words,
-            env=plain_environment(),
-            stdin=subprocess.DEVNULL,
-            stdout=sink,
-            stderr=subprocess.STDOUT,
-            start_new_session=True,
-        )
+        process = start_group(words, stdout=sink, stderr=sink)
 
     def is_there() -> bool:
         if process.poll() is None:
@@ -88,29 +86,26 @@ def start_logged(words: list[str], log: Path, what: str, is_ready: Callable[[], 
 def group_of(group: int) -> list[int]:
     """The live processes of a process group."""
     found = []
-    for entry in Path("/proc").iterdir():
-        if entry.name.isdigit():
-            with contextlib.suppress(OSError, IndexError):
-                state, _, member_of = (entry / "stat").read_text().rpartition(")")[2].split()[:3]
-                if int(member_of) == group and state != "Z":
-                    found.append(int(entry.name))
+    for entry in Path("/proc").glob("[0-9]*"):
+        with contextlib.suppress(OSError, IndexError):
+            state, _, member_of = (entry / "stat").read_text().rpartition(")")[2].split()[:3]
+            if int(member_of) == group and state != "Z":
+                found.append(int(entry.name))
     return sorted(found)
 
 
-def end_group(process: subprocess.Popen[Any], timeout_seconds: float = STOP_SECONDS) -> None:
+def end_group(process: subprocess.Popen[Any]) -> None:
     """End a process that leads its own group, with everything in it: kindly, then not."""
-    if process.poll() is not None and not group_of(process.pid):
-        return
-    for number, patience in ((signal.SIGTERM, timeout_seconds), (signal.SIGKILL, STOP_SECONDS)):
-        with contextlib.suppress(ProcessLookupError):
-            os.killpg(process.pid, number)
-            os.killpg(process.pid, signal.SIGCONT)  # a stopped process gets SIGTERM only when it goes on
-        deadline = time.monotonic() + patience
-        while time.monotonic() < deadline:
-            process.poll()
-            if not group_of(process.pid):
-                return
-            time.sleep(0.05)
+
+    def has_ended() -> bool:
+        return process.poll() is not None and not group_of(process.pid)
+
+    for number in (signal.SIGTERM, signal.SIGKILL):
+        if not has_ended():
+            with contextlib.suppress(ProcessLookupError, Unreachable):
+                os.killpg(process.pid, number)
+                os.killpg(process.pid, signal.SIGCONT)  # a stopped process gets SIGTERM only when it goes on
+                wait_until(has_ended, "its end", STOP_SECONDS)
 
 
 @dataclass
@@ -139,19 +134,14 @@ class DemoHome:
         inside = f"{self.path.parent}/"
         self.narrate(shlex.join(["collective", "--home", self.name, *(word.removeprefix(inside) for word in words)]))
 
-    def run(self, *words: str, timeout_seconds: float = 60.0) -> str:
-        """Type a command, wait for its end, give its stdout. Raises: CollectiveError with what it said."""
-        self.tell(*words)
-        return self._run(words, timeout_seconds)
-
-    def ask(self, *words: str, timeout_seconds: float = 60.0, tell: bool = False) -> dict[str, Any]:
-        """Run a command with `--json`; its last line."""
-        if tell:
-            self.tell(*words)
-        document: dict[str, Any] = json.loads(self._run((*words, "--json"), timeout_seconds).strip().splitlines()[-1])
+    def ask(self, *words: str, timeout_seconds: float = 60.0) -> dict[str, Any]:
+        """As `run` with `--json`."""
+        document: dict[str, Any] = json.loads(self.run(*words, "--json", timeout_seconds=timeout_seconds))
         return document
 
-    def _run(self, words: tuple[str, ...], timeout_seconds: float) -> str:
+    def run(self, *words: str, timeout_seconds: float = 60.0) -> str:
+        """Type a command, wait for its end, give its stdout. Raises: CollectiveError with what it said."""
+        self.tell(*(word for word in words if word != "--json"))
         try:
             done = subprocess.run(
                 self.words(*words),
@@ -172,8 +162,7 @@ class DemoHome:
     def start(self) -> None:
         """Start the coordinator with its node, and wait for its line `ready …`."""
         words = ["coordinator", "--federation", "--storage", self.storage]
-        words += ["--listen", f"127.0.0.1:{self.port}", "--lane", f"127.0.0.1:{self.port + 1}"]
-        words += ["--http", "127.0.0.1:0"]
+        words += ["--listen", f"127.0.0.1:{self.port}", "--http", "127.0.0.1:0"]
         self.tell(*words)
         log = self.path.parent / f"{self.name}.log"
 
@@ -182,23 +171,23 @@ class DemoHome:
 
         self.process = start_logged(self.words(*words), log, f"{self.name}'s coordinator", is_ready)
 
+    def status(self) -> dict[str, Any]:
+        """Asked from this process: a command would start too late for `served_bytes`."""
+        return ask_report(HomeFolder(self.path))
+
     def served_bytes(self) -> int:
         """How many bytes this home's nodes gave out since they started."""
-        report = ask_report(HomeFolder(self.path))  # a command would start too late for it
-        return sum(int(node.get("served_bytes", 0)) for node in report["nodes"])
+        return sum(int(node.get("served_bytes", 0)) for node in self.status()["nodes"])
 
     def has_peers(self, others: int) -> bool:
         """It is connected with that many peers and has all they know."""
-        peers = self.ask("status")["peers"]
-        return sum(bool(peer["connected"] and peer.get("caught_up", True)) for peer in peers) >= others
+        return sum(bool(peer["connected"] and peer["caught_up"]) for peer in self.status()["peers"]) >= others
 
     def signal(self, number: signal.Signals) -> list[int]:
         """Send it to coordinator and node at once; the processes that were there."""
         assert self.process is not None
         processes = group_of(self.process.pid)
         os.killpg(self.process.pid, number)
-        if number == signal.SIGKILL:
-            self.process.wait()
         return processes
 
     def stop(self) -> None:

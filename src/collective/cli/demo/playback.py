@@ -99,12 +99,8 @@ def play(source: IO[bytes], pacing: Pacing, log: Path, at: Callable[[int], None]
 
 def _feed(blocks: queue.Queue[bytes], sink: IO[bytes]) -> None:
     """Up to an empty block. When the decoder has ended its exit code tells, and the reader goes on hashing."""
-    is_open = True
-    while block := blocks.get():
-        try:
-            if is_open:
-                sink.write(block)
-        except BrokenPipeError:
-            is_open = False
-    with contextlib.suppress(BrokenPipeError):
-        sink.close()
+    coming = iter(blocks.get, b"")
+    with contextlib.suppress(BrokenPipeError), sink:
+        sink.writelines(coming)
+    for _ in coming:  # a full queue would stop the reader
+        pass
