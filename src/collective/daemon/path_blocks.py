@@ -37,18 +37,12 @@ class PathBlocks:
 
     def put(self, domain: str, kinds: Iterable[str], seconds: float) -> None:
         """Out of use from now on; 0 seconds: in use again."""
-        until = self._read()
-        until[domain] = {**until.get(domain, {}), **dict.fromkeys(kinds, self._clock.wall() + seconds)}
-        wall = self._clock.wall()
-        left = {
-            member: {kind: end for kind, end in ends.items() if end > wall}
-            for member, ends in until.items()
-            if any(end > wall for end in ends.values())
-        }
-        if not left:
+        until, wall = self._read(), self._clock.wall()
+        until.setdefault(domain, {}).update(dict.fromkeys(kinds, wall + seconds))
+        if all(end <= wall for ends in until.values() for end in ends.values()):
             self._file.unlink(missing_ok=True)
             return
-        replace_file(self._file, json.dumps(left).encode() + b"\n", synced=False)
+        replace_file(self._file, json.dumps(until).encode() + b"\n", synced=False)
 
     def _read(self) -> dict[str, dict[str, float]]:
         """A file that cannot be read blocks nothing."""
