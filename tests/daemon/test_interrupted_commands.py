@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import random
 from functools import partial
 from pathlib import Path
@@ -21,6 +22,7 @@ from collective.daemon.commands.control import new_commit
 from collective.daemon.commands.local_tree import read_tree
 from collective.daemon.commands.many_files import Progress
 from collective.daemon.coordinator_calls import CoordinatorCalls
+from collective.daemon.mount import uploads
 from collective.daemon.mount.uploads import Uploader
 from collective.identity import ComponentKind
 from collective.mount.coordinator_interface import PlainContent
@@ -143,3 +145,27 @@ async def test_small_files_of_a_mount_never_exceed_their_ticket(
     finally:
         await uploader.close()
         await node.stop()
+
+
+async def test_an_uploader_closes_while_its_uploads_fail(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Closing a client fails its upload, which drops its plan."""
+    began, closed = asyncio.Barrier(3), asyncio.Event()
+
+    async def upload_content(*arguments: object, **options: object) -> None:
+        await began.wait()
+        await closed.wait()
+        raise Unreachable("the connection is closed")
+
+    async def aclose() -> None:
+        closed.set()
+        await asyncio.sleep(0)
+
+    monkeypatch.setattr(uploads, "upload_content", upload_content)
+    monkeypatch.setattr(uploads, "UploadPlan", Mock())
+    monkeypatch.setattr(uploads, "NodeClient", Mock(return_value=Mock(aclose=aclose)))
+    uploader = Uploader(Mock(), AsyncMock(), Mock(monotonic=float))
+    contents = [PlainContent(store_id, CHUNK, AsyncMock(), [], None) for store_id in (b"one", b"two")]
+    failures = asyncio.gather(*map(uploader.upload, contents), return_exceptions=True)
+    await began.wait()
+    await uploader.close()
+    assert [type(failure) for failure in await failures] == [Unreachable, Unreachable]

@@ -82,9 +82,9 @@ class Uploader:
         return EncryptedContent(made, uploaded.layout, uploaded.pages, uploaded.key_pages)
 
     async def close(self) -> None:
-        for plan in self._plans.values():
+        while self._plans:  # uploads that fail meanwhile remove theirs
+            _, plan = self._plans.popitem()
             await plan.client.aclose()
-        self._plans.clear()
 
     async def _use_plan(self, store_id: bytes, size_bytes: int) -> _Plan:
         """A plan with time and bytes for this upload, which counts among its users from now on."""
