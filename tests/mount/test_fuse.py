@@ -209,11 +209,12 @@ async def test_failing_bytes_are_an_error_and_the_mount_lives_on(
     """The log says why, and does not fill when a program tries again and again."""
     names.make_file(b"film", pattern_bytes(1, MIB))
     async with mounted() as directory:
-        sources.failure = Corrupt("a segment is not what its hash says")
+        sources.failure = Corrupt("a segment is not what its hash says", "repair it")
         for _ in range(3):
             assert await errno_of((directory / "film").read_bytes) == errno.EIO
         (told,) = observer.named("mount.call_failed")  # type: ignore[attr-defined]
         assert (told["operation"], told["reason"]) == ("read", "a segment is not what its hash says")
+        assert told["hint"] == "repair it"
         sources.failure = None
         assert await away((directory / "film").read_bytes) == pattern_bytes(1, MIB)
 

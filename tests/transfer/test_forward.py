@@ -500,3 +500,18 @@ async def test_a_long_queue_hides_no_refused_change(media: DataStore, bob: Writi
         ("refused", 1, "no"),
         ("waiting", 1001, ""),
     ]
+
+
+async def test_half_a_block_of_numbers_stays_in_stock_and_its_end_is_explained(
+    members: World, media: DataStore, bob: WritingMember
+) -> None:
+    for _ in range(3):
+        await bob.numbers.take(media.feed_id, 16_384)
+    await bob.numbers.tick()
+    assert inode_numbers.stock_count(bob.catalog.writer, media.feed_id) >= 32_768
+    members.away.add("alice")
+    while inode_numbers.stock_count(bob.catalog.writer, media.feed_id):
+        await bob.numbers.take(media.feed_id, 16_384)
+    with pytest.raises(Unreachable, match="no inode numbers for new files in /media") as failure:
+        await bob.numbers.take(media.feed_id, 1)
+    assert media.owner in failure.value.hint

@@ -135,8 +135,10 @@ def take_some(writer: FeedWriter, store_id: bytes, count: int) -> range:
     """One number at least, `count` at most. Raises: Unreachable when there is none and only the owner has more."""
     taken = take_numbers(writer, store_id, count)
     if taken is None:
+        store = writer.reader.store(store_id)
         raise Unreachable(
-            f"no inode numbers of {writer.reader.store(store_id).path.decode(errors='replace')} are left here",
-            "its owner gives more as soon as it can be reached",
+            f"this home has no inode numbers for new files in {store.path.decode(errors='replace')} left,"
+            " and only the owner gives more",
+            f"try again when {store.owner} is back, or save in a DataStore of your own",
         )
     return taken

@@ -144,7 +144,8 @@ class Operations(pyfuse3.Operations):
         if now - self._logged_at.get((operation, reason), -inf) < LOG_AGAIN_SECONDS:
             return
         self._logged_at[operation, reason] = now
-        self._observer.error("mount.call_failed", operation=operation, kind=type(error).__name__, reason=reason)
+        kind, hint = type(error).__name__, error.hint if isinstance(error, CollectiveError) else ""
+        self._observer.error("mount.call_failed", operation=operation, kind=kind, reason=reason, hint=hint)
 
     def _ino(self, ino: int) -> int:
         return self._root_ino if ino == KERNEL_ROOT_INO else ino

@@ -157,11 +157,7 @@ class PathChangeService:
                 " at its top",
                 f"its owner gives more: {self._grant_line(store, 'read,write')}",
             )
-        numbers = inode_numbers.take_numbers(self.catalog.writer, store.feed_id, 1)
-        if numbers is None:
-            raise Unreachable(
-                f"no inode numbers of {shown(store.path)} are in stock", "its owner gives them when it is reached"
-            )
+        numbers = inode_numbers.take_some(self.catalog.writer, store.feed_id, 1)
         operation = feed_pb2.TreeOperation(
             id=request.id,
             actor=actor,

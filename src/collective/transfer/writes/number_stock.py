@@ -7,6 +7,7 @@ its number for ever. The owner notes each block in the feed and gives no number 
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 
 from collective.catalog import Catalog, DataStore
@@ -18,7 +19,7 @@ from collective.net.calls import LEASE_NUMBERS
 from collective.transfer.peers.client import PeerCalls
 from collective.wire import feed_pb2, submit_pb2
 
-STOCK_COUNT = 4096  # at least as many files can be made in each DataStore while its owner is away
+STOCK_COUNT = 32_768  # at least as many files can be made in each DataStore while its owner is away
 COMMAND_COUNT = 1024  # what a command that makes many files finds at least
 LENT_AT_MOST = 16_384  # to one mount or command at a time
 CALL_TIMEOUT_SECONDS = 5.0
@@ -54,10 +55,9 @@ class NumberStock:
         wanted = max(1, min(count, LENT_AT_MOST))
         taken = await self.catalog.change(inode_numbers.take_numbers, store_id, wanted)
         if taken is None:
-            await self._fetch(store)
-            taken = await self.catalog.change(inode_numbers.take_numbers, store_id, wanted)
-        if taken is None:
-            raise Unreachable(f"no inode numbers of {store.path.decode(errors='replace')} are in stock")
+            with suppress(Unreachable):  # `take_some` says what that means to the user
+                await self._fetch(store)
+            taken = await self.catalog.change(inode_numbers.take_some, store_id, wanted)
         return taken
 
     async def lease(self, member: str, request: submit_pb2.LeaseNumbersRequest) -> submit_pb2.LeaseNumbersReply:
