@@ -1310,3 +1310,17 @@ async def test_a_file_that_is_removed_while_its_chmod_is_throttled_is_not_found(
     with patch.object(one.writing.write_back, "throttle", meanwhile), pytest.raises(NotFound):
         await one.files.set_attributes(ino, AttributeChange(mode=0o600))
     assert not one.writing.journal.unsettled_count
+
+
+async def test_mv_does_not_wait_for_a_stalled_upload(
+    home: Home, bob: tuple[Mount, BobsCommitter], monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The upload of an append needs the file's last chunk, which the absent owner alone may have."""
+    mount, _ = bob
+    monkeypatch.setattr("collective.mount.writeback.pipeline.UPLOAD_SECONDS", 0.0)
+    async with held_uploads(mount), asyncio.timeout(5):
+        await create(mount, top(mount), b"log", LOG)
+        await mount.files.rename((top(mount), b"log"), (top(mount), b"log.1"), RENAME_NO_REPLACE)
+        assert names_in(mount, top(mount)) == [b"log.1"]
+    await mount.settled()
+    assert stored(home, mount) == {b"log.1": LOG}

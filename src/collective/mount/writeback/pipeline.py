@@ -22,7 +22,7 @@ from types import TracebackType
 
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.clock import Clock
-from collective.core.errors import CollectiveError
+from collective.core.errors import CollectiveError, Unreachable
 from collective.core.layout import MAX_CHUNK_SIZE_BYTES
 from collective.core.observe import Observer
 from collective.core.sizes import KIB, MIB
@@ -47,7 +47,7 @@ CONTENT_SECONDS = 10.0
 holder may take to answer a recall (transfer/writes/lease_service)."""
 UPLOAD_SECONDS = 5.0
 """How long a recall waits for the upload that a change of names depends on, and up to 2 s more until it checks: a node
-restarts within that, and a command waits 10 s for the recall."""
+restarts within that, and a command waits 10 s for the recall. A compare-and-set change waits as long."""
 REPLACED_SECONDS = 2.0
 """How long the upload of a replaced file goes on where others would else find it empty until its successor arrives,
 which waits for it."""
@@ -395,11 +395,11 @@ class WriteBack:
     async def before(self, store_id: bytes, operation: feed_pb2.TreeOperation, *, of_directory: bool = False) -> None:
         """Return when nothing queued concerns what `operation` names, so that it can be submitted by itself.
 
-        Raises: Unreachable when what is queued could not be sent the last time.
+        Raises: Unreachable when what is queued could not be sent the last time, or waits for a stalled upload.
         """
         if (queue := self._queues.get(store_id)) is not None:
             concerned = queue.schedule.concerning(keys_of(operation, of_directory=of_directory))
-            await queue.finished(concerned, queue.check_sending)
+            await self._finished_unless_stalled(queue, concerned, is_patient=False)
 
     async def settle(self, store_id: bytes, inode: int) -> None:
         """Return when nothing queued puts or takes names in a directory, or when a file's content is in the home's
@@ -407,7 +407,8 @@ class WriteBack:
         changes that wait for an upload: after UPLOAD_SECONDS, or at once where it found no room, since a command or
         another mount may need the lease to free space."""
         if (queue := self._queues.get(store_id)) is not None:
-            await self._settle_names(queue, inode)
+            with suppress(Unreachable):
+                await self._finished_unless_stalled(queue, queue.schedule.changing_names_in(inode), is_patient=True)
         try:
             async with asyncio.timeout(CONTENT_SECONDS):
                 while (file := self.dirty.find(store_id, inode)) is not None and not file.unowned:
@@ -421,17 +422,18 @@ class WriteBack:
         except (CollectiveError, TimeoutError) as error:
             self._observer.warning("replay.content_not_given_up", reason=str(error))
 
-    async def _settle_names(self, queue: StoreQueue, directory: int) -> None:
-        tickets = queue.schedule.changing_names_in(directory)
+    async def _finished_unless_stalled(self, queue: StoreQueue, tickets: Sequence[int], *, is_patient: bool) -> None:
+        """Raises: Unreachable when they wait for a stalled upload; unless `is_patient`, also when sending fails."""
         now = asyncio.get_running_loop().time
         deadline = now() + UPLOAD_SECONDS
 
         def check() -> None:
+            if not is_patient:
+                queue.check_sending()
             if self._contents.is_stalled(queue, max(tickets), is_late=now() >= deadline):
-                raise TimeoutError
+                raise Unreachable("an earlier change waits for its upload", "see `collective pending`")
 
-        with suppress(TimeoutError):
-            await queue.finished(tickets, check)
+        await queue.finished(tickets, check)
 
     def to_claim(self) -> Iterator[tuple[bytes, int]]:
         """(store id, inode number) of each directory in which something queued puts or takes names, and of each file
