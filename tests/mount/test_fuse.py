@@ -635,3 +635,16 @@ async def test_a_large_direct_read_waits_for_a_home_that_restarts(
         sources.failure = None
         is_whole = (await reader.communicate())[0] == film
     assert is_whole
+
+
+async def test_an_open_file_follows_a_change_that_keeps_size_and_date(mounted: Mounted, names: MemoryNames) -> None:
+    """Tag editors and VeraCrypt change files so. The kernel sees no reason to drop its pages."""
+    ino = names.make_file(b"song", b"old")
+    async with mounted(names_timeout_seconds=0.0) as directory:
+        held = await away(os.open, directory / "song", os.O_RDONLY)
+        try:
+            assert await away(os.pread, held, 3, 0) == b"old"
+            names.replace_content(ino, b"new", version=0)
+            await seen(lambda: os.pread(held, 3, 0) == b"new")
+        finally:
+            await away(os.close, held)

@@ -1324,3 +1324,11 @@ async def test_mv_does_not_wait_for_a_stalled_upload(
         assert names_in(mount, top(mount)) == [b"log.1"]
     await mount.settled()
     assert stored(home, mount) == {b"log.1": LOG}
+
+
+async def test_written_pages_are_not_kept_for_a_restored_content(home: Home) -> None:
+    one, other = await home.mount(), await home.mount()
+    await write_log(one, 0, 0, b"old")
+    await write_log(one, 0, 0, b"new")
+    await write_log(other, 0, 0, b"old")
+    assert not (await one.files.open(one.files.lookup(top(one), b"log").ino, os.O_RDONLY)).keep_cache

@@ -21,7 +21,7 @@ import asyncio
 import errno
 import os
 import stat
-from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
+from collections.abc import AsyncIterator, Awaitable, Callable, Hashable, Iterator
 from contextlib import asynccontextmanager, suppress
 from typing import NamedTuple
 
@@ -183,6 +183,8 @@ class OpenFiles:
         opened.handles.discard(handle)
         if opened.handles:
             return
+        if opened.seen == CHANGED_HERE:
+            self.invalidate_pages(opened.ino)
         if opened.content is not None:
             self.reader.close(opened.content)
         opened.keeps = False
@@ -220,16 +222,31 @@ class OpenFiles:
         """From now on read the library's content of a file that is not dirty, at this state of the library; unless it
         is another one while a program has the file locked."""
         contents = self._view.content(node)
-        if opened.key is not None and opened.seen != CHANGED_HERE and opened.key != self._key(contents):
+        may_differ = opened.key is not None and (opened.seen == CHANGED_HERE or opened.key != self._key(contents))
+        if may_differ and opened.seen != CHANGED_HERE:
             if not opened.keeps and self.is_locked(opened.ino):
                 opened.keeps = True
                 self._dropping.start(self._renew_unlocked(opened))
             if opened.keeps:
                 opened.seen = counter
                 return
+        if may_differ:
+            opened.has_old_pages = True
+            self.invalidate_pages(opened.ino)
         opened.node = node
         self._use(opened, contents)
         opened.seen = counter
+
+    def stale(self) -> Iterator[Stale | None]:
+        """As `KernelCache.stale`, for the pages of open files. The kernel itself drops them only when it learns of
+        another size or date, and for a mapping it never asks."""
+        for opened in list(self._open.values()):
+            if opened.handles and self._dirty(opened.ino) is None:
+                with suppress(CollectiveError):  # removed, or not readable: its content is the one it had
+                    if opened.seen != (counter := self._view.change_counter()):
+                        self._look(opened, self._view.get(opened.ino), counter)
+            is_stale, opened.has_old_pages = opened.has_old_pages, False
+            yield Stale(opened.ino) if is_stale else None
 
     def as_read(self, node: Node) -> Node:
         """The node of the content that programs read. From now on that is the one whose size the kernel is sent here: a

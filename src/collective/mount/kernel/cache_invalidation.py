@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
+from itertools import chain
 
 from collective.core.observe import Observer
 from collective.core.tasks import finish
@@ -29,6 +30,7 @@ async def follow_changes(
     changes: AsyncIterator[object] | None,
     observer: Observer,
     changed: Callable[[], None] = lambda: None,
+    stale_pages: Callable[[], Iterable[Stale | None]] = tuple,
 ) -> None:
     """Runs until cancelled. `note` takes one thing back; it is called in a thread because it may wait for the kernel.
 
@@ -48,7 +50,7 @@ async def follow_changes(
                     owed: float | None = 0.0
                     while owed is not None:  # twice at most, unless more was cached meanwhile
                         began = clock()
-                        await _take_back(kernel_cache, note)
+                        await _take_back(kernel_cache, note, chain(kernel_cache.stale(began), stale_pages()))
                         owed = kernel_cache.owed_in(clock())
                         await asyncio.sleep(max(REST_SECONDS, REST_SHARE * (clock() - began), owed or 0.0))
         except Exception as failure:
@@ -56,9 +58,9 @@ async def follow_changes(
         changes = None
 
 
-async def _take_back(kernel_cache: KernelCache, note: Callable[[Stale], None]) -> None:
+async def _take_back(kernel_cache: KernelCache, note: Callable[[Stale], None], found: Iterable[Stale | None]) -> None:
     batch: list[Stale] = []
-    for compared, stale in enumerate(kernel_cache.stale(asyncio.get_running_loop().time()), start=1):
+    for compared, stale in enumerate(found, start=1):
         if stale is not None:
             batch.append(stale)
         if compared % COMPARISONS_PER_BATCH == 0:

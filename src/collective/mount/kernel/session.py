@@ -106,7 +106,9 @@ async def run_mount(
                 observer.info("mount.without_preallocation", reason="this build of pyfuse3 is of an unknown form")
             try:
                 changed = (lambda: None) if writing is None else writing.refresh
-                keeping = follow_changes(library.names, kernel_cache, note, library.changes, observer, changed)
+                keeping = follow_changes(
+                    library.names, kernel_cache, note, library.changes, observer, changed, files.stale
+                )
                 await _serve(reader, files, mountpoint, settings, observer, keeping, locks, on_ready)
             finally:
                 watch.close()
