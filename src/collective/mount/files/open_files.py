@@ -241,6 +241,8 @@ class OpenFiles:
         """As `KernelCache.stale`, for the pages of open files. The kernel itself drops them only when it learns of
         another size or date, and for a mapping it never asks."""
         for opened in list(self._open.values()):
+            if self._written is not None:
+                self._written.follow_appends(opened)
             if opened.handles and self._dirty(opened.ino) is None:
                 with suppress(CollectiveError):  # removed, or not readable: its content is the one it had
                     if opened.seen != (counter := self._view.change_counter()):
@@ -377,6 +379,8 @@ class OpenFiles:
         at_end = self.ends.wrote(opened.ino, offset, offset + len(data))
         is_append = handle.flags & os.O_APPEND and (at_end or not _may_be_mapped(opened, offset))
         await self._written.hold(opened.node)
+        if is_append:
+            self._written.follow_appends(opened)
         dirty = self._dirty(opened.ino)
         if dirty is None:  # the first write after an upload
             try:
