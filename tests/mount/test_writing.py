@@ -1347,3 +1347,42 @@ async def test_an_open_log_takes_the_lines_of_another_home(home: Home, flags: in
     mount.files.release(opened.handle)
     await mount.settled()
     assert list(stored(home, alices).values()) == ([b"123"] if flags else [b"12", b"13"])
+
+
+async def test_a_file_that_another_home_removes_keeps_the_size_that_was_written(home: Home) -> None:
+    """With an older size the kernel cuts reads short, and SEEK_END leads into the data."""
+    (mount, _), alices = await mount_of_bob(home), await home.mount()
+    opened, log = await mount.files.create(top(mount), b"log", file(), os.O_RDWR)
+    await mount.files.write(opened.handle, 0, b"line")
+    await mount.settled()
+    home.coordinator.holders.clear()
+    await alices.files.unlink(top(alices), b"log")
+    await alices.settled()
+    assert mount.files.getattr(log.ino).size_bytes == 4
+
+
+@pytest.mark.parametrize("change", ["future", "link", "rename", "unlink"])
+async def test_sending_a_file_does_not_change_its_ctime(home: Home, change: str) -> None:
+    """tar would fail with "file changed as we read it"."""
+    mount = await home.mount()
+    opened, log = await mount.files.create(top(mount), b"log", file(), os.O_WRONLY)
+    await mount.files.link(log.ino, top(mount), b"second")
+    await mount.files.write(opened.handle, 0, LOG)
+    await {
+        "future": lambda: mount.files.set_attributes(log.ino, AttributeChange(mtime_ns=2 * time.time_ns())),
+        "link": lambda: mount.files.link(log.ino, top(mount), b"third"),
+        "rename": lambda: mount.files.rename((top(mount), b"log"), (top(mount), b"third"), 0),
+        "unlink": lambda: mount.files.unlink(top(mount), b"second"),
+    }[change]()
+    mount.files.release(opened.handle)
+    before = mount.files.getattr(log.ino).ctime_ns
+    await mount.settled()
+    assert mount.files.getattr(log.ino).ctime_ns == before
+
+
+async def test_a_written_file_without_a_name_takes_a_date(home: Home) -> None:
+    mount = await home.mount()
+    opened, log = await mount.files.create(top(mount), b"log", file(), os.O_WRONLY)
+    await mount.files.write(opened.handle, 0, b"line")
+    await mount.files.unlink(top(mount), b"log")
+    assert (await mount.files.set_attributes(log.ino, AttributeChange(mtime_ns=5))).mtime_ns == 5

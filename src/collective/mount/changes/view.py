@@ -197,15 +197,7 @@ class TreeView:
     def _live(self, node: Node) -> Node:
         """With the size and time of a content that is being changed here."""
         dirty = self._dirty.get(node.ino)
-        if dirty is None:
-            return node
-        time_ns = dirty.mtime_ns
-        return node._replace(
-            size_bytes=dirty.size_bytes,
-            mtime_ns=time_ns,
-            ctime_ns=max(node.ctime_ns, time_ns),
-            hole_bytes=dirty.hole_bytes,
-        )
+        return node if dirty is None else dirty.shown(node)
 
     # ------------------------------------------------------------------ what may be changed
 
@@ -324,6 +316,8 @@ class TreeView:
         if asked.mode is not None:
             fields["mode"] = stat.S_IFMT(node.mode) | stat.S_IMODE(asked.mode)
         self.overlay.amend(node.ino, ctime_ns=time_ns, **fields)
+        if asked.mtime_ns is not None and (dirty := self._dirty.get(node.ino)) is not None:
+            dirty.mtime_ns = asked.mtime_ns
 
     def amend_xattr(self, node: Node, name: bytes, value: bytes | None, time_ns: int) -> None:
         """As `amend`, of an extended attribute; None takes it away."""

@@ -111,7 +111,8 @@ class OpenFiles:
         opened = self._open.get(ino)
         if opened is None:
             raise NotFound("there is no such file any more")
-        return opened.node.without_name()
+        dirty = self._dirty(ino)
+        return (opened.node if dirty is None else dirty.shown(opened.node)).without_name()
 
     # ------------------------------------------------------------------ open and close
 

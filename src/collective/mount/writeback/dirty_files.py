@@ -17,7 +17,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from collective.catalog import Inline, VersionReference
+from collective.catalog import Inline, Node, VersionReference
 from collective.catalog.models import content_in
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.errors import Corrupt
@@ -162,6 +162,15 @@ class DirtyFile:
         """Whether it has no base, and nothing in the journal."""
         touched = self.base_seq or self.records or self.size_bytes or self.upto or self.provisional
         return not touched and self.base == _NOTHING  # an empty version is not nothing: it is expected by its id
+
+    def shown(self, node: Node) -> Node:
+        """The file's node with the size and times of these changes."""
+        return node._replace(
+            size_bytes=self.size_bytes,
+            mtime_ns=self.mtime_ns,
+            ctime_ns=max(node.ctime_ns, self.time_ns),
+            hole_bytes=self.hole_bytes,
+        )
 
     # ------------------------------------------------------------ changes
 

@@ -181,7 +181,8 @@ class WriteBack:
                     flush.replaced_by = flushes[0] if flushes else None
                     flush.is_needed = len(flushes) != 1 or not flushes[0].is_awaited
         attributes = operation.set_attributes
-        number = attributes.inode or operation.set_xattr.inode
+        named = operation.link.inode or operation.unlink.inode or operation.rename.inode
+        number = named or attributes.inode or operation.set_xattr.inode
         if not number:
             return
         create = self._queue(store_id).creates.get(number)
