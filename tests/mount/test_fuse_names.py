@@ -154,3 +154,19 @@ async def test_a_file_is_found_by_a_handle_of_which_the_kernel_forgot_the_name(m
     paths = [str(path) for path in (folder, folder / "film", media)]
     found = await run(sys.executable, "-c", HANDLES, media.parent, *paths)
     assert found.splitlines() == [str(folder), "film", str(media)]
+
+
+async def test_a_listing_leaves_out_the_names_that_its_reader_makes(media: Path) -> None:
+    """Else a loop that gives each file a prefix never ends."""
+
+    def work() -> None:
+        for give_name in (os.rename, os.link):
+            (folder := media / give_name.__name__).mkdir()
+            (folder / "a").touch()
+            with os.scandir(folder) as listing:
+                for entry in listing:
+                    assert entry.name == "a"
+                    give_name(entry, folder / "old-a")
+            assert "old-a" in os.listdir(folder)
+
+    await away(work)

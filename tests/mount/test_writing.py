@@ -1386,3 +1386,21 @@ async def test_a_written_file_without_a_name_takes_a_date(home: Home) -> None:
     await mount.files.write(opened.handle, 0, b"line")
     await mount.files.unlink(top(mount), b"log")
     assert (await mount.files.set_attributes(log.ino, AttributeChange(mtime_ns=5))).mtime_ns == 5
+
+
+async def test_a_listing_has_files_that_are_saved_or_renamed_before_it_reaches_them(home: Home) -> None:
+    mount = await home.mount()
+    for name in (b"a", b"b", b"c", b"d", b"e"):
+        await create(mount, top(mount), name)
+    handle = mount.files.opendir(top(mount))
+    mount.files.note_listed(handle, [*mount.files.readdir(handle, 0), mount.files.readdir(handle, 2)[0]])
+    await create(mount, top(mount), b"saving")
+    for old, new in ((b"a", b"x"), (b"saving", b"b"), (b"c", b"c~"), (b"d", b"y")):
+        await mount.files.rename((top(mount), old), (top(mount), new), 0)
+    await mount.files.unlink(top(mount), b"e")
+    for name in (b"c", b"e", b"new"):
+        await create(mount, top(mount), name)
+    rest: list[bytes] = []
+    while entries := mount.files.readdir(handle, 3 + len(rest)):
+        rest += [name for _, name, _ in entries]
+    assert rest == [b"b", b"c", b"c~", b"e", b"y"]

@@ -72,6 +72,7 @@ class FileSystem:
         self._stood = (0, 0)  # an inode that was there, and the library's change counter then
         self._logs_made_here: set[int] = set()
         self._directories: HandleTable[DirectoryHandle] = HandleTable()
+        self._listings: dict[int, DirectoryHandle] = {}  # of those, the ones that are read and not at their end
         self._list_names = view.list if preparation is None else preparation.list_names
         self._told_alone: dict[Entry, DirectoryHandle] = {}
         self._removed_directories: dict[int, Node] = {}  # through this mount, until the kernel forgets them
@@ -187,6 +188,11 @@ class FileSystem:
 
     async def rename(self, old: Entry, new: Entry, flags: int) -> None:
         replaced = await self._changing().rename(old, new, flags)
+        for listing in self._listings_of(new[0]) if not flags & RENAME_EXCHANGE else ():
+            is_owed = replaced is not None or (old[0] == new[0] and listing.is_to_come(old[1]))
+            listing.note_name(new[1], is_new=not is_owed)
+        for listing in self._listings_of(old[0]):
+            listing.note_name(old[1], is_new=False)
         self._kernel_cache.renamed(old, new, self._now(), exchanged=bool(flags & RENAME_EXCHANGE))
         self._kernel_cache.changed_here(old[0])
         self._kernel_cache.changed_here(new[0])
@@ -206,12 +212,19 @@ class FileSystem:
             for ino in inos:
                 self._removed_directories.pop(ino, None)
 
+    def _listings_of(self, ino: int) -> list[DirectoryHandle]:
+        return [listing for listing in self._listings.values() if listing.node.ino == ino]
+
     def _added_name(self, parent_ino: int, name: bytes, node: Node) -> Node:
+        for listing in self._listings_of(parent_ino):
+            listing.note_name(name, is_new=True)
         self._kernel_cache.changed_here(parent_ino)
         return self._note_cached(node, parent_ino, name)
 
     def _removed_name(self, entry: Entry, removed: int) -> None:
         """Update the kernel's cache after a removal that the kernel asked for."""
+        for listing in self._listings_of(entry[0]):
+            listing.note_name(entry[1], is_new=False)
         self._kernel_cache.take_entry(entry)
         self._kernel_cache.changed_here(entry[0])
         self._kernel_cache.changed_here(removed)
@@ -288,6 +301,8 @@ class FileSystem:
         if not position:
             handle.names.clear()
             handle.told = 0
+            handle.is_new.clear()
+            self._listings[number] = handle
         if position < len(SELF_AND_PARENT):
             own = handle.node.ino
             nodes = handle.node, self._view.get(own if own == self.root_ino else self._view.parent(own))
@@ -318,11 +333,13 @@ class FileSystem:
         found: list[tuple[int, bytes, AnyNode]] = []
         while not found:
             page = list_page(handle.node.ino, after, limit)
-            if position == len(names):  # read on, as almost always
+            if position == len(names) and not handle.is_new:  # read on, as almost always
                 names += [name for name, _ in page]
                 places = range(position + len(SELF_AND_PARENT) + 1, len(names) + len(SELF_AND_PARENT) + 1)
                 return [(place, name, node) for place, (name, node) in zip(places, page, strict=True)]
             for name, node in page:
+                if handle.is_new.get(name):
+                    continue
                 while position < len(names) and names[position] < name:
                     position += 1  # it has gone since
                 if position == len(names):
@@ -334,6 +351,7 @@ class FileSystem:
             if len(page) < limit:
                 break
             after = page[-1][0]
+            limit = max(limit, ONE_PAGE)
         return found
 
     def reads_on(self, number: int, position: int) -> bool:
@@ -348,7 +366,9 @@ class FileSystem:
         if handle.alone is not None:
             self._told_alone.pop(handle.alone, None)
             handle.alone = None
-        if entries:
+        if not entries:
+            self._listings.pop(number, None)
+        else:
             handle.reached = entries[-1][0]
             handle.told = max(handle.told, handle.reached - len(SELF_AND_PARENT))
             del handle.names[handle.told :]
@@ -366,6 +386,7 @@ class FileSystem:
 
     def releasedir(self, number: int) -> None:
         handle = self._directories.remove(number)
+        self._listings.pop(number, None)
         if handle.alone is not None:
             self._told_alone.pop(handle.alone, None)
 
