@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import ctypes
+import fcntl
 import mmap
 import os
 import stat
@@ -148,3 +149,15 @@ async def test_closing_a_file_that_was_only_read_needs_no_answer(need_fuse: None
         assert await away(os.read, reading, 9) == b"words"
         with server.frozen():
             await asyncio.wait_for(away(os.close, reading), 10)
+
+
+@pytest.mark.skipif(kernel_version(os.uname().release) < LEAST_KERNEL, reason="the flags of writes are not read")
+async def test_a_descriptor_that_stops_appending_writes_at_its_offset(media: Path) -> None:
+    def work() -> bytes:
+        with (media / "file").open("ab", buffering=0) as file:
+            file.write(b"....data")
+            fcntl.fcntl(file, fcntl.F_SETFL, 0)
+            os.pwrite(file.fileno(), b"head", 0)
+        return (media / "file").read_bytes()
+
+    assert await away(work) == b"headdata"

@@ -370,7 +370,7 @@ class OpenFiles:
 
     # ------------------------------------------------------------------ writing
 
-    async def write(self, handle: FileHandle, offset: int, data: bytes) -> None:
+    async def write(self, handle: FileHandle, offset: int, data: bytes, *, may_append: bool = True) -> None:
         """Raises: OSError (EBADF, ENOSPC), CollectiveError."""
         if not handle.writes or self._written is None:
             raise OSError(errno.EBADF, "not open for writing")
@@ -378,7 +378,7 @@ class OpenFiles:
         handle.flushed = False
         self._counted(handle, writing=True)
         at_end = self.ends.wrote(opened.ino, offset, offset + len(data))
-        is_append = handle.flags & os.O_APPEND and (at_end or not _may_be_mapped(opened, offset))
+        is_append = may_append and handle.flags & os.O_APPEND and (at_end or not _may_be_mapped(opened, offset))
         await self._written.hold(opened.node)
         if is_append:
             self._written.follow_appends(opened)
