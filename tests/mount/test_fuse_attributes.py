@@ -60,9 +60,8 @@ async def test_a_removed_directory_lives_as_long_as_somebody_uses_it(media: Path
 
     await away(work)
     # a working directory is used, and not open
-    await run(
-        sys.executable, "-c", "import os; os.rmdir(os.getcwd()); assert not os.stat('.').st_nlink", cwd=media / "1"
-    )
+    program = "import os; os.rmdir(os.getcwd()); assert not os.stat('.').st_nlink; assert not os.listdir()"
+    await run(sys.executable, "-c", program, cwd=media / "1")
 
 
 async def test_a_rename_is_a_change_of_what_is_renamed(media: Path) -> None:

@@ -279,6 +279,8 @@ class FileSystem:
 
     def opendir(self, ino: int) -> int:
         """An unreadable folder refuses here, and is never an empty one."""
+        if ino in self._removed_directories:  # a working directory; the kernel lists it as empty without asking
+            return self._directories.add(DirectoryHandle(self._removed_directories[ino]))
         node = self._view.get(ino)
         if not node.is_directory:
             raise OSError(errno.ENOTDIR, "not a directory")
