@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import stat
 from math import inf
 
 import pytest
@@ -170,3 +171,10 @@ def test_what_the_kernel_has_to_ask_again_anyway_is_forgotten(names: MemoryNames
     names.replace_content(ino, b"22", version=2)
     assert stale(cache, 6.0) == []
     assert len(cache) == 0
+
+
+def test_a_file_that_became_a_folder_under_its_number_loses_its_entry(names: MemoryNames) -> None:
+    """Merged mounts number by path."""
+    cache, folder = KernelCache(names, 5.0), names.get(names.make_directory(b"a"))
+    cache.add(folder._replace(mode=stat.S_IFREG | 0o644), 0.0, ROOT_INO, b"a")
+    assert stale(cache, 1.0) == [Stale(ROOT_INO, b"a")]

@@ -7,6 +7,7 @@ is an argument, and `stale` returns what to invalidate.
 
 from __future__ import annotations
 
+import stat
 from bisect import bisect_right
 from collections import OrderedDict
 from collections.abc import Callable, Iterator, Sequence
@@ -227,6 +228,8 @@ class KernelCache:
         if self._nodes.pop(cached.ino, None) is None:
             return None
         self._sizes_dropped[cached.ino] = cached.size_bytes
+        if current is not None and stat.S_IFMT(current.mode ^ cached.mode) and (entry := self.name_of(cached.ino)):
+            return Stale(*entry)  # merged mounts number by path, and the kernel takes a new type only from a lookup
         return Stale(cached.ino)
 
     def owed_in(self, now: float) -> float | None:
