@@ -216,3 +216,11 @@ async def test_an_answer_of_an_older_session_is_no_lease(leases: Leases, source:
     source.gate.set()
     assert not await acquiring
     assert not leases.holds((KEY,))
+
+
+async def test_a_mount_that_never_rests_forgets_its_oldest_leases(leases: Leases) -> None:
+    for number in range(100, 66_000):
+        assert await leases.acquire([KEY])
+        leases.made((STORE, number), KEY)
+    assert leases.holds([(STORE, 65_999)])
+    assert not leases.holds([(STORE, 100)])

@@ -22,6 +22,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from math import inf
 from typing import TypeVar
 
+from collective.core.bounded_map import BoundedMap
 from collective.core.errors import Unreachable
 from collective.mount.coordinator_interface import Committer
 
@@ -38,6 +39,7 @@ coordinator that crashed grants nothing for that long."""
 NOTICED_SECONDS = 2.5
 """By then a mount knows that its coordinator is away: renewals fail, or come too late."""
 
+MAXIMUM_HELD = 65_536  # some 30 MB; a mount that writes without a rest asks again for the oldest
 MAXIMUM_KNOWN_NAMES = 65_536  # names remembered as absent in one directory; beyond it the catalogue is asked again
 
 
@@ -66,7 +68,7 @@ class Leases:
         self._now = now
         self._sleep = sleep
         self._session = committer.session
-        self._held: dict[DirectoryKey, _Held] = {}  # granted in that session
+        self._held = BoundedMap[DirectoryKey, _Held](MAXIMUM_HELD)  # granted in that session
         self._asking: dict[DirectoryKey, asyncio.Future[None]] = {}
         self._recalled: set[DirectoryKey] = set()  # of those, before the answer came
         self.on_granted: Callable[[bytes, int], None] = lambda store_id, inode: None
