@@ -40,7 +40,7 @@ class OpenInode:
     dropped_reads: int = 0
     cached_end: int = 0
     keeps: bool = False
-    has_old_pages: bool = False  # the kernel may have pages of an earlier content
+    pages_key: Hashable = None  # the kernel has no pages from before this content; None: unknown
 
 
 @dataclass(eq=False, slots=True)

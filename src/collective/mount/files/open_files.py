@@ -137,6 +137,8 @@ class OpenFiles:
             self.ends.opened(node.ino, node.size_bytes if kernel_size is None else kernel_size)
         keeps_cache = self._cached_keys.get(node.ino) == opened.key
         self._cached_keys[node.ino] = opened.key
+        if len(opened.handles) == 1:
+            opened.pages_key = opened.key
         if opened.content is not None and not handle.writes and not keeps_cache:
             self.reader.prepare(opened.content)
         return OpenedFile(number, keeps_cache)
@@ -232,7 +234,6 @@ class OpenFiles:
                 opened.seen = counter
                 return
         if may_differ:
-            opened.has_old_pages = True
             self.invalidate_pages(opened.ino)
         opened.node = node
         self._use(opened, contents)
@@ -240,16 +241,18 @@ class OpenFiles:
 
     def stale(self) -> Iterator[Stale | None]:
         """As `KernelCache.stale`, for the pages of open files. The kernel itself drops them only when it learns of
-        another size or date, and for a mapping it never asks."""
+        another size or date, and for a mapping it never asks. The next read changes to the new content, not this: a
+        program could lock the file before its pages are dropped, and read parts of both."""
         for opened in list(self._open.values()):
             if self._written is not None:
                 self._written.follow_appends(opened)
-            if opened.handles and self._dirty(opened.ino) is None:
+            before = opened.pages_key
+            if self._dirty(opened.ino) is not None:
+                opened.pages_key = None
+            elif opened.handles:
                 with suppress(CollectiveError):  # removed, or not readable: its content is the one it had
-                    if opened.seen != (counter := self._view.change_counter()):
-                        self._look(opened, self._view.get(opened.ino), counter)
-            is_stale, opened.has_old_pages = opened.has_old_pages, False
-            yield Stale(opened.ino) if is_stale else None
+                    opened.pages_key = self._key(self._view.content(self._view.get(opened.ino)))
+            yield None if opened.pages_key in (None, before) else Stale(opened.ino)
 
     def as_read(self, node: Node) -> Node:
         """The node of the content that programs read. From now on that is the one whose size the kernel is sent here: a
