@@ -12,7 +12,7 @@ from collective.core.tasks import end_all, finish
 from collective.transfer.content.download import VersionSource
 
 RUN_SEGMENTS = 16  # 1 MiB a fetch …
-RUNS_AT_ONCE = 8  # … and 8 MiB on the way
+RUNS_AT_ONCE = 8  # … and 8 MiB on the way; less on a thin line, where they would outlast the timeout of a read
 ZEROS = bytes(RUN_SEGMENTS * SEGMENT_BYTES)
 
 
@@ -59,7 +59,7 @@ async def write_version(
         for run in runs_of(source.layout, start, size_bytes, RUN_SEGMENTS):
             buffer = spare.pop() if spare else bytearray(buffer_bytes)
             pending.append(asyncio.create_task(fetch(run, buffer)))
-            if len(pending) >= RUNS_AT_ONCE:
+            while len(pending) >= RUNS_AT_ONCE or len(pending) * buffer_bytes >= source.ahead_bytes:
                 await write_first()
         while pending:
             await write_first()
