@@ -34,12 +34,14 @@ async def test_a_pinned_file_is_fetched_when_a_home_that_has_it_is_back(tmp_path
     is_away = True
 
     class Repair:
+        received_bytes = 0
+
         async def fetch(self, version: tuple[bytes, bytes], needing: object) -> None:
             tried.append(version[1])
             if is_away:
                 raise Unreachable("alice is away")
 
-    async def fetch_pages(store_id: bytes, version_id: bytes, names: list[bytes]) -> bool:
+    async def fetch_pages(store_id: bytes, version_id: bytes, names: list[bytes], absent: set[str]) -> bool:
         return True
 
     kept = KeptCopies(bob, cast(ChunkRepair, cast(Any, Repair())), fetch_pages)
@@ -79,6 +81,8 @@ async def test_a_film_seen_on_two_days_is_fetched_while_a_fifth_is_free(tmp_path
     status = lane_pb2.NodeStatusReply(free_bytes=9999, capacity_bytes=25_000)
 
     class Repair:
+        received_bytes = 0
+
         async def fetch(self, version: tuple[bytes, bytes], needing: object) -> None:
             fetched.append(version[1])
 
@@ -95,7 +99,7 @@ async def test_a_film_seen_on_two_days_is_fetched_while_a_fifth_is_free(tmp_path
         def monotonic(self) -> float:
             return 0.0
 
-    async def fetch_pages(store_id: bytes, version_id: bytes, names: list[bytes]) -> bool:
+    async def fetch_pages(store_id: bytes, version_id: bytes, names: list[bytes], absent: set[str]) -> bool:
         return True
 
     bob.clock = cast(Any, Days())
@@ -133,7 +137,7 @@ async def test_many_pinned_files_that_cannot_be_had_are_throttled_and_logged_onc
     monkeypatch.setattr(kept_copies, "missing_versions", search)
     monkeypatch.setattr(kept_copies, "RETRIES_PER_SECOND", 1)
     alice.observer = log = Mock()
-    kept, start = KeptCopies(alice, Mock(fetch=fetch), AsyncMock()), federation.clock.monotonic()
+    kept, start = KeptCopies(alice, Mock(fetch=fetch, received_bytes=0), AsyncMock()), federation.clock.monotonic()
     for seconds, searches, fetches in [(0, 1, 100), (8, 1, 100), (71.5, 2, 170)]:
         await kept.tick(start + seconds)
         assert (search.call_count, fetch.call_count) == (searches, fetches)

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import Iterator
 from dataclasses import replace
 from pathlib import Path
 from typing import Any
-from unittest.mock import AsyncMock, patch
+from unittest.mock import AsyncMock, Mock, patch
 
 import pytest
 from simulation.disks import Disk
@@ -30,6 +31,7 @@ from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.replicas import placement
 from collective.transfer.replicas.chunk_repair import ChunkRepair
 from collective.transfer.replicas.forwarding import Elsewhere
+from collective.transfer.replicas.kept_copies import KeptCopies
 from collective.transfer.replicas.overflow import Overflow
 from collective.transfer.replicas.placement import PlacementRetry
 from collective.wire import feed_pb2, lane_pb2
@@ -814,3 +816,28 @@ async def test_samples_that_time_out_hold_up_no_other_sample(world: World) -> No
     for minute in range(3, 8):
         await care.tick(60 * minute)
     assert len(asked) == 5
+
+
+@pytest.mark.parametrize("is_pinned", [False, True])
+async def test_lost_and_pinned_files_are_fetched_several_at_once(world: World, is_pinned: bool) -> None:
+    versions = put_versions(world.alice, world.store, 6, [ALICE, BOB])
+    holdings.lose(world.alice.writer, [(world.store, version) for version in versions])
+    care, running = repair(world), [0]
+
+    async def pull(*unused: object) -> None:
+        running.append(running[-1] + 1)
+        await asyncio.sleep(0)
+        running.append(running[-1] - 1)
+
+    care._pull = pull
+    if is_pinned:
+        await KeptCopies(world.alice, care, AsyncMock()).fetch(world.store, [(one, 5000) for one in versions])
+    else:
+        await care.tick(0)
+    assert max(running) > 1
+    assert holdings.versions_lost(world.alice.writer) == []
+
+
+def test_holders_that_answer_are_asked_first() -> None:
+    catalog = Mock(reader=Mock(holders=lambda *version: [BOB, CAROL]))
+    assert Elsewhere(catalog, Mock(), Mock(), Mock(), {CAROL}).holders((b"store", b"version")) == [CAROL, BOB]

@@ -22,6 +22,7 @@ from collective.daemon.commands.many_files import Advance, Failures, LeftOut, Pr
 from collective.daemon.disk_cache import open_disk_cache
 from collective.daemon.home import Home
 from collective.daemon.library_client import ReadSide, open_read_side
+from collective.transfer.content.fetch_window import fetch_each
 
 KEPT_PART = 4  # all but one part in so many of the cache may be filled: mounts keep the beginnings of other films there
 
@@ -60,11 +61,15 @@ async def warm_path(home: Home, path: bytes, owner: str, advance: Advance, clock
             )
         progress = Progress(needed, advance)
         with io.FileIO(os.devnull, "w") as nowhere:
-            for name, content in wanted:
+
+            async def fetch(file: tuple[bytes, VersionReference]) -> None:
+                name, content = file
                 try:
                     await stream_file(side, content, nowhere.fileno(), progress.of_file(), cache.has_written)
                 except CollectiveError as error:
                     result.failures.add(os.fsdecode(name), error)
+
+            await fetch_each(((file, file[1].size_bytes) for file in wanted), fetch, side.fetcher.served.total, clock)
         await cache.has_written(0)
         if cache.lacks_room:
             raise Full(
@@ -74,7 +79,7 @@ async def warm_path(home: Home, path: bytes, owner: str, advance: Advance, clock
             )
         if cache.failure is not None:
             raise cache.failure
-        result.fetched_bytes = sum(side.fetcher.bytes_by_member().values())
+        result.fetched_bytes = side.fetcher.served.total()
     return result
 
 

@@ -53,8 +53,8 @@ class Storage:
         self.tiers = NodeTiers(catalog, nodes, self.drain)
         provider = RpcTicketProvider(coordinators)
         holder_connections = ConnectionPool(context.dial, clock, context.paths)  # closed by `chunk_repair`
-        elsewhere = Elsewhere(catalog, provider, holder_connections, context.dial)
         present = context.book.present
+        elsewhere = Elsewhere(catalog, provider, holder_connections, context.dial, present)
         self.chunk_repair = ChunkRepair(catalog, nodes, tickets, elsewhere, context.guard, present)
         self.copies = ReplicaSender(
             catalog, nodes, coordinators, elsewhere, lambda: context.copy_rate.now(clock.wall()), present=present

@@ -141,8 +141,9 @@ class DiskCache:
         """Whether the disk had no room for anything when it was looked at last."""
         return self._room.is_closed
 
-    async def has_written(self, left_bytes: int = QUEUE_BYTES // 2) -> None:
-        """Return when at most so much waits to be written."""
+    async def has_written(self, left_bytes: int = QUEUE_BYTES // 4) -> None:
+        """Return when at most so much waits to be written. By default the queue then takes all that `warm` has under
+        way."""
         if self._queued_bytes > left_bytes or not left_bytes:
             await asyncio.get_running_loop().run_in_executor(self._writer, lambda: None)
 

@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter, deque
-from collections.abc import Iterable, Set
+from collections.abc import Iterable, Iterator, Set
 from dataclasses import dataclass, field
 
 from collective.catalog import Catalog, holdings
@@ -28,6 +28,7 @@ from collective.core.address import FederatedAddress
 from collective.core.backoff import Backoff
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, Refused
+from collective.transfer.content.fetch_window import fetch_each
 from collective.transfer.nodes.absent_nodes import absent_nodes
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.nodes.chunk_lists import (
@@ -87,7 +88,7 @@ class _Comparison:
 
 @dataclass
 class ChunkRepair:
-    """Looks after what own nodes lost. One chunk at a time is in memory; nothing here deletes anything."""
+    """Looks after what own nodes lost. Nothing here deletes anything."""
 
     catalog: Catalog
     nodes: NodeDirectory
@@ -96,6 +97,7 @@ class ChunkRepair:
     guard: ChunkGuard = field(default_factory=ChunkGuard)
     present: Set[str] = frozenset()  # members that answer now
     reasons: dict[Version, str] = field(default_factory=lambda: BoundedMap(KEPT_FAILURES))  # why each failed last
+    received_bytes: int = 0  # by `fetch`
     _reported: set[Version] = field(default_factory=set)  # by `check_soon`
     _affected: dict[bytes, set[Version]] = field(default_factory=dict)  # missing chunk -> versions that list it
     _repaired: dict[FederatedAddress, set[bytes]] = field(default_factory=dict)  # missing there, and on another node
@@ -163,17 +165,25 @@ class ChunkRepair:
     async def _make_some_whole(self, current: _Pass) -> bool:
         """Fetch versions for a moment; whether any is whole now. They are stated together: a home that lost a disk
         with a hundred thousand photos would else write as many entries."""
-        began, whole = self.catalog.clock.monotonic(), dict[bytes, list[bytes]]()  # by DataStore
-        async with contextlib.AsyncExitStack() as needing:
-            while current.waiting and self.catalog.clock.monotonic() - began < TOGETHER_SECONDS:
+        clock, whole = self.catalog.clock, dict[bytes, list[bytes]]()  # by DataStore
+        began, needing = clock.monotonic(), contextlib.AsyncExitStack()
+
+        def due() -> Iterator[tuple[Version, int]]:
+            while current.waiting and clock.monotonic() - began < TOGETHER_SECONDS:
                 version = current.waiting.popleft()
                 if holdings.is_missing_here(self.catalog.writer, version):  # the list may be days old
-                    try:
-                        await self.fetch(version, needing)
-                        whole.setdefault(version[0], []).append(version[1])
-                        self.reasons.pop(version, None)
-                    except CollectiveError as error:
-                        self._failed(current, version, error.message)
+                    yield version, self.catalog.reader.layout(*version).size_bytes
+
+        async def fetch(version: Version) -> None:
+            try:
+                await self.fetch(version, needing)
+                whole.setdefault(version[0], []).append(version[1])
+                self.reasons.pop(version, None)
+            except CollectiveError as error:
+                self._failed(current, version, error.message)
+
+        async with needing:
+            await fetch_each(due(), fetch, lambda: self.received_bytes, clock)
             for store_id, version_ids in whole.items():
                 await self.catalog.change(holdings.hold, store_id, version_ids)
         return bool(whole)
@@ -292,6 +302,7 @@ class ChunkRepair:
         await needing.enter_async_context(self.guard.needing(id_ for id_, _ in chunks_of_pages(pages)))
         if lacking := await self._lacking(version):
             await self._pull(version, lacking, pages)
+            self.received_bytes += sum(size for _, size in lacking)
         self.catalog.observer.info("refetch.whole", version=version[1].hex(), chunks=len(lacking))
 
     async def _pull(self, version: Version, lacking: Chunks, pages: list[bytes]) -> None:

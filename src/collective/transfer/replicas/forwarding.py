@@ -1,4 +1,4 @@
-"""Encrypted chunks that none of this home's nodes has: read from the homes that hold them, one at a time in memory.
+"""Encrypted chunks that none of this home's nodes has: read from the homes that hold them, one of a file at a time.
 
 `ChunkRepair` puts them on an own node. `ReplicaSender` has them sent on to a home that is to hold them too, where this
 home gave its own copy up (`--overflow`) and may have no room for it.
@@ -6,7 +6,7 @@ home gave its own copy up (`--overflow`) and may have no room for it.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass
 
@@ -55,11 +55,13 @@ class Elsewhere:
     provider: TicketProvider
     connections: ConnectionPool
     dial: Dial
+    present: Set[str] = frozenset()  # members that answer now
 
     def holders(self, version: Version, *, partial_too: bool = False) -> list[str]:
         """Other members that hold a version; `partial_too`: and those that may have some of it."""
         found = self.catalog.reader.holders(*version)
         found += self.catalog.reader.partial_holders(*version) if partial_too else []
+        found.sort(key=lambda domain: domain not in self.present)  # an absent one would cost each file a timeout
         return [domain for domain in found if domain != self.catalog.own_domain]
 
     async def bring(

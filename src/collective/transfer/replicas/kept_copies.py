@@ -20,13 +20,16 @@ from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.rare_events import RareEvents
 from collective.core.sizes import MIB, by_size
+from collective.transfer.content.fetch_window import fetch_each
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.free_space import nodes_room
 from collective.transfer.replicas.chunk_repair import ChunkRepair
+from collective.transfer.time_slices import by_count
 
 PAUSE_SECONDS = 60.0  # after a content could not be had …
 RETRIES_PER_SECOND = 100  # … or longer, where so many failed that they would be tried more often than this
 TOGETHER_FILES, TOGETHER_BYTES = 128, 32 * MIB  # share an entry, which every home keeps
+PAGES_PER_CALL = 2  # all of a file of up to 4 GiB, and 35 KB at most: a thin line carries them in time
 SEARCH_PAUSE_FACTOR = 20  # a search reads all that is pinned: the next waits so many times as long, unless pins change
 
 
@@ -36,7 +39,7 @@ class KeptCopies:
 
     catalog: Catalog
     repair: ChunkRepair
-    fetch_pages: Callable[[bytes, bytes, list[bytes]], Awaitable[bool | None]]
+    fetch_pages: Callable[[bytes, bytes, list[bytes], set[str]], Awaitable[bool | None]]
     reasons: dict[bytes, str] = field(default_factory=dict)  # version -> why it is not here yet
     _not_before: dict[bytes, float] = field(default_factory=dict)
     _whole: object = None  # the library's state and the pins at which nothing lacked
@@ -46,7 +49,7 @@ class KeptCopies:
         self._failures = RareEvents(self.catalog.observer, self.catalog.clock)
 
     async def tick(self, now: float) -> None:
-        """Fetch what lacks, one content after the other; `now` in monotonic seconds."""
+        """Fetch what lacks; `now` in monotonic seconds."""
         if self.catalog.writer.own_feed_is_unverified():
             return  # nothing can be stated now
         counter, pins = self.catalog.reader.change_counter(), await asyncio.to_thread(pinned, self.catalog.writer)
@@ -60,27 +63,29 @@ class KeptCopies:
         for one, versions in zip(pins, lacking, strict=True):
             due = (version for version in versions if now >= self._not_before.get(version[0], 0.0))
             for part in by_size(due, lambda version: version[1], TOGETHER_BYTES, TOGETHER_FILES):
-                await self.fetch(one.store.feed_id, *(version_id for version_id, _ in part))
+                await self.fetch(one.store.feed_id, part)
         if not any(lacking):
             self._whole = state
             self.reasons.clear()
             self._not_before.clear()
 
-    async def fetch(self, store_id: bytes, *version_ids: bytes) -> None:
-        """Bring contents here and state them in one entry, or keep the reason why that does not work now."""
-        whole = []
-        async with AsyncExitStack() as needing:
-            for version_id in version_ids:
-                try:
-                    for name in missing_pages(self.catalog.reader, store_id, version_id):
-                        if not await self.fetch_pages(store_id, version_id, [name]):
-                            raise Unreachable("no home that has the file sent the list of its chunks")
-                    await self.repair.fetch((store_id, version_id), needing)
-                    whole.append(version_id)
-                    self.reasons.pop(version_id, None)
-                except CollectiveError as error:
-                    self._failed(version_id, error)
-                    await asyncio.sleep(0)  # a fetch may fail without waiting for anything
+    async def fetch(self, store_id: bytes, versions: Iterable[tuple[bytes, int]]) -> None:
+        """Bring versions (id, size) here and state them in one entry, or keep the reason why that does not work now."""
+        whole, needing, absent = [], AsyncExitStack(), set[str]()
+
+        async def fetch(version_id: bytes) -> None:
+            try:
+                for names in by_count(missing_pages(self.catalog.reader, store_id, version_id), PAGES_PER_CALL):
+                    if not await self.fetch_pages(store_id, version_id, names, absent):
+                        raise Unreachable("no home that has the file sent the list of its chunks")
+                await self.repair.fetch((store_id, version_id), needing)
+                whole.append(version_id)
+                self.reasons.pop(version_id, None)
+            except CollectiveError as error:
+                self._failed(version_id, error)
+
+        async with needing:
+            await fetch_each(versions, fetch, lambda: self.repair.received_bytes, self.catalog.clock)
             try:
                 if whole:
                     await self.catalog.change(holdings.hold, store_id, whole)
@@ -129,5 +134,5 @@ class PopularCopies:
         for file in await asyncio.to_thread(popular.popular_files, writer):
             is_missing = not (file.is_here or file.is_placed)
             if is_missing and popular.has_room(file.size_bytes, *nodes_room(self.nodes.all())):
-                await self.kept.fetch(file.store.feed_id, file.version_id)
+                await self.kept.fetch(file.store.feed_id, [(file.version_id, file.size_bytes)])
                 await self.nodes.refresh()

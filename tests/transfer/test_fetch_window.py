@@ -1,0 +1,89 @@
+"""How much is fetched at once, over a line in virtual time."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Coroutine
+from dataclasses import dataclass, field
+from typing import Any
+
+import pytest
+from simulation.loop import VirtualLoop
+
+from collective.core.errors import Full
+from collective.transfer.content.fetch_window import MOST_BYTES, MOST_FILES, fetch_each
+
+
+@dataclass
+class Line:
+    """A file takes three round trips of 40 ms, and its turn on the line."""
+
+    mbit: float
+    lost_at: float = float("inf")
+    received_bytes: int = 0
+    free_at: float = 0.0
+    longest_seconds: float = 0.0
+    running: int = 0
+    at_once: list[int] = field(default_factory=list)  # when each began
+
+    def monotonic(self) -> float:
+        return asyncio.get_running_loop().time()
+
+    async def fetch(self, size_bytes: int) -> None:
+        began = self.monotonic()
+        self.running += 1
+        self.at_once.append(self.running)
+        await asyncio.sleep(0.12)
+        if began < self.lost_at:
+            self.free_at = max(self.free_at, self.monotonic()) + size_bytes * 8 / (self.mbit * 1e6)
+            await asyncio.sleep(self.free_at - self.monotonic())
+            self.received_bytes += size_bytes
+        self.running -= 1
+        self.longest_seconds = max(self.longest_seconds, self.monotonic() - began)
+
+    def carry(self, sizes: list[int]) -> Line:
+        run(fetch_each(zip(sizes, sizes, strict=True), self.fetch, lambda: self.received_bytes, self))
+        assert (len(self.at_once), self.running) == (len(sizes), 0)
+        return self
+
+
+def run(work: Coroutine[Any, Any, None]) -> None:
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(work)
+
+
+def test_the_round_trips_of_small_files_overlap() -> None:
+    line = Line(50).carry([20_000] * 200)
+    assert max(line.at_once) == MOST_FILES
+    assert line.free_at < 1.5
+
+
+def test_memory_is_bounded_on_a_fast_line() -> None:
+    assert max(Line(10_000).carry([MOST_BYTES // 4] * 20).at_once) == 4
+    assert max(Line(10_000).carry([MOST_BYTES] * 5).at_once) == 1
+
+
+def test_no_file_waits_for_seconds_on_a_thin_line() -> None:
+    assert Line(1).carry([5000] * 100 + [100_000] * 40).longest_seconds < 2
+
+
+def test_files_are_tried_one_at_a_time_while_nothing_arrives() -> None:
+    assert max(Line(50, lost_at=0).carry([20_000] * 20).at_once) == 1
+    assert max(Line(50, lost_at=0.3).carry([20_000] * 200).at_once[-50:]) == 1
+
+
+def test_an_error_ends_the_other_fetches() -> None:
+    line = Line(50)
+
+    async def fetch(number: int) -> None:
+        if number == 3:
+            raise Full("the disk is full")
+        await line.fetch(1000)
+
+    async def fail() -> None:
+        with pytest.raises(Full):
+            await fetch_each(enumerate([1000] * 100), fetch, lambda: line.received_bytes, line)
+        assert len(asyncio.all_tasks()) == 1
+
+    run(fail())
+    assert line.received_bytes == 1000
