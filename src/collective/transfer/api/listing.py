@@ -4,21 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 from itertools import islice
-from typing import Protocol
 
 from collective.catalog import Node
 from collective.catalog.models import folder_entries
+from collective.catalog.queries.joined_tree import JoinedTree
+from collective.catalog.queries.past_tree import PastTree
 from collective.catalog.queries.reader import Reader
 from collective.wire import control_pb2
 
 FILES_PER_MESSAGE = 512
-
-
-class Tree(Protocol):
-    """The catalogue, or an earlier state of it."""
-
-    def resolve(self, path: bytes, owner: str | None = None) -> Node: ...
-    def list(self, ino: int, after: bytes = b"", limit: int = 1000) -> list[tuple[bytes, Node]]: ...
+Tree = JoinedTree | PastTree
 
 
 def list_tree(

@@ -37,10 +37,11 @@ from collective.core.tasks import Tasks, end_all, finish
 from collective.transfer.content.absences import Absences
 from collective.transfer.content.cached_version import LARGE_FILE_BYTES, CachedVersion
 from collective.transfer.content.disk_cache import DiskCache
-from collective.transfer.content.holder import SMALL_SEGMENTS, Holder, TicketProvider, VersionFacts
+from collective.transfer.content.holder import SMALL_SEGMENTS, Holder, VersionFacts
 from collective.transfer.content.line_rate import LineRate
 from collective.transfer.content.own_disk import OwnDisk
 from collective.transfer.content.short_reads import ShortReads
+from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.content.tickets_ahead import TicketAhead
 from collective.transfer.content.version_holders import VersionHolders
 from collective.transfer.content.version_pages import KnownChunk, VersionPages
@@ -70,7 +71,7 @@ class Fetcher:
     """Opens versions for one process. All of them share its connections, buffers and counters."""
 
     reader: VersionFacts
-    provider: TicketProvider
+    provider: RpcTicketProvider
     connections: ConnectionPool
     own_domain: str
     clock: Clock

@@ -18,7 +18,7 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, NotFound, Refused, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 from collective.transfer.content.routes import NodeRoute, StreamRoute, TicketedConnection, WantedSegments
-from collective.transfer.content.tickets_ahead import TicketAhead
+from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.content.upload import TICKETS_TRIED
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.wire import control_pb2, feed_pb2, lane_pb2
@@ -50,35 +50,6 @@ class VersionFacts(Protocol):
     def may_read_here(self, store_id: bytes, now: float) -> bool: ...
 
 
-class TicketProvider(Protocol):
-    """Asks a member's coordinator for tickets to its nodes."""
-
-    async def open(
-        self, holder_domain: str, store_id: bytes, version_id: bytes, *, with_content: bool = False
-    ) -> control_pb2.OpenVersionReply:
-        """`with_content`: a small version's bytes are wanted at once, and the first ones of others where they are
-        read next."""
-        ...
-
-    def is_far(self, domain: str) -> bool:
-        """Whether a question to this member takes so long that more is asked with it."""
-        ...
-
-    def take_ahead(self, version_id: bytes) -> TicketAhead | None:
-        """The ticket of this version that was fetched ahead, if one was; once."""
-        ...
-
-    async def fetch_pages(
-        self, holder_domain: str, store_id: bytes, version_id: bytes, names: Sequence[bytes]
-    ) -> list[bytes]: ...
-
-    async def read_segments(
-        self, holder_domain: str, request: control_pb2.ReadSegmentsRequest, into: memoryview
-    ) -> tuple[int, int]:
-        """Where no data connection can be dialled: as `Holder.read`."""
-        ...
-
-
 @dataclass
 class Holder:
     """Reads encrypted segments of one version from one member. All calls raise CollectiveError kinds."""
@@ -86,7 +57,7 @@ class Holder:
     domain: str
     store_id: bytes
     version_id: bytes
-    provider: TicketProvider
+    provider: RpcTicketProvider
     connections: ConnectionPool
     clock: Clock
     latency_seconds: float = 0.05  # of a usual answer, smoothed

@@ -51,7 +51,7 @@ class RpcTicketProvider:
     async def open(
         self, holder_domain: str, store_id: bytes, version_id: bytes, *, with_content: bool = False
     ) -> control_pb2.OpenVersionReply:
-        """A read ticket, where to use it, the first pages, bytes of the version (`with_content`).
+        """A read ticket, where to use it, and the first pages; `with_content`: a small version's bytes too.
 
         Raises: Unreachable, NotFound, Refused.
         """
@@ -100,12 +100,13 @@ class RpcTicketProvider:
         return reply
 
     def take_ahead(self, version_id: bytes) -> TicketAhead | None:
-        """See `holder.TicketProvider`."""
+        """The ticket of this version that was fetched ahead, if one was; once."""
         return self.ahead.take(version_id)
 
     def is_far(self, domain: str) -> bool:
-        """See `holder.TicketProvider`. Only if tickets, the last ping and TCP all say so: a home that is near may have
-        a slow disk, and TCP's round trip includes that time when the acknowledgement comes with the answer."""
+        """Whether a question to this member takes so long that more is asked with it. Only if tickets, the last ping
+        and TCP all say so: a home that is near may have a slow disk, and TCP's round trip includes that time when the
+        acknowledgement comes with the answer."""
         if min(self._answer_seconds.get(domain, inf), self._ping_seconds.get(domain, inf)) < FAR_SECONDS:
             return False
         connection = self._connection(domain)

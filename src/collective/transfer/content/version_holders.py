@@ -8,7 +8,8 @@ from typing import Protocol
 from collective.catalog import VersionReference
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError
-from collective.transfer.content.holder import Holder, TicketProvider, VersionFacts
+from collective.transfer.content.holder import Holder, VersionFacts
+from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.peers.connection_pool import ConnectionPool
 
 ORDER_SECONDS = 5.0  # for so long short reads go where the last one went, whichever home got a copy since
@@ -18,7 +19,7 @@ class FetcherParts(Protocol):
     """What the versions of one process share: see `download.Fetcher`."""
 
     reader: VersionFacts
-    provider: TicketProvider
+    provider: RpcTicketProvider
     connections: ConnectionPool
     own_domain: str
     clock: Clock

@@ -14,7 +14,7 @@ from collective.catalog.holdings import versions_stated_here
 from collective.catalog.recovery import missing_pages
 from collective.chunks import page_name
 from collective.core.errors import CollectiveError, Unreachable
-from collective.transfer.content.holder import TicketProvider
+from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.time_slices import by_count
 
 PAGES_PER_CALL = 32
@@ -27,7 +27,7 @@ class PageRecovery:
     """Fetches the pages of versions that this home holds, or lost and fetches again, and lists no more."""
 
     catalog: Catalog
-    provider: TicketProvider
+    provider: RpcTicketProvider
     _not_before: float = 0.0
 
     async def tick(self, now: float, *, may_give_up: bool = True) -> None:

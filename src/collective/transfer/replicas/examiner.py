@@ -34,7 +34,8 @@ from collective.core.layout import (
     segment_count,
 )
 from collective.core.tasks import end_all
-from collective.transfer.content.holder import Holder, TicketProvider
+from collective.transfer.content.holder import Holder
+from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.nodes.ticket_issuer import TICKET_SECONDS
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.replicas.questions import (
@@ -87,7 +88,7 @@ class Examiner:
     """One for a home. `present`: members that answer now."""
 
     catalog: Catalog
-    provider: TicketProvider
+    provider: RpcTicketProvider
     connections: ConnectionPool
     present: Callable[[], Iterable[str]]
     has_ticket_here: Callable[[str, bytes], bool]  # whether a member may read a layout at this home now

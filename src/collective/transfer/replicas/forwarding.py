@@ -17,8 +17,9 @@ from collective.core.errors import CollectiveError, Corrupt, NotFound, Unreachab
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, MAX_ENCRYPTED_CHUNK_BYTES, ids_in_page
 from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataHandler
-from collective.transfer.content.holder import Holder, TicketProvider
+from collective.transfer.content.holder import Holder
 from collective.transfer.content.node_client import NodeClient, UploadPlan
+from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.peers.dialing import Dial
 from collective.wire import control_pb2
@@ -52,7 +53,7 @@ class Elsewhere:
     """What other homes hold."""
 
     catalog: Catalog
-    provider: TicketProvider
+    provider: RpcTicketProvider
     connections: ConnectionPool
     dial: Dial
     present: Set[str] = frozenset()  # members that answer now
