@@ -23,7 +23,7 @@ async def test_names_come_in_order_before_the_rest_is_read(alice, monkeypatch):
         put(alice, b"/media/" + name)
     pages_read = []
     whole = alice.reader.tree.list
-    monkeypatch.setattr(alice.reader.tree, "list", lambda *all: pages_read.append(all) or whole(*all))
+    monkeypatch.setattr(alice.reader.tree, "list", lambda *all, limit: pages_read.append(all) or whole(*all, limit))
     service = control.ControlService(alice, None)
     replies = service.list_files(None, control_pb2.ListFilesRequest(path=b"/media", recursive=True))
     paths = [info.path for info in (await anext(replies)).files]

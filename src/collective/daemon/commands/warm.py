@@ -10,8 +10,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
 
-from collective.catalog import Inline, Node, VersionReference
-from collective.catalog.models import folder_entries
+from collective.catalog import Inline, VersionReference
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Full, Misconfigured
 from collective.core.observe import SILENT
@@ -22,6 +21,7 @@ from collective.daemon.commands.many_files import Advance, Failures, LeftOut, Pr
 from collective.daemon.disk_cache import open_disk_cache
 from collective.daemon.home import Home
 from collective.daemon.library_client import ReadSide, open_read_side
+from collective.transfer.api.listing import walk
 from collective.transfer.content.fetch_window import fetch_each
 
 KEPT_PART = 4  # all but one part in so many of the cache may be filled: mounts keep the beginnings of other films there
@@ -100,9 +100,8 @@ def _lies_here(side: ReadSide, content: VersionReference) -> bool:
 def _contents(side: ReadSide, path: bytes, owner: str, result: WarmResult) -> Iterator[tuple[bytes, VersionReference]]:
     """All files at and below a path that lie in chunks, each content once. Raises: NotFound, Refused."""
     seen: set[bytes] = set()
-    waiting: list[tuple[bytes, Node]] = [(path, side.reader.tree.resolve(path, owner or None))]
-    while waiting:
-        name, node = waiting.pop()
+    top = side.reader.tree.resolve(path, owner or None)
+    for name, node in walk(side.reader.tree, path, top, recursive=True) if top.readable else [(path, top)]:
         if stat.S_ISREG(node.mode):
             result.files += 1
             result.size_bytes += node.size_bytes
@@ -112,7 +111,3 @@ def _contents(side: ReadSide, path: bytes, owner: str, result: WarmResult) -> It
                 yield name, content
         elif node.is_directory and not node.readable:
             result.left_out.add("left out, because this home may not read it", os.fsdecode(name))
-        elif node.is_directory:
-            top = name.rstrip(b"/") + b"/"
-            below = [(top + child_name, child) for child_name, child in folder_entries(side.reader.tree.list, node.ino)]
-            waiting += reversed(below)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator
+from functools import partial
 from itertools import islice
 
 from collective.catalog import Node
@@ -19,21 +20,19 @@ Tree = JoinedTree | PastTree
 def list_tree(
     reader: Reader, tree: Tree, path: bytes, owner: str | None, *, recursive: bool
 ) -> Iterator[control_pb2.ListFilesReply]:
-    """The file itself, or a folder's entries in order, each before what it holds. Raises: NotFound, Refused."""
-    node = tree.resolve(path, owner)
-    if not node.is_directory:
-        yield control_pb2.ListFilesReply(files=[file_info(reader, path, node)])
-        return
-    entries = _walk(tree, path.rstrip(b"/"), node, recursive=recursive)
+    """What `walk` finds at a path, in messages. Raises: NotFound, Refused."""
+    entries = walk(tree, path, tree.resolve(path, owner), recursive=recursive)
     while files := [file_info(reader, *entry) for entry in islice(entries, FILES_PER_MESSAGE)]:
         yield control_pb2.ListFilesReply(files=files)
 
 
-def _walk(tree: Tree, folder: bytes, node: Node, *, recursive: bool) -> Iterator[tuple[bytes, Node]]:
-    def page_of(ino: int, after: bytes) -> list[tuple[bytes, Node]]:
-        return tree.list(ino, after, FILES_PER_MESSAGE)
-
-    open_folders = [(folder, folder_entries(page_of, node.ino))]
+def walk(tree: Tree, top: bytes, node: Node, *, recursive: bool) -> Iterator[tuple[bytes, Node]]:
+    """The file itself, or a folder's entries in order, each before what it holds; with their paths."""
+    if not node.is_directory:
+        yield top, node
+        return
+    page_of = partial(tree.list, limit=FILES_PER_MESSAGE)
+    open_folders = [(top.rstrip(b"/"), folder_entries(page_of, node.ino))]
     while open_folders:
         folder, entries = open_folders[-1]
         for name, child in entries:
