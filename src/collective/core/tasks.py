@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine
+from collections.abc import Coroutine, Iterable
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -20,6 +20,16 @@ async def end_all(tasks: list[asyncio.Task[T]]) -> None:
     ending = asyncio.gather(*tasks, return_exceptions=True)
     tasks.clear()
     await ending
+
+
+async def run_all(works: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
+    """Run them at once. Raises: the first failure, after the others have ended. Not a TaskGroup: before Python 3.13 a
+    failure in one hides that its caller was cancelled (gh-116720)."""
+    tasks = [asyncio.create_task(work) for work in works]
+    try:
+        return await asyncio.gather(*tasks)
+    finally:
+        await end_all(tasks)
 
 
 async def finish(work: asyncio.Future[T]) -> T:

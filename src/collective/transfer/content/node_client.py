@@ -17,7 +17,7 @@ from collective.core.backoff import Backoff
 from collective.core.batching import Batcher
 from collective.core.errors import CollectiveError, Full, Unreachable
 from collective.core.layout import AES_GCM, CHACHA20_POLY1305
-from collective.core.tasks import end_all
+from collective.core.tasks import run_all
 from collective.net.calls import PRESENT
 from collective.net.data.connection import DataConnection
 from collective.transfer.content.shared_memory import SharedSender
@@ -103,11 +103,7 @@ class NodeClient:
             async with gate:
                 return await self._write({id_: chunks[id_] for id_, _ in part})
 
-        tasks = [asyncio.create_task(write(part)) for part in bundles(missing)]
-        try:
-            return {id_ for sent in await asyncio.gather(*tasks) for id_ in sent}
-        finally:
-            await end_all(tasks)
+        return {id_ for sent in await run_all(map(write, bundles(missing))) for id_ in sent}
 
     async def _write(self, chunks: Mapping[bytes, memoryview]) -> set[bytes]:
         """Send what goes together to the first node with room, and what that has none for to the next; the ids of what

@@ -31,7 +31,7 @@ from collective.core.layout import (
     encode_page,
     encrypted_size,
 )
-from collective.core.tasks import end_all
+from collective.core.tasks import run_all
 from collective.transfer.content.node_client import NodeClient, UploadPlan
 from collective.transfer.content.small_chunks import SMALL_BYTES, Chunk
 from collective.transfer.peers.dialing import Dial
@@ -274,12 +274,7 @@ class _Upload:
         if count == 1:
             await self._work()
         else:
-            # not a TaskGroup: before Python 3.13 a failure in one hides that its caller was cancelled (gh-116720)
-            workers = [asyncio.create_task(self._work()) for _ in range(count)]
-            try:
-                await asyncio.gather(*workers)
-            finally:
-                await end_all(workers)
+            await run_all(self._work() for _ in range(count))
         listed = [chunk for chunk in self._chunks if chunk is not None]
         assert len(listed) == self._shape.chunk_count
         return _uploaded(self._plan, self._shape, listed, self._keys, self._sent_bytes)

@@ -24,6 +24,7 @@ from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Full, Refused, Unreachable
 from collective.core.observe import Observer
 from collective.core.sizes import format_shortfall, format_size
+from collective.core.tasks import is_set_within
 from collective.net.calls import CHUNKS, DELETE, HAS, NODE_STATUS, PRESENT, PUSH, WRITE, DataMethod
 from collective.net.data.connection import DataConnection
 from collective.net.endpoints import EVERYWHERE, parse_host_port
@@ -186,12 +187,7 @@ class NodeDirectory:
 
     async def wait_registered(self, timeout_seconds: float) -> bool:
         """True as soon as a node is registered, False after the timeout."""
-        try:
-            async with asyncio.timeout(timeout_seconds):
-                await self._registered.wait()
-        except TimeoutError:
-            return False
-        return True
+        return await is_set_within(self._registered, timeout_seconds)
 
     async def for_writing(self, key: bytes, needed_bytes: int) -> NodeRecord:
         """The best of our nodes for new chunks. Raises: Unreachable (none, or none answers), Full (none has room)."""

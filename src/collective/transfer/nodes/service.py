@@ -25,7 +25,7 @@ from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 from collective.core.observe import Observer
 from collective.core.sizes import KIB
-from collective.core.tasks import end_all, finish
+from collective.core.tasks import finish, run_all
 from collective.identity import ComponentKind
 from collective.net.calls import (
     CHUNKS,
@@ -335,13 +335,7 @@ class NodeService:
                     raise
                 return size_bytes
 
-        tasks = [
-            asyncio.create_task(send(chunks)) for chunks in bundles(missing, connection.answers(WRITE_MANY.number))
-        ]
-        try:
-            sizes = await asyncio.gather(*tasks)
-        finally:
-            await end_all(tasks)
+        sizes = await run_all(map(send, bundles(missing, connection.answers(WRITE_MANY.number))))
         return lane_pb2.PushReply(pushed_bytes=sum(sizes), already_there=len(chunk_ids) - len(missing))
 
     def _read_whole(self, chunks: Sequence[tuple[bytes, int]]) -> Buffer:
