@@ -22,7 +22,7 @@ def client_and_chunks(world, node, count):
     plan = UploadPlan(STORE_ID, SECRET, STORE_KEY, CHUNK, ticket, [node.location])
     dial = partial(world.parts.dial_as, world.parts.credentials(node.member, "client", ComponentKind.CLIENT))
     made = [_encrypt(plan, None, memoryview(os.urandom(SIZE)), bytearray(encrypted_size(SIZE))) for _ in range(count)]
-    return NodeClient(plan, dial), {id_: encrypted for _, id_, encrypted in made}
+    return NodeClient(plan, dial), {chunk.id: encrypted for chunk, _, encrypted in made}
 
 
 async def test_fifty_chunks_take_a_few_calls(world, monkeypatch):

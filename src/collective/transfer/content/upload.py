@@ -95,10 +95,10 @@ class Previous:
     page: Callable[[int], Awaitable[Page]]
 
 
-async def upload(source: Path, plan: UploadPlan, dial: Dial, advance: Advance = lambda done: None) -> Uploaded:
-    """Send a file. `advance` gets the plain bytes done. Raises: Conflict (it changed meanwhile), Full, Unreachable."""
+async def upload(source: Path, plan: UploadPlan, dial: Dial) -> Uploaded:
+    """Send a file. Raises: Conflict (it changed meanwhile), Full, Unreachable."""
     async with contextlib.aclosing(NodeClient(plan, dial)) as client:
-        return await upload_file(source, plan, client, advance)
+        return await upload_file(source, plan, client, lambda done: None)
 
 
 async def missing_bytes(sources: Iterable[tuple[Path, UploadPlan]], client: ChunkSink) -> int:
@@ -125,7 +125,7 @@ class _Counted:
 
 
 async def upload_file(source: Path, plan: UploadPlan, client: ChunkSink, advance: Advance) -> Uploaded:
-    """As `upload`, with a client that may serve other files at the same time."""
+    """As `upload`, with a client that may serve other files at the same time. `advance` gets the plain bytes done."""
     with _opened(source) as file:
         uploaded = await upload_content(file, plan, client, advance=advance)
         if file.accept_new_ctime():
@@ -145,10 +145,9 @@ def encrypt_small_file(source: Path, plan: UploadPlan) -> EncryptedFile | None:
         plain = memoryview(bytearray(size))
         file.read_now(0, plain)
         file.verify_unchanged()
-    made = _encrypt(plan, None, plain, bytearray(encrypted_size(size)))
-    chunk, key = (ChunkReference(made[1] if made else None, size), made[0] if made else None)
+    chunk, key, encrypted = _encrypt(plan, None, plain, bytearray(encrypted_size(size)))
     uploaded = _uploaded(plan, VersionLayout(size, plan.chunk_size_bytes), [chunk], [key], 0)
-    return EncryptedFile(uploaded, {made[1]: made[2]} if made else {})
+    return EncryptedFile(uploaded, {chunk.id: encrypted} if chunk.id else {})
 
 
 @contextlib.contextmanager
@@ -281,25 +280,23 @@ class _Upload:
 
     async def _work(self) -> None:
         size = min(self._shape.size_bytes, self._shape.chunk_size_bytes)
-        plain, encrypted = bytearray(size), bytearray(min(encrypted_size(size), MAX_ENCRYPTED_CHUNK_BYTES))
+        plain, buffer = bytearray(size), bytearray(min(encrypted_size(size), MAX_ENCRYPTED_CHUNK_BYTES))
         while self._waiting:
             index = self._waiting.popleft()
             view = memoryview(plain)[: self._shape.chunk_size(index)]
             async with self._reading:
                 await self._source.read(index * self._shape.chunk_size_bytes, view)
-            taken = self._chunks[index]
+            taken, key = self._chunks[index], self._keys[index]
             if len(view) <= SEGMENT_BYTES:  # in less time than a thread is woken
-                made = _encrypt(self._plan, self._keys[index], view, encrypted)
+                chunk, key, encrypted = _encrypt(self._plan, key, view, buffer)
             else:
                 async with self._encrypting:
-                    made = await asyncio.to_thread(_encrypt, self._plan, self._keys[index], view, encrypted)
-            if taken is not None and (made is None or made[1] != taken.id):
+                    chunk, key, encrypted = await asyncio.to_thread(_encrypt, self._plan, key, view, buffer)
+            if taken is not None and chunk.id != taken.id:
                 raise Corrupt("a chunk of the version before is not what it was")
-            self._chunks[index] = ChunkReference(made[1] if made else None, len(view))
-            if made is not None:
-                self._keys[index] = made[0]
-                if await self._client.send(made[1], made[2]):
-                    self._sent_bytes += len(view)
+            self._chunks[index], self._keys[index] = chunk, key
+            if chunk.id is not None and await self._client.send(chunk.id, encrypted):
+                self._sent_bytes += len(view)
             self._progress(len(view) if taken is None else 0)
 
     def _progress(self, size_bytes: int) -> None:
@@ -332,11 +329,11 @@ def _uploaded(
 
 def _encrypt(
     plan: UploadPlan, key: bytes | None, view: memoryview, encrypted: bytearray
-) -> tuple[bytes, bytes, memoryview] | None:
-    """(key, id, encrypted bytes) of one chunk, None for a hole. A key that is given must be the one of this very
+) -> tuple[ChunkReference, bytes | None, memoryview]:
+    """One chunk, its key and its encrypted bytes; a hole has neither. A key that is given must be the one of this very
     content; the caller sends nothing unless the id comes out as it was."""
     if not view[0] and not any(view[::4096]) and bytes(view).count(0) == len(view):
-        return None
+        return ChunkReference(None, len(view)), None, memoryview(b"")
     key = key or derive_chunk_key(plan.store_secret, view, plan.chunk_format)
     made = encrypt_chunk(key, view, encrypted)
-    return key, made.id, made.encrypted
+    return ChunkReference(made.id, len(view)), key, made.encrypted
