@@ -101,20 +101,19 @@ class RelayService:
         them; empty for what cannot be had."""
         if not wanted:
             return []
+        asked = [(chunk.id or b"", encrypted_size(chunk.size_bytes), count) for chunk, count in wanted]
         async with self._gates[member]:
             found: list[tuple[bytes, bytes] | None] = [None] * len(wanted)
             if self.disks is not None:
-                asked = [(chunk.id or b"", encrypted_size(chunk.size_bytes), count) for chunk, count in wanted]
                 found = await asyncio.to_thread(self.disks.read_beginnings, asked)
-            others = [one for one, at_hand in zip(wanted, found, strict=True) if at_hand is None]
-            asked_for = iter(await asyncio.gather(*(self._beginning_from_nodes(*one) for one in others)))
-            return [next(asked_for) if at_hand is None else at_hand for at_hand in found]
+            others = [one for one, at_hand in zip(asked, found, strict=True) if at_hand is None]
+            from_nodes = iter(await asyncio.gather(*(self._beginning_from_nodes(*one) for one in others)))
+            return [at_hand or next(from_nodes) for at_hand in found]
 
-    async def _beginning_from_nodes(self, chunk: ChunkReference, segments: int) -> tuple[bytes, bytes]:
-        assert chunk.id is not None
-        request = lane_pb2.ReadRequest(chunk_id=chunk.id, segment_count=segments, with_hashes=True)
+    async def _beginning_from_nodes(self, id_: bytes, size: int, segments: int) -> tuple[bytes, bytes]:
+        request = lane_pb2.ReadRequest(chunk_id=id_, segment_count=segments, with_hashes=True)
         try:
-            return await self._copy_from_nodes(request, encrypted_size(chunk.size_bytes))
+            return await self._copy_from_nodes(request, size)
         except CollectiveError:
             return b"", b""
 
