@@ -50,9 +50,7 @@ async def warm_path(home: Home, path: bytes, owner: str, advance: Advance, clock
         open_disk_cache(home, side.reader, folder, limit_bytes, clock, SILENT, keeps=True) as cache,
     ):
         side.fetcher.cache = cache
-        found = Spool(home.path, _contents(side, path, owner, result))
-        wanted = Spool(home.path, ((name, content) for name, content in found if not _lies_here(side, content)))
-        result.own_files = len(found) - len(wanted)
+        wanted = Spool(home.path, _contents(side, path, owner, result))
         needed = sum(content.size_bytes for _, content in wanted)
         if needed > limit_bytes - limit_bytes // KEPT_PART:
             raise Full(
@@ -93,12 +91,8 @@ def _cache_of(home: Home) -> tuple[Path, int]:
     return Path(caches[-1]["folder"]), int(caches[-1]["limit_bytes"])
 
 
-def _lies_here(side: ReadSide, content: VersionReference) -> bool:
-    return side.reader.own_domain in side.reader.holders(content.store_id, content.version_id)
-
-
 def _contents(side: ReadSide, path: bytes, owner: str, result: WarmResult) -> Iterator[tuple[bytes, VersionReference]]:
-    """All files at and below a path that lie in chunks, each content once. Raises: NotFound, Refused."""
+    """All files at and below a path whose chunks lie elsewhere, each content once. Raises: NotFound, Refused."""
     seen: set[bytes] = set()
     top = side.reader.tree.resolve(path, owner or None)
     for name, node in walk(side.reader.tree, path, top, recursive=True) if top.readable else [(path, top)]:
@@ -108,6 +102,9 @@ def _contents(side: ReadSide, path: bytes, owner: str, result: WarmResult) -> It
             content = side.reader.tree.content(node)
             if not isinstance(content, Inline) and content.version_id not in seen:
                 seen.add(content.version_id)
-                yield name, content
+                if side.reader.own_domain in side.reader.holders(content.store_id, content.version_id):
+                    result.own_files += 1
+                else:
+                    yield name, content
         elif node.is_directory and not node.readable:
             result.left_out.add("left out, because this home may not read it", os.fsdecode(name))
