@@ -20,6 +20,7 @@ from collective.catalog.feeds import rollback_check
 from collective.catalog.feeds.writer import FeedWriter
 from collective.core.errors import CollectiveError
 from collective.core.observe import Observer
+from collective.core.tasks import run_all
 from collective.net.calls import HEADS, KEEP_HEAD
 from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
 from collective.wire import feed_pb2, lane_pb2
@@ -50,7 +51,8 @@ class NodeHeads(FolderHeadKeeper):
         if not connected or self._loop is None or self._loop.is_closed():
             super().keep(feed_id, position)
             return
-        sending = asyncio.run_coroutine_threadsafe(self._send(connected, feed_id, position), self._loop)
+        request = _keep_request(feed_id, position)
+        sending = asyncio.run_coroutine_threadsafe(run_all(self._send(node, request) for node in connected), self._loop)
         try:
             super().keep(feed_id, position)
         finally:
@@ -60,17 +62,12 @@ class NodeHeads(FolderHeadKeeper):
                 sending.cancel()
                 self._observer.warning("heads.node_late", seconds=WAIT_SECONDS)
 
-    async def _send(self, connected: list[NodeRecord], feed_id: bytes, position: feed_pb2.Position) -> None:
+    async def _send(self, node: NodeRecord, request: lane_pb2.KeepHeadRequest) -> None:
         assert self._nodes is not None
-        nodes, request = self._nodes, _keep_request(feed_id, position)
-
-        async def one(node: NodeRecord) -> None:
-            try:
-                await nodes.call(node, KEEP_HEAD, request, CALL_SECONDS)
-            except CollectiveError as error:
-                _report_failure(node, error, self._observer)
-
-        await asyncio.gather(*(one(node) for node in connected))
+        try:
+            await self._nodes.call(node, KEEP_HEAD, request, CALL_SECONDS)
+        except CollectiveError as error:
+            _report_failure(node, error, self._observer)
 
 
 async def compare_heads(writer: FeedWriter, nodes: NodeDirectory, observer: Observer, write: Write) -> None:

@@ -7,7 +7,7 @@ home gave its own copy up (`--overflow`) and may have no room for it.
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence, Set
-from contextlib import suppress
+from contextlib import aclosing, suppress
 from dataclasses import dataclass
 
 from collective.catalog import Catalog
@@ -131,7 +131,7 @@ class Elsewhere:
             return connection
 
         client = NodeClient(UploadPlan(version[0], b"", b"", 0, offer.signed_ticket, [offer.node]), dial, is_own=False)
-        try:
+        async with aclosing(client):
             there = await client.present(chunks)
             missing = [chunk for chunk in chunks if chunk[0] not in there]
             try:
@@ -139,5 +139,3 @@ class Elsewhere:
                     yield size_bytes
             except Unreachable as error:  # about this version: the member may take others
                 raise NotFound(error.message) from error
-        finally:
-            await client.aclose()
