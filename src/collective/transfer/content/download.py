@@ -185,7 +185,7 @@ class VersionSource:
             raise Corrupt("the version's layout is not the one its name leads to")
         self.layout = VersionLayout(self._layout.size_bytes, self._layout.chunk_size_bytes)
         self._holders = VersionHolders(reference, fetcher)
-        self._pages = VersionPages(reference, store_key, self._layout, fetcher.reader.page)
+        self._pages = VersionPages(reference, store_key, self._layout)
         self._cached: CachedVersion | None = None
         if fetcher.cache is not None and fetcher.own_domain not in fetcher.reader.holders(
             reference.store_id, reference.version_id
@@ -253,9 +253,14 @@ class VersionSource:
         return page.chunks, page.keys
 
     async def _fetch_page(self, index: int) -> None:
+        """From this home's catalogue, else the disk cache, else a holder."""
+        names = [self._layout.pages[index], self._reference.key_pages[index]]
+        public, encrypted = map(self._fetcher.reader.page, names)
+        if public is not None and encrypted is not None:
+            self._pages.take(index, public, encrypted)
+            return
         if self._cached is not None and await self._cached.load_page(index):
             return
-        names = [self._layout.pages[index], self._reference.key_pages[index]]
         reasons = []
         for holder in self._holders.all():
             try:

@@ -64,19 +64,12 @@ class KnownChunk:
 
 
 class VersionPages:
-    """The pages and chunks used last. `stored` returns a page of this home's catalogue."""
+    """The pages and chunks used last."""
 
-    def __init__(
-        self,
-        reference: VersionReference,
-        store_key: bytes,
-        layout: feed_pb2.Layout,
-        stored: Callable[[bytes], bytes | None],
-    ) -> None:
+    def __init__(self, reference: VersionReference, store_key: bytes, layout: feed_pb2.Layout) -> None:
         self._reference = reference
         self._store_key = store_key
         self._layout = layout
-        self._stored = stored
         self._pages: dict[int, Page] = BoundedMap(PAGES_KEPT)
         self._chunks: dict[int, KnownChunk] = BoundedMap(CHUNKS_KEPT)
         self._fetching = asyncio.Lock()
@@ -99,17 +92,11 @@ class VersionPages:
         return known
 
     async def get(self, index: int, fetch: Callable[[int], Awaitable[None]]) -> Page:
-        """`fetch` asks the holders, and calls `take`. Raises: Unreachable, Corrupt."""
+        """`fetch` finds a page that is not here, and calls `take`. Raises: Unreachable, Corrupt."""
         if (found := self._pages.get(index)) is not None:
             return found
         async with self._fetching:
-            if (found := self._pages.get(index)) is not None:
-                return found
-            public = self._stored(self._layout.pages[index])
-            encrypted = self._stored(self._reference.key_pages[index])
-            if public is not None and encrypted is not None:
-                self.take(index, public, encrypted)
-            else:
+            if index not in self._pages:
                 await fetch(index)
             return self._pages[index]
 
