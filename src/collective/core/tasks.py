@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Coroutine, Iterable
+from collections.abc import Callable, Coroutine, Iterable
 from typing import Any, TypeVar
 
 T = TypeVar("T")
@@ -48,6 +48,11 @@ async def finish(work: asyncio.Future[T]) -> T:
         return work.result()
     finally:
         del work  # see `end_all`
+
+
+async def finish_in_thread(work: Callable[[], T]) -> T:
+    """Run it in a thread, and wait as `finish` does."""
+    return await finish(asyncio.get_running_loop().run_in_executor(None, work))
 
 
 async def is_set_within(event: asyncio.Event, seconds: float | None) -> bool:

@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Container
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.sizes import KIB
-from collective.core.tasks import Tasks, end_all
+from collective.core.tasks import Tasks, run_all
 from collective.net.endpoints import parse_host_port
 from collective.net.listeners import accept_from
 from collective.net.racing import open_socket
@@ -111,8 +111,4 @@ async def join(one: socket.socket, other: socket.socket, pace: Callable[[int], A
             await loop.sock_sendall(sink, buffer[:got])
         sink.shutdown(socket.SHUT_WR)
 
-    ways = [asyncio.create_task(carry(one, other)), asyncio.create_task(carry(other, one))]
-    try:
-        await asyncio.gather(*ways)
-    finally:
-        await end_all(ways)
+    await run_all([carry(one, other), carry(other, one)])

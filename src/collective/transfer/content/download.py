@@ -33,7 +33,7 @@ from collective.core.layout import (
 )
 from collective.core.observe import Observer
 from collective.core.sizes import MIB
-from collective.core.tasks import Tasks, end_all, finish
+from collective.core.tasks import Tasks, end_all, finish_in_thread
 from collective.transfer.content.absences import Absences
 from collective.transfer.content.cached_version import LARGE_FILE_BYTES, CachedVersion
 from collective.transfer.content.disk_cache import DiskCache
@@ -470,10 +470,8 @@ class VersionSource:
         try:
             if len(out) <= SMALL_SEGMENTS * SEGMENT_BYTES:
                 chunk.decrypt(hashes, first, encrypted, out)  # in less time than a thread is woken
-            else:
-                loop = asyncio.get_running_loop()
-                decrypting = loop.run_in_executor(None, chunk.decrypt, hashes, first, encrypted, out)
-                await finish(decrypting)  # both buffers are others' once this call was cancelled
+            else:  # both buffers are others' once this call was cancelled
+                await finish_in_thread(partial(chunk.decrypt, hashes, first, encrypted, out))
             self._count(holder, len(out))
             self._fetcher.absences.answered(holder.domain)
             if self._cached is not None and holder.domain != self._fetcher.own_domain:

@@ -26,7 +26,7 @@ from collective.core.errors import NotFound, Refused
 from collective.core.layout import MAX_ENCRYPTED_CHUNK_BYTES
 from collective.core.sizes import MIB
 from collective.core.system_calls import memfd_create
-from collective.core.tasks import finish
+from collective.core.tasks import finish_in_thread
 from collective.net.calls import WRITE_SHARED
 from collective.net.data.connection import DataConnection
 from collective.wire import lane_pb2
@@ -82,7 +82,7 @@ class SharedSender:
             return None
         try:
             async with self._files.lend() as file:
-                if await _in_thread(lambda: os.pwrite(file, encrypted, 0)) == len(encrypted):
+                if await finish_in_thread(lambda: os.pwrite(file, encrypted, 0)) == len(encrypted):
                     request = lane_pb2.WriteSharedRequest(
                         write=lane_pb2.WriteRequest(handle=handle, chunk_id=chunk_id),
                         process_id=os.getpid(),
@@ -113,7 +113,7 @@ class SharedReceiver:
             raise Refused("that is no chunk in shared memory")
         async with self._buffers.lend() as buffer:
             chunk = memoryview(buffer)[: request.size_bytes]
-            if not await _in_thread(lambda: _read(request, chunk)):
+            if not await finish_in_thread(lambda: _read(request, chunk)):
                 raise NotFound("this node does not see the caller's memory", "send the chunk over the connection")
             yield chunk
 
@@ -135,8 +135,3 @@ def _read(request: lane_pb2.WriteSharedRequest, into: memoryview) -> bool:
             return os.preadv(file, [into], 0) == len(into)
         except OSError:
             return False
-
-
-async def _in_thread(work: Callable[[], T]) -> T:
-    """Waited for also when the caller is cancelled: its memory is another's afterwards."""
-    return await finish(asyncio.get_running_loop().run_in_executor(None, work))

@@ -25,7 +25,7 @@ from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 from collective.core.observe import Observer
 from collective.core.sizes import KIB
-from collective.core.tasks import finish, run_all
+from collective.core.tasks import finish, finish_in_thread, run_all
 from collective.identity import ComponentKind
 from collective.net.calls import (
     CHUNKS,
@@ -369,7 +369,7 @@ class NodeService:
     async def delete(self, caller: DataCaller, request: lane_pb2.DeleteRequest) -> lane_pb2.DeleteReply:
         self._deleting.append(going := set(request.chunk_ids))
         try:
-            freed = await finish(asyncio.get_running_loop().run_in_executor(None, self.store.delete, request.chunk_ids))
+            freed = await finish_in_thread(lambda: self.store.delete(request.chunk_ids))
         finally:
             self._deleting.remove(going)
         self.observer.info("chunks.deleted", chunks=len(request.chunk_ids), freed_bytes=freed)
