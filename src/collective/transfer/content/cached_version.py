@@ -4,10 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from collective.catalog import VersionReference
 from collective.chunks.read_cache import CachedRun
 from collective.core.errors import Corrupt
-from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, SEGMENT_BYTES, VersionLayout, segment_count
+from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, SEGMENT_BYTES, segment_count
 from collective.core.sizes import MIB
 from collective.transfer.content.disk_cache import DiskCache
 from collective.transfer.content.version_pages import KnownChunk, VersionPages
@@ -19,30 +18,26 @@ EDGE_BYTES = 4 * MIB  # at both ends of a large file
 class CachedVersion:
     """One version's part of the cache."""
 
-    def __init__(
-        self, cache: DiskCache, reference: VersionReference, layout: VersionLayout, pages: VersionPages
-    ) -> None:
+    def __init__(self, cache: DiskCache, pages: VersionPages) -> None:
         self._cache = cache
-        self._names = reference.key_pages
-        self._layout = layout
         self._pages = pages
         self.is_empty = False
         """Whether the disk knew nothing of it when it was opened, and nothing was taken since."""
 
     async def load_page(self, index: int, *, is_last: bool = False) -> bool:
         """Whether the page was here. `is_last`: no holder gave it, so a disk that sleeps is waited for."""
-        if (pages := await self._cache.pages(self._names[index], is_last=is_last)) is None:
+        if (pages := await self._cache.pages(self._pages.key_pages[index], is_last=is_last)) is None:
             return False
         try:
             self._pages.take(index, *pages)
         except Corrupt:
-            self._cache.forget_pages(self._names[index])
+            self._cache.forget_pages(self._pages.key_pages[index])
             return False
         return True
 
     def keep_page(self, index: int) -> None:
         if (page := self._pages.known(index)) is not None:
-            self._cache.keep_pages(self._names[index], page.public, page.encrypted)
+            self._cache.keep_pages(self._pages.key_pages[index], page.public, page.encrypted)
 
     async def fill(self, chunk: KnownChunk, first: int, out: memoryview, *, is_last: bool = False) -> int:
         """Write into `out` those of the segments that are here; returns the bit mask of the missing ones."""
@@ -64,7 +59,7 @@ class CachedVersion:
 
     def _run(self, chunk: KnownChunk, first: int, count: int) -> CachedRun:
         """These segments, as the cache names them."""
-        start = chunk.index * self._layout.chunk_size_bytes + first * SEGMENT_BYTES
-        is_edge = start < EDGE_BYTES or start + count * SEGMENT_BYTES > self._layout.size_bytes - EDGE_BYTES
-        is_large = self._layout.size_bytes > LARGE_FILE_BYTES
+        start = chunk.index * self._pages.shape.chunk_size_bytes + first * SEGMENT_BYTES
+        is_edge = start < EDGE_BYTES or start + count * SEGMENT_BYTES > self._pages.shape.size_bytes - EDGE_BYTES
+        is_large = self._pages.shape.size_bytes > LARGE_FILE_BYTES
         return CachedRun(chunk.id, chunk.size_bytes, first, count, is_edge and is_large)

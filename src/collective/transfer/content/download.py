@@ -26,7 +26,6 @@ from collective.core.layout import (
     ENCRYPTED_SEGMENT_BYTES,
     SEGMENT_BYTES,
     ChunkReference,
-    VersionLayout,
     encrypted_size,
     segment_count,
     stretches,
@@ -183,14 +182,14 @@ class VersionSource:
         is_intact = compute_layout_hash(self._layout) == self._layout.layout_hash
         if not is_intact or self._layout.size_bytes != reference.size_bytes:
             raise Corrupt("the version's layout is not the one its name leads to")
-        self.layout = VersionLayout(self._layout.size_bytes, self._layout.chunk_size_bytes)
         self._holders = VersionHolders(reference, fetcher)
         self._pages = VersionPages(reference, store_key, self._layout)
+        self.layout = self._pages.shape
         self._cached: CachedVersion | None = None
         if fetcher.cache is not None and fetcher.own_domain not in fetcher.reader.holders(
             reference.store_id, reference.version_id
         ):
-            self._cached = CachedVersion(fetcher.cache, reference, self.layout, self._pages)
+            self._cached = CachedVersion(fetcher.cache, self._pages)
         self._beginning: _Answer | None = None  # came with the ticket: a program that opens a file reads it next
         self.at_hand_bytes = 0  # plain bytes of it
         self._unreported_bytes = 0  # that were read

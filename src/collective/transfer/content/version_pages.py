@@ -67,9 +67,10 @@ class VersionPages:
     """The pages and chunks used last."""
 
     def __init__(self, reference: VersionReference, store_key: bytes, layout: feed_pb2.Layout) -> None:
-        self._reference = reference
+        self.key_pages = reference.key_pages  # their names
         self._store_key = store_key
         self._layout = layout
+        self.shape = VersionLayout(layout.size_bytes, layout.chunk_size_bytes)
         self._pages: dict[int, Page] = BoundedMap(PAGES_KEPT)
         self._chunks: dict[int, KnownChunk] = BoundedMap(CHUNKS_KEPT)
         self._fetching = asyncio.Lock()
@@ -112,13 +113,12 @@ class VersionPages:
         """Keep a page that is the one the layout names. Raises: Corrupt."""
         if index >= len(self._layout.pages) or page_name(public) != self._layout.pages[index]:
             raise Corrupt("a page is not the one the layout names")
-        if page_name(encrypted) != self._reference.key_pages[index]:
+        if page_name(encrypted) != self.key_pages[index]:
             raise Corrupt("an encrypted page is not the one the tree names")
         chunks, keys = decode_page(public), decrypt_key_page(self._store_key, encrypted)
         if len(chunks) != len(keys):
             raise Corrupt("a page and its keys do not match")
-        shape = VersionLayout(self._layout.size_bytes, self._layout.chunk_size_bytes)
-        listed = range(shape.chunk_count)[index * CHUNKS_PER_PAGE : (index + 1) * CHUNKS_PER_PAGE]
-        if [chunk.size_bytes for chunk in chunks] != [*map(shape.chunk_size, listed)]:
+        listed = range(self.shape.chunk_count)[index * CHUNKS_PER_PAGE : (index + 1) * CHUNKS_PER_PAGE]
+        if [chunk.size_bytes for chunk in chunks] != [*map(self.shape.chunk_size, listed)]:
             raise Corrupt("the chunks listed do not add up to the file's size")
         self._pages[index] = Page(public, encrypted, chunks, keys)
