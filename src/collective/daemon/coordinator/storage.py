@@ -52,9 +52,9 @@ class Storage:
         self.drain.resume(context.home.draining())
         self.tiers = NodeTiers(catalog, nodes, self.drain)
         provider = RpcTicketProvider(coordinators)
-        holder_connections = ConnectionPool(context.dial, clock, context.paths)  # closed by `chunk_repair`
+        self.holder_connections = ConnectionPool(context.dial, clock, context.paths)
         present = context.book.present
-        elsewhere = Elsewhere(catalog, provider, holder_connections, context.dial, present)
+        elsewhere = Elsewhere(catalog, provider, self.holder_connections, context.dial, present)
         self.chunk_repair = ChunkRepair(catalog, nodes, tickets, elsewhere, context.guard, present)
         self.copies = ReplicaSender(
             catalog, nodes, coordinators, elsewhere, lambda: context.copy_rate.now(clock.wall()), present=present
@@ -68,7 +68,7 @@ class Storage:
         self.examiner = Examiner(
             catalog,
             provider,
-            holder_connections,
+            self.holder_connections,
             gossip.connected,
             tickets.may_read_now,
             context.config.coordinator.rereplicate_after,

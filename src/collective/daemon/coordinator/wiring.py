@@ -155,7 +155,7 @@ class CoordinatorServices:
             "ExplainRight": grants.explain,
             "BeginUpload": paths.begin_upload,
             "Commit": paths.commit,
-            "AwaitLevel": paths.await_level,
+            "AwaitLevel": lambda caller, request: writing.uploads.await_level(request),
             "ListFiles": commands.list_files,
             "ListVersions": paths.list_versions,
             "ListPending": paths.list_pending,
@@ -207,7 +207,7 @@ class CoordinatorServices:
     async def close(self) -> None:
         """Stop sending, commit what was accepted, close everything."""
         await self.writing.close()
-        await self.storage.chunk_repair.close()
+        await self.storage.holder_connections.close()
         self.audit.close()
         await self.context.close()
 

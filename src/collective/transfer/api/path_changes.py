@@ -46,7 +46,7 @@ BEHIND = "a change at its owner's has not arrived here yet: look again, while th
 
 @dataclass(frozen=True)
 class PathChangeService:
-    """Answers BeginUpload, Commit, AwaitLevel, and the calls about versions and pending changes."""
+    """Answers BeginUpload, Commit, and the calls about versions and pending changes."""
 
     catalog: Catalog
     submit: CommitService
@@ -76,9 +76,6 @@ class PathChangeService:
             reply.current_inode = standing.number
             reply.current_version_id = standing.version_id or b""
         return reply
-
-    async def await_level(self, caller: Caller, request: control_pb2.AwaitLevelRequest) -> control_pb2.AwaitLevelReply:
-        return await self.uploads.await_level(request)
 
     # ------------------------------------------------------------ changes
 

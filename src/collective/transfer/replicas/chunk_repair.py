@@ -326,6 +326,3 @@ class ChunkRepair:
         if None in pages:
             raise Corrupt("a page of a version held here is missing from the database")
         return [page for page in pages if page is not None]
-
-    async def close(self) -> None:
-        await self.elsewhere.connections.close()
