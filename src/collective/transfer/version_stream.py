@@ -8,11 +8,12 @@ from collections.abc import Awaitable, Callable
 
 from collective.chunks.encryption import encrypt_chunk
 from collective.core.layout import CHUNKS_PER_PAGE, SEGMENT_BYTES, ChunkReference, Run, runs_of
-from collective.core.tasks import end_all, finish
+from collective.core.tasks import end_all, finish_in_thread
 from collective.transfer.content.download import VersionSource
 
 RUN_SEGMENTS = 16  # 1 MiB a fetch …
-RUNS_AT_ONCE = 8  # … and 8 MiB on the way; less on a thin line, where they would outlast the timeout of a read
+RUNS_AT_ONCE = 8  # … and 8 MiB on the way, …
+AHEAD_SECONDS = 2.0  # … or what a thinner line carries in a fifth of the timeout of a read
 ZEROS = bytes(RUN_SEGMENTS * SEGMENT_BYTES)
 
 
@@ -32,9 +33,13 @@ async def write_version(
     """
     pending: list[asyncio.Task[memoryview]] = []
     spare: list[bytearray] = []
-    done = start
+    now = asyncio.get_running_loop().time
+    began, done = now(), start
     size_bytes = source.layout.size_bytes - start
     buffer_bytes = min(RUN_SEGMENTS * SEGMENT_BYTES, size_bytes)
+
+    def window_bytes() -> float:
+        return max(source.ahead_bytes, AHEAD_SECONDS * (done - start) / max(now() - began, 1e-6))
 
     async def fetch(run: Run, buffer: bytearray) -> memoryview:
         view = memoryview(buffer)[: run.size_bytes]
@@ -48,7 +53,7 @@ async def write_version(
         if sparse and ZEROS.startswith(view):
             os.lseek(descriptor, len(view), os.SEEK_CUR)
         else:
-            await finish(asyncio.get_running_loop().run_in_executor(None, write_all, descriptor, view))
+            await finish_in_thread(lambda: write_all(descriptor, view))
         spare.append(view.obj)  # type: ignore[arg-type]  # the bytearray it was made from
         done += len(view)
         advance(done)
@@ -59,7 +64,7 @@ async def write_version(
         for run in runs_of(source.layout, start, size_bytes, RUN_SEGMENTS):
             buffer = spare.pop() if spare else bytearray(buffer_bytes)
             pending.append(asyncio.create_task(fetch(run, buffer)))
-            while len(pending) >= RUNS_AT_ONCE or len(pending) * buffer_bytes >= source.ahead_bytes:
+            while len(pending) >= RUNS_AT_ONCE or len(pending) * buffer_bytes >= window_bytes():
                 await write_first()
         while pending:
             await write_first()
