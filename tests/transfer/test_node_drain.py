@@ -482,3 +482,16 @@ async def test_a_node_is_not_empty_while_it_has_a_chunk_that_cannot_be_opened(ho
     path.unlink()
     home.first.store.look()
     await withdrawal.withdraw_empty(f"node-01@{OWN}")
+
+
+async def test_nothing_moves_while_a_bucket_cannot_say_whether_it_has_one_of_the_chunks(home: Home) -> None:
+    """To answer "present" could cost the last copy, and "absent" would send chunks to a store that is away."""
+    ids = await fill(home.first, 2)
+    await fill(home.second, 2)
+    await home.nodes.refresh()
+    (first, second), chunks = home.nodes.all(), [(id_, home.first.store.size_of(id_)) for id_ in ids]
+    home.second.store.set_aside_broken = Mock(side_effect=[Unreachable("the object store does not answer"), None])
+    with pytest.raises(Unreachable, match="object store"):
+        await home.drain.move(first, chunks, [second])
+    assert all(map(home.first.store.has, ids))
+    assert await home.drain.move(first, chunks, [second]) == set(ids)
