@@ -24,9 +24,7 @@ def test_durations(text: str, seconds: float) -> None:
     assert parse_duration(text) == seconds
 
 
-@pytest.mark.parametrize(
-    "text", ["", "30", "s", "30 parsecs", "30s!", "-30s", "1,5h", "30s 5", pytest.param("9" * 400 + "d", id="endless")]
-)
+@pytest.mark.parametrize("text", ["", "30", "s", "30 parsecs", "30s!", "-30s", "1,5h", "30s 5"])
 def test_what_is_no_duration(text: str) -> None:
     """Refused with how it is written: a number alone could be anything."""
     with pytest.raises(Misconfigured, match="not a duration") as caught:
@@ -49,13 +47,17 @@ def test_sizes(text: str, size_bytes: int) -> None:
     assert parse_size(text) == size_bytes
 
 
-@pytest.mark.parametrize(
-    "text", ["", "many", "25,5TB", "1 000GB", "-1GB", "25 TB free", pytest.param("9" * 400, id="endless")]
-)
+@pytest.mark.parametrize("text", ["", "many", "25,5TB", "1 000GB", "-1GB", "25 TB free"])
 def test_what_is_no_size(text: str) -> None:
     with pytest.raises(Misconfigured, match="not a size") as caught:
         parse_size(text)
     assert "25TB" in caught.value.hint
+
+
+def test_endless_numbers_are_refused() -> None:
+    for parse, unit in ((parse_size, "GB"), (parse_duration, "d")):
+        with pytest.raises(Misconfigured, match="too large"):
+            parse("9" * 400 + unit)
 
 
 @pytest.mark.parametrize(
