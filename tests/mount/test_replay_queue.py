@@ -80,6 +80,36 @@ def test_a_batch_that_waited_for_the_one_before_goes_at_once() -> None:
     assert all(later - earlier == pytest.approx(1.5, abs=0.01) for earlier, later in pairwise(times))
 
 
+def test_a_slow_stream_shares_batches_and_shows_within_a_second() -> None:
+    sent = sent_by(SlowCommitter(0.001), 0.1, 600)
+    assert [size for _, size in sent[:10]] == [1] * 10
+    assert len(sent) < 100
+    assert max(later - earlier for (earlier, _), (later, _) in pairwise(sent)) < 0.8
+
+
+@pytest.mark.parametrize("reason", ["awaited", "large", "journal"])
+def test_a_stream_that_would_hold_its_writer_up_is_not_spaced_out(reason: str) -> None:
+    committer = SlowCommitter(0.001)
+
+    async def work() -> None:
+        queue = StoreQueue(
+            STORE_ID, committer, SILENT, lambda: asyncio.sleep(0), lambda *_: None, lambda: reason == "journal"
+        )  # type: ignore[arg-type]
+        running = asyncio.ensure_future(queue.run())
+        for number in range(50):
+            staged = submit_pb2.StagedOperation()
+            staged.layout.size_bytes = 64 << 20 if reason == "large" else 1
+            queue.add(item := Queued([number], staged), Keys((1,)), ready=False)
+            queue.make_ready(item)
+            await (queue.finished([item.ticket]) if reason == "awaited" else asyncio.sleep(0.1))
+        running.cancel()
+
+    with closing(VirtualLoop()) as loop:
+        loop.run_until_complete(work())
+    assert len(committer.sent) == 50
+    assert committer.sent[-1][0] < 5
+
+
 def test_a_full_batch_goes_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(send_queue, "BATCH_OPERATIONS", 10)
     sent = sent_by(SlowCommitter(0.001), 0.001, 100)

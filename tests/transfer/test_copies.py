@@ -205,6 +205,27 @@ async def test_an_absent_home_holds_up_no_copy_that_is_meant_for_another(world: 
     assert maker.reasons == {}
 
 
+async def test_a_stream_of_files_shares_rounds_until_a_copy_is_awaited(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(sender, "STREAM_SECONDS", 1e6)
+    monkeypatch.setattr(sender, "BURST_ROUNDS", 1)
+    store_id, alice, maker = store_of(world), world.federation.catalogs["alice"], world.maker()
+    put_versions(alice, store_id, 1, [ALICE, BOB])
+    world.federation.sync()
+    await world.rounds(maker, 1)
+    assert world.calls == 2
+    for _ in range(3):
+        put_versions(alice, store_id, 1, [ALICE, BOB])
+        world.federation.sync()
+        await maker.tick(world.federation.clock.monotonic())
+        while maker._busy and not maker.awaited._waiters:
+            await asyncio.sleep(0)
+    maker.awaited.set()
+    await world.rounds(maker, 1)
+    assert (world.calls, copies_to_send(alice)) == (4, [])
+
+
 async def test_what_is_not_taken_holds_up_nothing_and_is_offered_again(world: World) -> None:
     """A chunk that our node lacks, and a host without room: both are met again when that is over."""
     store_id = store_of(world)

@@ -15,6 +15,7 @@ from collective.catalog import Catalog, ChooseMembers
 from collective.chunks import derive_store_secret
 from collective.core.clock import Clock
 from collective.core.observe import Observer
+from collective.core.pacing import Waiters
 from collective.core.rate_schedule import RateSchedule, parse_schedule
 from collective.daemon.config import CoordinatorConfig
 from collective.daemon.coordinator.certificates import Certificates
@@ -90,6 +91,7 @@ class HomeContext:
     endpoints: list[feed_pb2.Endpoint]
     node_disk: Path | None = None
     guard: ChunkGuard = field(default_factory=ChunkGuard)
+    copy_waiters: Waiters = field(default_factory=Waiters)  # callers that wait for a second copy
 
     def pledge(self) -> int:
         """What this home stores for others at most: the configured pledge, or all that its nodes may hold."""

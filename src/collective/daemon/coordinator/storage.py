@@ -57,9 +57,15 @@ class Storage:
         elsewhere = Elsewhere(catalog, provider, self.holder_connections, context.dial, present)
         self.chunk_repair = ChunkRepair(catalog, nodes, tickets, elsewhere, context.guard, present)
         self.copies = ReplicaSender(
-            catalog, nodes, coordinators, elsewhere, lambda: context.copy_rate.now(clock.wall()), present=present
+            catalog,
+            nodes,
+            coordinators,
+            elsewhere,
+            lambda: context.copy_rate.now(clock.wall()),
+            self.chunk_repair.check_soon,
+            present,
+            context.copy_waiters,
         )
-        self.copies.on_incomplete = self.chunk_repair.check_soon
         self.withdrawal = NodeWithdrawal(catalog, nodes, self.chunk_repair, self.drain)
         self.kept_copies = KeptCopies(catalog, self.chunk_repair, pages.fetch)
         self.popular_copies = PopularCopies(

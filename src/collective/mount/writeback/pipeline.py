@@ -98,7 +98,7 @@ class WriteBack:
         self._replaced: dict[DirtyFile, float] = {}  # until when their uploads go on, by the event loop's clock
         self._next_sync = 0.0
         self._fewest_records = 0  # in the journal, since GATHERED_RECORDS was last exceeded
-        self._pace = Pace(lambda: journal.space.half_full)
+        self._pace = Pace(self._needs_room)
         self._timing = SendTiming(may_rest)
         uploads = Uploads(journal, committer, open_source, self._pace, author)
         self._contents = Contents(journal, dirty, uploads, self._timing, clock, observer, self._queue)
@@ -501,6 +501,9 @@ class WriteBack:
             if self.dirty.get(file.ino) is file:
                 self.discard(file)
 
+    def _needs_room(self) -> bool:
+        return self.journal.space.half_full
+
     def _relieve(self, least_records: int = 0) -> None:
         """The journal takes too much disk or memory: send whatever there is."""
         for file in self.dirty:
@@ -513,7 +516,7 @@ class WriteBack:
         queue = self._queues.get(store_id)
         if queue is None:
             queue = self._queues[store_id] = StoreQueue(
-                store_id, self._committer, self._observer, self.journal.sync, self._answered
+                store_id, self._committer, self._observer, self.journal.sync, self._answered, self._needs_room
             )
             if self._group is not None:
                 self._tasks.append(self._group.create_task(queue.run()))

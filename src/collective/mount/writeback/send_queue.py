@@ -10,7 +10,10 @@ them, such as another mount for the right to change the same folder.
 A batch is sent when nothing was added for 20 ms, or for as long as the batch before took, or at 512 changes, or a
 second after its first, or at once when a program waits: others see a single change at once, and a program that makes
 many rarely pays the fixed price of a batch (three syncs, a signed entry, a notification of all members), on a slow
-machine too. It is sent again until it is answered: every operation carries its id, so the second time changes nothing.
+machine too. A steady stream with longer gaps, such as photos that arrive over the network, gets one batch each
+STREAM_SECONDS, except for large contents and while the journal needs room.
+
+A batch is sent again until it is answered: every operation carries its id, so the second time changes nothing.
 Only an answer settles an operation; after any error of the call as a whole the batch is kept. A refused batch is halved
 until the bad operation stands alone; that one is *left*: it stays in the journal, and is shown here, until the next
 mount tries it again.
@@ -28,6 +31,8 @@ from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Refused, Unreachable
 from collective.core.halving import in_halves
 from collective.core.observe import Observer
+from collective.core.pacing import TokenBucket
+from collective.core.tasks import is_set_within
 from collective.mount.coordinator_interface import Committer
 from collective.mount.writeback.ordering import Keys, Schedule, keys_of
 from collective.wire import feed_pb2, submit_pb2
@@ -36,6 +41,9 @@ BATCH_OPERATIONS = 512  # what the coordinator commits in one transaction
 BATCH_BYTES = 4 << 20  # a data connection's message holds 8 MiB, and the last operation may bring pages along
 QUIET_SECONDS = 0.02
 LONGEST_SECONDS = 1.0
+STREAM_SECONDS, BURST_BATCHES = 0.75, 16  # a change still shows elsewhere within a second
+ROOM_CHECK_SECONDS = 0.1
+LARGE_BYTES = 32 << 20  # the next part of such a file is uploaded only after the answer to this one
 HOLD_SECONDS = 30.0  # 3 GB at 100 MB/s; others see names late by as much while large files are copied
 PATIENCE_SECONDS = 2.0  # a recall of a lease is to be answered within 15, and the program that waits for it is a user's
 BACKLOG_OPERATIONS = 4096  # each takes up to 15 kB of memory
@@ -64,7 +72,7 @@ class Queued:
 class StoreQueue:
     """One DataStore's queue. `sync_journal` is awaited before anything is sent (raises: Full, Unreachable): after a
     power cut a journal that is older than the library would send contents in conflict with their own successors.
-    `answered` gets each batch once all of it is answered."""
+    `answered` gets each batch once all of it is answered. `needs_room`: whether the journal is filling up."""
 
     def __init__(
         self,
@@ -73,12 +81,15 @@ class StoreQueue:
         observer: Observer,
         sync_journal: Callable[[], Awaitable[None]],
         answered: Callable[[StoreQueue, list[Queued]], None],
+        needs_room: Callable[[], bool] = bool,
     ) -> None:
         self._store_id = store_id
         self._committer = committer
         self._observer = observer
         self._sync_journal = sync_journal
         self._answered = answered
+        self._needs_room = needs_room
+        self._batches = TokenBucket(STREAM_SECONDS, BURST_BATCHES)
         self.schedule = Schedule()
         """For others to ask; only this queue changes it."""
         self._items: dict[int, Queued] = {}
@@ -138,6 +149,8 @@ class StoreQueue:
     def make_ready(self, item: Queued, other: Queued | None = None) -> None:
         """`item.staged` is what it shall be. It goes when nothing holds the `other` either."""
         self.schedule.make_ready(item.ticket, other.ticket if other is not None else 0)
+        if item.staged is not None and item.staged.layout.size_bytes >= LARGE_BYTES:
+            self._hurry.set()
         self._look()
 
     def create_of(self, number: int) -> Queued | None:
@@ -225,11 +238,10 @@ class StoreQueue:
         seen = 0
         while not self._hurry.is_set() and self.schedule.last != seen and (left := latest - loop.time()) > 0:
             seen = self.schedule.last
-            try:
-                async with asyncio.timeout(min(max(QUIET_SECONDS, self._took_seconds), left)):
-                    await self._hurry.wait()
-            except TimeoutError:
-                continue
+            await is_set_within(self._hurry, min(max(QUIET_SECONDS, self._took_seconds), left))
+        while not (self._hurry.is_set() or self._needs_room()) and (left := self._batches.wait_seconds(loop.time())):
+            await is_set_within(self._hurry, min(max(left, QUIET_SECONDS), ROOM_CHECK_SECONDS))
+        self._batches.take(loop.time())
 
     def _take(self) -> list[Queued]:
         batch: list[Queued] = []

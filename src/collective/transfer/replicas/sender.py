@@ -25,8 +25,9 @@ from collective.catalog.retention.surplus_copies import Version
 from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Corrupt, NotFound, Refused, Unreachable
 from collective.core.layout import bytes_beyond
+from collective.core.pacing import TokenBucket
 from collective.core.sizes import MIB, by_size
-from collective.core.tasks import end_all
+from collective.core.tasks import end_all, is_set_within
 from collective.net.calls import COMPLETE_COPY, OFFER_COPY
 from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages, distinct
 from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
@@ -40,6 +41,7 @@ SMALL_BYTES = 16 * MIB  # up to here versions go together …
 TOGETHER_BYTES = 64 * MIB  # … up to so many bytes: a second at 500 Mbit/s, two minutes at 5
 MANY_COPIES = 64  # small ones that wait: a folder is being stored, and what follows within …
 GATHER_SECONDS = 0.5  # … joins them, since a round costs the homes as much as a dozen files
+STREAM_SECONDS, BURST_ROUNDS = 4.0, 8  # a slower stream gets one round in that time, unless its copies are awaited
 ROUNDS_AT_ONCE = 2  # of small ones: while one is being stated the next is on its way
 INTERRUPTED_COPIES = 2 * ROUNDS_AT_ONCE * COPIES_PER_CALL  # more than are on their way to a member at once
 FIRST_CHUNKS, FEWEST_CHUNKS, MOST_CHUNKS = 16, 2, 256  # that a call brings; the receiving disk keeps what arrived …
@@ -92,6 +94,7 @@ class _Progress:
     pauses: dict[int, Backoff] = field(default_factory=dict)  # of refused versions, by number
     has_recovered: bool = False  # a refused version was taken since the list was begun
     waiting: list[tuple[float, int]] = field(default_factory=list)  # heap: when they are offered again
+    rounds: TokenBucket = field(default_factory=lambda: TokenBucket(STREAM_SECONDS, BURST_ROUNDS))
     gate: asyncio.Lock = field(default_factory=asyncio.Lock)  # one at a time takes from the list
 
     @property
@@ -130,6 +133,7 @@ class ReplicaSender:
     rate: Callable[[], int] = lambda: 0  # bytes per second that all copies together may take; 0: no limit
     on_incomplete: Callable[[Version], None] = lambda version: None  # called when own nodes lack chunks of one
     present: Set[str] = frozenset()  # members that answer now
+    awaited: asyncio.Event = field(default_factory=asyncio.Event)  # set while a program waits for a second copy
     reasons: dict[str, str] = field(default_factory=dict)  # member domain -> why its last copy failed
     sent: defaultdict[str, SentBytes] = field(default_factory=lambda: defaultdict(SentBytes))  # by member domain
     _progress: dict[tuple[str, bool], _Progress] = field(default_factory=dict)  # by member, and whether of small ones
@@ -200,8 +204,8 @@ class ReplicaSender:
         """One round after the other, until the list is at its end. Raises: Unreachable and others."""
         while True:
             async with progress.gate:
-                if progress.small and await asyncio.to_thread(self._may_grow, member, progress):
-                    await asyncio.sleep(GATHER_SECONDS)
+                if progress.small:
+                    await self._gather(member, progress)
                 found = await asyncio.to_thread(self._next, member, progress)
             if not found:
                 return
@@ -214,12 +218,18 @@ class ReplicaSender:
                     heapq.heappush(progress.waiting, (self.catalog.clock.monotonic(), missing.number))
                 raise
 
-    def _may_grow(self, member: str, progress: _Progress) -> bool:
-        """Whether the list ends with many small versions, and fewer than a round takes."""
-        waiting, _ = holdings.missing_copies(
-            self.catalog.writer, member, progress.after, COPIES_PER_CALL, 0, SMALL_BYTES
+    async def _gather(self, member: str, progress: _Progress) -> None:
+        """Wait for more small versions where the list ends with fewer than a round takes, and more are likely."""
+        waiting, _ = await asyncio.to_thread(
+            holdings.missing_copies, self.catalog.writer, member, progress.after, COPIES_PER_CALL, 0, SMALL_BYTES
         )
-        return MANY_COPIES <= len(waiting) < COPIES_PER_CALL
+        if not 0 < len(waiting) < COPIES_PER_CALL:
+            return
+        if len(waiting) >= MANY_COPIES:
+            await asyncio.sleep(GATHER_SECONDS)
+        elif seconds := progress.rounds.wait_seconds(self.catalog.clock.monotonic()):
+            await is_set_within(self.awaited, seconds)
+        progress.rounds.take(self.catalog.clock.monotonic())
 
     def _next(self, member: str, progress: _Progress) -> list[MissingCopy]:
         """What is offered again, else what follows in the list; none at its end."""

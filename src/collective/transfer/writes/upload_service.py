@@ -8,7 +8,7 @@ owner gets its copy afterwards.
 from __future__ import annotations
 
 from collections.abc import Callable, Set
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from itertools import takewhile
 from shlex import quote
 
@@ -19,6 +19,7 @@ from collective.catalog.proofs import failed_members
 from collective.core.address import member_identity
 from collective.core.errors import Refused
 from collective.core.layout import CHACHA20_POLY1305, INLINE_LIMIT_BYTES, VersionLayout
+from collective.core.pacing import Waiters
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.wire import control_pb2, feed_pb2
@@ -38,6 +39,7 @@ class UploadService:
     store_secret: Callable[[bytes], bytes]
     away: Set[str] = frozenset()
     lacks_aes: bool = False
+    copy_waiters: Waiters = field(default_factory=Waiters)
 
     async def begin(self, store: DataStore, request: control_pb2.BeginUploadRequest) -> control_pb2.BeginUploadReply:
         """Everything the process that holds the plain bytes needs to encrypt and send them.
@@ -97,7 +99,8 @@ class UploadService:
                     safe = self.catalog.reader.held_by_two(request.store_id, request.more_versions)
                     reply.more_reached = sum(1 for _ in takewhile(safe.__contains__, request.more_versions))
                 return reply
-            await self.catalog.notifier.wait_past(counter, min(left, LOOK_SECONDS))
+            with self.copy_waiters:
+                await self.catalog.notifier.wait_past(counter, min(left, LOOK_SECONDS))
 
     def _expected(self, request: control_pb2.AwaitLevelRequest) -> Set[str]:
         """The other members that are to hold the version or entry. A version of an own DataStore is about to be placed
