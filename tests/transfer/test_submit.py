@@ -18,6 +18,7 @@ from collective.catalog.commit.batch import commit_operations
 from collective.chunks import compute_layout_hash, page_name
 from collective.core.errors import CollectiveError, Conflict, Full, NotFound, Refused
 from collective.core.layout import ChunkReference, encode_page
+from collective.transfer.feeds.gossip_view import read_heads, read_moved
 from collective.transfer.replicas.receiver import ReplicaReceiver
 from collective.transfer.writes import commit_service
 from collective.transfer.writes.lease_service import LeaseService
@@ -390,7 +391,7 @@ async def test_an_answer_waits_for_the_database_alone(
 ) -> None:
     """Other homes get the entry when its head is kept beside the database, which begins after the answer, as soon as
     that disk takes it."""
-    monkeypatch.setattr("collective.transfer.writes.head_keeper.AGAIN_SECONDS", 0.0)
+    seen = read_heads(alice.catalog.reader)
     heads, before = alice.catalog.writer.heads_kept, alice.catalog.reader.heads()[media.feed_id].seq
     keep, tried = heads.keep, asyncio.Event()
 
@@ -404,30 +405,12 @@ async def test_an_answer_waits_for_the_database_alone(
     )
     assert (words(reply), reply.position.seq) == (["APPLIED"], before + 1)
     assert not tried.is_set()
-    await tried.wait()
+    assert [news.entries for news in read_moved(alice.catalog.writer, seen)] == [[]]
+    assert tried.is_set()
     assert alice.catalog.writer.entries_after(media.feed_id, before) == []
     monkeypatch.setattr(heads, "keep", keep)
-    while not alice.catalog.writer.entries_after(media.feed_id, before):
-        await asyncio.sleep(0)
-
-
-async def test_one_task_tries_again_for_all_heads(
-    alice: WritingMember, media: DataStore, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """A disk may refuse for hours, while changes come by the second."""
-    keep, tried = alice.catalog.writer.heads_kept.keep, asyncio.Event()
-
-    def refuse(feed_id: bytes, position: feed_pb2.Position) -> None:
-        tried.set()
-        raise Full("no space for a head")
-
-    monkeypatch.setattr(alice.catalog.writer.heads_kept, "keep", refuse)
-    for name in (b"one", b"two", b"three"):
-        await alice.submit.submit(media.feed_id, [await alice.make(media.feed_id, name, b"x")], compare_and_set=True)
-    await tried.wait()
-    waiting = [task for task in asyncio.all_tasks() if "HeadKeeper" in task.get_coro().__qualname__]  # type: ignore[union-attr]
-    assert len(waiting) == 1
-    monkeypatch.setattr(alice.catalog.writer.heads_kept, "keep", keep)
+    (news,) = read_moved(alice.catalog.writer, seen)
+    assert [seq for seq, _ in news.entries] == [before + 1], "gossip pushes the entry, so no follower pulls"
 
 
 async def test_a_bad_compare_and_set_batch_spoils_no_other(

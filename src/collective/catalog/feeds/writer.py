@@ -115,14 +115,13 @@ class FeedWriter:
             finally:
                 self._keeps_later = False
 
-    def keep_heads(self) -> bool:
-        """Sync the heads of own entries beside the database; only then they are served. False when a disk refuses."""
+    def keep_heads(self) -> None:
+        """Sync the heads of own entries beside the database; only then they are served. A refusal is logged."""
         with self.database.lock:
             try:
                 self._keep_heads()
             except (Full, Misconfigured) as error:
                 self.observer.warning("catalog.head_not_kept", reason=error.message)
-            return not self._unkept
 
     def _committed(self) -> None:
         made = dict(self._unannounced)

@@ -56,6 +56,7 @@ from collective.wire import control_pb2
 from collective.wire.feed_pb2 import FeedHead, Position
 from collective.wire.gossip_pb2 import SignedGossip
 
+ANSWER_SECONDS = 0.002  # the answer to a commit goes first: the writer thread would delay it by half a millisecond
 REST_SECONDS = 0.05  # after news was sent: what follows soon goes out together, a call costs each side about 1 ms
 LEAVE_SECONDS = 5.0  # for a last message to everybody
 QUEUE_LENGTH = 64  # messages waiting for one peer; what is older than that is stale anyway
@@ -195,6 +196,8 @@ class GossipDriver:
             before, counter = counter, await self._catalog.notifier.wait_past(counter, up_to(RIGHTS_SECONDS))
             if counter == before:
                 self._view_due = -math.inf  # only time passed: a grant may have ended
+            else:
+                await asyncio.sleep(ANSWER_SECONDS)
             try:
                 await self._report()
             except CollectiveError as error:

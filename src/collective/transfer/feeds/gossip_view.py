@@ -95,7 +95,9 @@ def read_heads(reader: Reader) -> dict[bytes, Head]:
 
 
 def read_moved(writer: FeedWriter, seen: Mapping[bytes, Head]) -> list[Moved]:
-    """What has another head than in `seen`, in the order in which feeds depend on each other."""
+    """What has another head than in `seen`, in the order in which feeds depend on each other. Own heads are synced
+    first: until then their entries are not served, and followers would pull in vain."""
+    writer.keep_heads()
     heads = {feed: head for feed, head in read_heads(writer.reader).items() if head != seen.get(feed)}
     moved = []
     for feed in writer.reader.in_dependency_order(heads):

@@ -33,7 +33,6 @@ from collective.core.tasks import Tasks
 from collective.transfer.content.upload import SEND_AGAIN
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.nodes.chunk_lists import chunks_of_pages
-from collective.transfer.writes.head_keeper import HeadKeeper
 from collective.transfer.writes.lease_service import LeaseService
 from collective.transfer.writes.name_reservations import NameReservations
 from collective.transfer.writes.outbox_sender import OutboxSender, QueuedChanges
@@ -87,7 +86,6 @@ class CommitService:
 
     def __post_init__(self) -> None:
         self.reservations = NameReservations(self.leases.table)
-        self._heads = HeadKeeper(self.catalog)
         self._log = RareEvents(self.catalog.observer, self.catalog.clock, only={"submit.refused"})
         self.outbox_sender.commit_own = self._commit_own
 
@@ -312,7 +310,7 @@ class CommitService:
         """Commit all of it in one transaction, or nothing. Raises what the catalogue raises."""
 
         def commit() -> tuple[list[submit_pb2.OperationOutcome], feed_pb2.Position | None]:
-            with self.catalog.writer.heads_kept_later():
+            with self.catalog.writer.heads_kept_later():  # by gossip, so that the caller does not wait for it
                 return commit_operations(
                     self.catalog.writer,
                     store_id,
@@ -326,7 +324,6 @@ class CommitService:
 
         with self.reservations.committing(store_id, operations) as reserved:
             outcomes, position = await self.catalog.write(commit)
-        self._heads.committed()
         if position is not None:
             self.catalog.observer.debug(
                 "change.committed",
@@ -363,7 +360,6 @@ class CommitService:
     async def close(self) -> None:
         """Commit what was accepted, then end."""
         await self._tasks.ended()
-        await self._heads.close()
 
 
 def _take_group(waiting: deque[_Batch]) -> list[_Batch]:
