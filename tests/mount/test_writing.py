@@ -1335,18 +1335,18 @@ async def test_written_pages_are_not_kept_for_a_restored_content(home: Home) -> 
 
 
 @pytest.mark.parametrize("flags", [os.O_APPEND, 0])
-async def test_an_open_log_takes_the_lines_of_another_home(home: Home, flags: int) -> None:
-    """No lease is recalled between homes. A writer at offsets of its own would overwrite them, and gets a copy."""
+async def test_an_open_log_survives_when_another_home_overwrites_it(home: Home, flags: int) -> None:
+    """No lease is recalled between homes, and the content of an open file does not become an earlier version."""
     (mount, _), alices = await mount_of_bob(home), await home.mount()
     opened, _ = await mount.files.create(top(mount), b"log", file(), os.O_WRONLY | flags)
     await mount.files.write(opened.handle, 0, b"1")
     await mount.settled()
     home.coordinator.holders.clear()
-    await write_log(alices, os.O_APPEND, 1, b"2")
-    await mount.files.write(opened.handle, 1, b"3")
+    await write_log(alices, os.O_TRUNC, 0, b"longer")
+    await mount.files.write(opened.handle, 1, b"2")
     mount.files.release(opened.handle)
     await mount.settled()
-    assert list(stored(home, alices).values()) == ([b"123"] if flags else [b"12", b"13"])
+    assert list(stored(home, alices).values()) == [b"longer", b"12"]
 
 
 async def test_a_file_that_another_home_removes_keeps_the_size_that_was_written(home: Home) -> None:

@@ -15,7 +15,6 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import os
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -84,17 +83,6 @@ class FileContents:
         if not self._leases.holds(keys) and self._leases.are_to_be_had:
             with suppress(Unreachable):
                 await self._leases.acquire(keys, LEASE_SECONDS)
-
-    def follow_appends(self, opened: OpenInode) -> None:
-        """Continue from the library's content of a log that another home has made longer, if all that was written here
-        is sent. A writer without O_APPEND relies on its offsets: it keeps its content, under a conflict name."""
-        file = self._dirty.get(opened.ino)
-        if file is None or not self.write_back.is_sent(file):
-            return
-        if {handle.flags & os.O_APPEND for handle in opened.handles if handle.writes} == {os.O_APPEND}:
-            with suppress(NotFound, Refused):
-                if self._view.overlay.get(file.ino).size_bytes > file.size_bytes:
-                    self.write_back.abandon(file)
 
     def written(self, piece: Piece) -> bytes:
         """The bytes of a piece that lies in the journal. Raises: Corrupt, Unreachable (the disk fails)."""

@@ -244,8 +244,6 @@ class OpenFiles:
         another size or date, and for a mapping it never asks. The next read changes to the new content, not this: a
         program could lock the file before its pages are dropped, and read parts of both."""
         for opened in list(self._open.values()):
-            if self._written is not None:
-                self._written.follow_appends(opened)
             before = opened.pages_key
             if self._dirty(opened.ino) is not None:
                 opened.pages_key = None
@@ -383,8 +381,6 @@ class OpenFiles:
         at_end = self.ends.wrote(opened.ino, offset, offset + len(data))
         is_append = may_append and handle.flags & os.O_APPEND and (at_end or not _may_be_mapped(opened, offset))
         await self._written.hold(opened.node)
-        if is_append:
-            self._written.follow_appends(opened)
         dirty = self._dirty(opened.ino)
         if dirty is None:  # the first write after an upload
             try:

@@ -267,11 +267,6 @@ class WriteBack:
         """Whether this mount made the file, and the library does not have it yet."""
         return store_id in self._queues and number in self._queues[store_id].creates
 
-    def is_sent(self, file: DirtyFile) -> bool:
-        """Whether the library has every change of a file that is still open for writing."""
-        is_idle = not (file.records or file.busy or self._contents.is_under_way(file.ino))
-        return is_idle and file.provisional and not file.unowned
-
     def opened(self, ino: int) -> None:
         """One more handle that may write to the file."""
         self.dirty.writers[ino] = self.dirty.writers.get(ino, 0) + 1
