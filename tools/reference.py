@@ -47,7 +47,8 @@ CONFIGURATION_INTRODUCTION = """# Configuration
 A home works without any editing: `federation init` and `join` write its `config.json`. An option of the command line
 overrides an environment variable, which overrides the file. `--config FILE` names another file. When they start,
 mounts, `put` and `get` take `notify`, `trusted_domains`, and `prefer_local` with `fallback_enabled` from the file that
-the coordinator was last started with, and from `config.json` where that file does not have them.
+the coordinator was last started with, and from `config.json` where that file does not have them, has an empty
+list, or cannot be read.
 
 The files are JSON. Unknown keys are refused with the line they stand in; a key with `null` counts as not set, unless
 its description gives `null` a meaning. A size is a number of bytes or a text such as `"20TB"`, a duration a number of

@@ -300,3 +300,22 @@ def test_mounts_follow_the_file_that_the_coordinator_was_started_with(tmp_path: 
     assert coordinator.path_rules().prefer_local
     home.note_config_file()  # a start without --config
     assert home.trusted_domains() == ("a.b.c",)
+
+
+@pytest.mark.parametrize("unset", ["null", "[]"])
+def test_an_empty_key_in_the_coordinators_file_does_not_widen_trust(tmp_path: Path, unset: str) -> None:
+    home, named = Home(tmp_path), tmp_path / "named.json"
+    home.config_path.write_text('{"federation": {"trusted_domains": ["a.b.c"]}}')
+    named.write_text('{"federation": {"trusted_domains": UNSET}}'.replace("UNSET", unset))
+    Home(tmp_path, named).note_config_file()
+    assert home.trusted_domains() == ("a.b.c",)
+    named.unlink()
+    assert home.trusted_domains() == ("a.b.c",)
+
+
+def test_a_process_with_its_own_file_ignores_the_noted_one(tmp_path: Path) -> None:
+    """A full disk keeps the note of the start before."""
+    earlier = Home(tmp_path, tmp_path / "earlier.json")
+    earlier.config_path.write_text('{"federation": {"trusted_domains": ["a.b.c"]}}')
+    earlier.note_config_file()
+    assert Home(tmp_path, tmp_path / "named.json").trusted_domains() == ()

@@ -53,17 +53,18 @@ class Home(HomeFolder):
     def path_rules(self) -> PathRules:
         """How addresses of other members are chosen: by the default rules, unless a valid configuration has others."""
         with contextlib.suppress(Misconfigured):
-            if config := self._config_with(b"prefer_local", b"fallback_enabled"):
+            for config in self._configs_with(b"prefer_local", b"fallback_enabled"):
                 return config.network.path_rules()
         return PathRules()
 
     def trusted_domains(self) -> Sequence[str]:
         """The members that this home deals with; empty for all. Raises: Misconfigured."""
-        return config.federation.trusted_domains if (config := self._config_with(b'"trusted_domains"')) else ()
+        lists = (config.federation.trusted_domains for config in self._configs_with(b'"trusted_domains"'))
+        return next(filter(None, lists), ())
 
     def media_servers(self) -> Sequence[MediaServerConfig]:
         """The servers that mounts notify of changes. Raises: Misconfigured."""
-        return config.notify if (config := self._config_with(b'"notify"')) else ()
+        return next((config.notify for config in self._configs_with(b'"notify"') if config.notify), ())
 
     def note_config_file(self) -> None:
         """Have mounts and commands follow the coordinator's `--config`, or its start without one."""
@@ -73,15 +74,14 @@ class Home(HomeFolder):
             else:
                 (self.path / "config-file").unlink()
 
-    def _config_with(self, *keys: bytes) -> CoordinatorConfig | None:
-        """The settings of the first file that mentions one of these keys: the coordinator's, then this process's own.
-        Others are not worth loading, which takes a quarter of a command's start."""
-        noted = text_or_empty(self.path / "config-file")
+    def _configs_with(self, *keys: bytes) -> Iterator[CoordinatorConfig]:
+        """The settings of this process's `--config` file, or else of the coordinator's and then of config.json. Files
+        that mention none of these keys are not worth loading, which takes a quarter of a command's start."""
+        noted = "" if self.config_file else text_or_empty(self.path / "config-file")
         for path in [Path(noted), self.config_path] if noted else [self.config_path]:
             with contextlib.suppress(OSError):
                 if path.is_file() and any(key in path.read_bytes() for key in keys):  # a pipe is read only once
-                    return Home(self.path, path).config()
-        return None
+                    yield Home(self.path, path).config()
 
     def storage_path(self, named: str = "") -> str:
         """Where the coordinator's own node keeps its chunks: a folder or a bucket."""
