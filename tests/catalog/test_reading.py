@@ -10,6 +10,7 @@ import pytest
 from support.catalogs import TestFederation, operation_id, put
 
 from collective.catalog import Catalog, Reader, datastores, rights
+from collective.catalog.deleted_datastores import bring_datastore_back, delete_datastore
 from collective.catalog.queries.changed_folders import ChangedFolders
 from collective.core.errors import Corrupt
 from collective.core.layout import AES_GCM, CHACHA20_POLY1305
@@ -88,3 +89,16 @@ def test_media_servers_hear_of_a_folder_that_came_before_its_key(federation: Tes
     assert folders.next() == []
     federation.sync()
     assert [folder.own_path for folder in folders.next()] == [b"/films/new"]
+
+
+def test_media_servers_hear_where_a_datastore_was_and_is(federation: TestFederation) -> None:
+    alice = federation.catalogs["alice"]
+    datastores.create_datastore(alice.writer, b"/films", 0, 0, {})
+    folders = ChangedFolders(alice.reader)
+    folders.next()
+    datastores.rename_datastore(alice.writer, b"/films", b"/movies")
+    assert [folder.shown_path for folder in folders.next()] == [b"/films", b"/movies"]
+    for change in (delete_datastore, bring_datastore_back):
+        change(alice.writer, b"/movies")
+        assert [folder.shown_path for folder in folders.next()] == [b"/movies"]
+        assert folders.next() == []

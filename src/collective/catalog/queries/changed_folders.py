@@ -34,20 +34,25 @@ class ChangedFolders:
     def __init__(self, reader: Reader) -> None:
         self._reader = reader
         self._seen: dict[bytes, _Seen] = {}
+        self._roots: dict[bytes, list[ChangedFolder]] = {}  # where each DataStore stood; nowhere if deleted
 
     def next(self) -> list[ChangedFolder]:
         """Of a new folder that has new ones only the first is named; the one that it was made in only
-        when files were written or removed there too."""
+        when files were written or removed there too. A DataStore that moved is named at both places."""
         changed = []
         for store in self._reader.datastores():
             feed = self._reader.feed(store.feed_id)
             if feed is None or not store.readable:
                 continue
+            shown = self._reader.tree.shown_path(store)
+            root = [] if store.is_deleted else [ChangedFolder(shown, store.path)]
+            if self._roots.get(store.feed_id, root) != root:
+                changed += self._roots[store.feed_id] + root
+            self._roots[store.feed_id] = root
             before = self._seen.get(store.feed_id)
             if before is None or before.seq != feed.opened_seq:
                 now = self._seen[store.feed_id] = self._look(store, feed.opened_seq)
-                if before is not None:
-                    shown = self._reader.tree.shown_path(store)
+                if before is not None and not store.is_deleted:
                     changed += [
                         ChangedFolder(shown + folder, store.path + folder)
                         for folder in self._compare(store, len(shown), before, now)
