@@ -664,3 +664,11 @@ def test_returned_entries_that_wait_delay_no_other_feed(three: TestFederation, m
     monkeypatch.setattr(alice.writer, "is_forked", lambda feed_id: feed_id == media)
     three.exchange("alice", "bob", "carol")
     assert alice.reader.tree.find(b"/photos/one")
+
+
+def test_a_damaged_list_of_contacts_is_made_anew(three: TestFederation) -> None:
+    contacts = three.folder("alice") / "heads" / "contacts"
+    contacts.write_bytes(b"b\xffb\n")
+    three.restart("alice")
+    three.exchange("alice", "bob", "carol")
+    assert contacts.read_text().split() == [domain(name) for name in ("alice", "bob", "carol")]

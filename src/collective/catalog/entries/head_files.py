@@ -103,11 +103,11 @@ class FolderHeadKeeper:
         mark_place(self._own)
 
     def contacts(self) -> set[str] | None:
-        """The domains of the members that this home was ever in contact with; None when there is no such list.
+        """The domains of the members that this home was ever in contact with; None when there is no intact list.
 
         Raises: Misconfigured (it cannot be read).
         """
-        lists = [*self._read(CONTACTS_NAME, "the list of contacts")]
+        lists = [one for one in self._read(CONTACTS_NAME, "the list of contacts") if one.isascii()]
         return set(b" ".join(lists).decode("ascii").split()) if lists else None
 
     def forget_contacts(self) -> None:
