@@ -12,7 +12,7 @@ from collective.cli import enroll, storage
 from collective.core.errors import NotFound
 from collective.daemon.home_folder import HomeFolder
 from collective.health.component_findings import unregistered_findings
-from collective.wire import admission_pb2
+from collective.wire import admission_pb2, control_pb2
 
 AWAY = [vars(finding) for finding in unregistered_findings(["node-02@alice.media.collective"])]
 
@@ -63,3 +63,11 @@ def test_a_node_with_unreadable_chunks_alone_does_not_look_empty(report: dict[st
 def test_a_name_like_a_nodes_is_one_in_any_case(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(enroll, "call", lambda *arguments, **options: admission_pb2.CreateInviteReply())
     assert '"type": "node"' in CliRunner().invoke(enroll.token_command, ["--as", "Node-02", "--json"]).output
+
+
+def test_a_node_is_found_by_its_name_in_any_case(report: dict[str, Any], monkeypatch: pytest.MonkeyPatch) -> None:
+    report["nodes"] = [{"address": "node-02@alice.media.collective", "answers": True, "chunks": 0}]
+    for module in (storage, enroll):
+        monkeypatch.setattr(module, "revoke_machine", lambda home, request: control_pb2.RevokeMachineReply())
+    for command in (storage.drain, storage.remove, enroll.revoke_command):
+        assert CliRunner().invoke(command, ["Node-02"]).output.startswith("node-02 is ")

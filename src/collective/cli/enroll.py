@@ -69,7 +69,7 @@ def token_command(name: str, kind: str | None, admin: bool) -> None:
 
 
 @enroll.command("revoke")
-@click.argument("name")
+@click.argument("name", type=str.lower)
 @click.option("--reason", default="", help="A note for the audit log.")
 @click.option("--yes", is_flag=True, help="Do not look first whether files lie on that machine alone.")
 @click.option("--dry-run", is_flag=True, help="Only say which files would be lost.")

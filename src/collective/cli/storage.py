@@ -36,7 +36,7 @@ def list_command() -> None:
 
 
 @click.command()
-@click.argument("name")
+@click.argument("name", type=str.lower)
 @click.option("--undo", is_flag=True, help="Use the node again.")
 @json_option
 def drain(name: str, undo: bool) -> None:
@@ -52,7 +52,7 @@ def drain(name: str, undo: bool) -> None:
 
 
 @click.command()
-@click.argument("name")
+@click.argument("name", type=str.lower)
 @json_option
 def remove(name: str) -> None:
     """Take the node NAME out of this home, once it is empty. Its certificate is void then, and its name free."""
