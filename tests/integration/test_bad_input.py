@@ -49,6 +49,7 @@ def test_arguments_that_no_request_can_hold(alice: Home) -> None:
     clear(alice.run("restore", "/media/a", "--version", "9" * 30), "too large for --version")
     clear(alice.run("pending", "--discard", "9" * 30), "too large for --discard")
     clear(alice.run("put", __file__, "/media/a", "--timeout", "nan"), "--timeout")
+    clear(alice.run("put", __file__, "/media/a", "--timeout", "9" * 10), "no coordinator", code=3)  # it is accepted
     clear(alice.run(*change, "--metadata", "a=\udce9"), "not UTF-8")
 
 

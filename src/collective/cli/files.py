@@ -25,6 +25,7 @@ from collective.daemon.runtime import SystemClock, raise_memory_thresholds, run
 
 FAILURES_SHOWN = 20  # more names do not help on a terminal; --json has them all
 NOTABLE_WAIT_SECONDS = 2.0  # the rate that `put` shows is that of storing in this home
+LONGEST_WAIT_SECONDS = 365 * 86_400  # scripts write 9999999999 for no limit, which no call's deadline holds
 
 
 quiet_option = click.option("--quiet", is_flag=True, help="No progress bar.")
@@ -85,6 +86,7 @@ def put(
     if not sources:
         raise click.UsageError("name what to store and where: collective put film.mkv /media/")
     _check_names(sources)
+    timeout = min(timeout, LONGEST_WAIT_SECONDS)
     check_number("--timeout", timeout)
     folder, owner = path_and_owner(address, home.known_domains())
     raise_memory_thresholds()
