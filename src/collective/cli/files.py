@@ -86,7 +86,7 @@ def put(
     if not sources:
         raise click.UsageError("name what to store and where: collective put film.mkv /media/")
     _check_names(sources)
-    timeout = min(timeout, LONGEST_WAIT_SECONDS)
+    timeout = min(max(timeout, 0.0), LONGEST_WAIT_SECONDS)
     check_number("--timeout", timeout)
     folder, owner = path_and_owner(address, home.known_domains())
     raise_memory_thresholds()
