@@ -14,24 +14,29 @@ from collective.catalog.state import shadow_tree
 
 def maintain(writer: FeedWriter, now: float) -> bool:
     """All of it but what is done in slices. `now` in seconds since 1970."""
-    changed = maintain_feeds(writer, now)
-    return holdings.restate_holdings(writer) or changed
+    return any([maintain_feeds(writer, now), maintain_settings(writer, now), holdings.restate_holdings(writer)])
 
 
 def maintain_feeds(writer: FeedWriter, now: float) -> bool:
-    """Epochs, returned operations, grants, own DataStores, keys. `now` in seconds since 1970."""
+    """Epochs and returned operations. `now` in seconds since 1970."""
     changed = new_epochs.open_epochs(writer) or root_signing.settle_rivals(writer)
-    changed = replay(writer, now) or changed
-    changed = rights.maintain_grants(writer, now) or changed
+    return replay(writer, now) or changed
+
+
+def maintain_settings(writer: FeedWriter, now: float) -> bool:
+    """Grants, own DataStores, keys. `now` in seconds since 1970."""
+    changed = rights.maintain_grants(writer, now)
     return datastores.maintain(writer, now) or changed
 
 
 def open_waiting(writer: FeedWriter) -> Iterator[None]:
     """Decrypt the entries whose keys came after them; one change at each step."""
-    for store in writer.reader.datastores():
-        while writer.applier.waits_to_be_opened(store.feed_id):
+    for store_id in writer.database.column(
+        "SELECT feed_id FROM datastores JOIN feeds USING (feed_id) WHERE opened_seq < seq"
+    ):
+        while writer.applier.waits_to_be_opened(store_id):
             with writer.database.change() as connection:
-                if not writer.applier.open_waiting(connection, store.feed_id):
+                if not writer.applier.open_waiting(connection, store_id):
                     break
             yield
 

@@ -148,11 +148,11 @@ def _note_queued(writer: FeedWriter) -> None:
     writer.database.execute("UPDATE meta SET value = value + 1 WHERE key IN ('staged', 'changes')")
 
 
-def stores_with_work(writer: FeedWriter) -> list[bytes]:
-    """The DataStores with changes that wait to be sent."""
+def stores_with_work(writer: FeedWriter, *, refused: bool = False) -> list[bytes]:
+    """The DataStores with changes that wait to be sent; or those with `refused` ones."""
     return writer.database.column(
         "SELECT feed_id FROM datastores d WHERE EXISTS (SELECT 1 FROM staged WHERE feed_id = d.feed_id AND state = ?)",
-        WAITING,
+        REFUSED if refused else WAITING,
     )
 
 

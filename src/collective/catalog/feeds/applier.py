@@ -135,6 +135,8 @@ class EntryApplier:
                 reason = attempt(connection, partial(self._apply_operation, connection, operation, header, owner))
                 if operation.WhichOneof("change") in ("datastore", "revocation"):  # mounts reload their trust too
                     applying.note_joined(connection)
+                elif operation.WhichOneof("change") != "holding":
+                    applying.note_settings(connection)
             if reason:
                 applying.record_refusal(connection, number, header.seq, index, reason)
         if kind == "root":

@@ -85,6 +85,11 @@ class Reader:
         """Grows with every applied entry and with every change that is queued here."""
         return self.counters().changes
 
+    def settings_counter(self) -> int:
+        """Grows with a change of members, DataStores, grants or keys. Work that visits each DataStore for each member
+        goes by this, since a stream of files mostly leaves it alone."""
+        return int(self.database.value("SELECT sum(value) FROM meta WHERE key IN ('joined', 'settings')"))
+
     def has_change(self, id_: feed_pb2.OperationId) -> bool:
         """Whether a change is here: queued, or in an entry that was applied."""
         return self.database.has(
@@ -138,9 +143,11 @@ class Reader:
 
     def own_member_record(self) -> feed_pb2.Card:
         """What this home last told the others of itself; empty before it said anything."""
-        return feed_pb2.Card.FromString(
-            self.database.value("SELECT card FROM cards WHERE domain = ?", self.own_domain) or b""
-        )
+        return self.member_record(self.own_domain)
+
+    def member_record(self, domain: str) -> feed_pb2.Card:
+        """As `own_member_record`, of any member."""
+        return feed_pb2.Card.FromString(self.database.value("SELECT card FROM cards WHERE domain = ?", domain) or b"")
 
     def chunk_format_of_all(self) -> int:
         """The newest chunk format that every member reads. Whoever may be given READ later counts too."""

@@ -171,6 +171,11 @@ def note_joined(connection: sqlite3.Connection) -> None:
     connection.execute("UPDATE meta SET value = value + 1 WHERE key = 'joined'")
 
 
+def note_settings(connection: sqlite3.Connection) -> None:
+    """A member stated something other than what it holds; see `Reader.settings_counter`."""
+    connection.execute("INSERT INTO meta VALUES ('settings', 1) ON CONFLICT DO UPDATE SET value = value + 1")
+
+
 def note_change(connection: sqlite3.Connection) -> None:
     """Raise the change counter, which wakes all who wait for the catalogue."""
     connection.execute("UPDATE meta SET value = value + 1 WHERE key = 'changes'")

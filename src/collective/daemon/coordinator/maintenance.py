@@ -16,6 +16,7 @@ from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.hosted import hosted_here, room_to_state
 from collective.catalog.key_backups import key_backup
 from collective.catalog.queries.reader import Reader
+from collective.core.backoff import Backoff
 from collective.core.layout import MAX_ENCRYPTED_CHUNK_BYTES, NEWEST_CHUNK_FORMAT
 from collective.daemon.config import DataStoreConfig
 from collective.daemon.coordinator.background import at_changes, guarded
@@ -30,6 +31,7 @@ from collective.wire import feed_pb2, lane_pb2
 
 STATEMENT_SECONDS = 1.0  # between two statements of a host: each is an entry here and a commit everywhere …
 FURTHER_SECONDS = 10.0  # … and of those hosts for which no writer waits
+SETTINGS_SECONDS = 3.0  # between two checks of grants, hosts and keys while only files change
 NODE_STATUS_SECONDS = 10.0
 OPENED_SECONDS = 1.0  # how often others hear of entries that are being opened
 NO_ROOM_SECONDS = 60.0  # a node that is started anew is away for a moment
@@ -49,6 +51,7 @@ class Maintenance:
         self._guarded = partial(guarded, context.observer)
         self._relay_policy = relay_policy
         self._placement = placement
+        self._settings_pause = Backoff(SETTINGS_SECONDS)
         self._statement_due = 0.0
         self._further_statement_due = 0.0
         self._no_room_since: float | None = None  # since when no node takes chunks
@@ -106,6 +109,9 @@ class Maintenance:
             self._check_replaced()
             changed = maintenance.maintain_feeds(self._catalog.writer, self._catalog.clock.wall())
             now = self._now()
+            if self._settings_pause.is_over(now, self._catalog.reader.settings_counter()) or changed:
+                changed = maintenance.maintain_settings(self._catalog.writer, self._catalog.clock.wall()) or changed
+                self._settings_pause.begin(now)
             lazily, waits = now < self._statement_due, now < self._further_statement_due
             if holdings.restate_holdings(self._catalog.writer, lazily=lazily, as_first_host=waits):
                 self._statement_due = now + STATEMENT_SECONDS

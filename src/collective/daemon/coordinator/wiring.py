@@ -92,7 +92,7 @@ class CoordinatorServices:
         writer = self.context.catalog.writer
         if rival := writer.member_responses.rival:
             return [f"{rival}; {rollback_check.mend(writer)}"]
-        refusing = who_replaced(self.context.own.member_domain, self.gossip.states())
+        refusing = who_replaced(self.context.own.member_domain, self.gossip.states(with_lag=False))
         return [f"{replaced_words(refusing)}; {REPLACED_MEND}"] if refusing else []
 
     def handlers(self) -> Mapping[str, Handler]:

@@ -110,11 +110,13 @@ class GossipDriver:
         self._reasons: dict[str, str] = {}
         self._left, self._drained = False, asyncio.Event()
 
-    def states(self) -> dict[str, PeerState]:
-        """The state of every other member as this one sees it."""
+    def states(self, *, with_lag: bool = True) -> dict[str, PeerState]:
+        """The state of every other member as this one sees it. `with_lag` compares each feed for each member."""
         now, states = self._clock.monotonic(), {}
         for domain, peer in sorted(self._engine.membership.peers.items()):
-            behind, ahead = self._engine.entropy.behind(domain, peer.known) if peer.compared else (None, None)
+            behind, ahead = (
+                self._engine.entropy.behind(domain, peer.known) if with_lag and peer.compared else (None, None)
+            )
             states[domain] = PeerState(
                 state=peer.state,
                 endpoint=self._dial.used(domain),
@@ -127,7 +129,7 @@ class GossipDriver:
 
     def connected(self) -> dict[str, str]:
         """The members that are connected, and where they answered last."""
-        return {domain: state.endpoint for domain, state in self.states().items() if state.connected}
+        return {domain: state.endpoint for domain, state in self.states(with_lag=False).items() if state.connected}
 
     def in_step(self) -> frozenset[str]:
         """The members that are connected and have no entries that this one lacks."""
@@ -226,10 +228,9 @@ class GossipDriver:
     def _look(self) -> tuple[View | None, list[Moved]]:
         """What changed, read on the writer's thread; also rights and keys when they may have changed."""
         moved = read_moved(self._catalog.writer, self._seen)
-        stores = {store.feed_id for store in self._catalog.reader.datastores()} if moved else set()
-        view = None
-        if self._clock.monotonic() >= self._view_due or any(news.feed not in stores for news in moved):
-            view = read_view(self._catalog.reader, self._clock.wall())
+        view, reader = None, self._catalog.reader
+        if self._clock.monotonic() >= self._view_due or reader.settings_counter() != self._parts.keys.view.counter:
+            view = read_view(reader, self._clock.wall())
         return view, moved
 
     def _take_view(self, view: View) -> None:

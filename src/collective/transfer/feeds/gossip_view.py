@@ -36,6 +36,7 @@ class View:
     signing: Mapping[str, bytes] = field(default_factory=dict)
     rights: Mapping[str, frozenset[bytes]] = field(default_factory=dict)
     datastores: tuple[bytes, ...] = ()
+    counter: int = -1  # `Reader.settings_counter` when it was read
 
     def may_follow(self, member: str, feed: bytes) -> bool:
         return feed in self.rights.get(member, frozenset())
@@ -74,7 +75,7 @@ class PeerState:
 
 def read_view(reader: Reader, now: float) -> View:
     """`now` in seconds since 1970."""
-    members = reader.members()
+    counter, members = reader.settings_counter(), reader.members()
     member_list = frozenset(member.domain for member in members if not member.removed)
     return View(
         member_list=member_list,
@@ -83,6 +84,7 @@ def read_view(reader: Reader, now: float) -> View:
         signing={member.domain: member.signing_certificate for member in members if member.signing_certificate},
         rights={domain: frozenset(reader.feeds_for(domain, now)) for domain in member_list},
         datastores=tuple(sorted(store.path for store in reader.own_datastores())),
+        counter=counter,
     )
 
 

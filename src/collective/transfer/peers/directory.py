@@ -152,13 +152,10 @@ class PeerDirectory:
 
         Home networks use the same addresses everywhere: an address of this home cannot be another member's.
         """
-        named = list(self._published.get(domain, ()))
-        here: set[str] = set()
-        for member in self._catalog.members():
-            if member.card is not None and member.domain == domain:
-                named.extend(member.card.endpoints)
-            elif member.card is not None and member.domain == self._catalog.own_domain:
-                here = {endpoint.grpc for endpoint in member.card.endpoints}
+        named = [*self._published.get(domain, ()), *self._catalog.member_record(domain).endpoints]
+        if domain == self._catalog.own_domain:
+            return named
+        here = {endpoint.grpc for endpoint in self._catalog.own_member_record().endpoints}
         return [endpoint for endpoint in named if endpoint.grpc not in here]
 
     def keep(self) -> None:

@@ -14,6 +14,7 @@ from collective.catalog import Catalog, DataStore
 from collective.catalog.commit import inode_numbers
 from collective.catalog.tree.operations import MAX_NUMBER, ROOT_NUMBER
 from collective.core.address import FederatedAddress
+from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Corrupt, Refused, Unreachable
 from collective.net.calls import LEASE_NUMBERS
 from collective.transfer.peers.client import PeerCalls
@@ -23,7 +24,7 @@ STOCK_COUNT = 32_768  # at least as many files can be made in each DataStore whi
 COMMAND_COUNT = 1024  # what a command that makes many files finds at least
 LENT_AT_MOST = 16_384  # to one mount or command at a time
 CALL_TIMEOUT_SECONDS = 5.0
-PAUSE_SECONDS = 5.0  # between two askings of an owner who gave none
+PAUSE_SECONDS = 5.0  # between two askings of an owner who gave none, and two counts of the stock
 
 
 @dataclass(frozen=True)
@@ -35,10 +36,16 @@ class NumberStock:
     own_address: FederatedAddress
     reachable: Callable[[str], int]
     _not_before: dict[bytes, float] = field(default_factory=dict)
+    _pause: Backoff = field(default_factory=lambda: Backoff(PAUSE_SECONDS))
 
     async def tick(self) -> None:
         """Fill up what runs low, where the owner can be reached."""
-        for store in self.catalog.reader.datastores():
+        stores, now = self.catalog.reader.datastores(), self.catalog.clock.monotonic()
+        lives = [self.reachable(store.owner) for store in stores]
+        if not self._pause.is_over(now, (self.catalog.reader.settings_counter(), lives)):
+            return
+        self._pause.begin(now)
+        for store in stores:
             is_due = self._not_before.get(store.feed_id, 0.0) <= self.catalog.clock.monotonic()
             if is_due and self._runs_low(store, STOCK_COUNT) and self.may_write(store, None):
                 await self._try_fetch(store)

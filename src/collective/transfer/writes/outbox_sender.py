@@ -121,11 +121,13 @@ class OutboxSender:
         """Continue what an earlier run left, and changes for members that are reachable again."""
         stores = self.catalog.reader.datastores()
         met = {owner: life for owner in {store.owner for store in stores} if (life := self.reachable(owner))}
-        for store in stores:
+        with_refused = outbox.stores_with_work(self.catalog.writer, refused=True)
+        for store in (store for store in stores if store.feed_id in with_refused):
             after = self._queues[store.feed_id].refused_after
             self._queues[store.feed_id].refused_after = outbox.next_refused_page(self.catalog.writer, store, after)
             if needless := needless_changes(self.catalog.writer, store, after):
                 await self.catalog.write(partial(outbox.discard, self.catalog.writer, needless))
+        for store in stores:
             if store.owner in met and met[store.owner] != self._lives.get(store.owner):
                 await self.catalog.write(partial(outbox.send_again, self.catalog.writer, store.feed_id))
         self._lives = met
