@@ -65,6 +65,23 @@ class TestGossip:
         rounds, _ = rounds_until_everybody_has_it(count, 0.2, seed)
         assert rounds <= 2 * (math.ceil(math.log2(count)) + 3)
 
+    @pytest.mark.parametrize("seed", seeds(2, 10))
+    def test_a_stream_costs_few_notices_and_passes_a_broken_link(self, seed: int) -> None:
+        world = memory_world(seed, 10)
+        acquainted(world)
+        sent = []
+        for _ in range(60):
+            before = world.network.messages
+            write(world, 0)
+            world.run(0.5)
+            sent.append(world.network.messages - before)
+        assert sum(sent[30:]) / 30 < sum(sent[:4]) / 4 / 2
+        names = list(world.members)
+        world.network.block(names[:1], names[1:4])
+        for count in range(61, 71):
+            write(world, 0)
+            world.run_until(lambda count=count: everybody_has(world, count=count), 5)
+
     def test_new_members_are_discovered(self) -> None:
         """Each newcomer knows one member; in seconds all know all, and where they are."""
         world = World(7)

@@ -7,6 +7,9 @@ round, for about log n rounds or until all are known to have it; a member that l
 Every answer "I have it" shortens that. Statements and suspicions are as small as a notice and travel by rounds alone;
 receiving one again shortens its life.
 
+During a stream of entries nearly all notices are needless, and outnumber the pushes. So rounds of notices are spaced
+out after a burst, until an answer shows that a member lacks something.
+
 Source: Demers et al., "Epidemic algorithms" (PODC 1987); Leitao et al., "Epidemic broadcast trees" (SRDS 2007).
 """
 
@@ -20,6 +23,7 @@ from random import Random
 from typing import NamedTuple
 
 from collective.core.bounded_map import BoundedMap
+from collective.core.pacing import TokenBucket
 from collective.gossip.messages import Verified
 from collective.gossip.settings import GossipSettings
 from collective.wire.gossip_pb2 import Suspicion
@@ -27,6 +31,7 @@ from collective.wire.gossip_pb2 import Suspicion
 MAX_PUSH_BYTES = 64 * 1024  # entries of one feed in a push; what is larger is pulled
 MAX_HOT = 1024  # feeds, statements and suspicions that are relayed at once
 LINGER_ROUNDS = 4  # entries stay at hand so long after they were last relayed: a member may just be asking
+STREAM_SECONDS, BURST_ROUNDS = 2.0, 16  # rounds with notices
 MOST_PER_ROUND = 256  # of each, to one peer in one round
 
 
@@ -115,6 +120,7 @@ class Dissemination:
         self.feeds = BoundedMap[bytes, FeedNews](MAX_HOT)
         self.rumours = BoundedMap[Hashable, Rumour](MAX_HOT)
         self.next_round = math.inf
+        self._notice_rounds = TokenBucket(STREAM_SECONDS, BURST_ROUNDS)
 
     def advanced(self, feed: bytes, head: Head, entries: Entries, followers: int, had_it: set[str], now: float) -> None:
         """A feed has new entries here. `followers`: how many live members may have it."""
@@ -147,6 +153,7 @@ class Dissemination:
             news.echoes_left -= answer
         elif answer:
             news.echoes_left = self._rounds(len(news.has_it))
+            self._notice_rounds = TokenBucket(STREAM_SECONDS, BURST_ROUNDS)
 
     def first_seq(self, feed: bytes) -> int:
         """From where on entries of a feed are at hand; 0 when none are."""
@@ -164,7 +171,7 @@ class Dissemination:
         """One round: (peer -> feeds whose heads to tell, peer -> statements and suspicions to tell)."""
         heads: dict[str, list[bytes]] = {}
         payloads: dict[str, list[Payload]] = {}
-        for feed, news in list(self.feeds.items()):
+        for feed, news in [] if self._notice_rounds.wait_seconds(now) else list(self.feeds.items()):
             if news.rounds_left > 0 and news.echoes_left <= 0:
                 news.rounds_left = 0
             news.rounds_left -= 1
@@ -178,6 +185,8 @@ class Dissemination:
                     news.rounds_left = 0
             elif news.rounds_left < -LINGER_ROUNDS:
                 del self.feeds[feed]
+        if heads:
+            self._notice_rounds.take(now)
         if self.rumours:
             peers = self._draw(sorted(live))
             for key, rumour in list(self.rumours.items()):
