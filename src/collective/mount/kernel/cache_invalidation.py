@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
-from itertools import chain
 
 from collective.core.observe import Observer
 from collective.core.tasks import finish
@@ -15,6 +14,7 @@ from collective.mount.library_interface import Names
 CHANGE_POLL_SECONDS = 0.5
 REST_SECONDS = 0.05  # between two comparisons at least …
 REST_SHARE = 3.0  # … and this many times as long as the last one took: a mount that changes much itself, moves it often
+REST_PER_OPEN_FILE_SECONDS = 0.001  # 25 times what its comparison takes
 COMPARISONS_PER_TURN = 8  # between two turns of the event loop: about 0.3 ms, which a program's request waits at most
 COMPARISONS_PER_BATCH = 256  # between two calls of a thread for what was found
 
@@ -30,7 +30,6 @@ async def follow_changes(
     changes: AsyncIterator[object] | None,
     observer: Observer,
     changed: Callable[[], None] = lambda: None,
-    stale_pages: Callable[[], Iterable[Stale | None]] = tuple,
 ) -> None:
     """Runs until cancelled. `note` takes one thing back; it is called in a thread because it may wait for the kernel.
 
@@ -50,7 +49,7 @@ async def follow_changes(
                     owed: float | None = 0.0
                     while owed is not None:  # twice at most, unless more was cached meanwhile
                         began = clock()
-                        await _take_back(kernel_cache, note, chain(kernel_cache.stale(began), stale_pages()))
+                        await _take_back(kernel_cache, note, kernel_cache.stale(began))
                         owed = kernel_cache.owed_in(clock())
                         await asyncio.sleep(max(REST_SECONDS, REST_SHARE * (clock() - began), owed or 0.0))
         except Exception as failure:
@@ -58,8 +57,27 @@ async def follow_changes(
         changes = None
 
 
-async def _take_back(kernel_cache: KernelCache, note: Callable[[Stale], None], found: Iterable[Stale | None]) -> None:
+async def follow_open_files(
+    stale_pages: Callable[[], Iterable[Stale | None]],
+    kernel_cache: KernelCache,
+    note: Callable[[Stale], None],
+    changed: asyncio.Event,
+    observer: Observer,
+) -> None:
+    """As `follow_changes`, for the pages of open files. A torrent client has thousands, so this has its own pace."""
+    while await changed.wait():
+        changed.clear()
+        try:
+            compared = await _take_back(kernel_cache, note, stale_pages())
+            await asyncio.sleep(compared * REST_PER_OPEN_FILE_SECONDS)
+        except Exception as failure:
+            observer.error("mount.changes_lost", kind=type(failure).__name__, reason=str(failure))
+
+
+async def _take_back(kernel_cache: KernelCache, note: Callable[[Stale], None], found: Iterable[Stale | None]) -> int:
+    """Returns how many were compared."""
     batch: list[Stale] = []
+    compared = 0
     for compared, stale in enumerate(found, start=1):
         if stale is not None:
             batch.append(stale)
@@ -69,6 +87,7 @@ async def _take_back(kernel_cache: KernelCache, note: Callable[[Stale], None], f
         elif compared % COMPARISONS_PER_TURN == 0:
             await asyncio.sleep(0)
     await take_back(kernel_cache, note, *batch)
+    return compared
 
 
 async def take_back(kernel_cache: KernelCache, note: Callable[[Stale], None], *batch: Stale) -> None:

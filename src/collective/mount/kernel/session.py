@@ -32,7 +32,7 @@ from collective.mount.files.file_system import FileSystem
 from collective.mount.files.kernel_cache import KernelCache, Stale
 from collective.mount.files.open_files import OpenFiles
 from collective.mount.kernel import apparmor
-from collective.mount.kernel.cache_invalidation import follow_changes, take_back
+from collective.mount.kernel.cache_invalidation import follow_changes, follow_open_files, take_back
 from collective.mount.kernel.file_locks import FileLocks
 from collective.mount.kernel.handler_table import OwnHandler, in_new_session
 from collective.mount.kernel.handlers import KERNEL_ROOT_INO, Operations
@@ -105,15 +105,33 @@ async def run_mount(
             if not preallocation.works:
                 observer.info("mount.without_preallocation", reason="this build of pyfuse3 is of an unknown form")
             try:
-                changed = (lambda: None) if writing is None else writing.refresh
-                keeping = follow_changes(
-                    library.names, kernel_cache, note, library.changes, observer, changed, files.stale
-                )
+                keeping = _keep_caches(library, writing, files, kernel_cache, note, observer)
                 await _serve(reader, files, mountpoint, settings, observer, keeping, locks, on_ready)
             finally:
                 watch.close()
                 await preallocation.finish()
                 pyfuse3.close(unmount=True)
+
+
+async def _keep_caches(
+    library: Library,
+    writer: Writer | None,
+    files: OpenFiles,
+    kernel_cache: KernelCache,
+    note: Callable[[Stale], None],
+    observer: Observer,
+) -> None:
+    """Take back what the kernel has cached of files that change, until cancelled."""
+    has_changed = asyncio.Event()
+
+    def changed() -> None:
+        if writer is not None:
+            writer.refresh()
+        has_changed.set()
+
+    async with asyncio.TaskGroup() as group:
+        group.create_task(follow_open_files(files.stale, kernel_cache, note, has_changed, observer))
+        await follow_changes(library.names, kernel_cache, note, library.changes, observer, changed)
 
 
 class _Refusals(logging.Handler):
