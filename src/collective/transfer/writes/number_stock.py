@@ -65,6 +65,7 @@ class NumberStock:
             with suppress(Unreachable):  # `take_some` says what that means to the user
                 await self._fetch(store)
             taken = await self.catalog.change(inode_numbers.take_some, store_id, wanted)
+        self._pause.until = 0.0  # the next tick counts what is left
         return taken
 
     async def lease(self, member: str, request: submit_pb2.LeaseNumbersRequest) -> submit_pb2.LeaseNumbersReply:
