@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any, cast
 
 import pytest
+from simulation.loop import VirtualLoop
 from support.clocks import ManualClock
 
 from collective.core.address import FederatedAddress
@@ -27,7 +28,7 @@ class Connection:
     def __init__(self, place: str) -> None:
         self.place = place
         self.is_closed = self.is_silent = self.was_probed = False
-        self.was_left = False
+        self.was_left = self.is_receiving = False
 
     def let_leave(self) -> None:
         self.was_left = True
@@ -216,3 +217,21 @@ async def test_a_connection_that_came_while_another_was_dialled_is_closed_too() 
     await world.connection()
     await world.pool.close()
     assert [connection.is_closed for connection in opened] == [True, True]
+
+
+def test_a_connection_that_is_no_longer_used_stays_open_while_answers_arrive() -> None:
+    async def retire() -> None:
+        world = World()
+        first = await world.connection()
+        first.is_silent = True
+        spare = await world.connection()
+        first.is_silent, spare.is_receiving = False, True
+        assert await world.connection() is first
+        await asyncio.sleep(60)
+        assert not spare.is_closed
+        spare.is_receiving = False
+        await asyncio.sleep(11)
+        assert spare.is_closed
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(retire())

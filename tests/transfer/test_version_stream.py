@@ -17,7 +17,7 @@ from collective.transfer.version_stream import write_version
 
 @pytest.mark.parametrize(("ahead_bytes", "mbit", "runs"), [(MIB, 3, 1), (MIB, 50, 8), (1 << 30, 3, 8)])
 def test_no_more_is_asked_for_than_the_line_carries(ahead_bytes: int, mbit: int, runs: int) -> None:
-    """At 3 Mbit/s, 8 MiB take twice as long as a read may. A near home that is slow has a busy disk."""
+    """At 3 Mbit/s, other reads would wait 22 s behind 8 MiB. A near home that is slow has a busy disk."""
     running, line = [0], asyncio.Lock()
 
     async def fill(*run: object) -> None:

@@ -131,6 +131,11 @@ class DataConnection(asyncio.BufferedProtocol):
         return self._silence.is_silent
 
     @property
+    def is_receiving(self) -> bool:
+        """Whether a frame is arriving."""
+        return self._reason is None and self._reader.in_frame
+
+    @property
     def round_trip_seconds(self) -> float | None:
         """As measured by the kernel, None where it does not measure."""
         return report_of(self._silence.socket).round_trip_seconds
@@ -269,6 +274,7 @@ class DataConnection(asyncio.BufferedProtocol):
             return  # ending: whatever still comes is discarded
         try:
             self._reader.buffer_updated(nbytes)
+            self._asking.note_bodies(self._reader.body_bytes, self.heard_at)
         except CollectiveError as error:
             self._side.observer.warning("lane.broken", peer=self._who(), reason=error.message)
             self.refuse(error)

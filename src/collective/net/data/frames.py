@@ -103,6 +103,7 @@ class FrameReader:
         self._head = b""
         self._destination: Destination | None = None  # set while a body is being filled
         self._filled_bytes = 0
+        self.body_bytes = 0  # of all frames so far
 
     def open_wide(self) -> None:
         """From the next header on the data connection's full limits count."""
@@ -141,6 +142,7 @@ class FrameReader:
         """`count` bytes were written into the memory given last. Raises: Corrupt (no frame of this data connection)."""
         if self._destination is not None and self._header is not None:
             self._filled_bytes += count
+            self.body_bytes += count
             if self._filled_bytes == self._header.body_bytes:
                 self._deliver(self._header, self._destination.view)
             return
@@ -175,6 +177,7 @@ class FrameReader:
             self._start -= header.head_bytes
             return False
         here = min(header.body_bytes, self._end - self._start)
+        self.body_bytes += here
         if destination.in_place and here == header.body_bytes:
             self._start += here
             self._deliver(header, self._buffer[self._start - here : self._start])

@@ -3,6 +3,9 @@
 waiting for the window --slot--> asked --answer--> over
                                    +--timeout, cancellation--> given up --answer (discarded)--> over
 
+Answers arrive one after the other, so on a thin line one may wait for longer than any timeout. A call outlasts its
+timeout while bodies keep arriving, until a call is answered that began after the timeout: then it was not the line.
+
 A *short call* has no task, timer or memory of its own: its answer, of SHORT_ANSWER_BYTES at most, is taken in the step
 in which it arrives, and its owner handles the timeout.
 """
@@ -28,6 +31,9 @@ from collective.net.data.send_queue import Outbox, OutgoingFrame, as_views
 from collective.wire import lane_pb2
 
 SHORT_ANSWER_BYTES = 2 * ENCRYPTED_SEGMENT_BYTES + 4 * KIB  # 64 KiB read at any place lie in two segments; a hash list
+LEAST_BYTES_PER_SECOND = 8 * KIB  # that extend a timeout: 1 Mbit/s, shared by fifteen connections
+MOST_EXTRA_SECONDS = 600.0  # the 16 MiB of answers that a server queues, at a quarter of a megabit per second
+LOOK_SECONDS = 0.25  # at a call that outlasts its timeout
 
 
 @dataclass(frozen=True)
@@ -73,6 +79,7 @@ class Call:
     stays: bool = False
     frame: OutgoingFrame | None = None  # the request, unless it was written at once
     destination: Destination | None = None  # once the reply's body begins to arrive
+    timer: asyncio.TimerHandle | None = None
 
     def fail(self, error: CollectiveError) -> None:
         if (receiver := self.let_go()) is not None:
@@ -100,6 +107,8 @@ class AskingHalf:
         self._asked: dict[int, Call] = {}
         self._given_up: dict[int, Call] = {}
         self._short_memory = memoryview(b"")
+        self._answered_id = 0  # the last
+        self._body_bytes, self._body_at = 0, 0.0  # that arrived so far, and when the last did
         self.knows_ping: asyncio.Future[bool] = self._loop.create_future()
         """Whether the other side does; set with its first answer to one, or when the connection ends."""
         self.last_was_short = False
@@ -135,12 +144,28 @@ class AskingHalf:
         call = self._asked[call_id] = Call(call_id, awaited, into, size, stays)
         self.last_was_short = False
         call.frame = self._outbox.send(FrameKind.REQUEST, method, call_id, head, views)
-        timer = self._loop.call_at(deadline, lambda: call.fail(self._late(timeout_seconds)))
+        call.timer = self._loop.call_at(deadline, self._time_out, call, deadline, timeout_seconds, self._body_bytes)
         try:
             return await awaited.future
         finally:
-            timer.cancel()
+            call.timer.cancel()
             self.give_up(call)
+
+    def _time_out(self, call: Call, deadline: float, seconds: float, bytes_before: int, later_id: int = 0) -> None:
+        """Fail the call, unless its answer may be on the line. Calls after `later_id` began after the deadline."""
+        later_id = later_id or self._next_id()
+        extra_seconds = min((self._body_bytes - bytes_before) / LEAST_BYTES_PER_SECOND, MOST_EXTRA_SECONDS)
+        left = min(deadline + extra_seconds, self._body_at + seconds) - self._loop.time()
+        if left < LOOK_SECONDS or self._answered_id > later_id:
+            call.fail(self._late(seconds))
+        else:
+            again = call, deadline, seconds, bytes_before, later_id
+            call.timer = self._loop.call_later(LOOK_SECONDS, self._time_out, *again)
+
+    def note_bodies(self, total_bytes: int, now: float) -> None:
+        """So many bytes of bodies have arrived on the connection by now."""
+        if total_bytes > self._body_bytes:
+            self._body_bytes, self._body_at = total_bytes, now
 
     def begin_short(self, method: int, head: bytes, body: bytes, answer: Receiver) -> Call | None:
         """See DataConnection.begin_short."""
@@ -203,6 +228,7 @@ class AskingHalf:
 
     def answered(self, header: FrameHeader, head: bytes, body: memoryview | None) -> None:
         """A REPLY or ERROR has come whole. Raises: Corrupt when nothing was asked under its id."""
+        self._answered_id = header.call_id
         if header.call_id == self._ping_id and header.call_id:
             self._ping_id = 0
             if not self.knows_ping.done():

@@ -34,7 +34,7 @@ FAILURES_KEPT = 256
 REST_AFTER_FAILED_DIAL = 10.0  # times as long as the dial took: a black hole costs at most a tenth of the time
 INDIRECT_REST_SECONDS = 1.0  # at most, where other homes help: they may have been away for a moment
 RENEW_PROXIED_SECONDS = 60.0  # a forwarded connection may be a direct one the next time; doubled each time
-LAST_CALL_SECONDS = 10.0  # after which no call is under way on a data connection that is not given out any more
+LAST_CALL_SECONDS = 10.0  # the timeout of a read, which only an answer that is arriving outlasts
 REVIVAL_SECONDS = 0.1  # how often a silent data connection is looked at while another path is dialled
 
 Key = tuple[str, int]
@@ -301,5 +301,12 @@ class ConnectionPool:
 
     def _retire(self, pooled: _Pooled, *, at_once: bool = False) -> None:
         """Close it when the last call on it is over."""
-        waiting = self._tasks.start(asyncio.sleep(0.0 if at_once else LAST_CALL_SECONDS))
+
+        async def drain() -> None:
+            while not at_once:
+                await asyncio.sleep(LAST_CALL_SECONDS)
+                if not pooled.connection.is_receiving:
+                    break
+
+        waiting = self._tasks.start(drain())
         waiting.add_done_callback(lambda _: pooled.connection.abort(Unreachable("another path is used")))
