@@ -27,6 +27,7 @@ from collective.net.data.dial import Dialer
 from collective.net.data.frames import MAX_BODY_BYTES, MAX_HEAD_BYTES
 from collective.net.data.responses import DataCaller
 from collective.net.data.server import DataServer
+from collective.net.paths.connector import LOCAL_PROXY
 from collective.net.paths.table import Paths
 from collective.net.tls import server_context
 
@@ -443,3 +444,15 @@ async def test_an_answer_that_cannot_be_decoded_is_corrupt(park):
     _, port = await park.serve({PING.number: garble})
     with pytest.raises(Corrupt, match="cannot be decoded"):
         await PING.ask(await park.connect(port), PING.request(), 5)
+
+
+@pytest.mark.parametrize("kind", ["lan", LOCAL_PROXY])
+async def test_the_round_trip_to_a_local_proxy_is_not_taken_for_the_peers(park, kind):
+    """Else every home behind a router counts as near, and is asked for more than its line carries."""
+    _, port = await park.serve({})
+    paths = Paths(park.clock, known=lambda domain: {"127.0.0.1": (kind, 0)})
+    dial = Dialer(park.federation.credentials("bob", "client"), park.client_trust, paths, park.clock)
+    connection = await dial(park.federation.address("alice", "node-01"), f"127.0.0.1:{port}")
+    seconds = connection.round_trip_seconds
+    await connection.close()
+    assert (seconds is None) == (kind == LOCAL_PROXY)

@@ -75,8 +75,9 @@ class DataConnection(asyncio.BufferedProtocol):
                               --requests--> AnsweringHalf ---replies--->
     """
 
-    def __init__(self, side: Side, *, notices_silence: bool = False) -> None:
-        """`notices_silence`: see `net/data/silence`."""
+    def __init__(self, side: Side, *, notices_silence: bool = False, is_proxied: bool = False) -> None:
+        """`notices_silence`: see `net/data/silence`. `is_proxied`: TCP ends at a proxy on this machine."""
+        self._is_proxied = is_proxied
         self._side = side
         self._loop = asyncio.get_running_loop()
 
@@ -137,8 +138,8 @@ class DataConnection(asyncio.BufferedProtocol):
 
     @property
     def round_trip_seconds(self) -> float | None:
-        """As measured by the kernel, None where it does not measure."""
-        return report_of(self._silence.socket).round_trip_seconds
+        """As measured by the kernel, None where it does not measure the way to the peer."""
+        return None if self._is_proxied else report_of(self._silence.socket).round_trip_seconds
 
     async def call(
         self,

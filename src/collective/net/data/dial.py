@@ -54,7 +54,8 @@ class Dialer:
         seconds = max(self.timeout_seconds, PATIENT_SECONDS) if is_patient else self.timeout_seconds
         host = place if indirect_kind(place) else parse_host_port(place)[0]
         side = self._side(address, place, handlers or {})
-        connection = DataConnection(side, notices_silence=is_indirect or host not in THIS_MACHINE)
+        is_elsewhere = is_indirect or host not in THIS_MACHINE
+        connection = DataConnection(side, notices_silence=is_elsewhere, is_proxied=ways.is_local_proxy(place))
         try:
             async with asyncio.timeout(seconds):
                 opened = await self.paths.connector.open(address, place)
