@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from random import Random
 
 import pytest
@@ -74,6 +75,12 @@ def test_a_thin_line_that_takes_a_large_body_is_no_silent_one() -> None:
         now += wait
         step, wait = silence.look(now, -1.0, TcpReport(under_way=True, taken_bytes=taken * 1000))
         assert step is Step.WAIT
+
+
+def test_packets_of_an_unfinished_tls_record_are_a_sign_of_life() -> None:
+    with socket.create_server(("127.0.0.1", 0)) as server, socket.create_connection(server.getsockname()) as client:
+        assert report_of(client).quiet_seconds < 60
+    assert not steps(Silence(), 0.0, 60.0, -1.0, TcpReport(quiet_seconds=0.2))
 
 
 def test_whatever_comes_and_goes() -> None:

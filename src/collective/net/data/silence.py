@@ -27,9 +27,11 @@ PING_SECONDS = 0.5
 SILENT_SECONDS = 1.0
 LOST_SECONDS = 3.0
 LOOK_SECONDS = 0.25  # while it is silent: it may speak again
+TICK_SECONDS = 0.02  # the kernel's times are no more exact
 
 _TCP_INFO_BYTES = 160
-_UNACKED, _LAST_ACK, _ROUND_TRIP, _ACKNOWLEDGED, _NOT_SENT = 24, 56, 68, 120, 144  # offsets in Linux' struct tcp_info
+# offsets in Linux' struct tcp_info
+_UNACKED, _LAST_DATA, _LAST_ACK, _ROUND_TRIP, _ACKNOWLEDGED, _NOT_SENT = 24, 52, 56, 68, 120, 144
 
 
 class Step(Enum):
@@ -44,12 +46,13 @@ class Step(Enum):
 @dataclass(frozen=True, slots=True)
 class TcpReport:
     """What the kernel knows. `under_way`: bytes of ours wait for the other side's kernel; `taken_bytes`: so far, the
-    last of them `taken_seconds` ago or earlier."""
+    last of them `taken_seconds` ago or earlier. `quiet_seconds`: since the last packet with data arrived."""
 
     under_way: bool = False
     taken_bytes: int = 0
     round_trip_seconds: float | None = None
     taken_seconds: float = 0.0
+    quiet_seconds: float = math.inf
 
 
 NOTHING_KNOWN = TcpReport()
@@ -59,13 +62,14 @@ def report_of(connection: Any) -> TcpReport:
     """Of a TCP socket; nothing known where the kernel does not say."""
     try:
         tcp_info = connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO_BYTES)
-        unacked, not_sent, last_ack, round_trip = (
-            struct.unpack_from("=I", tcp_info, at)[0] for at in (_UNACKED, _NOT_SENT, _LAST_ACK, _ROUND_TRIP)
+        unacked, not_sent, last_data, last_ack, round_trip = (
+            struct.unpack_from("=I", tcp_info, at)[0]
+            for at in (_UNACKED, _NOT_SENT, _LAST_DATA, _LAST_ACK, _ROUND_TRIP)
         )
         (taken,) = struct.unpack_from("=Q", tcp_info, _ACKNOWLEDGED)
     except (OSError, ValueError, AttributeError, struct.error):  # uvloop's socket of a closed connection: ValueError
         return NOTHING_KNOWN
-    return TcpReport(bool(unacked or not_sent), taken, round_trip / 1e6 if round_trip else None, last_ack / 1e3)
+    return TcpReport(bool(unacked or not_sent), taken, round_trip / 1e6 or None, last_ack / 1e3, last_data / 1e3)
 
 
 class Silence:
@@ -92,6 +96,8 @@ class Silence:
         """What to do, and in how many seconds to look again. `received_at`: when bytes came last."""
         moved = tcp.under_way and tcp.taken_bytes != self._taken_bytes
         self._taken_bytes = tcp.taken_bytes
+        # TLS passes on whole records, and 16 KiB take a second where several connections share 1 Mbit/s
+        received_at = max(received_at, now - tcp.quiet_seconds - TICK_SECONDS)
         alive_at = max(received_at, now - tcp.taken_seconds) if moved else received_at
         if alive_at > self._since:
             self._since, self._pinged_at, self.is_silent = alive_at, None, False
