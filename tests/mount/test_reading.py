@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 from memory_library import MemoryNames, MemorySource, MemorySources, pattern_bytes, until
+from simulation.loop import VirtualLoop
 
 from collective.catalog.models import VersionReference
 from collective.core.errors import Corrupt, Unreachable
@@ -409,6 +410,28 @@ async def test_the_deadline_ends_a_read_that_nobody_answers(
         await until(lambda: not reader.is_fetching)
         sources.gate.set()
         assert len(await reader.read(content, 0, 4096)) == 4096
+
+
+def test_a_read_outlasts_the_deadline_while_a_thin_line_delivers(
+    film: VersionReference, sources: MemorySources, observer: object, tmp_path: object, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    line, fill, asked = asyncio.Lock(), MemorySource.fill, []
+
+    async def slowly(source: MemorySource, chunk: int, first: int, count: int, out: memoryview) -> None:
+        asked.append((chunk, first))
+        async with line:
+            await asyncio.sleep(5)
+        await fill(source, chunk, first, count, out)
+
+    async def read() -> None:
+        async with ContentReader(Sources(sources.open), MountSettings(tmp_path), observer) as reader:
+            assert len(await reader.read(reader.open(film), 0, MIB)) == MIB
+
+    for name, value in {"fill": slowly, "distant_home": "alice", "ahead_bytes": MIB}.items():
+        monkeypatch.setattr(MemorySource, name, value)
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        runner.run(read())
+    assert len(asked) == len(set(asked)) >= 8
 
 
 async def test_a_home_that_hangs_is_waited_for_beyond_the_deadline(

@@ -16,8 +16,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import defaultdict
-from collections.abc import Awaitable, Callable, Coroutine
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 
@@ -149,7 +149,7 @@ class Fetches:
             self._ahead_count += ahead
             self.count += 1
             fill = partial(source.fill, chunk, inside // SEGMENT_BYTES + first, count, slot.segments(first, count))
-            self._start(self._fill_slot(content, slot, fetch, fill))
+            self._start(self._fill_slot(content, source, slot, fetch, fill))
 
     def _queues(self, content: Content, source: Source, *, is_copy: bool) -> list[FetchQueue]:
         """The queues in which a fetch counts that begins now."""
@@ -175,6 +175,22 @@ class Fetches:
         line = self._lines.get(source.distant_home or "")
         return line if line and asyncio.get_running_loop().time() - line.played_at < ACTIVE_SECONDS else None
 
+    @asynccontextmanager
+    async def deadline(self, source: Source) -> AsyncIterator[None]:
+        """Limits a wait for bytes. At a distant home it begins anew whenever another wait there succeeds: four reads
+        of 1 MiB take 35 s at 1 Mbit/s, and what is given up is sent all the same. Raises: TimeoutError."""
+        home, seconds = source.distant_home, self._settings.deadline_seconds
+        waiting = set() if home is None else self._lines[home].deadlines
+        async with asyncio.timeout(seconds) as own:
+            waiting.add(own)
+            try:
+                yield
+            finally:
+                waiting.remove(own)
+        for other in waiting:
+            if not other.expired():
+                other.reschedule(asyncio.get_running_loop().time() + seconds)
+
     async def wait_for(self, slot: Slot, needed: int) -> None:
         """Wait for the fetches that bring `needed`. Raises the error of a demanded one."""
         fetches = [fetch for fetch in slot.fetches if isinstance(fetch, _Fetch) and fetch.mask & needed]
@@ -199,11 +215,11 @@ class Fetches:
             self._unpinned.set()
 
     async def _fill_slot(
-        self, content: Content, slot: Slot, fetch: _Fetch, fill: Callable[[], Awaitable[None]]
+        self, content: Content, source: Source, slot: Slot, fetch: _Fetch, fill: Callable[[], Awaitable[None]]
     ) -> None:
         error: CollectiveError | None = Unreachable("the mount is being unmounted")
         try:
-            async with asyncio.timeout(self._settings.deadline_seconds):
+            async with self.deadline(source):
                 if fetch.turn is not None:
                     with suppress(TimeoutError):  # a long queue is no reason to fail
                         async with asyncio.timeout(self._settings.deadline_seconds / 2):

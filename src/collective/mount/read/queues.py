@@ -57,8 +57,10 @@ class FetchQueue:
 
 @dataclass(slots=True)
 class Line:
-    """The fetches from one distant home; the last one for a film began at `played_at`."""
+    """The fetches from one distant home; the last one for a film began at `played_at`. `deadlines`: of those who
+    wait for them."""
 
     films: FetchQueue = field(default_factory=FetchQueue)
     copies: FetchQueue = field(default_factory=FetchQueue)
     played_at: float = float("-inf")
+    deadlines: set[asyncio.Timeout] = field(default_factory=set)

@@ -272,7 +272,7 @@ class ContentReader:
             )
 
         try:
-            async with asyncio.timeout(self._settings.deadline_seconds):
+            async with self._fetches.deadline(source):
                 if len(indexes) == 1:
                     return await self._part(content, source, stream, start, end)
                 return memoryview(b"".join(await asyncio.gather(*map(copy, indexes))))
