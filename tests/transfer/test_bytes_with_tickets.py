@@ -155,3 +155,10 @@ async def test_fewer_pages_than_were_asked_for_are_corrupt() -> None:
     coordinators: Any = SimpleNamespace(call=AsyncMock(return_value=control_pb2.FetchPagesReply(pages=[b"one"])))
     with pytest.raises(Corrupt):
         await RpcTicketProvider(coordinators).fetch_pages(ALICE, b"s", b"v", [b"public", b"keys"])
+
+
+def test_a_coordinator_without_endpoints_offers_to_relay() -> None:
+    """Else readers fall back to gRPC, where a read has a fixed time."""
+    nodes = SimpleNamespace(locations_to_read=lambda: [control_pb2.NodeLocation(address=f"node-01@{ALICE}")])
+    service: Any = SimpleNamespace(nodes=nodes, endpoints=[], own_address=f"coord@{ALICE}")
+    assert FederationService._locations(service)[-1].address == f"coord@{ALICE}"

@@ -161,7 +161,7 @@ async def test_a_coordinator_gives_tickets_for_what_it_has(old_node: bool) -> No
     reply = await service(may=True, old_node=old_node).open_versions(caller(), request)
     whole = [b"for 1", b"for 2"] if old_node else [b"for 1 and 2"] * 2
     assert [each.signed_ticket for each in reply.versions] == [whole[0], b"", whole[1], b"for partly"]
-    assert [node.address for node in reply.nodes] == ["node"]
+    assert [node.address for node in reply.nodes] == ["node", str(service(may=True).own_address)]
 
 
 @pytest.mark.parametrize(("size_bytes", "segments", "given"), [(20_000, 2, 32), (131_072, 2, 16), (131_073, 1, 32)])

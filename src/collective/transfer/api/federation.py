@@ -165,7 +165,7 @@ class FederationService:
         """Our nodes, and this coordinator last: it relays for readers who cannot dial a node."""
         nodes = self.nodes.locations_to_read()
         addresses = [endpoint.lane for endpoint in ordered(self.endpoints) if endpoint.lane]
-        if nodes and addresses:
+        if nodes:  # also without addresses: readers add the path on which they asked
             nodes.append(control_pb2.NodeLocation(address=str(self.own_address), lane_addresses=addresses))
         return nodes
 
