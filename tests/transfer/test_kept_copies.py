@@ -14,7 +14,9 @@ from support.memory import tmp_path as tmp_path
 from collective.catalog import datastores
 from collective.catalog.retention.pins import pin
 from collective.catalog.retention.popular import popular_files
+from collective.chunks import page_name
 from collective.core.errors import Unreachable
+from collective.transfer.feeds.page_recovery import PageRecovery
 from collective.transfer.replicas import kept_copies
 from collective.transfer.replicas.chunk_repair import ChunkRepair
 from collective.transfer.replicas.kept_copies import PAUSE_SECONDS, KeptCopies, PopularCopies
@@ -142,4 +144,23 @@ async def test_many_pinned_files_that_cannot_be_had_are_throttled_and_logged_onc
         await kept.tick(start + seconds)
         assert (search.call_count, fetch.call_count) == (searches, fetches)
     assert log.event.call_count == 1
+    federation.close()
+
+
+@pytest.mark.parametrize(("is_present", "failures"), [(True, 1), (False, 5)])
+async def test_a_late_answer_fails_other_files_only_if_their_holder_is_away(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, is_present: bool, failures: int
+) -> None:
+    federation = TestFederation(tmp_path)
+    alice, bob = federation.add("alice"), federation.add("bob")
+    store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 1, {}).feed_id
+    datastores.grant(alice.writer, b"/media", [feed_pb2.READ], "bob@media.collective")
+    versions = put_versions(alice, store, 5, [alice.own_domain])
+    federation.sync()
+    monkeypatch.setattr(kept_copies, "missing_pages", lambda *version: [page_name(b"page")])
+    provider = Mock(fetch_pages=AsyncMock(side_effect=[Unreachable("it is late"), *[[b"page"]] * 4]))
+    repair = Mock(fetch=AsyncMock(), received_bytes=0, present={alice.own_domain} if is_present else set())
+    kept = KeptCopies(bob, repair, PageRecovery(bob, provider).fetch)
+    await kept.fetch(store, [(version, 5000) for version in versions])
+    assert len(kept.reasons) == failures
     federation.close()

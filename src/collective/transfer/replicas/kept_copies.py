@@ -77,6 +77,7 @@ class KeptCopies:
             try:
                 for names in by_count(missing_pages(self.catalog.reader, store_id, version_id), PAGES_PER_CALL):
                     if not await self.fetch_pages(store_id, version_id, names, absent):
+                        absent.difference_update(self.repair.present)  # one late answer fails no other file
                         raise Unreachable("no home that has the file sent the list of its chunks")
                 await self.repair.fetch((store_id, version_id), needing)
                 whole.append(version_id)
