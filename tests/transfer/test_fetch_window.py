@@ -4,14 +4,18 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Coroutine
+from contextlib import AsyncExitStack
 from dataclasses import dataclass, field
 from typing import Any
+from unittest.mock import AsyncMock, Mock
 
 import pytest
 from simulation.loop import VirtualLoop
 
 from collective.core.errors import Full
+from collective.core.layout import ChunkReference, encode_page
 from collective.transfer.content.fetch_window import MOST_BYTES, MOST_FILES, fetch_each
+from collective.transfer.replicas.chunk_repair import ChunkRepair
 
 
 @dataclass
@@ -87,3 +91,17 @@ def test_an_error_ends_the_other_fetches() -> None:
 
     run(fail())
     assert line.received_bytes == 1000
+
+
+async def test_files_with_the_same_content_are_fetched_once() -> None:
+    stored: list[tuple[bytes, int]] = []
+
+    async def pull(version: object, lacking: list[tuple[bytes, int]], pages: object) -> None:
+        await asyncio.sleep(0)
+        stored.extend(lacking)
+
+    repair = ChunkRepair(Mock(), Mock(all=list, holding=AsyncMock(side_effect=lambda *_: dict(stored))), Mock(), Mock())
+    repair._pull, repair._pages = pull, lambda version: [encode_page([ChunkReference(b"c" * 32, 5000)])]
+    async with AsyncExitStack() as needing:
+        await asyncio.gather(*(repair.fetch((b"store", version), needing) for version in (b"one", b"other")))
+    assert len(stored) == 1

@@ -17,6 +17,7 @@ import contextlib
 from collections import Counter, deque
 from collections.abc import Iterable, Iterator, Set
 from dataclasses import dataclass, field
+from weakref import WeakValueDictionary
 
 from collective.catalog import Catalog, holdings
 from collective.catalog.queries.copy_totals import copy_totals
@@ -98,6 +99,7 @@ class ChunkRepair:
     present: Set[str] = frozenset()  # members that answer now
     reasons: dict[Version, str] = field(default_factory=lambda: BoundedMap(KEPT_FAILURES))  # why each failed last
     received_bytes: int = 0  # by `fetch`
+    _turns: WeakValueDictionary[bytes, asyncio.Lock] = field(default_factory=WeakValueDictionary)  # by first chunk
     _reported: set[Version] = field(default_factory=set)  # by `check_soon`
     _affected: dict[bytes, set[Version]] = field(default_factory=dict)  # missing chunk -> versions that list it
     _repaired: dict[FederatedAddress, set[bytes]] = field(default_factory=dict)  # missing there, and on another node
@@ -299,10 +301,12 @@ class ChunkRepair:
         """Fetch the chunks of a version that own nodes lack; its pages are here. None of it is deleted while `needing`
         is open, in which the caller states the copy. Raises: Unreachable, Full and others."""
         pages = self._pages(version)
-        await needing.enter_async_context(self.guard.needing(id_ for id_, _ in chunks_of_pages(pages)))
-        if lacking := await self._lacking(version):
-            await self._pull(version, lacking, pages)
-            self.received_bytes += sum(size for _, size in lacking)
+        ids = [id_ for id_, _ in chunks_of_pages(pages)]
+        await needing.enter_async_context(self.guard.needing(ids))
+        async with self._turns.setdefault(b"".join(ids[:1]), asyncio.Lock()):  # duplicates of a file are fetched once
+            if lacking := await self._lacking(version):
+                await self._pull(version, lacking, pages)
+                self.received_bytes += sum(size for _, size in lacking)
         self.catalog.observer.info("refetch.whole", version=version[1].hex(), chunks=len(lacking))
 
     async def _pull(self, version: Version, lacking: Chunks, pages: list[bytes]) -> None:
