@@ -199,6 +199,12 @@ def build_writing(context: HomeContext, life: Callable[[str], int]) -> Writing:
         ),
         numbers=NumberStock(catalog, coordinators, context.own.address, life),
         uploads=UploadService(
-            catalog, context.nodes, context.tickets, context.store_secret, context.book.away, lacks_aes()
+            catalog,
+            context.nodes,
+            context.tickets,
+            context.store_secret,
+            context.book.away,
+            lacks_aes(),
+            context.copy_waiters,
         ),
     )
