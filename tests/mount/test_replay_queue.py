@@ -14,7 +14,7 @@ from collective.core.observe import SILENT
 from collective.mount.writeback import send_queue
 from collective.mount.writeback.ordering import Keys
 from collective.mount.writeback.send_queue import Queued, StoreQueue
-from collective.wire import submit_pb2
+from collective.wire import feed_pb2, submit_pb2
 
 STORE_ID = b"store"
 
@@ -108,6 +108,24 @@ def test_a_stream_that_would_hold_its_writer_up_is_not_spaced_out(reason: str) -
         loop.run_until_complete(work())
     assert len(committer.sent) == 50
     assert committer.sent[-1][0] < 5
+
+
+@pytest.mark.parametrize("change", [{"unlink": {"inode": 2}}, {"rename": {"inode": 2, "replaced_inode": 3}}])
+def test_the_release_of_a_lock_file_is_not_spaced_out(change: dict[str, dict[str, int]]) -> None:
+    """A program at another home polls its own database, so nothing tells this mount that it waits."""
+    committer = SlowCommitter(0.001)
+
+    async def work() -> None:
+        queue = StoreQueue(STORE_ID, committer, SILENT, lambda: asyncio.sleep(0), lambda *_: None)  # type: ignore[arg-type]
+        running = asyncio.ensure_future(queue.run())
+        for seq in range(50):
+            queue.add_operation(seq, feed_pb2.TreeOperation(**change), of_directory=False)
+            await asyncio.sleep(0.1)
+        running.cancel()
+
+    with closing(VirtualLoop()) as loop:
+        loop.run_until_complete(work())
+    assert len(committer.sent) == 50
 
 
 def test_a_full_batch_goes_at_once(monkeypatch: pytest.MonkeyPatch) -> None:

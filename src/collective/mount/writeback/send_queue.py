@@ -11,7 +11,8 @@ A batch is sent when nothing was added for 20 ms, or for as long as the batch be
 second after its first, or at once when a program waits: others see a single change at once, and a program that makes
 many rarely pays the fixed price of a batch (three syncs, a signed entry, a notification of all members), on a slow
 machine too. A steady stream with longer gaps, such as photos that arrive over the network, gets one batch each
-STREAM_SECONDS, except for large contents and while the journal needs room.
+STREAM_SECONDS, except for large contents and while the journal needs room. Nor does a removal or a replacing rename
+wait for that: it may release a lock file that a program at another home polls, or free a part of a quota.
 
 A batch is sent again until it is answered: every operation carries its id, so the second time changes nothing.
 Only an answer settles an operation; after any error of the call as a whole the batch is kept. A refused batch is halved
@@ -90,6 +91,7 @@ class StoreQueue:
         self._answered = answered
         self._needs_room = needs_room
         self._batches = TokenBucket(STREAM_SECONDS, BURST_BATCHES)
+        self._last_removal = 0  # its ticket
         self.schedule = Schedule()
         """For others to ask; only this queue changes it."""
         self._items: dict[int, Queued] = {}
@@ -132,6 +134,8 @@ class StoreQueue:
         """As `add`, of the journal's record `seq`."""
         item = Queued([seq], submit_pb2.StagedOperation(operation=operation, promised=promised))
         self.add(item, keys_of(operation, of_directory=of_directory))
+        if operation.HasField("unlink") or operation.rename.replaced_inode:
+            self._last_removal = item.ticket
         return item
 
     def let_pass(self, item: Queued) -> None:
@@ -239,9 +243,12 @@ class StoreQueue:
         while not self._hurry.is_set() and self.schedule.last != seen and (left := latest - loop.time()) > 0:
             seen = self.schedule.last
             await is_set_within(self._hurry, min(max(QUIET_SECONDS, self._took_seconds), left))
-        while not (self._hurry.is_set() or self._needs_room()) and (left := self._batches.wait_seconds(loop.time())):
+        while self._may_wait() and (left := self._batches.wait_seconds(loop.time())):
             await is_set_within(self._hurry, min(max(left, QUIET_SECONDS), ROOM_CHECK_SECONDS))
         self._batches.take(loop.time())
+
+    def _may_wait(self) -> bool:
+        return not (self._hurry.is_set() or self._needs_room() or self._last_removal in self._items)
 
     def _take(self) -> list[Queued]:
         batch: list[Queued] = []
