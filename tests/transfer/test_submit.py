@@ -413,6 +413,14 @@ async def test_an_answer_waits_for_the_database_alone(
     assert [seq for seq, _ in news.entries] == [before + 1], "gossip pushes the entry, so no follower pulls"
 
 
+async def test_the_last_head_is_synced_when_the_coordinator_stops(alice: WritingMember, media: DataStore) -> None:
+    """Gossip has ended by then. Without the head, a database that lacks the entry would pass for the newest."""
+    made = await alice.make(media.feed_id, b"film", b"x")
+    reply = await alice.submit.submit(media.feed_id, [made], compare_and_set=True)
+    await alice.submit.close()
+    assert alice.catalog.writer.heads_kept.newest(media.feed_id) == reply.position
+
+
 async def test_a_bad_compare_and_set_batch_spoils_no_other(
     alice: WritingMember, media: DataStore, monkeypatch: pytest.MonkeyPatch
 ) -> None:

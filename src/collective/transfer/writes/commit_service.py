@@ -360,6 +360,7 @@ class CommitService:
     async def close(self) -> None:
         """Commit what was accepted, then end."""
         await self._tasks.ended()
+        await self.catalog.write(self.catalog.writer.keep_heads)  # gossip has ended
 
 
 def _take_group(waiting: deque[_Batch]) -> list[_Batch]:
