@@ -33,6 +33,7 @@ from collective.core.address import FederatedAddress
 from collective.core.clock import Clock
 from collective.core.errors import Full, Misconfigured, NotFound, Refused
 from collective.core.observe import Observer
+from collective.core.rare_events import RareEvents
 from collective.wire import feed_pb2
 
 ChooseHosts = Callable[[bytes, int, Sequence[str]], Sequence[str]]
@@ -77,6 +78,7 @@ class FeedWriter:
         self.own = own
         self.clock = clock
         self.observer = observer
+        self._log = RareEvents(observer, clock)
         self.choose_hosts = choose_hosts
         self.heads_kept = heads
         self.member_responses = rollback_check.Responses()
@@ -121,7 +123,7 @@ class FeedWriter:
             try:
                 self._keep_heads()
             except (Full, Misconfigured) as error:
-                self.observer.warning("catalog.head_not_kept", reason=error.message)
+                self._log.warning("catalog.head_not_kept", reason=error.message)
 
     def _committed(self) -> None:
         made = dict(self._unannounced)
