@@ -3,13 +3,16 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
+from contextlib import closing
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
 import pytest
+from support.catalogs import TestFederation
 from support.clocks import ManualClock
 from support.memory import tmp_path as tmp_path
 
+from collective.catalog import datastores
 from collective.core.address import FederatedAddress
 from collective.core.errors import Refused
 from collective.core.observe import SILENT
@@ -22,6 +25,7 @@ from collective.daemon.home import Home
 from collective.identity import ComponentKind, generate_leaf_key
 from collective.identity.renewal import member_authority
 from collective.identity.trust import certified_key_hash
+from collective.wire import feed_pb2
 
 
 @pytest.fixture
@@ -52,3 +56,21 @@ async def test_the_paths_to_a_removed_member_leave_the_metrics(parts: Coordinato
     assert [member for member, _ in sources.paths()] == [bob]
     parts.context.trust.remove_member(bob)
     assert not sources.paths()
+
+
+async def test_the_key_is_rotated_in_the_first_round_after_a_grant_expires(tmp_path: Path) -> None:
+    """What is written until then is encrypted with a key that the former reader has."""
+    with closing(TestFederation(tmp_path)) as federation:
+        alice, clock = federation.add("alice"), federation.clock
+        federation.add("bob")
+        store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 2, {})
+        end = int(clock.wall() + 1) * 1000
+        datastores.grant(alice.writer, b"/media", [feed_pb2.READ], "bob@media.collective", valid_until=end)
+        federation.sync()
+        maintenance = Maintenance(Mock(catalog=alice, clock=clock), Mock(), AsyncMock())
+        maintenance._check_replaced = Mock()
+        await maintenance._tend()
+        assert alice.reader.store(store.feed_id).key_name == store.key_name
+        clock.advance(1.5)
+        await maintenance._tend()
+        assert alice.reader.store(store.feed_id).key_name != store.key_name

@@ -15,6 +15,7 @@ from collective.catalog.datastores import MADE_AT
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.hosted import hosted_here, room_to_state
 from collective.catalog.key_backups import key_backup
+from collective.catalog.permissions import has_expired
 from collective.catalog.queries.reader import Reader
 from collective.core.backoff import Backoff
 from collective.core.layout import MAX_ENCRYPTED_CHUNK_BYTES, NEWEST_CHUNK_FORMAT
@@ -109,7 +110,7 @@ class Maintenance:
             self._check_replaced()
             changed = maintenance.maintain_feeds(self._catalog.writer, self._catalog.clock.wall())
             now = self._now()
-            if self._settings_pause.is_over(now, self._catalog.reader.settings_counter()) or changed:
+            if self._settings_pause.is_over(now, self._settings_state()) or changed:
                 changed = maintenance.maintain_settings(self._catalog.writer, self._catalog.clock.wall()) or changed
                 self._settings_pause.begin(now)
             lazily, waits = now < self._statement_due, now < self._further_statement_due
@@ -131,6 +132,11 @@ class Maintenance:
             self._catalog.notifier.notify()
         if await self._placement.tick(self._now()) or changed:
             self._context.after_change()  # superseded removals and revocations are signed again here
+
+    def _settings_state(self) -> tuple[int, int]:
+        """Changes when keys may have to be rotated. A grant expires without an entry, so expired ones are counted."""
+        reader, now = self._catalog.reader, self._catalog.clock.wall()
+        return reader.settings_counter(), sum(has_expired(grant, now) for grant in reader.grants_of(reader.own_domain))
 
     def _check_replaced(self) -> None:
         """Keep this home in recovery mode when `recover` was typed on another machine too, which ran first. Call it on
