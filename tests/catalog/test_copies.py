@@ -16,7 +16,7 @@ from support.catalogs import (
     state_of,
 )
 
-from collective.catalog import Catalog, datastores, holdings
+from collective.catalog import Catalog, datastores, holdings, rights
 from collective.catalog.queries.copy_totals import totals_at
 from collective.wire import feed_pb2
 
@@ -185,3 +185,27 @@ def test_not_all_of_many_hosts_state_each_change_at_once(federation: TestFederat
         federation.pull(alice, catalog)
     assert [holdings.restate_holdings(one.writer, as_first_host=True) for one in hosts] == [True, True, False, False]
     assert [holdings.restate_holdings(one.writer) for one in hosts] == [False, False, True, True]
+
+
+def test_rights_raise_the_settings_counter_and_an_acknowledged_copy_does_not(federation: TestFederation) -> None:
+    """Gossip and key rotation go by that counter, at the owner's and at other homes."""
+    bob = federation.add("bob")
+    alice, store_id = store_of(federation)
+    seen = [home.reader.settings_counter() for home in (alice, bob)]
+
+    def raised() -> list[bool]:
+        """Without maintenance, whose keys raise the counter too."""
+        for source, target in ((alice, bob), (bob, alice)):
+            federation.pull(source, target)
+        before, seen[:] = list(seen), [home.reader.settings_counter() for home in (alice, bob)]
+        return [new > old for old, new in zip(before, seen, strict=True)]
+
+    versions = put_versions(alice, store_id, 1, [ALICE, BOB])
+    assert raised() == [False, False]
+    holdings.hold(bob.writer, store_id, versions)
+    assert raised() == [False, False]
+    assert alice.reader.holders(store_id, versions[0]) == [ALICE, BOB]
+    datastores.grant(alice.writer, b"/media", [feed_pb2.WRITE], "bob@media.collective")
+    assert raised() == [True, True]
+    rights.revoke(alice.writer, b"/media", [], "bob@media.collective", now=federation.clock.wall())
+    assert raised() == [True, True]
