@@ -429,8 +429,8 @@ BUGS: dict[str, Plant] = {
 # head needs a rare story: it has no seed here.
 FOUND_BY: dict[str, int] = {
     "differences_are_not_compared": 0,
-    "pulls_are_never_over": 0,
-    "the_summary_forgets_the_feeds": 12,
+    "pulls_are_never_over": 4,
+    "the_summary_forgets_the_feeds": 9,
     "new_feeds_are_overlooked": 1,
     "the_dead_are_not_dialled": 0,
     "suspects_are_dead_at_once": 0,
