@@ -620,6 +620,25 @@ def test_the_path_of_a_datastore_hides_no_file(bench: Bench) -> None:
         datastores.create_datastore(bench.alice.writer, b"/media/notes/old/mine", 0, 0, {})
 
 
+def test_only_names_on_the_way_to_a_nested_datastore_lay_the_tree_out_anew(bench: Bench) -> None:
+    """Also the name with which the DataStore gives way to a file."""
+    notes, beside = bench.make(b"notes"), bench.make(b"notes@carol.media.collective")
+    bench.commit(notes, beside)
+    datastores.create_datastore(bench.federation.catalogs["carol"].writer, b"/media/notes/hers", 0, 0, {})
+    bench.federation.sync()
+    reader = bench.alice.reader
+    joined, nested = reader.counters().joined, reader.datastores()[-1]
+    bench.commit(bench.make(b"other"))
+    assert reader.counters().joined == joined
+    bench.alice.writer.append_store(
+        bench.store.feed_id, operations=[bench.remove(1, beside.create.name, beside.create.inode)]
+    )
+    assert reader.counters().joined > joined
+    assert reader.tree.shown_path(nested).startswith(b"/media/notes@carol")
+    bench.commit(bench.move(notes.create.inode, (1, b"notes"), (1, b"moved")))
+    assert reader.tree.shown_path(nested).startswith(b"/media/notes/")
+
+
 def test_a_long_chain_of_conflict_files_keeps_every_save(bench: Bench) -> None:
     """alice edits each conflict file before bob's next save arrives."""
     made = bench.make(b"text", data=b"0")

@@ -140,13 +140,8 @@ def _apply_encrypted(
     statement = "UPDATE store_numbers SET next_number = max(next_number, ?) WHERE store = ?"
     connection.execute(statement, (min(next_number, MAX_NUMBER), tree))
     _drop_queued(connection, entry.header.feed_id, operations)
-    if any(operation.WhichOneof("change") in _MOVING for operation in operations):
-        _note_moved_folders(connection, entry.header.feed_id)
+    _note_moved_folders(connection, entry.header.feed_id, tables.changed_names)
     return ""
-
-
-# changes that may move the folders on the way to a nested DataStore
-_MOVING = frozenset({"create", "unlink", "rename"})
 
 
 def _drop_queued(connection: sqlite3.Connection, store_id: bytes, operations: Sequence[feed_pb2.TreeOperation]) -> None:
@@ -158,12 +153,15 @@ def _drop_queued(connection: sqlite3.Connection, store_id: bytes, operations: Se
         connection.execute("UPDATE meta SET value = value + 1 WHERE key = 'staged'")
 
 
-def _note_moved_folders(connection: sqlite3.Connection, store_id: bytes) -> None:
-    """Let the joined tree be laid out anew when another DataStore stands inside this one."""
-    paths = dict(connection.execute("SELECT feed_id, path FROM datastores").fetchall())
-    own = paths.get(store_id)
-    if own is not None and any(feed != store_id and path_covers(own, path) for feed, path in paths.items()):
-        note_joined(connection)
+def _note_moved_folders(connection: sqlite3.Connection, store_id: bytes, names: set[bytes]) -> None:
+    """Let the joined tree be laid out anew when one of these names may be on the way to a DataStore inside this one,
+    also with its owner's suffix. Not for other names: the owner then searches all its placements."""
+    query = "SELECT a.path, b.path, b.owner FROM datastores a, datastores b WHERE a.feed_id = ?1 AND b.feed_id <> ?1"
+    for outer, path, owner in connection.execute(query, (store_id,)).fetchall() if names else ():
+        if path_covers(outer, path):
+            way, suffix = path[len(outer) :].split(b"/"), b"@" + owner.encode()
+            if any(name in way or name.endswith(suffix) for name in names):
+                note_joined(connection)
 
 
 def note_joined(connection: sqlite3.Connection) -> None:

@@ -96,6 +96,7 @@ class InodeTables:
         self._database = database
         self._store = store
         self.seq = seq
+        self.changed_names: set[bytes] = set()  # given or dropped, in any directory
         self._entry_ns = time_ns
         self._highest = database.value("SELECT max(number) FROM inodes WHERE store = ?", store) or 0
         # what was read or changed; None: it is not there
@@ -251,11 +252,13 @@ class InodeTables:
 
     def add_name(self, parent: int, name: bytes, number: int) -> None:
         self._names[parent][name] = number
+        self.changed_names.add(name)
         self._given_names[number].append((parent, name))
         self._defer("INSERT OR REPLACE INTO links VALUES (?, ?, ?, ?)", parent, name, number)
 
     def drop_name(self, parent: int, name: bytes) -> None:
         self._names[parent][name] = None
+        self.changed_names.add(name)
         self._defer("DELETE FROM links WHERE store = ? AND parent = ? AND name = ?", parent, name)
 
     def set_xattr(self, number: int, name: bytes, value: bytes | None) -> None:
