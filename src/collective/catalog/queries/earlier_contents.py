@@ -9,6 +9,7 @@ The DataStore must be readable here. Chunks whose list is missing here do not co
 
 from __future__ import annotations
 
+import json
 import sys
 from collections import Counter
 from collections.abc import Iterator, Set
@@ -117,18 +118,15 @@ class _ChunkLists:
         """Versions of files that are there, of one of these sizes: version -> size. Stops at one too many."""
         if not sizes:
             return {}
-        with self._reader.database.each(
-            "SELECT version_id, size_bytes FROM inodes WHERE store = ? AND version_id IS NOT NULL AND size_bytes >= ?",
+        rows = self._reader.database.rows(
+            # copies of a file share its version
+            "SELECT DISTINCT version_id, size_bytes FROM inodes WHERE store = ? AND version_id IS NOT NULL"
+            " AND size_bytes IN (SELECT value FROM json_each(?)) LIMIT ?",
             self._store.store_number,
-            min(sizes),
-        ) as rows:
-            found = {}
-            for version, size_bytes in rows:  # copies of a file share its version
-                if size_bytes in sizes:
-                    found[version] = size_bytes
-                if len(found) > COMPARED_AT_MOST:
-                    break
-            return found
+            json.dumps(list(sizes)),
+            COMPARED_AT_MOST + 1,
+        )
+        return dict(rows)
 
     def names(self, version: bytes) -> tuple[bytes, ...]:
         """Hashes of its lists: equal when the chunks are."""
