@@ -3,15 +3,16 @@
 from __future__ import annotations
 
 import errno
+from collections import Counter
 
 import pytest
-from support.catalogs import TestFederation, commit_path, operation_id, put
+from support.catalogs import TestFederation, commit_path, operation_id, put, put_versions, steps
 
 from collective.catalog import Catalog, datastores
 from collective.catalog.commit import inode_numbers
 from collective.catalog.commit.batch import commit_operations
 from collective.catalog.limits import DAY_SECONDS
-from collective.catalog.queries.space_used import FEW_ENTRIES, quota_left
+from collective.catalog.queries.space_used import FEW_ENTRIES, count_used, quota_left
 from collective.catalog.retention.release import ALL_OF_THEM, Rule, release_ended
 from collective.catalog.retention.running_time import note_running
 from collective.catalog.tree.operations import RENAME_EXCHANGE
@@ -349,3 +350,22 @@ def test_what_a_member_added_to_anothers_file_is_free_when_that_content_goes(
     assert bob.write(b"/safe/hers", 100) == 0
     assert (owner.unlink(b"hers") if removes else owner.write(b"/safe/hers", 10)) == 0
     assert bob.make(b"his", 50) == 0
+
+
+def test_a_change_of_anothers_file_is_counted_without_reading_all_files(federation: TestFederation) -> None:
+    alice = limited(federation.catalogs["alice"], member_quotas={"bob.media.collective": 1000})
+    bob, files = Bob(federation, alice), 300
+    put_versions(alice, bob.store, files, [alice.own_domain])
+    put(alice, b"/safe/hers", bytes(10))
+    store, book = alice.reader.store(bob.store), alice.writer.files_by_member
+    assert steps(alice, lambda: count_used(alice.reader, store, [2])) < files
+    for change in (
+        lambda: bob.write(b"/safe/hers", 100),
+        lambda: bob.write(b"/safe/hers", 50),
+        lambda: bob.label(b"/safe/hers", b"note"),
+        lambda: bob.make(b"his", 7),
+        lambda: bob.unlink(b"hers"),
+    ):
+        assert change() == 0
+        assert steps(alice, lambda: book.of(alice.reader, store)) < files
+        assert Counter(book.of(alice.reader, store)) == count_used(alice.reader, store)

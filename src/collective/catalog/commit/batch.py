@@ -360,18 +360,18 @@ class Batch:
         """Append the changes that were taken; returns the position of the last entry."""
         keep_pages(self._writer, self._taken.values())
         position, foreign = None, self._domain != self._store.owner
-        for part in by_size(self._taken.values(), bytes_in_entry, MAX_ENTRY_CHANGE_BYTES, MAX_ENTRY_CHANGES):
-            position = self._writer.append_store(
-                self._store.feed_id,
-                feed_pb2.StorePublic(
-                    layouts=[one.layout for one in part if one.HasField("layout")],
-                    absorbed_operations=[operation_hash(one.operation.id) for one in part] if foreign else (),
-                ),
-                operations=[one.operation for one in part],
-                leases=self._new_leases if position is None else (),
-                applied=self._view.tables if len(part) == len(self._taken) else None,
-            )
-        self._rules.committed()
+        with self._rules.committing():
+            for part in by_size(self._taken.values(), bytes_in_entry, MAX_ENTRY_CHANGE_BYTES, MAX_ENTRY_CHANGES):
+                position = self._writer.append_store(
+                    self._store.feed_id,
+                    feed_pb2.StorePublic(
+                        layouts=[one.layout for one in part if one.HasField("layout")],
+                        absorbed_operations=[operation_hash(one.operation.id) for one in part] if foreign else (),
+                    ),
+                    operations=[one.operation for one in part],
+                    leases=self._new_leases if position is None else (),
+                    applied=self._view.tables if len(part) == len(self._taken) else None,
+                )
         return position
 
 

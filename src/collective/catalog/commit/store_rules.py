@@ -7,11 +7,14 @@ from __future__ import annotations
 
 import errno
 import stat
+from collections import Counter
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from collective.catalog.commit.preconditions import View
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.queries.earlier_contents import member_of
-from collective.catalog.queries.space_used import note_overwritten
+from collective.catalog.queries.space_used import count_used, note_overwritten
 from collective.catalog.state.kept_files import (
     KeptFiles,
     has_housekeeping_name,
@@ -39,7 +42,6 @@ class StoreRules:
         self._used = (
             writer.files_by_member.of(writer.reader, view.store) if limits.quota_bytes or limits.member_quotas else None
         )
-        self._is_exact = True  # whether `_used` still says whose bytes they are: not once another's file was changed
         self._overwritten: dict[int, int] = {}  # files that their creators had written last -> bytes
 
     def apply(self, operation: feed_pb2.TreeOperation, index: int) -> Refusal | None:
@@ -65,12 +67,20 @@ class StoreRules:
             self._append_only.note(operation)
         return None
 
-    def committed(self) -> None:
-        """The changes that were not refused are in the feed. Inside the change that put them there."""
-        store = self._view.store
+    @contextmanager
+    def committing(self) -> Iterator[None]:
+        """Around appending the changes that were not refused, inside that change. Their inodes are counted before and
+        after: `_used` does not say whose the bytes are once another member's file was changed."""
+        if self._used is None:
+            yield
+            return
+        store, reader, book = self._view.store, self._writer.reader, self._writer.files_by_member
+        inodes, used = self._view.tables.changed_inodes(), Counter(book.of(reader, store))
+        used.subtract(count_used(reader, store, inodes))
+        yield
         note_overwritten(self._writer.database, store.feed_id, self._overwritten)
-        if self._used is not None and (self._is_exact or not store.limits.member_quotas):
-            self._writer.files_by_member.note(store.feed_id, self._writer.reader.head(store.feed_id).hash, self._used)
+        used.update(count_used(reader, store, inodes))
+        book.note(store.feed_id, reader.head(store.feed_id).hash, used)
 
     def _growth(self, operation: feed_pb2.TreeOperation) -> tuple[str, int]:
         """(whose bytes they are, by how many they grow): who makes a file larger needs room for that himself."""
@@ -80,12 +90,10 @@ class StoreRules:
             case "set_content":
                 node = self._view.existing(operation.set_content.inode)
                 more = operation.set_content.content.size_bytes - node.size_bytes
-                self._is_exact &= node.creator == self._domain and _is_creators_content(node)
                 return self._domain if more >= 0 else node.creator, more
             case "set_xattr":
                 change = operation.set_xattr
                 before = self._view.tables.xattr(change.inode, change.name)
-                self._is_exact &= self._view.existing(change.inode).creator == self._domain
                 after = 0 if change.removed else len(change.name) + len(change.value)
                 return self._domain, after - (len(change.name) + len(before) if before is not None else 0)
             case "unlink":
@@ -100,7 +108,6 @@ class StoreRules:
         """A name less; content and extended attributes go with the last one."""
         if node.link_count > 1 and not node.is_directory:
             return node.creator, 0
-        self._is_exact &= _is_creators_content(node)
         content_bytes = node.size_bytes if stat.S_ISREG(node.mode) else 0
         return node.creator, -content_bytes - self._view.tables.xattr_bytes(node.number)
 

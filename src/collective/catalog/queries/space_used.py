@@ -6,9 +6,11 @@ earlier ones    up to as much again; what they take beyond is not left for files
 
 from __future__ import annotations
 
+import json
 import shlex
 import stat
-from collections.abc import Mapping
+from collections import Counter
+from collections.abc import Iterable, Mapping
 from typing import Any, NamedTuple
 
 from collective.catalog.database.connection import Database
@@ -48,27 +50,31 @@ class UsageBook:
         head = reader.head(store.feed_id).hash
         known = self._known.get(store.feed_id)
         if known is None or known[0] != head:
-            rows = reader.database.rows(
-                "SELECT creator, total(size_bytes) FROM inodes WHERE store = ? AND (mode & ?) = ? GROUP BY creator",
-                store.store_number,
-                stat.S_IFMT(0xFFFF),
-                stat.S_IFREG,
-            ) + reader.database.rows(
-                "SELECT i.creator, total(length(x.name) + length(x.value)) FROM xattrs x"
-                " JOIN inodes i ON i.store = x.store AND i.number = x.inode WHERE x.store = ? GROUP BY i.creator",
-                store.store_number,
-            )
-            if store.limits.member_quotas:
-                rows += _grown_by_others(reader, store)
-            used: dict[str, int] = {}
-            for member, total in rows:
-                used[member] = used.get(member, 0) + int(total)
-            known = self._known[store.feed_id] = (head, used)
+            known = self._known[store.feed_id] = (head, count_used(reader, store))
         return dict(known[1])
 
     def note(self, store_id: bytes, head: bytes, used: dict[str, int]) -> None:
         """What is used at that head of the feed."""
         self._known[store_id] = (head, used)
+
+
+def count_used(reader: Reader, store: DataStore, inodes: Iterable[int] | None = None) -> Counter[str]:
+    """What `UsageBook` keeps, of all inodes or of these."""
+    which = "" if inodes is None else " AND i.number IN (SELECT value FROM json_each(?))"
+    values = (store.store_number,) if inodes is None else (store.store_number, json.dumps(list(inodes)))
+    files = f"FROM inodes i WHERE i.store = ?{which} AND (i.mode & {stat.S_IFMT(0xFFFF)}) = {stat.S_IFREG}"
+    rows = reader.database.rows(f"SELECT creator, total(size_bytes) {files} GROUP BY creator", *values)
+    rows += reader.database.rows(
+        "SELECT i.creator, total(length(x.name) + length(x.value)) FROM xattrs x"
+        f" JOIN inodes i ON i.store = x.store AND i.number = x.inode WHERE x.store = ?{which} GROUP BY i.creator",
+        *values,
+    )
+    if store.limits.member_quotas:
+        rows += _grown_by_others(reader, store, files, *values)
+    used = Counter[str]()
+    for member, total in rows:
+        used[member] += int(total)
+    return used
 
 
 def note_overwritten(database: Database, store_id: bytes, sizes: Mapping[int, int]) -> None:
@@ -81,21 +87,18 @@ def note_overwritten(database: Database, store_id: bytes, sizes: Mapping[int, in
         )
 
 
-def _grown_by_others(reader: Reader, store: DataStore) -> list[tuple[Any, ...]]:
+def _grown_by_others(reader: Reader, store: DataStore, files: str, *values: object) -> list[tuple[Any, ...]]:
     """(member, bytes more or less) for files that are larger than what their creators last wrote, as far as that is
-    known: the rest is of who wrote them since."""
+    known: the rest is of who wrote them since. `files`: the clauses that select them, with these `values`."""
     found: list[tuple[Any, ...]] = []
     for creator, actor, size, before in reader.database.rows(
         "SELECT i.creator, i.content_actor, i.size_bytes, coalesce((SELECT h.size_bytes FROM history h"
         " WHERE h.store = i.store AND h.inode = i.number AND h.actor LIKE '%@' || i.creator"
         " ORDER BY h.change DESC LIMIT 1), (SELECT o.size_bytes FROM overwritten_sizes o"
         " WHERE o.feed_id = ? AND o.inode = i.number))"
-        " FROM inodes i WHERE i.store = ? AND (i.mode & ?) = ? AND i.content_actor LIKE '%@%'"
-        " AND i.content_actor NOT LIKE '%@' || i.creator",
+        f" {files} AND i.content_actor LIKE '%@%' AND i.content_actor NOT LIKE '%@' || i.creator",
         store.feed_id,
-        store.store_number,
-        stat.S_IFMT(0xFFFF),
-        stat.S_IFREG,
+        *values,
     ):
         more = float(max(0, size - before)) if before is not None else 0.0
         found += [(creator, -more), (member_of(actor), more)]

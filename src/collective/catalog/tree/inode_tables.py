@@ -125,6 +125,10 @@ class InodeTables:
             for statement, rows in ((_INSERT, self._created), (_UPDATE, self._changed)):
                 connection.executemany(statement, [(self._store, *_values(row)) for row in rows.values()])
 
+    def changed_inodes(self) -> set[int]:
+        """Those that the operations made, changed or removed."""
+        return {*self._created, *self._changed, *self._gone, *self._xattrs}
+
     def _defer(self, statement: str, *values: object) -> None:
         """Have `write` run a statement, whose first value is the tree's number."""
         self._statements.append((statement, (self._store, *values)))
