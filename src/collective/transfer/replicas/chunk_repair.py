@@ -15,7 +15,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Set
+from collections.abc import Collection, Iterable, Iterator, Set
 from dataclasses import dataclass, field
 from weakref import WeakValueDictionary
 
@@ -29,20 +29,15 @@ from collective.core.address import FederatedAddress
 from collective.core.backoff import Backoff
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, Refused
+from collective.core.layout import is_chunk_list
 from collective.transfer.content.fetch_window import fetch_each
 from collective.transfer.nodes.absent_nodes import absent_nodes
 from collective.transfer.nodes.chunk_guard import ChunkGuard
-from collective.transfer.nodes.chunk_lists import (
-    Chunks,
-    chunks_of_pages,
-    distinct,
-    lacks_pages,
-    list_chunks,
-    unlisted_chunks,
-)
+from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages, distinct, lacks_pages, list_chunks
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.replicas.forwarding import Elsewhere
+from collective.wire import feed_pb2
 
 COMPARED_AT_ONCE = 256
 COMPARE_SECONDS = 86_400.0
@@ -275,15 +270,28 @@ class ChunkRepair:
         await self._lose(lost)
         current.lacked_lists |= bool(without_list)
         whole = set(versions) - without_list - set(lost)
-        current.checked.update(version[0] for version in whole if reader.own_domain in reader.placed_members(*version))
+        current.checked.update(version[0] for version, _, is_placed in self._layouts(whole) if is_placed)
         current.after = versions[-1] if versions else (b"", b"")
         if not versions:
             current.due_at, current.listing, current.is_complete = now + COMPARE_SECONDS, None, True
 
     def _compare(self, versions: list[Version], listing: ChunkIndex) -> tuple[dict[Version, Chunks], set[Version]]:
         """(version -> its chunks that are not in the listing; versions whose chunks are not all known here)."""
-        absent = {version: unlisted_chunks(self.catalog.reader, version, listing) for version in versions}
-        return absent, {version for version in versions if lacks_pages(self.catalog.reader, version)}
+        names = {version: layout.pages for version, layout, _ in self._layouts(versions)}
+        pages = self.catalog.reader.pages([name for some in names.values() for name in some])
+        absent = {}
+        for version, some in names.items():
+            chunks = chunks_of_pages(page for name in some if (page := pages.get(name)) and is_chunk_list(page))
+            absent[version] = [(id_, size) for id_, size in chunks if listing.size_of(id_) != size]
+        return absent, {version for version, some in names.items() if any(name not in pages for name in some)}
+
+    def _layouts(self, versions: Collection[Version]) -> Iterator[tuple[Version, feed_pb2.Layout, bool]]:
+        """Each with whether it is placed here; one query for each DataStore."""
+        reader = self.catalog.reader
+        for store_id in sorted({store_id for store_id, _ in versions}):
+            ids = [id_ for store, id_ in versions if store == store_id]
+            for id_, (layout, is_placed) in reader.committed_layouts(store_id, ids, reader.own_domain).items():
+                yield (store_id, id_), layout, is_placed
 
     def _lost_one_has_no_list(self) -> bool:
         return any(lacks_pages(self.catalog.reader, version) for version in holdings.versions_lost(self.catalog.writer))
