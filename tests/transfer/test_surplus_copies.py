@@ -96,6 +96,12 @@ class World:
         return {tuple(self.alice.reader.placed_members(self.store, version)) for version in self.versions}
 
 
+@pytest.fixture(autouse=True)
+def instant_disks(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Their delay is meant for virtual time."""
+    monkeypatch.setattr("simulation.disks.CALL_SECONDS", 0)
+
+
 @pytest.fixture
 def world(tmp_path: Path) -> Iterator[World]:
     made = World(tmp_path)
