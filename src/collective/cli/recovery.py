@@ -116,7 +116,7 @@ def allow(member: str) -> None:
     request = admission_pb2.AllowRecoveryRequest(member=member)
     reply = call(current_folder(), request, admission_pb2.CreateInviteReply, need_running=True)
     say(f"Code for {member}: {reply.code}")
-    say("Good for one hour, and once. Give it only to somebody whose voice or face you know.")
+    say("Good for one hour, and once. Give it only to a person whose voice or face you know.")
     say("On the new machine, which asks for the recovery words:")
     print_code(reply, "collective recover --code", "recover", expires_milliseconds=reply.expires_milliseconds)
 

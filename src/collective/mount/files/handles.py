@@ -40,7 +40,7 @@ class OpenInode:
     dropped_reads: int = 0
     cached_end: int = 0
     keeps: bool = False
-    pages_key: Hashable = None  # the kernel has no pages from before this content; None: unknown
+    pages_key: Hashable = None  # the oldest content of which the kernel may have pages; None: unknown
 
 
 @dataclass(eq=False, slots=True)

@@ -310,7 +310,7 @@ class CommitService:
         """Commit all of it in one transaction, or nothing. Raises what the catalogue raises."""
 
         def commit() -> tuple[list[submit_pb2.OperationOutcome], feed_pb2.Position | None]:
-            with self.catalog.writer.heads_kept_later():  # by gossip, so that the caller does not wait for it
+            with self.catalog.writer.heads_kept_later():  # gossip syncs the head, so the caller does not wait for that
                 return commit_operations(
                     self.catalog.writer,
                     store_id,
