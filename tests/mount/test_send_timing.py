@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import time
 
 import pytest
@@ -51,6 +52,22 @@ def test_a_disk_image_in_use_is_sent_rarely() -> None:
         if machine.timing.is_over(machine.file, now + 9):
             machine.send(now + 9)
     assert 0 < machine.stored_bytes < 2 * 1000 * MIB
+
+
+@pytest.mark.parametrize("piece_bytes", [MIB // 4, MIB])
+def test_a_download_in_no_order_is_stored_few_times_and_shown_when_it_ends(piece_bytes: int) -> None:
+    """One piece arrives each second."""
+    size_bytes, count = 40 * CHUNK, 40 * CHUNK // piece_bytes
+    client = Program(size_bytes)
+    client.table.writers[client.file.ino] = 1
+    for now, piece in enumerate(random.Random(1).sample(range(count), count)):
+        if client.file.records and client.timing.is_over(client.file, now):
+            client.send(now)
+        client.write(now, piece * piece_bytes, piece_bytes)
+    client.table.writers.clear()
+    assert client.timing.is_over(client.file, count + 5)
+    client.send(count + 5)
+    assert client.stored_bytes < 3.5 * size_bytes
 
 
 def test_changes_of_a_closed_file_go_at_once_unless_they_never_end() -> None:

@@ -10,6 +10,9 @@ waits there:
 
 What was wasted is forgiven at WASTE_BYTES_PER_SECOND, which bounds how fast one file can fill the nodes. So others see
 what changes now and then at once, and what changes all the time rarely.
+
+A download that fills a file in no order (a torrent) is wasteful until its end, and must not wait then. So new bytes
+earn *credit*, which pays for a content once programs have left the file.
 """
 
 from __future__ import annotations
@@ -17,6 +20,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
+from collective.core.layout import MAX_CHUNK_SIZE_BYTES
 from collective.core.sizes import KIB, MIB
 from collective.mount.writeback.dirty_files import DirtyFile
 
@@ -24,6 +28,9 @@ IDLE_SECONDS = 0.5  # after so long no program is in the middle of a change of a
 LEFT_SECONDS = 5.0  # … nor will go on with a database whose journal it closed
 STEP_SECONDS = 1.0  # between two contents of a file that stays open: each is an entry that every home keeps
 WORTH = 8  # what is new is at least this part of what is stored
+WORTH_IN_PLACE = 2  # … of an open file of several chunks that is overwritten: readers follow only what is appended
+CREDIT_PER_BYTE = 2
+LEFT_OPEN_SECONDS = 300.0  # longer than a download stalls
 WASTE_BYTES_PER_SECOND = 16 * KIB
 BURST_BYTES = 64 * MIB
 LEAST_BYTES = 64 * KIB  # what a content costs, however small: an entry that every home keeps
@@ -38,16 +45,18 @@ class SendTiming:
     def __init__(self, may_rest: Callable[[bytes], bool]) -> None:
         self._may_rest = may_rest
         self._forgiven: dict[int, float] = {}  # ino -> when all that it wasted is forgiven
+        self._credit_bytes: dict[int, int] = {}  # of the same files
         self._began: dict[int, float] = {}  # ino -> when its last content did, if that was lately
 
     def is_due(self, file: DirtyFile, now: float) -> bool:
         """Whether what the file has now may go."""
         if file.ino not in self._forgiven:
             return True  # it wasted nothing lately
-        waste = _waste(file.chunks.changed_bytes, file.extents.size_bytes)
-        if not waste or not 0 < len(file.records) < MOST_RECORDS or not self._may_rest(file.store_id):
+        waste = _waste(file, now, file.chunks.changed_bytes, file.extents.size_bytes)
+        is_paid = waste <= (self._credit_bytes[file.ino] if _is_left(file, now) else 0)
+        if is_paid or not 0 < len(file.records) < MOST_RECORDS or not self._may_rest(file.store_id):
             return True  # without records the library has it all, and learns that it is the last
-        return now >= min(self._forgiven.get(file.ino, 0.0) - BURST_SECONDS, file.unsent_since + LONGEST_SECONDS)
+        return now >= min(self._forgiven[file.ino] - BURST_SECONDS, file.unsent_since + LONGEST_SECONDS)
 
     def is_due_while_open(self, file: DirtyFile, now: float) -> bool:
         """As `is_due`, of a file whose writer will go on."""
@@ -64,18 +73,28 @@ class SendTiming:
         """A content of the file was frozen."""
         assert file.frozen is not None, "it was frozen"
         self._began[file.ino] = now
-        waste = _waste(file.chunks.sending_bytes, file.frozen.extents.size_bytes)
+        new_bytes = file.frozen.extents.size_bytes
+        waste = _waste(file, now, file.chunks.sending_bytes, new_bytes)
         if waste and self._may_rest(file.store_id):
             self._forgiven[file.ino] = max(now, self._forgiven.get(file.ino, now)) + waste / WASTE_BYTES_PER_SECOND
+        if file.ino in self._forgiven:
+            earned = -waste if _is_left(file, now) else CREDIT_PER_BYTE * new_bytes
+            self._credit_bytes[file.ino] = max(0, self._credit_bytes.get(file.ino, 0) + earned)
 
     def tidy(self, now: float) -> None:
         """Forget what is over."""
         for ino in [ino for ino, until in self._forgiven.items() if until <= now]:
-            del self._forgiven[ino]
+            del self._forgiven[ino], self._credit_bytes[ino]
         for ino in [ino for ino, began in self._began.items() if began + STEP_SECONDS <= now]:
             del self._began[ino]
 
 
-def _waste(stored_bytes: int, new_bytes: int) -> int:
-    """What a content stores beyond what it is worth."""
-    return max(0, max(stored_bytes, LEAST_BYTES) - WORTH * new_bytes)
+def _is_left(file: DirtyFile, now: float) -> bool:
+    return now >= file.touched + (LEFT_OPEN_SECONDS if file.writers else LEFT_SECONDS)
+
+
+def _waste(file: DirtyFile, now: float, stored_bytes: int, new_bytes: int) -> int:
+    """What a content of the file stores beyond what it is worth."""
+    goes_on = file.writers and not _is_left(file, now)
+    is_in_place = goes_on and file.size_bytes > MAX_CHUNK_SIZE_BYTES and not file.only_grew
+    return max(0, max(stored_bytes, LEAST_BYTES) - (WORTH_IN_PLACE if is_in_place else WORTH) * new_bytes)
