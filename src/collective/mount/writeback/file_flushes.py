@@ -2,8 +2,9 @@
 
     asked for (a place in the queue) -> frozen -> uploaded, or inline -> flush or fill record -> sent -> settled
 
-One flush of a file is under way at a time; one that is asked for meanwhile waits for it, in its place in the queue, and
-takes the content as it was when it was asked for last. Where its content is not wanted any more, it is cancelled.
+One flush of a file is under way at a time. One that is asked for meanwhile is merged into it if possible (`_amend`),
+else waits for it, in its place in the queue, and takes the content as it was when it was asked for last. Where its
+content is not wanted any more, it is cancelled.
 Inline contents go in the create that is still queued where there is one. What cannot be uploaded stays in the journal
 and is retried until it can. A change to a damaged file may never be uploaded, so it keeps no place in the queue between
 attempts: a rename of the file would wait behind it, and with that the folder's lease.
@@ -24,9 +25,10 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Conflict, Full, Unreachable
 from collective.core.layout import INLINE_LIMIT_BYTES
 from collective.core.observe import Observer
+from collective.core.tasks import is_set_within
 from collective.mount.journal.journal import Journal
 from collective.mount.journal.records import FillRecord, FlushRecord
-from collective.mount.writeback.dirty_files import DirtyFile, DirtyTable, Frozen, base_size
+from collective.mount.writeback.dirty_files import DirtyFile, DirtyTable, base_size
 from collective.mount.writeback.flush import Flush, fill_create
 from collective.mount.writeback.retry_queues import RetryQueues, cause_of
 from collective.mount.writeback.send_queue import Queued, StoreQueue
@@ -34,6 +36,8 @@ from collective.mount.writeback.send_timing import SendTiming
 from collective.mount.writeback.uploads import DamagedBase, Uploads, read_journal
 from collective.wire import submit_pb2
 
+AMEND_SECONDS = 0.5  # for so long the upload of a new file restarts when a program changes it, to add tags say
+CLOSE_SECONDS = 0.1  # after the upload: the fsync may still wait for a rotating disk
 FIRST_PAUSE_SECONDS = 0.1
 LAST_PAUSE_SECONDS = 5.0
 SCANNED_PER_SECOND = 10_000  # uploads, by `is_stalled`: each waiting recall asks after each failed upload
@@ -112,6 +116,8 @@ class Contents:
             return  # one at a time is what the writer can be slowed down to
         if ahead.turn is not None:
             ahead.turn.set()  # a program may wait for the result
+        if last and self._amend(ahead):
+            return
         has_changed = not file.is_marked
         file.mark()
         if (asked := ahead.following) is None:
@@ -122,6 +128,31 @@ class Contents:
             asked.move_behind(self._journal.last_seq)
             if file.ino in self.waiting:
                 asked.let_pass()
+
+    def ask_synced(self, file: DirtyFile) -> None:
+        """As `ask`, at an fsync. A file that was written whole is probably closed next, which its flush waits for."""
+        is_first = file.ino not in self._under_way
+        self.ask(file)
+        if is_first and file.writers and not file.base_limit and (flush := self._under_way.get(file.ino)):
+            flush.turn = asyncio.Event()
+
+    def _amend(self, flush: Flush) -> bool:
+        """The file is closed: have the flush under way send it complete, as it is now; whether that was possible. A
+        second flush would hold the whole queue until the first is answered, which takes one batch for each file."""
+        file, item = flush.file, flush.item
+        if flush.frozen is None or not flush.is_amendable:
+            return False
+        if file.is_marked:
+            flush.last = True
+            flush.frozen = file.frozen = flush.frozen._replace(provisional=False)
+            return True
+        is_new = not base_size(file.base) and asyncio.get_running_loop().time() < item.added_at + AMEND_SECONDS
+        if not is_new or item.ticket != flush.queue.schedule.last_holding:
+            return False
+        flush.cancel_upload()
+        flush.last = True
+        self._begin(flush)
+        return True
 
     def _queue_up(self, file: DirtyFile, place: int | None, *, growing: bool, last: bool) -> Flush:
         place = self._journal.last_seq if place is None else place
@@ -188,11 +219,8 @@ class Contents:
             if flush.is_awaited or flush.item.refusal is not None:
                 del self._under_way[file.ino]
             if flush.is_awaited:
-                if flush.task is not None:
-                    flush.task.cancel()
-                    flush.task = None  # its traceback refers back to the flush
+                flush.cancel_upload()
                 flush.drop()
-                file.thaw()
             elif flush.frozen is not None and flush.is_in_create:
                 return [seq for seq in file.records if seq > flush.frozen.upto]
         return [*file.records, file.base_seq]
@@ -293,7 +321,10 @@ class Contents:
         while flush.item.staged is None:
             earlier, cause = cause, None
             try:
-                self._ready(flush, frozen, await self._uploads.operation_for(frozen, is_stored=flush.is_stored))
+                staged = await self._uploads.operation_for(frozen, is_stored=flush.is_stored)
+                if flush.turn is not None and not pause:
+                    await is_set_within(flush.turn, CLOSE_SECONDS)
+                self._ready(flush, staged)
             except CollectiveError as error:
                 cause = cause_of(frozen.store_id, error, frozen.size_bytes)
                 if frozen.ino not in self.waiting and cause not in self._retries:  # not for each attempt or file
@@ -333,8 +364,11 @@ class Contents:
             self.problems[ino] = error
         flush.queue.wake()
 
-    def _ready(self, flush: Flush, frozen: Frozen, staged: submit_pb2.StagedOperation) -> None:
+    def _ready(self, flush: Flush, staged: submit_pb2.StagedOperation) -> None:
         """The operation is complete: journal it, then give it to the queue. Raises: Full, Unreachable (disk)."""
+        frozen = flush.frozen
+        assert frozen is not None
+        staged.operation.set_content.provisional = frozen.provisional
         seq = self._journal.hold_flush(
             FlushRecord(
                 0,

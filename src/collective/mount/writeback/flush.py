@@ -34,7 +34,7 @@ class Flush:
     is_stored: bool = False  # the library has the content as a provisional one, which only becomes final
     following: Flush | None = None  # the file's next content, which waits until this one is answered
     task: asyncio.Task[None] | None = None
-    turn: asyncio.Event | None = None  # set when its failed upload may be retried
+    turn: asyncio.Event | None = None  # ends its wait: for a retry, or for the close that follows an fsync
     dropped: bool = False
     is_late: bool = False  # a recall has waited for its upload in vain: the next ones do not
     replaced_by: Flush | None = None
@@ -52,6 +52,12 @@ class Flush:
         return self.frozen is None or not (self.frozen.provisional or self.growing)
 
     @property
+    def is_amendable(self) -> bool:
+        """Whether it is still being uploaded, nothing has overtaken it, and no later operation concerns its file."""
+        schedule, ticket = self.queue.schedule, self.item.ticket
+        return schedule.holds(ticket) and schedule.concerning(Keys((self.file.ino & NUMBER_MASK,))) == [ticket]
+
+    @property
     def is_in_create(self) -> bool:
         """Whether the file's create takes it along."""
         return self.item.staged is not None and self.item.staged.operation.HasField("create")
@@ -61,6 +67,12 @@ class Flush:
         """Once it is uploaded."""
         assert self.item.staged is not None
         return content_of(self.item.staged.operation)
+
+    def cancel_upload(self) -> None:
+        if self.task is not None:
+            self.task.cancel()
+            self.task = None  # its traceback refers back to the flush
+        self.file.thaw()
 
     def move_behind(self, place: int) -> None:
         """The content that is frozen next comes after everything queued so far; `place` is the seq of the newest

@@ -127,6 +127,11 @@ class Schedule:
     def takeable_count(self) -> int:
         return len(self._takeable)
 
+    @property
+    def first_takeable(self) -> int:
+        """Its ticket; there must be one."""
+        return self._takeable[0]
+
     def add(self, keys: Keys, *, ready: bool = True, holds: bool = False) -> int:
         """The ticket of an operation that comes after all that were added before. `holds`: until it is ready, or is
         passed, nothing is taken that is added after it."""
@@ -174,6 +179,9 @@ class Schedule:
             self._release(ticket)
         else:
             heapq.heappush(self._postponed, (other, ticket))
+
+    def holds(self, ticket: int) -> bool:
+        return ticket in self._holding
 
     def let_pass(self, ticket: int) -> None:
         """It no longer holds what was added after it, but for what shares a key with it. May be repeated."""

@@ -292,7 +292,7 @@ class WriteBack:
         if file is None or file.for_recovery or not file.records:
             return
         if self._timing.is_due_while_open(file, self._clock.monotonic()):
-            self._contents.ask(file)
+            self._contents.ask_synced(file)
 
     def closing(self, ino: int) -> None:
         """A program closed the file; whether it was the last is still to be seen. Until the file is `released`, its

@@ -43,6 +43,7 @@ BATCH_BYTES = 4 << 20  # a data connection's message holds 8 MiB, and the last o
 QUIET_SECONDS = 0.02
 LONGEST_SECONDS = 1.0
 STREAM_SECONDS, BURST_BATCHES = 0.75, 16  # a change still shows elsewhere within a second
+LAG_SECONDS = 2.0  # a queue that is further behind is not paced: files that are saved twice take a batch each
 ROOM_CHECK_SECONDS = 0.1
 LARGE_BYTES = 32 << 20  # the next part of such a file is uploaded only after the answer to this one
 HOLD_SECONDS = 30.0  # 3 GB at 100 MB/s; others see names late by as much while large files are copied
@@ -66,6 +67,7 @@ class Queued:
     mtime_ns: int | None = None
     takes_content: bool = False  # a create that has none, and that no batch has: the file's content may go with it
     ticket: int = 0
+    added_at: float = 0.0  # by the event loop's clock
     refusal: CollectiveError | None = None  # once it is answered: why no home takes it
     is_surprise: bool = False  # it was taken, and did not end as it was asked
 
@@ -123,9 +125,10 @@ class StoreQueue:
     def add(self, item: Queued, keys: Keys, *, ready: bool = True, holds: bool = False) -> None:
         """After everything added before. `ready`: it may be sent as it is. `holds`: see above."""
         item.ticket = self.schedule.add(keys, ready=ready, holds=holds)
+        item.added_at = asyncio.get_running_loop().time()
         self._items[item.ticket] = item
         if holds:
-            self._holding.append((item.ticket, asyncio.get_running_loop().time()))
+            self._holding.append((item.ticket, item.added_at))
         self._look()
 
     def add_operation(
@@ -243,7 +246,8 @@ class StoreQueue:
         while not self._hurry.is_set() and self.schedule.last != seen and (left := latest - loop.time()) > 0:
             seen = self.schedule.last
             await is_set_within(self._hurry, min(max(QUIET_SECONDS, self._took_seconds), left))
-        while self._may_wait() and (left := self._batches.wait_seconds(loop.time())):
+        lags_from = self._items[self.schedule.first_takeable].added_at + LAG_SECONDS
+        while loop.time() < lags_from and self._may_wait() and (left := self._batches.wait_seconds(loop.time())):
             await is_set_within(self._hurry, min(max(left, QUIET_SECONDS), ROOM_CHECK_SECONDS))
         self._batches.take(loop.time())
 

@@ -187,6 +187,5 @@ class Uploads:
         change.inode = frozen.ino & NUMBER_MASK
         change.content.CopyFrom(content)
         change.mtime_nanoseconds = frozen.mtime_ns
-        change.provisional = frozen.provisional
         expect_content(operation, change.inode, frozen.base.to_content())
         return submit_pb2.StagedOperation(operation=operation)

@@ -1,0 +1,81 @@
+"""A file that is synced and closed, or changed right after it was made, takes one flush: many share a batch."""
+
+from __future__ import annotations
+
+import pytest
+from replay_world import Mount, World, changes, held_uploads, mounted, replayed, until
+
+from collective.mount.writeback import file_flushes, send_queue
+
+DATA = b"x" * 10_000
+
+
+@pytest.fixture(autouse=True)
+def _slow_machine(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(file_flushes, "AMEND_SECONDS", 60.0)
+    monkeypatch.setattr(file_flushes, "CLOSE_SECONDS", 60.0)
+
+
+def sent_contents(mount: Mount) -> list[tuple[int, bool]]:
+    """Inode, and whether provisional."""
+    sent = [one.operation.set_content for batch in mount.committer.batches for one in batch]
+    return [(one.inode, one.provisional) for one in sent if one.inode]
+
+
+async def add_tag(mount: Mount, number: int) -> None:
+    mount.opened(number)
+    await mount.write(number, 0, b"tag")
+    mount.closed(number)
+
+
+async def test_a_file_that_is_synced_and_closed_is_sent_once_and_complete(world: World) -> None:
+    async with mounted(world) as mount:
+        number = mount.create(b"file")
+        mount.opened(number)
+        await mount.write(number, 0, DATA)
+        mount.replay.synced(world.ino(number))
+        await until(lambda: world.contents)
+        mount.closed(number)
+        await mount.replay.wait()
+        assert sent_contents(mount) == [(number, False)]
+        assert world.read(b"file") == DATA
+
+
+@pytest.mark.parametrize("is_killed", [False, True])
+async def test_a_new_file_that_is_tagged_at_once_is_sent_once(world: World, is_killed: bool) -> None:
+    gate, hook = held_uploads()
+    async with mounted(world, world.committer(hook)) as mount:
+        number = await mount.put(b"song", DATA)
+        await until(lambda: changes(mount.committer))
+        await add_tag(mount, number)
+        left = world.killed()
+        if not is_killed:
+            gate.set()
+            await mount.replay.wait()
+            assert sent_contents(mount) == [(number, False)]
+    if is_killed:
+        await replayed(world, left)
+    assert world.read(b"song") == b"tag" + DATA[3:]
+
+
+async def test_a_second_change_does_not_overtake_a_file_that_was_closed_before_it(world: World) -> None:
+    gate, hook = held_uploads()
+    async with mounted(world, world.committer(hook)) as mount:
+        index, data = await mount.put(b"index", DATA), await mount.put(b"data", DATA)
+        await add_tag(mount, index)
+        gate.set()
+        await mount.replay.wait()
+        assert [number for number, _ in sent_contents(mount)] == [index, data, index]
+
+
+async def test_a_queue_that_lags_is_not_paced(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Each of these files takes a batch of its own."""
+    for name, value in {"STREAM_SECONDS": 60.0, "BURST_BATCHES": 1, "LAG_SECONDS": 0.1}.items():
+        monkeypatch.setattr(send_queue, name, value)
+    async with mounted(world) as mount:
+        for name in (b"a", b"b", b"c"):
+            number = await mount.put(name, DATA)
+            mount.set_mtime(number, 1)
+            await add_tag(mount, number)
+        await until(lambda: not len(mount.dirty))
+        assert world.read(b"c").startswith(b"tag")
