@@ -484,3 +484,17 @@ async def test_a_connection_whose_question_for_changes_failed_is_closed(monkeypa
     side.reader.counters.return_value = Mock(changes=2)
     assert await anext(process._changes(side, lambda: None)) == 2
     assert [connection.close.await_count for connection in dialled] == [1]
+
+
+async def test_each_lease_beyond_the_limit_recalls_the_oldest(
+    coordinator: Coordinator, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Whether the mount asked for it or made the directory."""
+    monkeypatch.setattr(leases, "LEASES_PER_SESSION", 2)
+    await coordinator.start()
+    mount, recalled, _ = await coordinator.mount()
+    for inode in (1, 2, 3):
+        await leased(mount, inode)
+    await until(lambda: recalled == [1])
+    coordinator.service.created(1, [((STORE, 3), (STORE, 4))])
+    await until(lambda: recalled == [1, 2])

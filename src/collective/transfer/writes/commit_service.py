@@ -184,8 +184,7 @@ class CommitService:
             directories |= ordering_directories(store_id, operations)
         async with self.leases.changing(session, directories, compare_and_set=compare_and_set):
             if session is not None:
-                for parent, directory in made_directories(store_id, operations):
-                    self.leases.created(session, parent, directory)
+                self.leases.created(session, made_directories(store_id, operations))
             yield
 
     async def receive(self, member: str, request: submit_pb2.SubmitRequest) -> submit_pb2.SubmitReply:

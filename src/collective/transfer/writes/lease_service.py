@@ -97,6 +97,7 @@ class LeaseService:
             answer = self.table.ask(session, directory, now)
             if answer.granted:
                 self._note_out()
+                self._recall_oldest(session)
                 return lane_pb2.LeaseDirectoryReply(granted=True, term_milliseconds=int(TERM_SECONDS * 1000))
             if answer.lapsed:
                 raise _lapsed()
@@ -117,8 +118,7 @@ class LeaseService:
         session, now = self.session_of(caller), self._clock.monotonic()
         for directory in request.directories:
             self.table.claim(session, (directory.store_id, directory.inode), now)
-        for oldest in self.table.over_limit(session):
-            self._start_recall(session, oldest)
+        self._recall_oldest(session)
         if request.journal:
             self.orphaned_journals.claim(session, request.journal)
             self.look()
@@ -214,11 +214,11 @@ class LeaseService:
         """Whether no mount has made names in the directory from memory, or is about to."""
         return not self.orphaned_journals.open and self.table.is_left_alone(directory, self._clock.monotonic())
 
-    def created(self, session: int, parent: Directory, directory: Directory) -> None:
-        """A directory made under a lease belongs to the same session, before others can see it."""
-        if self.table.created(session, parent, directory, self._clock.monotonic()):
-            for oldest in self.table.over_limit(session):
-                self._start_recall(session, oldest)
+    def created(self, session: int, made: Iterable[tuple[Directory, Directory]]) -> None:
+        """Each (parent, directory) made under a lease belongs to the same session, before others can see it."""
+        for parent, directory in made:
+            self.table.created(session, parent, directory, self._clock.monotonic())
+        self._recall_oldest(session)
 
     async def _until_recovered(self) -> None:
         """Return when every journal belongs to a process. Raises: Unreachable."""
@@ -253,6 +253,11 @@ class LeaseService:
             await self._wait_moved(deadline - now)
 
     # ------------------------------------------------------------ recalls
+
+    def _recall_oldest(self, session: int) -> None:
+        """Follows every grant: leases that pile up would be recalled all at once, which stalls both processes."""
+        for oldest in self.table.over_limit(session):
+            self._start_recall(session, oldest)
 
     def _start_recall(self, session: int, directory: Directory) -> asyncio.Task[None]:
         """Start a recall, unless one is under way: callers share it."""
