@@ -369,3 +369,14 @@ def test_a_change_of_anothers_file_is_counted_without_reading_all_files(federati
         assert change() == 0
         assert steps(alice, lambda: book.of(alice.reader, store)) < files
         assert Counter(book.of(alice.reader, store)) == count_used(alice.reader, store)
+
+
+def test_a_quota_that_is_set_later_counts_what_the_member_added_to_anothers_file(federation: TestFederation) -> None:
+    alice = limited(federation.catalogs["alice"], quota_bytes=10_000)
+    bob = Bob(federation, alice)
+    put(alice, b"/safe/hers", bytes(10))
+    assert bob.write(b"/safe/hers", 100) == 0
+    limited(alice, member_quotas={bob.domain: 100})
+    assert bob.make(b"his", 50) == errno.EDQUOT
+    assert bob.unlink(b"hers") == 0
+    assert bob.make(b"his", 101) == errno.EDQUOT

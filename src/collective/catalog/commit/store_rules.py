@@ -80,7 +80,7 @@ class StoreRules:
         yield
         note_overwritten(self._writer.database, store.feed_id, self._overwritten)
         used.update(count_used(reader, store, inodes))
-        book.note(store.feed_id, reader.head(store.feed_id).hash, used)
+        book.note(reader, store, used)
 
     def _growth(self, operation: feed_pb2.TreeOperation) -> tuple[str, int]:
         """(whose bytes they are, by how many they grow): who makes a file larger needs room for that himself."""

@@ -40,22 +40,28 @@ class QuotaLeft(NamedTuple):
 
 class UsageBook:
     """Plain bytes of existing files and their extended attributes, by their creators; what another member made a file
-    larger by, as that member's. Counted again when a feed moved without a note."""
+    larger by, as that member's. Counted again when `_counted_state` changed without a note."""
 
     def __init__(self) -> None:
-        self._known: dict[bytes, tuple[bytes, dict[str, int]]] = {}  # by DataStore: head's hash, bytes by member
+        self._known: dict[bytes, tuple[object, dict[str, int]]] = {}  # by DataStore: its state, bytes by member
 
     def of(self, reader: Reader, store: DataStore) -> dict[str, int]:
         """A copy."""
-        head = reader.head(store.feed_id).hash
+        state = _counted_state(reader, store)
         known = self._known.get(store.feed_id)
-        if known is None or known[0] != head:
-            known = self._known[store.feed_id] = (head, count_used(reader, store))
+        if known is None or known[0] != state:
+            known = self._known[store.feed_id] = (state, count_used(reader, store))
         return dict(known[1])
 
-    def note(self, store_id: bytes, head: bytes, used: dict[str, int]) -> None:
-        """What is used at that head of the feed."""
-        self._known[store_id] = (head, used)
+    def note(self, reader: Reader, store: DataStore, used: dict[str, int]) -> None:
+        """What is used at this moment."""
+        self._known[store.feed_id] = (_counted_state(reader, store), used)
+
+
+def _counted_state(reader: Reader, store: DataStore) -> object:
+    """All that `count_used` depends on: a key that arrives and a quota that is set do not move the feed's head."""
+    feed = reader.feed(store.feed_id)
+    return feed and (feed.head.hash, feed.opened_seq, store.store_number, bool(store.limits.member_quotas))
 
 
 def count_used(reader: Reader, store: DataStore, inodes: Iterable[int] | None = None) -> Counter[str]:
