@@ -8,12 +8,15 @@ import stat
 import time
 from collections.abc import AsyncIterator
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from home_in_memory import Mount, coordinator_of, make_home, mount_in_memory
 
 from collective.catalog import DataStore, Node, datastores
 from collective.catalog.limits import DAY_SECONDS
+from collective.catalog.queries import space_used
+from collective.mount.changes import store_rules
 from collective.mount.changes.operations import AttributeChange, NewInode
 from collective.wire import control_pb2
 
@@ -127,3 +130,14 @@ async def test_a_file_that_is_saved_anew_has_no_empty_version_and_needs_no_quota
     reader = mount.committer.coordinator.catalog.reader
     assert reader.database.column("SELECT size_bytes FROM history") == [70_000]
     assert reader.tree.get(ino).size_bytes == 90_000
+
+
+@pytest.mark.parametrize("mount", [control_pb2.DataStoreLimits(quota_bytes=100_000)], indirect=True)
+async def test_an_unchanged_datastore_is_counted_once(mount: Mount, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Download clients and monitors ask for the free space all day."""
+    count = Mock(wraps=space_used.count_used)
+    monkeypatch.setattr(space_used, "count_used", count)
+    monkeypatch.setattr(store_rules, "COUNTED_SECONDS", 0.0)
+    monkeypatch.setattr(store_rules, "COUNT_SHARE", 1.0)
+    assert mount.writing.space().free_bytes == mount.writing.space().free_bytes == 100_000
+    assert count.call_count == 1

@@ -9,6 +9,7 @@ import asyncio
 import errno
 import stat
 from collections.abc import Iterable
+from dataclasses import dataclass
 
 from collective.catalog import Reader
 from collective.catalog.models import DataStore, Node
@@ -48,6 +49,7 @@ class StoreRules:
         self._clock = clock
         self._kept: dict[bytes, tuple[float, DataStore, KeptFiles]] = {}
         self._quotas: dict[bytes, _Quota] = {}
+        self._usage = UsageBook()
         self._earlier = EarlierBook()
 
     # ------------------------------------------------------------ append-only
@@ -150,18 +152,18 @@ class StoreRules:
             if self._clock.monotonic() > deadline:
                 raise OSError(errno.EDQUOT, left.message)
             await asyncio.sleep(LOOK_SECONDS)
-            self._quotas[store.feed_id].is_stale = True
+            self._quotas.pop(store.feed_id, None)
 
     def _left(self, store: DataStore, more_bytes: int = 0) -> QuotaLeft | None:
         if not (store.limits.quota_bytes or store.limits.member_quotas):
             return None  # else all files are counted
         now = self._clock.monotonic()
         quota = self._quotas.get(store.feed_id)
-        if quota is None or quota.is_stale or now > quota.counted_at + quota.stands_seconds:
-            quota = self._quotas[store.feed_id] = _Quota(now)
-            quota.used = UsageBook().of(self._reader, store)
-            quota.written_bytes = sum(max(0, one.grown_bytes) for one in self._dirty if one.store_id == store.feed_id)
-            quota.stands_seconds = max(COUNTED_SECONDS, (self._clock.monotonic() - now) / COUNT_SHARE)
+        if quota is None or now > quota.valid_until:
+            used = self._usage.of(self._reader, store)
+            written_bytes = sum(max(0, one.grown_bytes) for one in self._dirty if one.store_id == store.feed_id)
+            valid_seconds = max(COUNTED_SECONDS, (self._clock.monotonic() - now) / COUNT_SHARE)
+            quota = self._quotas[store.feed_id] = _Quota(used, written_bytes, now + valid_seconds)
         more_bytes += quota.written_bytes
         left = self._earlier.quota_left(self._reader, store, quota.used, self._own_domain, more_bytes)
         return left._replace(left_bytes=left.left_bytes - quota.written_bytes) if left is not None else None
@@ -176,12 +178,10 @@ class StoreRules:
         return Space(sum(left.quota_bytes for left in known), free, space.as_of, space.reserve_bytes)
 
 
+@dataclass
 class _Quota:
     """What a DataStore's files take, counted at a moment, and what was written here since."""
 
-    def __init__(self, now: float) -> None:
-        self.counted_at = now
-        self.stands_seconds = COUNTED_SECONDS
-        self.used: dict[str, int] = {}
-        self.written_bytes = 0
-        self.is_stale = False
+    used: dict[str, int]
+    written_bytes: int
+    valid_until: float  # monotonic seconds
