@@ -103,7 +103,6 @@ class StoreQueue:
         self._some = asyncio.Event()  # something may be taken …
         self._since = 0.0  # … since then
         self._hurry = asyncio.Event()  # … and should be, at once
-        self._took_seconds = 0.0  # until the last batch was answered
         self._woken = asyncio.Event()
         self._waiters = 0
         self._limit = BACKLOG_OPERATIONS
@@ -225,9 +224,10 @@ class StoreQueue:
 
     async def run(self) -> None:
         """Send batches for ever."""
+        took_seconds = 0.0  # until the last batch was answered
         while True:
             await self._some.wait()
-            await self._gather()
+            await self._gather(max(QUIET_SECONDS, took_seconds))
             self._hurry.clear()
             self._some.clear()
             batch = self._take()
@@ -236,16 +236,16 @@ class StoreQueue:
                 self._hurry.set()  # that count omits what depends on a queued change, such as the files of a new folder
             began = asyncio.get_running_loop().time()
             await self._send(batch)
-            self._took_seconds = asyncio.get_running_loop().time() - began
+            took_seconds = asyncio.get_running_loop().time() - began
 
-    async def _gather(self) -> None:
+    async def _gather(self, quiet_seconds: float) -> None:
         """Return when the batch shall go: see above."""
         loop = asyncio.get_running_loop()
         latest = self._since + LONGEST_SECONDS
         seen = 0
         while not self._hurry.is_set() and self.schedule.last != seen and (left := latest - loop.time()) > 0:
             seen = self.schedule.last
-            await is_set_within(self._hurry, min(max(QUIET_SECONDS, self._took_seconds), left))
+            await is_set_within(self._hurry, min(quiet_seconds, left))
         lags_from = self._items[self.schedule.first_takeable].added_at + LAG_SECONDS
         while loop.time() < lags_from and self._may_wait() and (left := self._batches.wait_seconds(loop.time())):
             await is_set_within(self._hurry, min(max(left, QUIET_SECONDS), ROOM_CHECK_SECONDS))
