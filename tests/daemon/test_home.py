@@ -7,8 +7,10 @@ import json
 import os
 import socket
 import subprocess
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
+from unittest.mock import Mock
 
 import pytest
 from google.protobuf.json_format import MessageToDict
@@ -122,6 +124,20 @@ def test_a_home_that_lost_its_keys_is_only_recovered(tmp_path: Path) -> None:
         (made.identity / LAST_FILE).touch()
     assert home.is_made
     assert home.database.read_bytes() == b"names"
+
+
+def test_only_what_an_interrupted_attempt_added_is_deleted(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A key that was there before stays, and so do a database restored since and a key that may be admitted since."""
+    home, kept = Home(tmp_path), ["identity/root-ca.key", "identity/member-ca.key", "catalog.db"]
+    home.identity.mkdir(0o700)
+    (tmp_path / kept[0]).touch()
+    monkeypatch.setattr(os, "sync", Mock(side_effect=[KeyboardInterrupt, None, None]))
+    with suppress(KeyboardInterrupt), home.being_made() as made:
+        for name in (*kept, "peers.json", f"identity/{LAST_FILE}"):
+            (made.path / name).touch()
+    os.utime(home.database, (1, 1))
+    with home.being_made(recovering=True):
+        assert [name for name in (*kept, "peers.json") if (tmp_path / name).exists()] == kept
 
 
 def test_a_full_disk_leaves_no_half_of_a_home(tmp_path: Path) -> None:

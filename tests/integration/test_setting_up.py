@@ -2,14 +2,24 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import random
+import shutil
 import signal
 import subprocess
+from collections.abc import Callable
+from functools import partial
 from pathlib import Path
+from typing import Any
 
 import pytest
 from support.homes import Federation, Home
+
+from collective.core.errors import Misconfigured
+from collective.daemon.founding import Reachability, admitted_home, found_home
+from collective.daemon.home import Home as Folder
+from collective.daemon.runtime import SystemClock
 
 FLIPS = 16
 KILLS = 8
@@ -76,10 +86,49 @@ def test_killed_half_way_it_is_simply_done_again(bundle: Path, tmp_path: Path, w
     if not made and home.run("federation", "members").code:
         home.ok(*arguments)
     assert home.ok("federation", "members", "--json").json["members"]
-    assert not (home.path / "unfinished").exists()
     home.start()
+    assert not (home.path / "unfinished").exists()
     assert home.status()["address"] == f"coord@bob.{'other' if words == 'init' else 'media'}.collective"
     home.kill()
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(("first", "second"), [("init", "join"), ("join", "init")])
+def test_no_step_of_an_interrupted_attempt_shows_in_the_next_home(
+    bundle: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, first: str, second: str
+) -> None:
+    """The folder as it is before each rename and removal is a whole home that stays, or becomes a clean other one."""
+    killed, numbers = tmp_path / "killed", itertools.count()
+
+    def make(how: str, path: Path) -> None:
+        if how == "init":
+            found_home(Folder(path), SystemClock(), "other.collective", "bob.other.collective", Reachability([]), ())
+        else:
+            admitted_home(Folder(path), SystemClock(), bundle.read_bytes(), Reachability([]))
+
+    def contents(path: Path) -> object:
+        with Folder(path).locked(), Folder(path).reading() as reader:
+            names = {*os.listdir(path), *os.listdir(path / "identity")}
+            return names, Folder(path).config(), set(reader.active_members())
+
+    def copy_before(step: Callable[..., None], *arguments: Any, **named: Any) -> None:
+        shutil.copytree(tmp_path / first, killed / str(next(numbers)))
+        step(*arguments, **named)
+
+    monkeypatch.setattr(os, "sync", lambda: None)  # it waits for all disks of the machine
+    with monkeypatch.context() as patch:
+        for name in ("replace", "rmdir"):
+            patch.setattr(os, name, partial(copy_before, getattr(os, name)))
+        make(first, tmp_path / first)
+    make(second, tmp_path / second)
+    assert {Folder(path).is_made for path in killed.iterdir()} == {False, True}
+    for path in killed.iterdir():
+        if is_made := Folder(path).is_made:
+            with pytest.raises(Misconfigured, match="home of a member already"):
+                make(second, path)
+        else:
+            make(second, path)
+        assert contents(path) == contents(tmp_path / (first if is_made else second))
 
 
 @pytest.mark.long

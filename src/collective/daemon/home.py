@@ -33,6 +33,8 @@ if TYPE_CHECKING:
     from collective.daemon.config import CoordinatorConfig
     from collective.daemon.config_notify import MediaServerConfig
 
+ADDITIONS = "additions.json"
+
 
 @dataclass(frozen=True)
 class Home(HomeFolder):
@@ -112,14 +114,17 @@ class Home(HomeFolder):
         ensure_private_directory(self.path)
         with self.locked():
             self.check_unused(recovering=recovering)
-            unfinished = Home(self.path / "unfinished")
-            shutil.rmtree(unfinished.path, ignore_errors=True)
+            unfinished = Home(self.unfinished)
             try:
+                if unfinished.is_made:
+                    self._roll_back()
+                shutil.rmtree(unfinished.path, ignore_errors=True)
                 ensure_private_directory(unfinished.path)
                 ensure_private_directory(unfinished.identity)
                 for path in filter(Path.is_file, self.identity.glob("*")):
                     replace_file(unfinished.identity / path.name, path.read_bytes(), path.stat().st_mode & 0o777)
                 yield unfinished
+                self._note_additions()
             except BaseException as error:
                 shutil.rmtree(unfinished.path, ignore_errors=True)
                 if isinstance(error, OSError):
@@ -127,12 +132,26 @@ class Home(HomeFolder):
                 raise
             self._take_over(unfinished)
 
+    def _note_additions(self) -> None:
+        """List the files that `_take_over` adds to this folder, with their times of modification."""
+        files = {path.relative_to(self.unfinished): path for path in self.unfinished.rglob("*") if path.is_file()}
+        added = {str(name): path.stat().st_mtime_ns for name, path in files.items() if not (self.path / name).exists()}
+        added.pop("identity/member-ca.key", None)  # a later request to join may have it admitted
+        replace_file(self.unfinished / ADDITIONS, json.dumps(added).encode())
+
+    def _roll_back(self) -> None:
+        """Delete what an interrupted `_take_over` added and nobody has changed since: the next home would take another
+        federation's root key, settings or database for its own."""
+        for name, modified_ns in json.loads(text_or_empty(self.unfinished / ADDITIONS) or "{}").items():
+            if (path := self.path / name).exists() and path.stat().st_mtime_ns == modified_ns:
+                path.unlink()
+
     def _take_over(self, unfinished: Home) -> None:
         """Move everything to its place; the file that makes a home of it comes last, and all is synced before."""
         ensure_private_directory(self.identity)
         shutil.rmtree(self.heads, ignore_errors=True)
         for path in unfinished.path.iterdir():
-            if path != unfinished.identity:
+            if path != unfinished.identity and path.name != ADDITIONS:
                 path.replace(self.path / path.name)
         for path in sorted(unfinished.identity.iterdir(), key=lambda path: path.name == LAST_FILE):
             if path.name == LAST_FILE:

@@ -8,6 +8,7 @@ import fcntl
 import json
 import os
 import shlex
+import shutil
 import socket
 import sys
 import time
@@ -135,6 +136,11 @@ class HomeFolder:
         return self.path / "mounts"
 
     @property
+    def unfinished(self) -> Path:
+        """Where a new home is built before it moves to its place."""
+        return self.path / "unfinished"
+
+    @property
     def stolen(self) -> Path:
         """The old member's home, while `recover --stolen` is not finished."""
         return self.path / "stolen"
@@ -229,6 +235,8 @@ class HomeFolder:
                         "a coordinator that is starting or stopping, or another command: try again in a moment",
                     )
                 time.sleep(LOCK_POLL_SECONDS)
+            if self.is_made:  # the command that made it may have been killed before its last step
+                shutil.rmtree(self.unfinished, ignore_errors=True)
             yield
         finally:
             os.close(descriptor)
