@@ -166,7 +166,9 @@ async def test_a_folder_serves_one_member(service: EnrolmentService, tmp_path: P
     code = Mock(keys=await code_for(service, "two"), offer=offer, redeem=AsyncMock(side_effect=AssertionError))
     with pytest.raises(Misconfigured, match=f"belongs to one@{ALICE}") as refusal:
         await joining.enrol(home, code)
-    Path(refusal.value.hint.rpartition(": rm ")[2]).unlink()  # as after `recover --stolen`, when both are to move
     code.redeem.side_effect = Refused("the code arrived")
+    with pytest.raises(Refused, match="the code arrived"):
+        await joining.enrol(home, code, displaces=True)  # a refused code costs no certificate
+    Path(refusal.value.hint.rpartition(": rm ")[2]).unlink()  # as after `recover --stolen`, when both are to move
     with pytest.raises(Refused, match="the code arrived"):
         await joining.enrol(home, code)

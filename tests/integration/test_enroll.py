@@ -297,3 +297,20 @@ def test_enrolling_keeps_the_settings_of_a_node(alice: Home, tmp_path: Path) -> 
     node = json.loads(file.read_text())["node"]
     assert (node["storage_path"], node["lane"]) == ("/mnt/disk2", "127.0.0.1:8004")
     assert node["address"] == "node-02@alice.media.collective"
+
+
+@pytest.mark.long
+def test_a_node_and_a_client_move_to_another_member_after_one_yes(federation: Federation, tmp_path: Path) -> None:
+    """As after `recover --stolen`."""
+    machine = Home(tmp_path / "machine", "machine")
+    keyboard, terminal = os.openpty()
+    os.write(keyboard, b"y\n")
+    for home in (federation.found("alice"), federation.join("bob")):
+        home.start()
+        for name in ("node-02", "laptop"):
+            code = home.ok("enroll", "token", "--as", name, "--json").json["code"]
+            done = machine.run("enroll", "--token", code, "--via", home.endpoint.split(":", 1)[1].split(",")[0], stdin=terminal)
+            assert done.code == 0, done.err
+    os.close(keyboard)
+    os.close(terminal)
+    assert machine.status()["address"] == "coord@bob.media.collective"

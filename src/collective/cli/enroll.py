@@ -11,7 +11,7 @@ from collective.cli.join_by_invite import find_code, read_code
 from collective.cli.printing import confirmed, fields_of, json_option, print_result, say, wants_json
 from collective.core.errors import Misconfigured, Refused
 from collective.core.sizes import format_count
-from collective.daemon.joining import enrol
+from collective.daemon.joining import displaced_machine, enrol
 from collective.daemon.runtime import run
 from collective.identity import ComponentKind
 from collective.wire import admission_pb2, control_pb2
@@ -34,7 +34,13 @@ def enroll(context: click.Context, token: str, via: tuple[str, ...]) -> None:
     if home.is_made:
         raise Misconfigured(f"{home.path} is the home of a member", "choose another one with --home")
     home.check_keys_not_lost()
-    identity = run(enrol(home, find_code(*read_code(token, via), "component", asks=False)))
+    code = find_code(*read_code(token, via), "component", asks=False)
+    other = None if wants_json() else displaced_machine(home, code.offer)
+    displaces = other is not None and confirmed(
+        f"{other.address} uses this folder too, and stops working until you enrol it at {code.offer.terms.inviter}"
+        " as well. Go on?"
+    )
+    identity = run(enrol(home, code, displaces=displaces))
     print_result({"address": str(identity.address), "type": identity.kind.value, "home": str(home.path)})
     say(f"This machine is {identity.address} now.")
     if identity.kind is ComponentKind.NODE:

@@ -214,24 +214,34 @@ async def meet_the_others(home: Home, clock: Clock, wanted: Set[bytes] = frozens
             await parts.close()
 
 
-async def enrol(home: Home, code: KnownCode) -> PeerIdentity:
+def displaced_machine(home: Home, offer: Offer) -> PeerIdentity | None:
+    """The node or client of another member that stops working when this folder is enrolled with the offer: a node and
+    a client share the member CA's certificate."""
+    node = load_node_config(home.path / "node.json", {}).node
+    name = home.client_name if offer.terms.component.kind == ComponentKind.NODE else node.address.partition("@")[0]
+    if not (path := home.identity / f"{name}.crt").exists():
+        return None
+    other = read_identity(load_certificate(path))
+    return other if other.member_domain != offer.terms.inviter else None
+
+
+async def enrol(home: Home, code: KnownCode, *, displaces: bool = False) -> PeerIdentity:
     """Make this machine a storage node or a client of a member: ask for its certificate and keep it. After an
-    interruption the same code works again. The folder must not be a member's home.
+    interruption the same code works again. The folder must not be a member's home. With `displaces`, a
+    `displaced_machine` loses its certificate once the code is accepted.
 
     Raises: Misconfigured, Refused, Unreachable.
     """
     node_file = home.path / "node.json"
     node, offer = load_node_config(node_file, {}).node, code.offer
     lane = node.lane or NODE_DATA_ADDRESS
-    stays = home.client_name if offer.terms.component.kind == ComponentKind.NODE else node.address.partition("@")[0]
-    if (path := home.identity / f"{stays}.crt").exists():  # a node and a client share the member CA's certificate
-        other = read_identity(load_certificate(path))
-        if other.member_domain != offer.terms.inviter:
-            raise Misconfigured(
-                f"{home.path} belongs to {other.address}",
-                "choose another one with --home; if that home is gone, as after `recover --stolen`, remove its"
-                f" certificate, repeat this command, and enrol {stays} again too: rm {quote(str(path))}",
-            )
+    if (other := displaced_machine(home, offer)) and not displaces:
+        name = other.address.local_part
+        raise Misconfigured(
+            f"{home.path} belongs to {other.address}",
+            "choose another one with --home; if that home is gone, as after `recover --stolen`, remove its certificate,"
+            f" repeat this command, and enrol {name} again too: rm {quote(str(home.identity / f'{name}.crt'))}",
+        )
     ensure_private_directory(home.path)
     join = request_to_enrol(home.identity, code.keys, offer)
     try:
@@ -252,6 +262,8 @@ async def enrol(home: Home, code: KnownCode) -> PeerIdentity:
     except Exception as error:
         raise Corrupt("the certificate in the answer is not this federation's", "try again") from error
     identity = read_identity(certificate)
+    if other:
+        (home.identity / f"{other.address.local_part}.crt").unlink()
     take_new_key(home.identity, identity.address.local_part)
     save_certificate(home.identity / FIRST_ROOT, offer.root)
     save_certificate(home.identity / CURRENT_ROOT, offer.current_root)
