@@ -17,7 +17,20 @@ def test_an_ordinary_user_can_write(
     """DataStores belong to root: who is not root sees everything as his own, unless he says otherwise."""
     asked = []
     monkeypatch.setattr(mounts.os, "geteuid", lambda: user)
-    monkeypatch.setattr(mounts, "mount_in_background", lambda home, options: asked.append(options.uid))
+    monkeypatch.setattr(mounts, "mount_in_background", lambda home, settings, options: asked.append(settings.uid))
     monkeypatch.setenv("COLLECTIVE_HOME", str(tmp_path / "home"))
     assert CliRunner().invoke(mounts.mount, [str(tmp_path / "library"), *words]).exit_code == 0
     assert asked == [shown]
+
+
+def test_the_mount_process_gets_the_same_settings(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """It runs in another working directory."""
+    asked = []
+    monkeypatch.setattr(mounts, "mount_in_background", lambda home, *given: asked.append(given))
+    monkeypatch.setenv("COLLECTIVE_HOME", str(tmp_path / "home"))
+    words = ["--cache-dir=cache", "--umask=027", "--uid=0", "--allow-other", "--merged=/a", "--merged=/b"]
+    for directory in (tmp_path, "/"):
+        monkeypatch.chdir(directory)
+        assert CliRunner().invoke(mounts.mount, [str(tmp_path / "library"), *words]).exit_code == 0
+        words = asked[-1][1]
+    assert asked[0] == asked[1]

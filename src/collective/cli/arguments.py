@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import click
+from click.core import ParameterSource
 
 from collective.cli.printing import note
 from collective.core.address import path_and_owner
@@ -60,6 +61,22 @@ def current_home(config_file: Path | None = None) -> Home:
     from collective.daemon.home import Home  # loads the catalogue, half a second
 
     return Home(current_folder().path, config_file)
+
+
+def typed_options(**replaced: object) -> list[str]:
+    """The options that were typed for this command, to run it again. `replaced`: other values; None leaves one out."""
+    context, words = click.get_current_context(), []
+    for option in context.command.params:
+        name = option.name or ""
+        value = replaced.get(name, context.params.get(name))
+        if value is None or context.get_parameter_source(name) is not ParameterSource.COMMANDLINE:
+            continue
+        if isinstance(value, bool):
+            words.append((option.opts if value else option.secondary_opts)[0])
+        else:
+            for one in value if isinstance(value, tuple) else [value]:
+                words += [option.opts[0], str(one)]
+    return words
 
 
 def plain_path(text: str) -> bytes:

@@ -7,9 +7,8 @@ import sys
 from pathlib import Path
 
 import click
-from click.core import ParameterSource
 
-from collective.cli.arguments import Pasted, address_option, config_option, current_home
+from collective.cli.arguments import Pasted, address_option, config_option, current_home, typed_options
 from collective.cli.join_by_invite import print_waiting
 from collective.cli.printing import note
 from collective.core.sizes import parse_size
@@ -19,7 +18,6 @@ from collective.daemon.coordinator.own_endpoints import EVERYWHERE_BY_DEFAULT
 from collective.daemon.coordinator.process import run_coordinator
 from collective.daemon.founding import found_by_environment
 from collective.daemon.home import Home
-from collective.daemon.home_folder import storage_place
 from collective.daemon.joining import finish_joining, kept_request
 from collective.daemon.runtime import (
     LogObserver,
@@ -33,7 +31,6 @@ from collective.daemon.runtime import (
 from collective.net.endpoints import DEFAULT_PORT, join_host_port, parse_host_port
 
 ONE_START = ("without", "come_back", "debug", "parent")
-PATHS = ("storage_path", "config_file")
 
 
 @click.command()
@@ -94,9 +91,7 @@ PATHS = ("storage_path", "config_file")
 @click.option("--come-back", is_flag=True, help="Start again after `federation leave`.")
 @click.option("--debug", is_flag=True, help="Also log every change, and every message exchanged with other members.")
 @click.option("--parent", type=int, default=0, hidden=True)
-@click.pass_context
 def coordinator(
-    context: click.Context,
     federation: bool,
     storage: str,
     pledge: str | None,
@@ -145,26 +140,17 @@ def coordinator(
             come_back=come_back,
             http=http_place(http) or section.http,
             open_ports=config.network.open_ports if open_ports is None else open_ports,
-            start_line=_start_line(context),
+            start_line=_start_line(home.storage_path(storage_path), config_file),
             bwlimit=bwlimit,
         )
         raise_memory_thresholds()
         run(_coordinate(home, settings, debug))
 
 
-def _start_line(context: click.Context) -> str:
+def _start_line(storage_path: str, config_file: Path | None) -> str:
     """The command with the options that were typed, except those that apply to one start only."""
-    words = ["coordinator"]
-    for parameter in context.command.params:
-        name = parameter.name or ""
-        value = context.params.get(name, "")
-        if name in ONE_START or context.get_parameter_source(name) is not ParameterSource.COMMANDLINE:
-            continue
-        if isinstance(value, bool):
-            words.append((parameter.opts if value else parameter.secondary_opts)[0])
-        else:
-            words += [parameter.opts[0], storage_place(str(value), Path()) if name in PATHS else str(value)]
-    return shlex.join(words)
+    paths = {"storage_path": storage_path, "config_file": config_file and config_file.absolute()}
+    return shlex.join(["coordinator", *typed_options(**paths, **dict.fromkeys(ONE_START))])
 
 
 async def _coordinate(home: Home, settings: CoordinatorSettings, debug: bool) -> None:

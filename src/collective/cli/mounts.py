@@ -8,7 +8,7 @@ from shlex import quote
 
 import click
 
-from collective.cli.arguments import NamedPath, current_folder, current_home, unsent_lines
+from collective.cli.arguments import NamedPath, current_folder, current_home, typed_options, unsent_lines
 from collective.cli.calls import place_of
 from collective.cli.printing import say, say_lines
 from collective.core.sizes import parse_size
@@ -99,6 +99,7 @@ def mount(
     ready_descriptor: int,
 ) -> None:
     """Show the library as the folder DIRECTORY, and return when it can be used."""
+    folder = current_folder()  # first: it may change the user
     if os.geteuid():  # DataStores belong to root, as which an ordinary user could not write
         uid = os.geteuid() if uid is None else uid
         gid = os.getegid() if gid is None else gid
@@ -115,7 +116,7 @@ def mount(
         uid=uid,
         gid=gid,
         umask=umask,
-        merged=tuple(place_of(current_folder(), address) for address in merged),
+        merged=tuple(place_of(folder, address) for address in merged),
     )
     if foreground:
         from collective.daemon.mount.process import run_mounter  # all that reads and writes the library
@@ -125,7 +126,8 @@ def mount(
         with logging_failure(home.path, "mount"):
             run(run_mounter(home, settings, SystemClock(), ready_descriptor))
     else:
-        mount_in_background(current_folder(), settings)
+        options = typed_options(directory=None, cache_dir=settings.cache_folder, umask=f"{umask or 0:o}")
+        mount_in_background(folder, settings, options)
         where = directory.absolute()
         say(f"The library is at {where}. Unmount it with: collective umount {quote(str(where))}")
 

@@ -28,32 +28,11 @@ UNMOUNT_SECONDS = 10.0
 MAX_REASON_BYTES = 4096  # of the log, shown when the mount failed
 
 
-def _arguments(settings: MountSettings) -> list[str]:
-    """The options of `collective mount` that give these settings."""
-    named = (
-        ("--uid", settings.uid),
-        ("--gid", settings.gid),
-        ("--umask", None if settings.umask is None else f"{settings.umask:o}"),
-    )
-    return [
-        *("--memory-cache-size", str(settings.cache_size_bytes), "--vfs-read-ahead", str(settings.read_ahead_bytes)),
-        *("--vfs-write-buffer", str(settings.journal_bytes)),
-        *(("--cache-dir", str(settings.cache_folder)) if settings.cache_folder else ()),
-        *(("--vfs-cache-max-size", str(settings.disk_cache_bytes)) if settings.cache_folder else ()),
-        *(("--allow-other",) if settings.allow_other else ()),
-        *(("--read-only",) if settings.read_only else ()),
-        *(word for name, value in named if value is not None for word in (name, str(value))),
-        *(
-            word
-            for path, owner in settings.merged
-            for word in ("--merged", os.fsdecode(path) + (f"@{owner}" if owner else ""))
-        ),
-    ]
+def mount_in_background(home: HomeFolder, settings: MountSettings, options: Iterable[str]) -> None:
+    """Start the mount process with the `options` that give these settings, and return when the mount is there.
 
-
-def mount_in_background(home: HomeFolder, settings: MountSettings) -> None:
-    """Start the mount process and return when the mount is there. Raises: Misconfigured with the reason why not,
-    Unreachable when a suspended one has that directory."""
+    Raises: Misconfigured with the reason why not, Unreachable when a suspended one has that directory.
+    """
     home.check()
     if find_mount(settings.mountpoint) is not None:
         _check_continued(_processes_of(home, settings.mountpoint)[-1:], settings.mountpoint)
@@ -61,7 +40,7 @@ def mount_in_background(home: HomeFolder, settings: MountSettings) -> None:
     arguments = [
         *(*PROGRAM, "--home", str(home.path), "mount", str(settings.mountpoint)),
         *("--foreground", "--ready-descriptor", str(writing)),
-        *_arguments(settings),
+        *options,
     ]
     log_path = home.path / "mount.log"
     with open_log_file(log_path) as log:
