@@ -308,8 +308,8 @@ def test_a_node_and_a_client_move_to_another_member_after_one_yes(federation: Fe
     for home in (federation.found("alice"), federation.join("bob")):
         home.start()
         for name in ("node-02", "laptop"):
-            code = home.ok("enroll", "token", "--as", name, "--json").json["code"]
-            done = machine.run("enroll", "--token", code, "--via", home.endpoint.split(":", 1)[1].split(",")[0], stdin=terminal)
+            line = home.ok("enroll", "token", "--as", name, "--json").json["enroll"]
+            done = machine.run("enroll", "--token", line.split()[-1], stdin=terminal)
             assert done.code == 0, done.err
     os.close(keyboard)
     os.close(terminal)

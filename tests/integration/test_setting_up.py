@@ -111,8 +111,11 @@ def test_no_step_of_an_interrupted_attempt_shows_in_the_next_home(
             names = {*os.listdir(path), *os.listdir(path / "identity")}
             return names, Folder(path).config(), set(reader.active_members())
 
+    def open_in_sqlite(folder: str, names: list[str]) -> list[str]:
+        return [name for name in names if folder.endswith("unfinished") and name.startswith("catalog.db")]
+
     def copy_before(step: Callable[..., None], *arguments: Any, **named: Any) -> None:
-        shutil.copytree(tmp_path / first, killed / str(next(numbers)))
+        shutil.copytree(tmp_path / first, killed / str(next(numbers)), ignore=open_in_sqlite)
         step(*arguments, **named)
 
     monkeypatch.setattr(os, "sync", lambda: None)  # it waits for all disks of the machine
