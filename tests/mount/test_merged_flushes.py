@@ -12,7 +12,6 @@ DATA = b"x" * 10_000
 
 @pytest.fixture(autouse=True)
 def _slow_machine(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(file_flushes, "AMEND_SECONDS", 60.0)
     monkeypatch.setattr(file_flushes, "CLOSE_SECONDS", 60.0)
 
 
@@ -35,27 +34,39 @@ async def test_a_file_that_is_synced_and_closed_is_sent_once_and_complete(world:
         await mount.write(number, 0, DATA)
         mount.replay.synced(world.ino(number))
         await until(lambda: world.contents)
+        mount.rename(number, b"file", b"renamed")
         mount.closed(number)
         await mount.replay.wait()
         assert sent_contents(mount) == [(number, False)]
-        assert world.read(b"file") == DATA
+        assert world.read(b"renamed") == DATA
+
+
+async def test_a_new_file_that_is_tagged_at_once_is_sent_once(world: World) -> None:
+    async with mounted(world) as mount:
+        number = await mount.put(b"song", DATA)
+        mount.set_mtime(number, 1)
+        await add_tag(mount, number)
+        await mount.replay.wait()
+        assert changes(mount.committer) == ["create", "set_attributes", "set_content"]
+        assert world.read(b"song") == b"tag" + DATA[3:]
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-async def test_a_new_file_that_is_tagged_at_once_is_sent_once(world: World, is_killed: bool) -> None:
-    gate, hook = held_uploads()
-    async with mounted(world, world.committer(hook)) as mount:
-        number = await mount.put(b"song", DATA)
-        await until(lambda: changes(mount.committer))
+async def test_a_create_takes_the_newest_small_content(
+    world: World, monkeypatch: pytest.MonkeyPatch, is_killed: bool
+) -> None:
+    """Also if a crash leaves the fill records of both."""
+    async with mounted(world) as mount:
+        number = await mount.put(b"note", b"no tag")
+        if is_killed:
+            monkeypatch.setattr(mount.journal, "settle", lambda seqs: None)
         await add_tag(mount, number)
+        mount.journal.write_held()
         left = world.killed()
         if not is_killed:
-            gate.set()
             await mount.replay.wait()
-            assert sent_contents(mount) == [(number, False)]
-    if is_killed:
-        await replayed(world, left)
-    assert world.read(b"song") == b"tag" + DATA[3:]
+    assert (await replayed(world, left) if is_killed else changes(mount.committer)) == ["create"]
+    assert world.read(b"note") == b"tagtag"
 
 
 async def test_a_second_change_does_not_overtake_a_file_that_was_closed_before_it(world: World) -> None:
@@ -75,7 +86,7 @@ async def test_a_queue_that_lags_is_not_paced(world: World, monkeypatch: pytest.
     async with mounted(world) as mount:
         for name in (b"a", b"b", b"c"):
             number = await mount.put(name, DATA)
-            mount.set_mtime(number, 1)
+            mount.create(name + b".nfo")
             await add_tag(mount, number)
         await until(lambda: not len(mount.dirty))
         assert world.read(b"c").startswith(b"tag")

@@ -259,7 +259,7 @@ async def test_changes_during_a_flush_follow_it(world: World) -> None:
     async with mounted(world, world.committer(hook)) as mount:
         number = await mount.put(b"file", b"a" * 10_000)
         await until(lambda: mount.committer.uploads)
-        mount.set_mtime(number, 1)  # else the upload restarts with both changes
+        mount.create(b"other")  # else the upload may restart with both changes
         mount.opened(number)
         await mount.write(number, 5_000, b"b" * 10_000)
         mount.closed(number)

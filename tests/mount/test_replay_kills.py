@@ -702,7 +702,7 @@ async def test_a_second_flush_of_the_same_writes_is_recovered(
         await mount.write(number, 0, data)
         mount.replay.synced(world.ino(number))
         if case != "last chunk":
-            mount.set_mtime(number, 1)  # else the first flush becomes the last
+            mount.replay._contents.ask(mount.file(number))  # else the first flush becomes the last
         mount.closed(number)
         if case == "written again":
             mount.opened(number)

@@ -99,7 +99,7 @@ def mount(
     ready_descriptor: int,
 ) -> None:
     """Show the library as the folder DIRECTORY, and return when it can be used."""
-    folder = current_folder()  # first: it may change the user
+    folder = current_folder()
     if os.geteuid():  # DataStores belong to root, as which an ordinary user could not write
         uid = os.geteuid() if uid is None else uid
         gid = os.getegid() if gid is None else gid

@@ -36,7 +36,6 @@ from collective.mount.writeback.send_timing import SendTiming
 from collective.mount.writeback.uploads import DamagedBase, Uploads, read_journal
 from collective.wire import submit_pb2
 
-AMEND_SECONDS = 0.5  # for so long the upload of a new file restarts when a program changes it, to add tags say
 CLOSE_SECONDS = 0.1  # after the upload: the fsync may still wait for a rotating disk
 FIRST_PAUSE_SECONDS = 0.1
 LAST_PAUSE_SECONDS = 5.0
@@ -116,7 +115,7 @@ class Contents:
             return  # one at a time is what the writer can be slowed down to
         if ahead.turn is not None:
             ahead.turn.set()  # a program may wait for the result
-        if last and self._amend(ahead):
+        if last and self._amend(ahead, file):
             return
         has_changed = not file.is_marked
         file.mark()
@@ -129,27 +128,30 @@ class Contents:
             if file.ino in self.waiting:
                 asked.let_pass()
 
-    def ask_synced(self, file: DirtyFile) -> None:
-        """As `ask`, at an fsync. A file that was written whole is probably closed next, which its flush waits for."""
-        is_first = file.ino not in self._under_way
+    def ask_before_close(self, file: DirtyFile) -> None:
+        """As `ask`, of a file that is probably closed next. If it was written whole, its flush waits for that."""
+        ahead = self._under_way.get(file.ino)
+        if ahead is not None and ahead.covers(file):
+            return
         self.ask(file)
-        if is_first and file.writers and not file.base_limit and (flush := self._under_way.get(file.ino)):
+        if ahead is None and file.writers and not file.base_limit and (flush := self._under_way.get(file.ino)):
             flush.turn = asyncio.Event()
 
-    def _amend(self, flush: Flush) -> bool:
+    def _amend(self, flush: Flush, file: DirtyFile) -> bool:
         """The file is closed: have the flush under way send it complete, as it is now; whether that was possible. A
         second flush would hold the whole queue until the first is answered, which takes one batch for each file."""
-        file, item = flush.file, flush.item
-        if flush.frozen is None or not flush.is_amendable:
-            return False
-        if file.is_marked:
+        queue = flush.queue
+        if flush.frozen is not None and flush.covers(file) and (flush.is_awaited or flush.is_final):
             flush.last = True
             flush.frozen = file.frozen = flush.frozen._replace(provisional=False)
             return True
-        is_new = not base_size(file.base) and asyncio.get_running_loop().time() < item.added_at + AMEND_SECONDS
-        if not is_new or item.ticket != flush.queue.schedule.last_holding:
+        if flush.is_in_create and flush.file is file:
+            return self._into_create(file)
+        # only a new file's upload restarts: that of a busy log would never end
+        if file.ino & NUMBER_MASK not in queue.creates or not queue.holds_only_attributes(flush.item):
             return False
         flush.cancel_upload()
+        flush.move_behind(self._journal.last_seq)
         flush.last = True
         self._begin(flush)
         return True
@@ -245,26 +247,26 @@ class Contents:
         self._start(flush)
 
     def _into_create(self, file: DirtyFile) -> bool:
-        """Put a small content into a create that is still queued; whether that was possible."""
+        """Put a small content into a create that is still queued, in place of any other; whether that was possible."""
         if not file.records or file.size_bytes > INLINE_LIMIT_BYTES or base_size(file.base):
             return False
         queue = self._queue_of(file.store_id)
         create = queue.create_of(file.ino & NUMBER_MASK)
         if create is None or create.staged is None or create.mtime_ns not in (None, file.mtime_ns):
             return False
-        frozen = file.freeze(growing=False, provisional=False)
-        assert frozen is not None, "a file with records has something to freeze"
-        (create_seq,) = create.seqs
+        create_seq, *earlier_fills = create.seqs
         try:
-            data = read_journal(self._journal, frozen)
-            seq = self._journal.hold_flush(FillRecord(0, file.ino, frozen.upto, create_seq, frozen.mtime_ns))
+            data = read_journal(self._journal, file)
+            seq = self._journal.hold_flush(FillRecord(0, file.ino, file.records[-1], create_seq, file.mtime_ns))
         except CollectiveError as error:  # the disk: it is tried by the usual way
-            self._observer.warning("replay.upload_waits", reason=error.message, size_bytes=frozen.size_bytes)
-            file.thaw()
+            self._observer.warning("replay.upload_waits", reason=error.message, size_bytes=file.size_bytes)
             return False
-        create.takes_content = False
-        fill_create(create.staged.operation.create, data, frozen.mtime_ns)
-        create.seqs.append(seq)
+        if earlier_fills:
+            self._journal.settle(earlier_fills)
+            file.thaw()
+        frozen = file.freeze(growing=False, provisional=False)
+        fill_create(create.staged.operation.create, data, file.mtime_ns)
+        create.seqs = [create_seq, seq]
         self.expect_answer(Flush(file, queue, create, create_seq, growing=False, last=True, frozen=frozen))
         return True
 

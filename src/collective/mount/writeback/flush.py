@@ -52,12 +52,6 @@ class Flush:
         return self.frozen is None or not (self.frozen.provisional or self.growing)
 
     @property
-    def is_amendable(self) -> bool:
-        """Whether it is still being uploaded, nothing has overtaken it, and no later operation concerns its file."""
-        schedule, ticket = self.queue.schedule, self.item.ticket
-        return schedule.holds(ticket) and schedule.concerning(Keys((self.file.ino & NUMBER_MASK,))) == [ticket]
-
-    @property
     def is_in_create(self) -> bool:
         """Whether the file's create takes it along."""
         return self.item.staged is not None and self.item.staged.operation.HasField("create")
@@ -67,6 +61,11 @@ class Flush:
         """Once it is uploaded."""
         assert self.item.staged is not None
         return content_of(self.item.staged.operation)
+
+    def covers(self, file: DirtyFile) -> bool:
+        """Whether it alone sends all changes of the file, before whatever is queued next."""
+        is_ahead = self.queue.schedule.holds(self.item.ticket) if self.is_awaited else self.item.refusal is None
+        return is_ahead and file is self.file and self.following is None and not self.growing and file.is_marked
 
     def cancel_upload(self) -> None:
         if self.task is not None:

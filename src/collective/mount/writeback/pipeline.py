@@ -292,7 +292,7 @@ class WriteBack:
         if file is None or file.for_recovery or not file.records:
             return
         if self._timing.is_due_while_open(file, self._clock.monotonic()):
-            self._contents.ask_synced(file)
+            self._contents.ask_before_close(file)
 
     def closing(self, ino: int) -> None:
         """A program closed the file; whether it was the last is still to be seen. Until the file is `released`, its
@@ -306,7 +306,7 @@ class WriteBack:
             if file is None or file.for_recovery or (file.in_place and self._journal_of(file.ino) is not None):
                 continue
             if self._timing.is_due(file, self._clock.monotonic()):
-                self._contents.ask(file)
+                self._contents.ask_before_close(file)
 
     def released(self, ino: int) -> None:
         """No program has the file open any more."""

@@ -104,13 +104,14 @@ def _replaced_unsent(
             yield record.seq, store_id, number, file
 
 
-def _filled(journal: Journal, operations: Mapping[int, OperationRecord], changes: Changes) -> Iterator[FlushRecord]:
+def _filled(journal: Journal, operations: dict[int, OperationRecord], changes: Changes) -> Iterator[FlushRecord]:
     """The fill records as the flush records they stand for. One that no create, or no content, belongs to comes from
-    another journal or a damaged disk; it is settled, and the file's changes go the usual way."""
-    for record in journal.recovered:
+    another journal or a damaged disk; it is settled, and the file's changes go the usual way. Of several for one
+    create the newest counts."""
+    for record in reversed(journal.recovered):
         if not isinstance(record, FillRecord):
             continue
-        create = operations.get(record.create_seq)
+        create = operations.pop(record.create_seq, None)
         data = None
         if create is not None and create.operation.create.inode == record.ino & NUMBER_MASK:
             data = _data_of_fill(journal, record, create.store_id, changes)

@@ -65,7 +65,7 @@ class Queued:
     seqs: list[int]
     staged: submit_pb2.StagedOperation | None
     mtime_ns: int | None = None
-    takes_content: bool = False  # a create that has none, and that no batch has: the file's content may go with it
+    takes_content: bool = False  # a create that no batch has: the file's content may go with it
     ticket: int = 0
     added_at: float = 0.0  # by the event loop's clock
     refusal: CollectiveError | None = None  # once it is answered: why no home takes it
@@ -163,6 +163,12 @@ class StoreQueue:
         """The file's create, if a content of this moment may go with it: no other content came after it."""
         item = self.creates.get(number)
         return item if item is not None and item.takes_content and self.schedule.last_holding < item.ticket else None
+
+    def holds_only_attributes(self, item: Queued) -> bool:
+        """Whether it holds all that was added after it, and none of that changes a name or a content."""
+        later = (self._items[ticket].staged for ticket in range(item.ticket + 1, self.schedule.last + 1))
+        changes = (staged and staged.operation.WhichOneof("change") for staged in later)
+        return self.schedule.holds(item.ticket) and all(one in ("set_attributes", "set_xattr") for one in changes)
 
     def _look(self) -> None:
         count = self.schedule.takeable_count
