@@ -9,9 +9,10 @@ from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 from typing import Any
-from unittest.mock import AsyncMock
+from unittest.mock import AsyncMock, Mock
 
 import pytest
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from support.catalogs import (
     TestFederation,
     a_layout,
@@ -35,11 +36,14 @@ from collective.core.address import FederatedAddress
 from collective.core.errors import Full, Refused, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, ChunkReference, encrypted_size
 from collective.health.access_document import access_document
+from collective.identity import open_ticket
 from collective.net.paths.table import Paths
 from collective.transfer.content.holder import Holder
 from collective.transfer.content.node_client import NodeClient
 from collective.transfer.content.routes import CALL_TIMEOUT_SECONDS
 from collective.transfer.nodes.chunk_lists import chunks_of_pages
+from collective.transfer.nodes.directory import PUSH_TIMEOUT_SECONDS
+from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.replicas import sender
 from collective.transfer.replicas.forwarding import Elsewhere
 from collective.transfer.replicas.placement import PlacementRetry
@@ -82,8 +86,9 @@ class Node:
     async def senders(self, member: str, chunk_ids: list[bytes]) -> tuple[set[bytes], set[bytes]]:
         return (set(chunk_ids) if member == self.sent_by else set()), set()
 
-    async def push(self, node: Node, request: lane_pb2.PushRequest) -> None:
+    async def push(self, node: Node, request: lane_pb2.PushRequest) -> lane_pb2.PushReply:
         self.world.nodes[request.node_address].chunks.update(request.chunk_ids)
+        return lane_pb2.PushReply()
 
 
 @dataclass
@@ -632,10 +637,10 @@ async def test_a_film_that_always_fails_on_its_way_holds_up_no_other(
     stuck, _ = (a_film(world, [ALICE, BOB]) for _ in range(2))
     unread = dict(chunks_of_pages(alice.reader.pages_of(alice.reader.layout(*stuck))))
 
-    async def fails(self: Node, node: Node, request: lane_pb2.PushRequest) -> None:
+    async def fails(self: Node, node: Node, request: lane_pb2.PushRequest) -> lane_pb2.PushReply:
         if request.chunk_ids[0] in unread:
             raise Unreachable("the bucket cannot be read")
-        await push(self, node, request)
+        return await push(self, node, request)
 
     monkeypatch.setattr(Node, "push", fails)
     await world.rounds(world.maker(), 12)
@@ -707,3 +712,34 @@ async def test_a_host_that_is_back_gets_its_copies_at_once(world: World) -> None
     maker.present = {BOB}
     await world.rounds(maker, 1)
     assert copies_to_send(alice) == []
+
+
+@pytest.mark.parametrize(
+    ("bytes_per_second", "arrived", "most_pushes"), [(125_000, 0, 100), (20_000, 70, 31), (100_000_000, 0, 3)]
+)
+async def test_no_push_of_a_film_outlasts_its_timeout_or_its_ticket(
+    world: World, monkeypatch: pytest.MonkeyPatch, bytes_per_second: int, arrived: int, most_pushes: int
+) -> None:
+    """Chunks that arrived before pass at once, which says nothing about the line."""
+    store_id, alice, clock = store_of(world), world.federation.catalogs["alice"], world.federation.clock
+    key, ids, there = Ed25519PrivateKey.generate(), [os.urandom(32) for _ in range(100)], world.nodes[BOB].chunks
+    world.services[BOB].tickets = TicketIssuer(BOB, key, clock)
+    there.update(ids[:arrived])
+    put_versions(alice, store_id, 1, [ALICE, BOB], chunks=[ChunkReference(id_, 8 << 20) for id_ in ids])
+    world.federation.sync()
+
+    def push(node: Node, request: lane_pb2.PushRequest) -> lane_pb2.PushReply:
+        new = set(request.chunk_ids) - there
+        size_bytes = len(new) * encrypted_size(8 << 20)
+        clock.advance(size_bytes / bytes_per_second)
+        assert size_bytes / bytes_per_second < PUSH_TIMEOUT_SECONDS
+        assert clock.wall() * 1000 < open_ticket(request.signed_ticket, key.public_key()).expires_milliseconds
+        there.update(new)
+        return lane_pb2.PushReply(pushed_bytes=size_bytes, already_there=len(request.chunk_ids) - len(new))
+
+    monkeypatch.setattr(Node, "push", pushes := AsyncMock(side_effect=push))
+    monkeypatch.setattr(NodeClient, "present", AsyncMock(side_effect=lambda chunks: there & dict(chunks).keys()))
+    alice.observer = log = Mock()
+    await world.rounds(world.maker(), 1)
+    assert (log.warning.call_args_list, copies_to_send(alice)) == ([], [])
+    assert pushes.call_count <= most_pushes

@@ -34,7 +34,7 @@ from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 CALL_TIMEOUT_SECONDS = 10.0
 HAS_PER_CALL = 512
-PUSH_TIMEOUT_SECONDS = 900.0  # up to 512 chunks of 8 MiB over a thin line
+PUSH_TIMEOUT_SECONDS = 900.0  # a chunk of 8 MiB at a tenth of the least --bwlimit
 CHUNKS_PER_CALL = 8192
 DISK_TIMEOUT_SECONDS = 120.0  # a slow disk takes a while to read, write or delete many large files
 STATUS_SECONDS = 1.0  # what a node said of its free space is good for so long

@@ -121,7 +121,23 @@ class Elsewhere:
         `bytes_per_second`: 0 for no limit. Raises: Unreachable (that node), NotFound (no holder gives a chunk), Full
         and others.
         """
+        async with aclosing(self._client(offer, bytes_per_second)) as client:
+            there = await client.present(chunks)
+            missing = [chunk for chunk in chunks if chunk[0] not in there]
+            try:
+                async for size_bytes in self.bring(version, pages, missing, client.send):
+                    yield size_bytes
+            except Unreachable as error:  # about this version: the member may take others
+                raise NotFound(error.message) from error
 
+    async def arrived(self, offer: control_pb2.OfferCopyReply, chunks: Sequence[tuple[bytes, int]]) -> set[bytes]:
+        """Which chunks lie on the node that a member named for them; none if it does not say."""
+        with suppress(CollectiveError):
+            async with aclosing(self._client(offer)) as client:
+                return await client.present(chunks)
+        return set()
+
+    def _client(self, offer: control_pb2.OfferCopyReply, bytes_per_second: int = 0) -> NodeClient:
         async def dial(
             address: FederatedAddress, place: str, handlers: Mapping[int, DataHandler] | None = None
         ) -> DataConnection:
@@ -130,12 +146,4 @@ class Elsewhere:
                 connection.limit_rate(bytes_per_second)
             return connection
 
-        client = NodeClient(UploadPlan(version[0], b"", b"", 0, offer.signed_ticket, [offer.node]), dial, is_own=False)
-        async with aclosing(client):
-            there = await client.present(chunks)
-            missing = [chunk for chunk in chunks if chunk[0] not in there]
-            try:
-                async for size_bytes in self.bring(version, pages, missing, client.send):
-                    yield size_bytes
-            except Unreachable as error:  # about this version: the member may take others
-                raise NotFound(error.message) from error
+        return NodeClient(UploadPlan(b"", b"", b"", 0, offer.signed_ticket, [offer.node]), dial, is_own=False)

@@ -11,12 +11,13 @@ from __future__ import annotations
 
 import asyncio
 import heapq
+import math
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence, Set
 from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
-from itertools import accumulate, groupby
+from itertools import groupby
 
 from collective.catalog import Catalog, MissingCopy, holdings
 from collective.catalog.holdings import missing_copies_numbered
@@ -31,6 +32,7 @@ from collective.core.tasks import end_all, is_set_within
 from collective.net.calls import COMPLETE_COPY, OFFER_COPY
 from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages, distinct
 from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
+from collective.transfer.nodes.ticket_issuer import UPLOAD_BYTES_PER_SECOND
 from collective.transfer.peers.client import PeerCalls
 from collective.transfer.replicas.forwarding import Elsewhere
 from collective.transfer.replicas.receiver import COPIES_PER_CALL
@@ -44,9 +46,10 @@ GATHER_SECONDS = 0.5  # … joins them, since a round costs the homes as much as
 STREAM_SECONDS, BURST_ROUNDS = 4.0, 8  # a slower stream gets one round in that time, unless its copies are awaited
 ROUNDS_AT_ONCE = 2  # of small ones: while one is being stated the next is on its way
 INTERRUPTED_COPIES = 2 * ROUNDS_AT_ONCE * COPIES_PER_CALL  # more than are on their way to a member at once
-FIRST_CHUNKS, FEWEST_CHUNKS, MOST_CHUNKS = 16, 2, 256  # that a call brings; the receiving disk keeps what arrived …
-PUSH_SECONDS = 5.0  # … and after about so long people see that it moves, also on a thin line
-FIRST_BYTES = 2 * MIB  # up to which the first call brings more chunks than that: each call opens a connection
+PUSH_SECONDS, MOST_CHUNKS = 15.0, 256  # of a call to a node: each opens a connection, and shows as progress at its end
+RENEW_SECONDS = 60.0  # of a ticket's ten spare minutes; the others are for the push that begins just before
+FIRST_BYTES_PER_SECOND = 500_000  # assumed until a push was timed …
+TIMED_BYTES = 1 * MIB  # … of at least so much: a smaller one takes the time of its round trips
 CALL_TIMEOUT_SECONDS = 15.0
 FIRST_PAUSE_SECONDS = 0.5
 LAST_PAUSE_SECONDS = 60.0  # and as much more for each round of refused versions that wait already …
@@ -89,6 +92,7 @@ class _Progress:
     after: int = 0
     begun_at: float = 0.0
     logged_at: float = 0.0
+    bytes_per_second: float = FIRST_BYTES_PER_SECOND  # of its last push
     retries: int = 0  # rounds since the list had its turn
     silence: Backoff = field(default_factory=_backoff)  # after the member did not answer
     pauses: dict[int, Backoff] = field(default_factory=dict)  # of refused versions, by number
@@ -176,6 +180,7 @@ class ReplicaSender:
             self._failed(member, reason)
         finally:
             del self._busy[key]
+            progress.bytes_per_second = FIRST_BYTES_PER_SECOND  # the path may be another by the next time
 
     async def _finish(self, member: str) -> None:
         """All that can be sent to a member was sent: nothing fails, and no withdrawal cuts a transfer short."""
@@ -310,7 +315,7 @@ class ReplicaSender:
         When something is wrong with one of many, each goes by itself.
         """
         try:
-            refused = await self._send(member, copies)
+            refused = await self._send(member, progress, copies)
         except Unreachable:
             raise
         except CollectiveError as error:
@@ -326,7 +331,7 @@ class ReplicaSender:
             self.reasons.pop(member, None)
         return len(refused) < len(copies)
 
-    async def _send(self, member: str, copies: Sequence[_Copy]) -> dict[bytes, str]:
+    async def _send(self, member: str, progress: _Progress, copies: Sequence[_Copy]) -> dict[bytes, str]:
         """One round of calls; the versions that were not taken, with why. Raises: what concerns one or all of them."""
         store_id = copies[0].missing.store_id
         holding = await self._holding(store_id, _chunks_of(copies))
@@ -341,7 +346,7 @@ class ReplicaSender:
         offered = [copy for copy in copies if copy.missing.version_id not in refused]
         if not offered:
             return refused
-        offer = await self.coordinators.call(member, OFFER_COPY, self._offer(store_id, offered), CALL_TIMEOUT_SECONDS)
+        offer = await self._offer(member, offered)
         if len(offered) > 1 and not offer.answers:
             raise CollectiveError("it takes one copy at a time")  # a version that does not know of others
         answers = offer.answers or [control_pb2.CopyAnswer(already_held=offer.already_held)]
@@ -350,10 +355,9 @@ class ReplicaSender:
             copy for copy, answer in zip(offered, answers, strict=True) if not (answer.refused or answer.already_held)
         ]
         if taken:
-            offer.node.CopyFrom(self.coordinators.located(member, offer.node))
             sent, arrived = self.sent[member], 0
             try:
-                async for size_bytes in self._push(holding, taken, offer):
+                async for size_bytes in self._push(member, progress, holding, taken, offer):
                     arrived += size_bytes
                     sent.total += size_bytes
                     sent.unfinished += size_bytes
@@ -379,9 +383,10 @@ class ReplicaSender:
                 raise
         return {id_: node for node in answering for id_ in await self.nodes.present_on(node, store_id, chunks)}
 
-    def _offer(self, store_id: bytes, copies: Sequence[_Copy]) -> control_pb2.OfferCopyRequest:
+    async def _offer(self, member: str, copies: Sequence[_Copy]) -> control_pb2.OfferCopyReply:
         first, *others = copies
-        return control_pb2.OfferCopyRequest(
+        store_id = first.missing.store_id
+        request = control_pb2.OfferCopyRequest(
             store_id=store_id,
             version_id=first.missing.version_id,
             layout_hash=first.layout_hash,
@@ -394,41 +399,69 @@ class ReplicaSender:
                 for copy in others
             ],
         )
+        offer = await self.coordinators.call(member, OFFER_COPY, request, CALL_TIMEOUT_SECONDS)
+        if offer.signed_ticket:
+            offer.node.CopyFrom(self.coordinators.located(member, offer.node))
+        return offer
 
     async def _push(
-        self, holding: dict[bytes, NodeRecord], copies: Sequence[_Copy], offer: control_pb2.OfferCopyReply
+        self,
+        member: str,
+        progress: _Progress,
+        holding: dict[bytes, NodeRecord],
+        copies: Sequence[_Copy],
+        offer: control_pb2.OfferCopyReply,
     ) -> AsyncIterator[int]:
-        """Each of our nodes sends what it has; yields how many bytes are there, each time more are."""
-        sizes = dict(_chunks_of(copies))
-        small = sum(total <= FIRST_BYTES for total in accumulate(sizes.values()))
-        together = FEWEST_CHUNKS if self.rate() else min(MOST_CHUNKS, max(FIRST_CHUNKS, small))
+        """Each of our nodes sends what it has; yields how many bytes are there, each time more are.
+
+        On a slower line than a ticket allows for, the copies are offered again for a new ticket before the old one
+        ends: the chunk that is on its way then would be refused.
+        """
+        now, ticket_bytes = self.catalog.clock.monotonic, sum(copy.lacking_bytes for copy in copies)
+        offered_at, renew_seconds = now(), RENEW_SECONDS + ticket_bytes / UPLOAD_BYTES_PER_SECOND
         for node in self.nodes.all():
-            chunk_ids = [id_ for id_ in sizes if holding.get(id_) is node]
-            while chunk_ids:
-                sending, chunk_ids = chunk_ids[:together], chunk_ids[together:]
-                began = self.catalog.clock.monotonic()
-                self._pushing += 1
-                try:
-                    await self.nodes.push(
-                        node,
-                        lane_pb2.PushRequest(
-                            lane_addresses=offer.node.lane_addresses,
-                            node_address=offer.node.address,
-                            signed_ticket=offer.signed_ticket,
-                            chunk_ids=sending,
-                            bytes_per_second=self.rate() // self._pushing,
-                        ),
-                    )
-                finally:
-                    self._pushing -= 1
-                yield sum(sizes[id_] for id_ in sending)
-                fitting = int(len(sending) * PUSH_SECONDS / max(self.catalog.clock.monotonic() - began, 0.01))
-                together = min(MOST_CHUNKS, max(FEWEST_CHUNKS, fitting))
+            left, has_asked = {id_: size for id_, size in _chunks_of(copies) if holding.get(id_) is node}, False
+            while left:
+                if now() - offered_at >= renew_seconds:
+                    with suppress(CollectiveError):  # the old ticket has minutes left
+                        if (renewed := await self._offer(member, copies)).signed_ticket:
+                            offer, offered_at = renewed, now()
+                sent, some_were_there = await self._push_some(progress, node, left, offer)
+                yield sum(map(left.pop, sent))
+                # an edited file or a resumed copy: one question instead of a push for each portion
+                if some_were_there and left and not has_asked:
+                    has_asked = True
+                    yield sum(map(left.pop, await self.elsewhere.arrived(offer, [*left.items()])))
         for copy in copies:
             if others := [chunk for chunk in copy.chunks if chunk[0] not in holding]:
                 version = copy.missing.store_id, copy.missing.version_id
                 async for size_bytes in self.elsewhere.send(version, copy.pages, others, offer, self.rate()):
                     yield size_bytes
+
+    async def _push_some(
+        self, progress: _Progress, node: NodeRecord, sizes: dict[bytes, int], offer: control_pb2.OfferCopyReply
+    ) -> tuple[list[bytes], bool]:
+        """Have a node send as many of the first chunks as the line carries in one call; their ids, and whether the
+        member had some of them."""
+        rate = self.rate() // (self._pushing + 1)
+        speed = min(progress.bytes_per_second, rate or math.inf)
+        ids = next(by_size(sizes, sizes.__getitem__, int(speed * PUSH_SECONDS), MOST_CHUNKS))
+        request = lane_pb2.PushRequest(
+            lane_addresses=offer.node.lane_addresses,
+            node_address=offer.node.address,
+            signed_ticket=offer.signed_ticket,
+            chunk_ids=ids,
+            bytes_per_second=rate,
+        )
+        began = self.catalog.clock.monotonic()
+        self._pushing += 1
+        try:
+            reply = await self.nodes.push(node, request)
+        finally:
+            self._pushing -= 1
+        if reply.pushed_bytes >= TIMED_BYTES:
+            progress.bytes_per_second = reply.pushed_bytes / max(self.catalog.clock.monotonic() - began, 0.01)
+        return ids, bool(reply.already_there)
 
 
 def _together(copies: Iterable[_Copy]) -> Iterator[list[_Copy]]:
