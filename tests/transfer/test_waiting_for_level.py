@@ -104,3 +104,24 @@ async def test_one_answer_tells_of_all_versions_that_are_safe(tmp_path: Path) ->
     reply = await service.await_level(request)
     assert (reply.level, reply.more_reached) == ("two", 1)
     federation.close()
+
+
+async def test_a_friends_fsync_waits_only_for_an_owner_with_storage(tmp_path: Path) -> None:
+    federation = TestFederation(tmp_path)
+    alice, bob = federation.add("alice"), federation.add("bob")
+    unused = cast(Any, None)
+    service = UploadService(bob, unused, unused, unused)
+    store_id = datastores.create_datastore(alice.writer, b"/backups", feed_pb2.BACKUP, 2, {}).feed_id
+    layout = a_layout(members=[BOB, ALICE])
+    alice.writer.append_store(store_id, feed_pb2.StorePublic(layouts=[layout]))
+    request = control_pb2.AwaitLevelRequest(
+        store_id=store_id, version_id=layout.version_id, level="two", timeout_milliseconds=10_000, unless_away=True
+    )
+    for nodes in ([], [feed_pb2.NodeCard(address=f"node-01@{ALICE}")]):
+        alice.writer.publish(feed_pb2.Card(wrapping_key=alice.reader.own_member_record().wrapping_key, nodes=nodes))
+        federation.sync()
+        waiting = asyncio.create_task(service.await_level(request))
+        await asyncio.sleep(0)
+        assert waiting.cancel() == bool(nodes)
+        await asyncio.wait([waiting])
+    federation.close()

@@ -104,9 +104,14 @@ class UploadService:
 
     def _expected(self, request: control_pb2.AwaitLevelRequest) -> Set[str]:
         """The other members that are to hold the version or entry. A version of an own DataStore is about to be placed
-        on a host with room instead of one that is away (`PlacementRetry`)."""
+        on a host with room instead of one that is away (`PlacementRetry`). One of another member's reaches the
+        others only through its owner's nodes."""
         reader, own = self.catalog.reader, self.catalog.own_domain
         store, members = reader.store(request.store_id), reader.active_members()
+        if request.version_id and store.owner != own:
+            card = members[store.owner].card if store.owner in members else None
+            if card is not None and not card.nodes:
+                return set()
         placed = reader.placed_members(request.store_id, request.version_id) if request.version_id else []
         if not placed:
             placed = [store.owner, *store.hosts]
