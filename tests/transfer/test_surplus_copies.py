@@ -847,3 +847,16 @@ async def test_lost_and_pinned_files_are_fetched_several_at_once(world: World, i
 def test_holders_that_answer_are_asked_first() -> None:
     catalog = Mock(reader=Mock(holders=lambda *version: [BOB, CAROL]))
     assert Elsewhere(catalog, Mock(), Mock(), Mock(), {CAROL}).holders((b"store", b"version")) == [CAROL, BOB]
+
+
+async def test_a_new_datastore_is_compared_by_itself(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("collective.transfer.replicas.chunk_repair.COMPARED_AT_ONCE", 2)
+    care = repair(world)
+    await care.tick(1.0)
+    monkeypatch.setattr(Disk, "chunks_after", Mock(side_effect=AssertionError("the disk is listed again")))
+    store = datastores.create_datastore(world.alice.writer, b"/new", feed_pb2.MEDIA, 1, {}).feed_id
+    not_on_disk = put_versions(world.alice, store, 3, [ALICE])
+    assert not care.has_compared()
+    await care.tick(2.0)
+    assert care.has_compared()
+    assert holdings.all_lost_here(world.alice.writer) == {(store, version) for version in not_on_disk}

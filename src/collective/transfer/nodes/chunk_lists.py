@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterable
+from collections.abc import Iterable, Mapping
 
 from collective.catalog.queries.reader import Reader
+from collective.catalog.retention.surplus_copies import Version
 from collective.chunks.index import ChunkIndex
-from collective.core.layout import decode_page, encrypted_size
+from collective.core.layout import decode_page, encrypted_size, is_chunk_list
 from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
+from collective.wire import feed_pb2
 
 Chunks = list[tuple[bytes, int]]  # (id, encrypted size)
 
@@ -19,19 +21,21 @@ def chunks_of_pages(pages: Iterable[bytes]) -> Chunks:
     return distinct((chunk.id, encrypted_size(chunk.size_bytes)) for chunk in chunks if chunk.id is not None)
 
 
-def known_chunks(reader: Reader, version: tuple[bytes, bytes]) -> Chunks:
+def known_chunks(reader: Reader, version: Version) -> Chunks:
     """Of a version, by those of its pages that are here; others are had again by themselves (feeds/page_recovery)."""
     return chunks_of_pages(reader.pages_of(reader.layout(*version)))
 
 
-def lacks_pages(reader: Reader, version: tuple[bytes, bytes]) -> bool:
-    """Whether a version may have more than its `known_chunks`."""
-    return any(reader.page(name) is None for name in reader.layout(*version).pages)
-
-
-def unlisted_chunks(reader: Reader, version: tuple[bytes, bytes], listing: ChunkIndex) -> Chunks:
-    """Those of a version's `known_chunks` that a listing of nodes lacks."""
-    return [(id_, size) for id_, size in known_chunks(reader, version) if listing.size_of(id_) != size]
+def unlisted_chunks(
+    reader: Reader, layouts: Mapping[Version, feed_pb2.Layout], listing: ChunkIndex
+) -> tuple[dict[Version, Chunks], set[Version]]:
+    """(version -> those of its `known_chunks` that a listing of nodes lacks; versions that may have more chunks)."""
+    pages = reader.pages([name for layout in layouts.values() for name in layout.pages])
+    absent = {}
+    for version, layout in layouts.items():
+        chunks = chunks_of_pages(page for name in layout.pages if (page := pages.get(name)) and is_chunk_list(page))
+        absent[version] = [(id_, size) for id_, size in chunks if listing.size_of(id_) != size]
+    return absent, {version for version, layout in layouts.items() if not pages.keys() >= {*layout.pages}}
 
 
 def distinct(chunks: Iterable[tuple[bytes, int]]) -> Chunks:

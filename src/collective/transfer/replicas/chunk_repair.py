@@ -7,7 +7,7 @@
 A node reports a state, not an event: a coordinator that was away or restarted learns it all the same. A node does not
 know what was on a disk that was replaced. So after the start and once a day everything that this home states to hold is
 compared with one listing of its nodes, while all of them answer. Until that is done `unchecked` says how much counts as
-held on its word alone.
+held on its word alone. A feed that arrives later is compared by itself: mostly it is that of a new, empty DataStore.
 """
 
 from __future__ import annotations
@@ -17,6 +17,8 @@ import contextlib
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Set
 from dataclasses import dataclass, field
+from functools import partial
+from typing import Any
 from weakref import WeakValueDictionary
 
 from collective.catalog import Catalog, holdings
@@ -28,12 +30,11 @@ from collective.chunks.index import ChunkIndex
 from collective.core.address import FederatedAddress
 from collective.core.backoff import Backoff
 from collective.core.bounded_map import BoundedMap
-from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, Refused
-from collective.core.layout import is_chunk_list
+from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, NotFound, Refused
 from collective.transfer.content.fetch_window import fetch_each
 from collective.transfer.nodes.absent_nodes import absent_nodes
 from collective.transfer.nodes.chunk_guard import ChunkGuard
-from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages, distinct, lacks_pages, list_chunks
+from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages, distinct, list_chunks, unlisted_chunks
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.replicas.forwarding import Elsewhere
@@ -73,7 +74,8 @@ class _Pass:
 class _Comparison:
     """Compares what this home says it holds with its nodes. A new one replaces it when its results are void."""
 
-    chains: object = None  # the epochs at its beginning: a new one may bring back what was given up
+    chains: Set[tuple[Any, ...]] = frozenset()  # the epochs that it covers: a new one may bring back what was given up
+    new_feeds: deque[Version] = field(default_factory=deque)  # that arrived since its beginning, and how far each is
     due_at: float = 0.0  # of its next round, in monotonic seconds
     after: Version = (b"", b"")  # how far the round has come
     listing: ChunkIndex | None = None  # of all nodes, during a round
@@ -116,15 +118,27 @@ class ChunkRepair:
         if self._losses_pause.is_over(now, losses) or self._reported:
             await self._state_losses()
             self._losses_pause.begin(now)
-        has_new_lists = self._comparison.lacked_lists and not missing_pages.pages_wanted(self.catalog.reader)
-        if has_new_lists or self._comparison.chains != chains(self.catalog.writer):
-            self.compare_soon()
+        self._follow_chains()
         began = self.catalog.clock.monotonic()
-        while now >= self._comparison.due_at and self._all_nodes_answer():
+        while (self._comparison.new_feeds or now >= self._comparison.due_at) and self._all_nodes_answer():
             await self._compare_some(self._comparison, now)
             if self.catalog.clock.monotonic() - began >= COMPARE_SLICE_SECONDS:
                 break
         await self._repair_some(now)
+
+    def _follow_chains(self) -> None:
+        """Add new feeds to the comparison. It begins anew when a feed was set back, or when missing pages or this
+        home's own statements have arrived."""
+        current, epochs = self._comparison, chains(self.catalog.writer)
+        changed = {feed_id for _, feed_id, *_ in epochs ^ current.chains}
+        known = {feed_id for _, feed_id, *_ in current.chains}
+        with contextlib.suppress(NotFound):  # not admitted yet
+            known.add(self.catalog.writer.own_member_feed())
+        if changed & known or (current.lacked_lists and not missing_pages.pages_wanted(self.catalog.reader)):
+            self.compare_soon()
+        else:
+            current.chains = epochs
+            current.new_feeds.extend((feed_id, b"") for feed_id in sorted(changed))
 
     async def _repair_some(self, now: float) -> None:
         """Go on in the pass over the lost versions; after it, retry its samples until the next pass is due."""
@@ -214,7 +228,11 @@ class ChunkRepair:
 
     def _was_compared(self) -> bool:
         last = self._comparison
-        return last.is_complete and not last.lacked_lists and last.chains == chains(self.catalog.writer)
+        return (
+            last.is_complete
+            and not (last.lacked_lists or last.new_feeds)
+            and last.chains == chains(self.catalog.writer)
+        )
 
     def unchecked(self) -> dict[bytes, int]:
         """DataStore -> how many versions count as held here and were not compared yet; {} once all were."""
@@ -250,15 +268,32 @@ class ChunkRepair:
         return sorted(one for one in versions if self.catalog.own_domain in self.catalog.reader.holders(*one))
 
     async def _compare_some(self, current: _Comparison, now: float) -> None:
-        """A portion of what this home says it holds; what is not on its nodes is stated as lost."""
-        reader, writer = self.catalog.reader, self.catalog.writer
+        """The next portion of what this home says it holds: of a new feed, else of the round."""
+        after = current.new_feeds[0] if current.new_feeds else current.after
+        stated = partial(holdings.versions_stated_here, self.catalog.writer, after, COMPARED_AT_ONCE)
+        if current.new_feeds:
+            versions = [version for version in await asyncio.to_thread(stated) if version[0] == after[0]]
+            await self._compare(current, versions, ChunkIndex())
+            current.new_feeds.popleft()
+            current.new_feeds.extend(versions[-1:])
+            return
         if current.listing is None:
             try:
                 current.listing = await list_chunks(self.nodes, self.nodes.all())
             except Refused:  # a node of an earlier release lists nothing, so it is asked for each chunk
                 current.listing = ChunkIndex()
-        versions = await asyncio.to_thread(holdings.versions_stated_here, writer, current.after, COMPARED_AT_ONCE)
-        absent, without_list = await asyncio.to_thread(self._compare, versions, current.listing)
+        versions = await asyncio.to_thread(stated)
+        await self._compare(current, versions, current.listing)
+        current.after = versions[-1] if versions else (b"", b"")
+        if not versions:
+            current.due_at, current.listing, current.is_complete = now + COMPARE_SECONDS, None, True
+
+    async def _compare(self, current: _Comparison, versions: list[Version], listing: ChunkIndex) -> None:
+        """State as lost what is not on this home's nodes."""
+        reader = self.catalog.reader
+        found = await asyncio.to_thread(lambda: [*self._layouts(versions)])
+        layouts = {version: layout for version, layout, _ in found}
+        absent, without_list = await asyncio.to_thread(unlisted_chunks, reader, layouts, listing)
         # asked again: they may have arrived after the listing
         wanted = distinct(chunk for chunks in absent.values() for chunk in chunks)
         there = await self.nodes.holding(b"", wanted) if wanted else {}
@@ -270,20 +305,7 @@ class ChunkRepair:
         await self._lose(lost)
         current.lacked_lists |= bool(without_list)
         whole = set(versions) - without_list - set(lost)
-        current.checked.update(version[0] for version, _, is_placed in self._layouts(whole) if is_placed)
-        current.after = versions[-1] if versions else (b"", b"")
-        if not versions:
-            current.due_at, current.listing, current.is_complete = now + COMPARE_SECONDS, None, True
-
-    def _compare(self, versions: list[Version], listing: ChunkIndex) -> tuple[dict[Version, Chunks], set[Version]]:
-        """(version -> its chunks that are not in the listing; versions whose chunks are not all known here)."""
-        names = {version: layout.pages for version, layout, _ in self._layouts(versions)}
-        pages = self.catalog.reader.pages([name for some in names.values() for name in some])
-        absent = {}
-        for version, some in names.items():
-            chunks = chunks_of_pages(page for name in some if (page := pages.get(name)) and is_chunk_list(page))
-            absent[version] = [(id_, size) for id_, size in chunks if listing.size_of(id_) != size]
-        return absent, {version for version, some in names.items() if any(name not in pages for name in some)}
+        current.checked.update(version[0] for version, _, is_placed in found if is_placed and version in whole)
 
     def _layouts(self, versions: Collection[Version]) -> Iterator[tuple[Version, feed_pb2.Layout, bool]]:
         """Each with whether it is placed here; one query for each DataStore."""
@@ -294,7 +316,8 @@ class ChunkRepair:
                 yield (store_id, id_), layout, is_placed
 
     def _lost_one_has_no_list(self) -> bool:
-        return any(lacks_pages(self.catalog.reader, version) for version in holdings.versions_lost(self.catalog.writer))
+        layouts = (self.catalog.reader.layout(*version) for version in holdings.versions_lost(self.catalog.writer))
+        return any(self.catalog.reader.page(name) is None for layout in layouts for name in layout.pages)
 
     async def _lacking(self, version: Version) -> list[tuple[bytes, int]]:
         """(id, encrypted size) of the version's chunks that none of our nodes has. Notes those that were repaired."""

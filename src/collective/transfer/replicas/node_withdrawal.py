@@ -3,17 +3,18 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from collective.catalog import Catalog
 from collective.catalog.commit.outbox import queued_versions
 from collective.catalog.holdings import all_lost_here, versions_stated_here
+from collective.catalog.retention.surplus_copies import Version
 from collective.chunks.index import ChunkIndex
 from collective.core.errors import CollectiveError, Refused, Unreachable
 from collective.net.calls import NODE_STATUS
 from collective.transfer.nodes.absent_nodes import absent_nodes, nodes_on_record
-from collective.transfer.nodes.chunk_lists import lacks_pages, list_chunks, unlisted_chunks
+from collective.transfer.nodes.chunk_lists import Chunks, list_chunks, unlisted_chunks
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.replicas.chunk_repair import COMPARED_AT_ONCE, ChunkRepair
 from collective.transfer.replicas.node_drain import NodeDrain
@@ -89,17 +90,22 @@ class NodeWithdrawal:
         """The ids of the chunks that a node cannot give; None when it does not answer."""
         return next((node.missing for node in self.nodes.all() if str(node.address) == address and node.status), None)
 
-    def _lacking(self, there: ChunkIndex, set_aside: frozenset[bytes] | None) -> Iterator[list[tuple[bytes, bytes]]]:
+    def _lacking(self, there: ChunkIndex, set_aside: frozenset[bytes] | None) -> Iterator[list[Version]]:
         """Versions that this home has queued or says it holds, and of which chunks may not be there, in portions. Then
         those that count as lost for a chunk that the node has `set_aside`: a repair of its disk may bring them back."""
-        yield [version for version in queued_versions(self.catalog.writer) if not self._is_whole(version, there)]
+        for versions in self._relied_on():
+            absent, without_list = self._unlisted(versions, there)
+            yield [version for version in versions if absent[version] or version in without_list]
+        for lost in by_count(sorted(all_lost_here(self.catalog.writer)), COMPARED_AT_ONCE):
+            absent, _ = self._unlisted(lost, there)
+            yield [version for version in lost if set_aside is None or not set_aside.isdisjoint(dict(absent[version]))]
+
+    def _relied_on(self) -> Iterator[Sequence[Version]]:
+        yield from by_count([*queued_versions(self.catalog.writer)], COMPARED_AT_ONCE)
         after = (b"", b"")
         while versions := versions_stated_here(self.catalog.writer, after, COMPARED_AT_ONCE):
             after = versions[-1]
-            yield [version for version in versions if not self._is_whole(version, there)]
-        for lost in by_count(sorted(all_lost_here(self.catalog.writer)), COMPARED_AT_ONCE):
-            wanted = {version: dict(unlisted_chunks(self.catalog.reader, version, there)) for version in lost}
-            yield [version for version in lost if set_aside is None or not set_aside.isdisjoint(wanted[version])]
+            yield versions
 
-    def _is_whole(self, version: tuple[bytes, bytes], there: ChunkIndex) -> bool:
-        return not (lacks_pages(self.catalog.reader, version) or unlisted_chunks(self.catalog.reader, version, there))
+    def _unlisted(self, versions: Sequence[Version], there: ChunkIndex) -> tuple[dict[Version, Chunks], set[Version]]:
+        return unlisted_chunks(self.catalog.reader, {one: self.catalog.reader.layout(*one) for one in versions}, there)
