@@ -11,7 +11,7 @@ import pytest
 from support.catalogs import TestFederation, put_versions
 from support.memory import tmp_path as tmp_path
 
-from collective.catalog import datastores
+from collective.catalog import datastores, holdings
 from collective.catalog.retention.pins import pin
 from collective.catalog.retention.popular import popular_files
 from collective.chunks import page_name
@@ -163,4 +163,27 @@ async def test_a_late_answer_fails_other_files_only_if_their_holder_is_away(
     kept = KeptCopies(bob, repair, PageRecovery(bob, provider).fetch)
     await kept.fetch(store, [(version, 5000) for version in versions])
     assert len(kept.reasons) == failures
+    federation.close()
+
+
+async def test_a_whole_pin_is_searched_again_after_a_loss_and_not_for_other_datastores(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    federation = TestFederation(tmp_path)
+    alice, bob = federation.add("alice"), federation.add("bob")
+    store = datastores.create_datastore(alice.writer, b"/media", feed_pb2.MEDIA, 1, {}).feed_id
+    datastores.grant(alice.writer, b"/media", [feed_pb2.READ], "bob@media.collective")
+    (version,) = put_versions(alice, store, 1, [alice.own_domain])
+    federation.sync()
+    pin(bob.writer, bob.reader.tree.resolve(b"/media", alice.own_domain))
+    holdings.hold(bob.writer, store, [version])
+    monkeypatch.setattr(kept_copies, "missing_versions", search := Mock(wraps=kept_copies.missing_versions))
+    kept = KeptCopies(bob, Mock(fetch=AsyncMock(), received_bytes=0), AsyncMock())
+    await kept.tick(1.0)
+    datastores.create_datastore(bob.writer, b"/other", feed_pb2.MEDIA, 1, {})
+    await kept.tick(2.0)
+    assert search.call_count == 1
+    holdings.lose(bob.writer, [(store, version)])
+    await kept.tick(3.0)
+    assert bob.own_domain in bob.reader.holders(store, version)
     federation.close()

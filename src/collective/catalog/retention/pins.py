@@ -89,6 +89,16 @@ def missing_versions(writer: FeedWriter, one: Pinned) -> list[tuple[bytes, int]]
     )
 
 
+def search_state(writer: FeedWriter, one: Pinned) -> object:
+    """Changes with the tree of a pin's DataStore, and with the number of its copies that this home has lost."""
+    return writer.reader.feed(one.store.feed_id), writer.database.value(
+        "SELECT count(*) FROM stated_copies INDEXED BY stated_copies_lost"
+        " WHERE domain = ? AND feed_id = ? AND held = 0",
+        writer.own_domain,
+        one.store.feed_id,
+    )
+
+
 def is_pinned(writer: FeedWriter, version_id: bytes) -> bool:
     """Whether a content is a present one below a pin, or of a popular file (retention/popular)."""
     return writer.database.has(

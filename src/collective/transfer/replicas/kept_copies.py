@@ -15,7 +15,7 @@ from functools import partial
 from collective.catalog import Catalog, DataStore, holdings
 from collective.catalog.recovery.missing_pages import missing_pages
 from collective.catalog.retention import popular
-from collective.catalog.retention.pins import missing_versions, pinned
+from collective.catalog.retention.pins import Pinned, missing_versions, pinned, search_state
 from collective.core.backoff import Backoff
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.rare_events import RareEvents
@@ -31,6 +31,7 @@ RETRIES_PER_SECOND = 100  # … or longer, where so many failed that they would 
 TOGETHER_FILES, TOGETHER_BYTES = 128, 32 * MIB  # share an entry, which every home keeps
 PAGES_PER_CALL = 2  # all of a file of up to 4 GiB, and 35 KB at most: a thin line carries them in time
 SEARCH_PAUSE_FACTOR = 20  # a search reads all that is pinned: the next waits so many times as long, unless pins change
+WHOLE_SECONDS = 3600.0  # a pin counts as whole for so long: a repair may hide a loss from `search_state`
 
 
 @dataclass
@@ -43,6 +44,7 @@ class KeptCopies:
     reasons: dict[bytes, str] = field(default_factory=dict)  # version -> why it is not here yet
     _not_before: dict[bytes, float] = field(default_factory=dict)
     _whole: object = None  # the library's state and the pins at which nothing lacked
+    _rests: dict[tuple[bytes, int], Backoff] = field(default_factory=dict)  # by pin, begun when it lacks nothing
     _search_pause: Backoff = field(default_factory=Backoff)
 
     def __post_init__(self) -> None:
@@ -58,7 +60,8 @@ class KeptCopies:
         if state == self._whole or not self._search_pause.is_over(now, inodes):
             return
         began = self.catalog.clock.monotonic()
-        lacking = [await asyncio.to_thread(missing_versions, self.catalog.writer, one) for one in pins]
+        self._rests = {inode: self._rests.get(inode) or Backoff(WHOLE_SECONDS) for inode in inodes}
+        lacking = [await asyncio.to_thread(self._search, one, now) for one in pins]
         self._search_pause.begin(now, SEARCH_PAUSE_FACTOR * (self.catalog.clock.monotonic() - began))
         for one, versions in zip(pins, lacking, strict=True):
             due = (version for version in versions if now >= self._not_before.get(version[0], 0.0))
@@ -68,6 +71,15 @@ class KeptCopies:
             self._whole = state
             self.reasons.clear()
             self._not_before.clear()
+
+    def _search(self, one: Pinned, now: float) -> list[tuple[bytes, int]]:
+        """What a pin lacks. A whole one is not read again for changes in other DataStores and at other homes."""
+        rest = self._rests[one.store.feed_id, one.number]
+        if not rest.is_over(now, search_state(self.catalog.writer, one)):
+            return []
+        if not (lacking := missing_versions(self.catalog.writer, one)):
+            rest.begin(now)
+        return lacking
 
     async def fetch(self, store_id: bytes, versions: Iterable[tuple[bytes, int]]) -> None:
         """Bring versions (id, size) here and state them in one entry, or keep the reason why that does not work now."""
