@@ -490,8 +490,25 @@ async def test_nothing_moves_while_a_bucket_cannot_say_whether_it_has_one_of_the
     await fill(home.second, 2)
     await home.nodes.refresh()
     (first, second), chunks = home.nodes.all(), [(id_, home.first.store.size_of(id_)) for id_ in ids]
-    home.second.store.set_aside_broken = Mock(side_effect=[Unreachable("the object store does not answer"), None])
+    home.second.store.set_aside_broken = Mock(side_effect=Unreachable("the object store does not answer"))
     with pytest.raises(Unreachable, match="object store"):
         await home.drain.move(first, chunks, [second])
     assert all(map(home.first.store.has, ids))
+    home.second.store.set_aside_broken = Mock()
     assert await home.drain.move(first, chunks, [second]) == set(ids)
+
+
+async def test_a_failing_lookup_holds_up_no_other_chunk(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(node_drain, "CHUNKS_AT_ONCE", 2)
+    bad, *others = await fill(home.first, 3)
+    home.drain.begin("node-01")
+    await home.drain.tick(0.0)
+
+    def look_up(ids: list[bytes]) -> None:
+        if bad in ids:
+            raise Unreachable("InternalError")
+
+    home.second.store.set_aside_broken = look_up
+    await home.drain.tick(CLOCK.monotonic() + ROUND_SECONDS)
+    assert [*filter(home.first.store.has, [bad, *others])] == [bad]
+    assert obstacle(home).startswith("InternalError")

@@ -10,9 +10,10 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Collection, Container, Iterable, Sequence
-from contextlib import suppress
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Container, Sequence
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass, field
+from typing import TypeVar
 
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, NotFound, Refused, Unreachable
@@ -28,10 +29,11 @@ from collective.wire import control_pb2, lane_pb2
 ROUND_SECONDS = 60.0
 CHUNKS_AT_ONCE = 32  # 256 MiB of films
 UNDONE = "undone:"  # before the address of a node that awaits its round after `--undo`
+_Result = TypeVar("_Result")
 
 
 class UnreadableChunks(Unreachable):
-    """A node answers, but its object store does not give some of the chunks."""
+    """A node answers, but its object store does not give some of the chunks, or does not say whether it has them."""
 
 
 @dataclass
@@ -135,23 +137,45 @@ class NodeDrain:
             raise obstacle
 
     async def move(
-        self, node: NodeRecord, chunks: Chunks, others: Iterable[NodeRecord], target: NodeRecord | None = None
+        self, node: NodeRecord, chunks: Chunks, others: Sequence[NodeRecord], target: NodeRecord | None = None
     ) -> set[bytes]:
         """Delete from a node what others have, and copy the rest: to `target`, or to the best node. The ids of what is
         not there any more; a minute later the rest may be gone too. Raises: Full, Unreachable."""
+        try:
+            left, staying = await self._delete_copied(node, chunks, others)
+        except UnreadableChunks:
+            if len(chunks) == 1:
+                raise
+            return set().union(*await _singly(chunks, lambda one: self.move(node, one, others, target)))
+        if target is None or target in staying:
+            await self._copy(node, [*left.items()], target)
+        return {id_ for id_, _ in chunks} - left.keys()
+
+    async def _delete_copied(
+        self, node: NodeRecord, chunks: Chunks, others: Sequence[NodeRecord]
+    ) -> tuple[dict[bytes, int], list[NodeRecord]]:
+        """Returns the sizes of the chunks that are left on the node, and those of the others that stay in use."""
         async with self._deleting:  # two nodes that chunks leave must not each count on the other one
             draining, known = self.nodes.draining, self.nodes.all()  # by now: a move of many films takes hours
             staying = [one for one in others if one.room and one in known and str(one.address) not in draining]
             here = await self.nodes.present_on(node, b"", chunks)
             left = {id_: size for id_, size in chunks if id_ in here}
             for other in staying:
-                for id_ in await self.nodes.present_on(other, b"", [*left.items()], check=True):
-                    del left[id_]
+                async with self._asking_store(other, chunks):
+                    for id_ in await self.nodes.present_on(other, b"", [*left.items()], check=True):
+                        del left[id_]
             if elsewhere := here - left.keys():
                 await self.nodes.delete_chunks(node, sorted(elsewhere))
-        if target is None or target in staying:
-            await self._copy(node, [*left.items()], target)
-        return {id_ for id_, _ in chunks} - left.keys()
+        return left, staying
+
+    @asynccontextmanager
+    async def _asking_store(self, node: NodeRecord, chunks: Chunks) -> AsyncIterator[None]:
+        """Unreachable becomes UnreadableChunks if the node itself answers."""
+        try:
+            yield
+        except Unreachable as failure:
+            await self.nodes.present_on(node, b"", chunks)
+            raise UnreadableChunks(failure.message, failure.hint) from failure
 
     async def _copy(self, node: NodeRecord, chunks: Chunks, wanted: NodeRecord | None) -> None:
         """Have the node send chunks to another one; what cannot be read stays, and what is broken is set aside."""
@@ -170,14 +194,14 @@ class NodeDrain:
             await self.nodes.push(node, request)
         except (Corrupt, NotFound, Misconfigured, Full, Unreachable) as error:
             if len(chunks) > 1:
-                await self._copy_each(node, chunks, wanted)
+                await _singly(chunks, lambda one: self._copy(node, one, wanted))
                 return
             check = lane_pb2.ReadRequest(chunk_id=chunks[0][0], segment_count=1, check=True)
             try:
-                await self.nodes.call(node, READ, check)
-            except Unreachable as failure:
-                await self.nodes.present_on(node, b"", chunks)  # raises if the node itself does not answer
-                raise UnreadableChunks(failure.message, failure.hint) from failure
+                async with self._asking_store(node, chunks):
+                    await self.nodes.call(node, READ, check)
+            except Unreachable:
+                raise
             except CollectiveError:
                 return  # it counts as lost and is fetched from another home, or among the errors of its disk
             if not isinstance(error, Corrupt | NotFound):
@@ -190,13 +214,16 @@ class NodeDrain:
                 return target
         raise Unreachable("no other storage node answers and takes data", "start, repair or add one")
 
-    async def _copy_each(self, node: NodeRecord, chunks: Chunks, wanted: NodeRecord | None) -> None:
-        """Raises: UnreadableChunks after the last; Unreachable if the store gave none of a whole portion."""
-        failures = []
-        for chunk in chunks:
-            try:
-                await self._copy(node, [chunk], wanted)
-            except UnreadableChunks as error:
-                failures.append((error.message, error.hint))
-        if failures:
-            raise (UnreadableChunks if len(failures) < CHUNKS_AT_ONCE else Unreachable)(*failures[0])
+
+async def _singly(chunks: Chunks, step: Callable[[Chunks], Awaitable[_Result]]) -> list[_Result]:
+    """Repeat for each chunk a step that failed for all together. Raises: UnreadableChunks after the last; Unreachable
+    if the store failed for each of a whole portion."""
+    results, failures = [], []
+    for chunk in chunks:
+        try:
+            results.append(await step([chunk]))
+        except UnreadableChunks as error:
+            failures.append((error.message, error.hint))
+    if failures:
+        raise (UnreadableChunks if len(failures) < CHUNKS_AT_ONCE else Unreachable)(*failures[0])
+    return results

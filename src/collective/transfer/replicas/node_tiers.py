@@ -16,7 +16,7 @@ from collective.chunks import is_fast
 from collective.chunks.index import ChunkIndex
 from collective.transfer.nodes.chunk_lists import known_chunks, list_chunks
 from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
-from collective.transfer.replicas.node_drain import CHUNKS_AT_ONCE, NodeDrain
+from collective.transfer.replicas.node_drain import CHUNKS_AT_ONCE, NodeDrain, UnreadableChunks
 from collective.transfer.time_slices import by_count
 
 FREE_PART, WANTED_PART = 10, 5  # with less than one part in ten of a fast node free, a fifth is made free
@@ -55,8 +55,12 @@ class NodeTiers:
     async def _move(self, node: NodeRecord, slow: Sequence[NodeRecord], leaving: dict[bytes, int]) -> None:
         target = max(slow, key=lambda one: one.status.free_bytes if one.status else 0)
         for chunks in by_count(list(leaving.items()), CHUNKS_AT_ONCE):
-            for id_ in await self.drain.move(node, chunks, slow, target):
-                del leaving[id_]
+            try:
+                for id_ in await self.drain.move(node, chunks, slow, target):
+                    del leaving[id_]
+            except UnreadableChunks:
+                leaving |= {id_: leaving.pop(id_) for id_, _ in chunks}  # last in the next round
+                raise
 
     def _longest_unopened(self, there: ChunkIndex, wanted_bytes: int) -> dict[bytes, int]:
         """Chunks among these that give so much room, of copies for others and of own files."""
