@@ -23,6 +23,7 @@ from support.processes import processes_of, used_by
 
 from collective.catalog.database.connection import open_for_reading
 
+BURST_BYTES = 256 << 10  # of a download, each second
 QUIET_SECONDS = 5.0  # without an entry: longer than a copy is put off
 
 
@@ -74,11 +75,22 @@ def locked(path: Path, data: bytes) -> None:
     path.with_name("lock").unlink()
 
 
+def downloaded(path: Path, data: bytes) -> None:
+    with path.open("wb", buffering=0) as file:
+        for start in range(0, len(data), BURST_BYTES):
+            time.sleep(1 if start else 0)
+            file.write(data[start : start + BURST_BYTES])
+
+
 Way = Callable[[Path, bytes], object]
 WAYS: dict[str, Way] = {"plain": Path.write_bytes} | {
     way.__name__: way
-    for way in (synced, renamed, one_temporary_name, renamed_while_open, tagged, logged, indexed, locked)
+    for way in (synced, renamed, one_temporary_name, renamed_while_open, tagged, logged, indexed, locked, downloaded)
 }
+
+
+def stored_bytes(homes: list[Home]) -> int:
+    return sum(path.stat().st_size for home in homes for path in home.path.glob("**/chunks/**/*") if path.is_file())
 
 
 def measure(way: Way, folder: Path, files: int, size_bytes: int, homes: list[Home]) -> str:
@@ -91,6 +103,7 @@ def measure(way: Way, folder: Path, files: int, size_bytes: int, homes: list[Hom
             return tuple(database.execute(query).fetchall()[0])
 
         first = seen = progress()
+        bytes_before = stored_bytes(homes)
         before, began = used_by(pids).processor_seconds, time.monotonic()
         folder.mkdir()
         for number in range(files):
@@ -102,7 +115,8 @@ def measure(way: Way, folder: Path, files: int, size_bytes: int, homes: list[Hom
             time.sleep(0.1)
     return (
         f"saved in {saved - began:5.1f} s, shown {shown - saved:5.1f} s later, {seen[0] - first[0]:4} entries,"
-        f" {used_by(pids).processor_seconds - before:5.1f} s of processor time"
+        f" {used_by(pids).processor_seconds - before:5.1f} s of processor time,"
+        f" stored {(stored_bytes(homes) - bytes_before) / (files * size_bytes):.1f} times"
     )
 
 

@@ -222,3 +222,24 @@ async def test_others_see_a_database_as_it_was_synced(world: World) -> None:
         mount.closed(journal)
         await mount.replay.tick(mount.clock.monotonic())
         assert world.read(b"books.db-journal") == b""
+
+
+async def test_a_slow_download_is_sent_as_its_chunks_fill(world: World) -> None:
+    """It arrives in bursts. Others see its beginning at once, and its end after a long pause."""
+    async with mounted(world, may_rest=True) as mount:
+        number = mount.create(b"film")
+        mount.opened(number)
+
+        async def pause(seconds: float) -> None:
+            await until(lambda: not mount.replay._contents.is_under_way(world.ino(number)))
+            mount.clock.advance(seconds)
+            await mount.replay.tick(mount.clock.monotonic())
+            await until(lambda: not mount.replay._contents.is_under_way(world.ino(number)))
+
+        burst = b"x" * (MIB + 10_000)
+        for index in range(18):
+            await mount.write(number, index * len(burst), burst)
+            await pause(3)
+        await pause(7)
+        assert [one.size_bytes // MIB for one in mount.committer.uploads] == [1, 4, 8, 16, 18]
+        assert world.read(b"film") == burst * 18

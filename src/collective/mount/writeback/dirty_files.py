@@ -158,6 +158,11 @@ class DirtyFile:
         return next(iter(self.extents)).start >= self.base_limit if len(self.extents) else False
 
     @property
+    def has_filled_chunk(self) -> bool:
+        """Of one that `only_grew`: whether some of its changes lie before the chunk at its end."""
+        return self.extents.size_bytes > self.size_bytes % MAX_CHUNK_SIZE_BYTES
+
+    @property
     def is_blank(self) -> bool:
         """Whether it has no base, and nothing in the journal."""
         touched = self.base_seq or self.records or self.size_bytes or self.upto or self.provisional

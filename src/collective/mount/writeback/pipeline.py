@@ -23,9 +23,8 @@ from types import TracebackType
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Unreachable
-from collective.core.layout import MAX_CHUNK_SIZE_BYTES
 from collective.core.observe import Observer
-from collective.core.sizes import KIB, MIB
+from collective.core.sizes import MIB
 from collective.mount.coordinator_interface import Author, Committer
 from collective.mount.journal.journal import THREAD_BYTES, Journal
 from collective.mount.journal.records import OperationRecord
@@ -56,12 +55,6 @@ GATHERED_BYTES = 64 * MIB  # of one file, before what is complete of it is sent;
 GATHERED_MOST_BYTES = 512 * MIB  # … since each time the list of all its chunks is sent, but never more than this
 GATHERED_RECORDS = 250_000  # of all files: each write takes 300 bytes of memory, however small it is
 FEW_RECORDS = 256  # a file with fewer is not sent early for that
-
-FOLLOWED_SECONDS = 5.0
-"""A file that programs add to without a pause (a recording, a log) is sent this often, for those who follow it
-elsewhere; rarer where its last chunk, which is sent again each time, is much more than what was added."""
-FOLLOWED_SHARE = 8  # that chunk is this many times what was added at most …
-FOLLOWED_BYTES_PER_SECOND = 64 * KIB  # … or was sent as long ago as this rate takes for it
 
 
 class WriteBack:
@@ -229,21 +222,8 @@ class WriteBack:
             gathered = GATHERED_MOST_BYTES  # else others would see the file in the middle of a change
         if file.unsent_bytes >= gathered:
             self._contents.ask(file, growing=True)
-        elif self._is_followed_up(file):
-            self._contents.ask(file, growing=file.unsent_bytes >= 2 * MAX_CHUNK_SIZE_BYTES)
-
-    def _is_followed_up(self, file: DirtyFile) -> bool:
-        """Whether it is time to send what was added to a file."""
-        now = self._clock.monotonic()
-        seconds = now - file.unsent_since
-        again = file.size_bytes % MAX_CHUNK_SIZE_BYTES
-        return (
-            seconds >= FOLLOWED_SECONDS
-            and file.only_grew
-            and not file.in_place
-            and (file.unsent_bytes * FOLLOWED_SHARE >= again or seconds * FOLLOWED_BYTES_PER_SECOND >= again)
-            and self._timing.is_due(file, now)
-        )
+        elif self._timing.is_due_while_growing(file, file.touched):
+            self._contents.ask(file, growing=file.has_filled_chunk)
 
     async def room_at_nodes(self, more: Callable[[], int]) -> None:
         """Return when `more()` bytes fit at the nodes. Raises: Full."""

@@ -11,6 +11,9 @@ waits there:
 What was wasted is forgiven at WASTE_BYTES_PER_SECOND, which bounds how fast one file can fill the nodes. So others see
 what changes now and then at once, and what changes all the time rarely.
 
+A *stream* (a recording, a download) is appended to an open file. It is sent as its chunks fill, so that each is stored
+and copied once. For readers that follow it elsewhere, a part of a chunk goes at its beginning and where it is slow.
+
 A download that fills a file in no order (a torrent) is wasteful until its end, and must not wait then. So new bytes
 earn *credit*, which pays for a content once programs have left the file.
 """
@@ -27,6 +30,10 @@ from collective.mount.writeback.dirty_files import DirtyFile
 IDLE_SECONDS = 0.5  # after so long no program is in the middle of a change of a file that is open
 LEFT_SECONDS = 5.0  # … nor will go on with a database whose journal it closed
 STEP_SECONDS = 1.0  # between two contents of a file that stays open: each is an entry that every home keeps
+FOLLOWED_SECONDS = 5.0  # between two contents of a stream
+FOLLOWED_BYTES_PER_SECOND = 64 * KIB  # what the parts of its chunks may cost
+STREAM_IDLE_SECONDS = 10.0  # downloads arrive in bursts
+STREAM_BYTES = MIB  # a smaller file costs little to store again
 WORTH = 8  # what is new is at least this part of what is stored
 WORTH_IN_PLACE = 2  # … of an open file of several chunks that is overwritten: readers follow only what is appended
 CREDIT_PER_BYTE = 2
@@ -62,11 +69,22 @@ class SendTiming:
         """As `is_due`, of a file whose writer will go on."""
         return now >= self._began.get(file.ino, -math.inf) + STEP_SECONDS and self.is_due(file, now)
 
+    def is_due_while_growing(self, file: DirtyFile, now: float) -> bool:
+        """As `is_due`, after a write: whether the file is a stream that has gathered enough."""
+        seconds = now - file.unsent_since
+        if seconds < FOLLOWED_SECONDS or file.in_place or not file.only_grew:
+            return False
+        is_slow = seconds * FOLLOWED_BYTES_PER_SECOND >= file.size_bytes % MAX_CHUNK_SIZE_BYTES
+        has_doubled = 2 * file.unsent_bytes >= file.size_bytes
+        return (file.has_filled_chunk or is_slow or has_doubled) and self.is_due(file, now)
+
     def is_over(self, file: DirtyFile, now: float) -> bool:
         """As `is_due`, of a file that may be open: also whether writing has paused, or went on for too long."""
         if file.for_recovery:
             return not file.writers and now >= file.touched + LEFT_SECONDS
-        paused = not file.writers or now >= file.touched + IDLE_SECONDS
+        is_large = file.size_bytes > STREAM_BYTES and file.extents.size_bytes >= LEAST_BYTES
+        is_stream = is_large and file.provisional and file.only_grew
+        paused = not file.writers or now >= file.touched + (STREAM_IDLE_SECONDS if is_stream else IDLE_SECONDS)
         return (paused or now >= file.unsent_since + LONGEST_SECONDS) and self.is_due_while_open(file, now)
 
     def began(self, file: DirtyFile, now: float) -> None:
