@@ -176,7 +176,8 @@ async def test_a_whole_pin_is_searched_again_after_a_loss_and_not_for_other_data
     (version,) = put_versions(alice, store, 1, [alice.own_domain])
     federation.sync()
     pin(bob.writer, bob.reader.tree.resolve(b"/media", alice.own_domain))
-    holdings.hold(bob.writer, store, [version])
+    holdings.hold(bob.writer, store, [version, other := bytes(len(version))])
+    holdings.lose(bob.writer, [(store, other)])
     monkeypatch.setattr(kept_copies, "missing_versions", search := Mock(wraps=kept_copies.missing_versions))
     kept = KeptCopies(bob, Mock(fetch=AsyncMock(), received_bytes=0), AsyncMock())
     await kept.tick(1.0)
@@ -184,6 +185,7 @@ async def test_a_whole_pin_is_searched_again_after_a_loss_and_not_for_other_data
     await kept.tick(2.0)
     assert search.call_count == 1
     holdings.lose(bob.writer, [(store, version)])
+    holdings.hold(bob.writer, store, [other])  # so as many are lost as before
     await kept.tick(3.0)
     assert bob.own_domain in bob.reader.holders(store, version)
     federation.close()

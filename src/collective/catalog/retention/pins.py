@@ -90,13 +90,14 @@ def missing_versions(writer: FeedWriter, one: Pinned) -> list[tuple[bytes, int]]
 
 
 def search_state(writer: FeedWriter, one: Pinned) -> object:
-    """Changes with the tree of a pin's DataStore, and with the number of its copies that this home has lost."""
-    return writer.reader.feed(one.store.feed_id), writer.database.value(
-        "SELECT count(*) FROM stated_copies INDEXED BY stated_copies_lost"
-        " WHERE domain = ? AND feed_id = ? AND held = 0",
-        writer.own_domain,
-        one.store.feed_id,
+    """Changes with the tree of a pin's DataStore, and with which of its copies this home has lost. Their number would
+    not do: a repair may hide a loss."""
+    query = (
+        "SELECT group_concat(hex(version_id)) FROM stated_copies INDEXED BY stated_copies_lost"
+        " WHERE domain = ? AND feed_id = ? AND held = 0"
     )
+    lost = writer.database.value(query, writer.own_domain, one.store.feed_id)
+    return writer.reader.feed(one.store.feed_id), hash(lost)
 
 
 def is_pinned(writer: FeedWriter, version_id: bytes) -> bool:

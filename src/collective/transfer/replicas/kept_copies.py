@@ -31,7 +31,6 @@ RETRIES_PER_SECOND = 100  # … or longer, where so many failed that they would 
 TOGETHER_FILES, TOGETHER_BYTES = 128, 32 * MIB  # share an entry, which every home keeps
 PAGES_PER_CALL = 2  # all of a file of up to 4 GiB, and 35 KB at most: a thin line carries them in time
 SEARCH_PAUSE_FACTOR = 20  # a search reads all that is pinned: the next waits so many times as long, unless pins change
-WHOLE_SECONDS = 3600.0  # a pin counts as whole for so long: a repair may hide a loss from `search_state`
 
 
 @dataclass
@@ -44,7 +43,7 @@ class KeptCopies:
     reasons: dict[bytes, str] = field(default_factory=dict)  # version -> why it is not here yet
     _not_before: dict[bytes, float] = field(default_factory=dict)
     _whole: object = None  # the library's state and the pins at which nothing lacked
-    _rests: dict[tuple[bytes, int], Backoff] = field(default_factory=dict)  # by pin, begun when it lacks nothing
+    _whole_pins: dict[tuple[bytes, int], object] = field(default_factory=dict)  # each one's `search_state` then
     _search_pause: Backoff = field(default_factory=Backoff)
 
     def __post_init__(self) -> None:
@@ -60,8 +59,8 @@ class KeptCopies:
         if state == self._whole or not self._search_pause.is_over(now, inodes):
             return
         began = self.catalog.clock.monotonic()
-        self._rests = {inode: self._rests.get(inode) or Backoff(WHOLE_SECONDS) for inode in inodes}
-        lacking = [await asyncio.to_thread(self._search, one, now) for one in pins]
+        self._whole_pins = {inode: self._whole_pins.get(inode) for inode in inodes}
+        lacking = [await asyncio.to_thread(self._search, one) for one in pins]
         self._search_pause.begin(now, SEARCH_PAUSE_FACTOR * (self.catalog.clock.monotonic() - began))
         for one, versions in zip(pins, lacking, strict=True):
             due = (version for version in versions if now >= self._not_before.get(version[0], 0.0))
@@ -72,13 +71,11 @@ class KeptCopies:
             self.reasons.clear()
             self._not_before.clear()
 
-    def _search(self, one: Pinned, now: float) -> list[tuple[bytes, int]]:
+    def _search(self, one: Pinned) -> list[tuple[bytes, int]]:
         """What a pin lacks. A whole one is not read again for changes in other DataStores and at other homes."""
-        rest = self._rests[one.store.feed_id, one.number]
-        if not rest.is_over(now, search_state(self.catalog.writer, one)):
-            return []
-        if not (lacking := missing_versions(self.catalog.writer, one)):
-            rest.begin(now)
+        inode, state = (one.store.feed_id, one.number), search_state(self.catalog.writer, one)
+        lacking = [] if state == self._whole_pins[inode] else missing_versions(self.catalog.writer, one)
+        self._whole_pins[inode] = None if lacking else state
         return lacking
 
     async def fetch(self, store_id: bytes, versions: Iterable[tuple[bytes, int]]) -> None:
