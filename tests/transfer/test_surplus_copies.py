@@ -849,11 +849,15 @@ def test_holders_that_answer_are_asked_first() -> None:
     assert Elsewhere(catalog, Mock(), Mock(), Mock(), {CAROL}).holders((b"store", b"version")) == [CAROL, BOB]
 
 
-async def test_a_new_datastore_is_compared_by_itself(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+async def test_a_new_datastore_is_compared_unless_empty(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("collective.transfer.replicas.chunk_repair.COMPARED_AT_ONCE", 2)
     care = repair(world)
     await care.tick(1.0)
-    monkeypatch.setattr(Disk, "chunks_after", Mock(side_effect=AssertionError("the disk is listed again")))
+    with monkeypatch.context() as patch:
+        patch.setattr(Disk, "chunks_after", Mock(side_effect=AssertionError("the disk is listed again")))
+        datastores.create_datastore(world.alice.writer, b"/empty", feed_pb2.MEDIA, 1, {})
+        await care.tick(1.5)
+        assert care.has_compared()
     store = datastores.create_datastore(world.alice.writer, b"/new", feed_pb2.MEDIA, 1, {}).feed_id
     not_on_disk = put_versions(world.alice, store, 3, [ALICE])
     assert not care.has_compared()

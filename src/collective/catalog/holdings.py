@@ -233,6 +233,11 @@ def versions_stated_here(
     )
 
 
+def has_versions(writer: FeedWriter, feed_id: bytes) -> bool:
+    """Whether a feed names any version, whoever holds it."""
+    return writer.database.has("SELECT 1 FROM versions WHERE feed_id = ? LIMIT 1", feed_id)
+
+
 def all_lost_here(writer: FeedWriter) -> set[tuple[bytes, bytes]]:
     """(store, version) that are to be here and are not whole, also those that other homes repair."""
     return set(writer.database.rows(f"SELECT v.feed_id, v.version_id FROM {_LOST_HERE}", writer.own_domain))

@@ -7,7 +7,7 @@
 A node reports a state, not an event: a coordinator that was away or restarted learns it all the same. A node does not
 know what was on a disk that was replaced. So after the start and once a day everything that this home states to hold is
 compared with one listing of its nodes, while all of them answer. Until that is done `unchecked` says how much counts as
-held on its word alone. A feed that arrives later is compared by itself: mostly it is that of a new, empty DataStore.
+held on its word alone.
 """
 
 from __future__ import annotations
@@ -17,7 +17,6 @@ import contextlib
 from collections import Counter, deque
 from collections.abc import Collection, Iterable, Iterator, Set
 from dataclasses import dataclass, field
-from functools import partial
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -75,7 +74,6 @@ class _Comparison:
     """Compares what this home says it holds with its nodes. A new one replaces it when its results are void."""
 
     chains: Set[tuple[Any, ...]] = frozenset()  # the epochs that it covers: a new one may bring back what was given up
-    new_feeds: deque[Version] = field(default_factory=deque)  # that arrived since its beginning, and how far each is
     due_at: float = 0.0  # of its next round, in monotonic seconds
     after: Version = (b"", b"")  # how far the round has come
     listing: ChunkIndex | None = None  # of all nodes, during a round
@@ -120,25 +118,26 @@ class ChunkRepair:
             self._losses_pause.begin(now)
         self._follow_chains()
         began = self.catalog.clock.monotonic()
-        while (self._comparison.new_feeds or now >= self._comparison.due_at) and self._all_nodes_answer():
+        while now >= self._comparison.due_at and self._all_nodes_answer():
             await self._compare_some(self._comparison, now)
             if self.catalog.clock.monotonic() - began >= COMPARE_SLICE_SECONDS:
                 break
         await self._repair_some(now)
 
     def _follow_chains(self) -> None:
-        """Add new feeds to the comparison. It begins anew when a feed was set back, or when missing pages or this
-        home's own statements have arrived."""
+        """Begin the comparison anew when a feed was set back, or when missing pages, this home's own statements or a
+        DataStore with versions have arrived. A new member or an empty DataStore adds nothing to compare."""
         current, epochs = self._comparison, chains(self.catalog.writer)
-        changed = {feed_id for _, feed_id, *_ in epochs ^ current.chains}
-        known = {feed_id for _, feed_id, *_ in current.chains}
-        with contextlib.suppress(NotFound):  # not admitted yet
-            known.add(self.catalog.writer.own_member_feed())
-        if changed & known or (current.lacked_lists and not missing_pages.pages_wanted(self.catalog.reader)):
+        if current.lacked_lists and not missing_pages.pages_wanted(self.catalog.reader):
             self.compare_soon()
-        else:
-            current.chains = epochs
-            current.new_feeds.extend((feed_id, b"") for feed_id in sorted(changed))
+        elif changed := {feed_id for _, feed_id, *_ in epochs ^ current.chains}:
+            known = {feed_id for _, feed_id, *_ in current.chains}
+            with contextlib.suppress(NotFound):  # not admitted yet
+                known.add(self.catalog.writer.own_member_feed())
+            if changed & known or any(holdings.has_versions(self.catalog.writer, one) for one in changed):
+                self.compare_soon()
+            else:
+                current.chains = epochs
 
     async def _repair_some(self, now: float) -> None:
         """Go on in the pass over the lost versions; after it, retry its samples until the next pass is due."""
@@ -228,11 +227,7 @@ class ChunkRepair:
 
     def _was_compared(self) -> bool:
         last = self._comparison
-        return (
-            last.is_complete
-            and not (last.lacked_lists or last.new_feeds)
-            and last.chains == chains(self.catalog.writer)
-        )
+        return last.is_complete and not last.lacked_lists and last.chains == chains(self.catalog.writer)
 
     def unchecked(self) -> dict[bytes, int]:
         """DataStore -> how many versions count as held here and were not compared yet; {} once all were."""
@@ -268,32 +263,17 @@ class ChunkRepair:
         return sorted(one for one in versions if self.catalog.own_domain in self.catalog.reader.holders(*one))
 
     async def _compare_some(self, current: _Comparison, now: float) -> None:
-        """The next portion of what this home says it holds: of a new feed, else of the round."""
-        after = current.new_feeds[0] if current.new_feeds else current.after
-        stated = partial(holdings.versions_stated_here, self.catalog.writer, after, COMPARED_AT_ONCE)
-        if current.new_feeds:
-            versions = [version for version in await asyncio.to_thread(stated) if version[0] == after[0]]
-            await self._compare(current, versions, ChunkIndex())
-            current.new_feeds.popleft()
-            current.new_feeds.extend(versions[-1:])
-            return
+        """A portion of what this home says it holds; what is not on its nodes is stated as lost."""
+        reader, writer = self.catalog.reader, self.catalog.writer
         if current.listing is None:
             try:
                 current.listing = await list_chunks(self.nodes, self.nodes.all())
             except Refused:  # a node of an earlier release lists nothing, so it is asked for each chunk
                 current.listing = ChunkIndex()
-        versions = await asyncio.to_thread(stated)
-        await self._compare(current, versions, current.listing)
-        current.after = versions[-1] if versions else (b"", b"")
-        if not versions:
-            current.due_at, current.listing, current.is_complete = now + COMPARE_SECONDS, None, True
-
-    async def _compare(self, current: _Comparison, versions: list[Version], listing: ChunkIndex) -> None:
-        """State as lost what is not on this home's nodes."""
-        reader = self.catalog.reader
+        versions = await asyncio.to_thread(holdings.versions_stated_here, writer, current.after, COMPARED_AT_ONCE)
         found = await asyncio.to_thread(lambda: [*self._layouts(versions)])
         layouts = {version: layout for version, layout, _ in found}
-        absent, without_list = await asyncio.to_thread(unlisted_chunks, reader, layouts, listing)
+        absent, without_list = await asyncio.to_thread(unlisted_chunks, reader, layouts, current.listing)
         # asked again: they may have arrived after the listing
         wanted = distinct(chunk for chunks in absent.values() for chunk in chunks)
         there = await self.nodes.holding(b"", wanted) if wanted else {}
@@ -306,6 +286,9 @@ class ChunkRepair:
         current.lacked_lists |= bool(without_list)
         whole = set(versions) - without_list - set(lost)
         current.checked.update(version[0] for version, _, is_placed in found if is_placed and version in whole)
+        current.after = versions[-1] if versions else (b"", b"")
+        if not versions:
+            current.due_at, current.listing, current.is_complete = now + COMPARE_SECONDS, None, True
 
     def _layouts(self, versions: Collection[Version]) -> Iterator[tuple[Version, feed_pb2.Layout, bool]]:
         """Each with whether it is placed here; one query for each DataStore."""
