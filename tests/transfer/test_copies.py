@@ -743,3 +743,59 @@ async def test_no_push_of_a_film_outlasts_its_timeout_or_its_ticket(
     await world.rounds(world.maker(), 1)
     assert (log.warning.call_args_list, copies_to_send(alice)) == ([], [])
     assert pushes.call_count <= most_pushes
+
+
+@pytest.mark.parametrize("pledge_bytes", [1 << 40, 9 << 20])
+async def test_a_repeated_offer_changes_neither_the_node_nor_the_bytes_allowed(
+    world: World, monkeypatch: pytest.MonkeyPatch, pledge_bytes: int
+) -> None:
+    """Half-way the receiver prefers another node, and its pledge may have room for only some of the files."""
+    store_id, alice, push = store_of(world), world.federation.catalogs["alice"], Node.push
+    world.services[BOB].tickets = Mock(upload=lambda *asked, everything: (b"%d" % asked[2], b""))
+    for _ in range(3):
+        put_versions(alice, store_id, 1, [ALICE, BOB], chunks=[ChunkReference(os.urandom(32), 8 << 20)])
+    world.federation.sync()
+    used = set()
+
+    async def slowly(self: Node, node: Node, request: lane_pb2.PushRequest) -> lane_pb2.PushReply:
+        used.add((request.node_address, int(request.signed_ticket)))
+        world.federation.clock.advance(200.0)
+        world.pledge_bytes, world.nodes[BOB].domain = pledge_bytes, CAROL
+        return await push(self, node, request)
+
+    monkeypatch.setattr(Node, "push", slowly)
+    await world.rounds(world.maker(), 1)
+    assert used == {(BOB, 3 * encrypted_size(8 << 20))}
+
+
+@pytest.mark.parametrize(
+    ("first_seconds", "rounds", "files", "chunks", "chunk_bytes", "most_pushes"),
+    [(1.0, 4, 1, 5, 8 << 20, 5), (300.0, 1, 60, 1, 500_000, 4)],
+)
+async def test_neither_a_rest_nor_one_stall_keeps_pushes_small(
+    world: World,
+    monkeypatch: pytest.MonkeyPatch,
+    first_seconds: float,
+    rounds: int,
+    files: int,
+    chunks: int,
+    chunk_bytes: int,
+    most_pushes: int,
+) -> None:
+    """Each push opens a connection, which takes a second or two to reach the speed of a distant line."""
+    store_id, alice, maker = store_of(world), world.federation.catalogs["alice"], world.maker()
+
+    def push(node: Node, request: lane_pb2.PushRequest) -> lane_pb2.PushReply:
+        world.federation.clock.advance(first_seconds if pushes.call_count == 1 else 1.0)
+        world.nodes[BOB].chunks.update(request.chunk_ids)
+        return lane_pb2.PushReply(pushed_bytes=len(request.chunk_ids) * chunk_bytes)
+
+    monkeypatch.setattr(Node, "push", pushes := AsyncMock(side_effect=push))
+    for _ in range(rounds):
+        for _ in range(files):
+            listed = [ChunkReference(os.urandom(32), chunk_bytes) for _ in range(chunks)]
+            put_versions(alice, store_id, 1, [ALICE, BOB], chunks=listed)
+        world.federation.sync()
+        await world.rounds(maker, 1)
+    assert copies_to_send(alice) == []
+    assert pushes.call_count <= most_pushes

@@ -48,8 +48,9 @@ ROUNDS_AT_ONCE = 2  # of small ones: while one is being stated the next is on it
 INTERRUPTED_COPIES = 2 * ROUNDS_AT_ONCE * COPIES_PER_CALL  # more than are on their way to a member at once
 PUSH_SECONDS, MOST_CHUNKS = 15.0, 256  # of a call to a node: each opens a connection, and shows as progress at its end
 RENEW_SECONDS = 60.0  # of a ticket's ten spare minutes; the others are for the push that begins just before
-FIRST_BYTES_PER_SECOND = 500_000  # assumed until a push was timed …
-TIMED_BYTES = 1 * MIB  # … of at least so much: a smaller one takes the time of its round trips
+FIRST_BYTES_PER_SECOND = 500_000  # assumed until a push was timed, and after one failed …
+RESTED_BYTES_PER_SECOND = 4_500_000  # … and at most after a rest: that push ends in time on another path of 1 Mbit/s
+TIMED_BYTES = 1 * MIB  # a smaller push takes the time of its round trips, so it only corrects a low estimate
 CALL_TIMEOUT_SECONDS = 15.0
 FIRST_PAUSE_SECONDS = 0.5
 LAST_PAUSE_SECONDS = 60.0  # and as much more for each round of refused versions that wait already …
@@ -180,7 +181,7 @@ class ReplicaSender:
             self._failed(member, reason)
         finally:
             del self._busy[key]
-            progress.bytes_per_second = FIRST_BYTES_PER_SECOND  # the path may be another by the next time
+            progress.bytes_per_second = min(progress.bytes_per_second, RESTED_BYTES_PER_SECOND)
 
     async def _finish(self, member: str) -> None:
         """All that can be sent to a member was sent: nothing fails, and no withdrawal cuts a transfer short."""
@@ -355,6 +356,7 @@ class ReplicaSender:
             copy for copy, answer in zip(offered, answers, strict=True) if not (answer.refused or answer.already_held)
         ]
         if taken:
+            offer.node.CopyFrom(self.coordinators.located(member, offer.node))
             sent, arrived = self.sent[member], 0
             try:
                 async for size_bytes in self._push(member, progress, holding, taken, offer):
@@ -399,10 +401,7 @@ class ReplicaSender:
                 for copy in others
             ],
         )
-        offer = await self.coordinators.call(member, OFFER_COPY, request, CALL_TIMEOUT_SECONDS)
-        if offer.signed_ticket:
-            offer.node.CopyFrom(self.coordinators.located(member, offer.node))
-        return offer
+        return await self.coordinators.call(member, OFFER_COPY, request, CALL_TIMEOUT_SECONDS)
 
     async def _push(
         self,
@@ -415,7 +414,7 @@ class ReplicaSender:
         """Each of our nodes sends what it has; yields how many bytes are there, each time more are.
 
         On a slower line than a ticket allows for, the copies are offered again for a new ticket before the old one
-        ends: the chunk that is on its way then would be refused.
+        ends: the chunk that is on its way then would be refused. The node stays: it has what arrived before.
         """
         now, ticket_bytes = self.catalog.clock.monotonic, sum(copy.lacking_bytes for copy in copies)
         offered_at, renew_seconds = now(), RENEW_SECONDS + ticket_bytes / UPLOAD_BYTES_PER_SECOND
@@ -424,8 +423,9 @@ class ReplicaSender:
             while left:
                 if now() - offered_at >= renew_seconds:
                     with suppress(CollectiveError):  # the old ticket has minutes left
-                        if (renewed := await self._offer(member, copies)).signed_ticket:
-                            offer, offered_at = renewed, now()
+                        renewed = await self._offer(member, copies)
+                        if renewed.signed_ticket and not _refused(copies, renewed.answers):
+                            offer.signed_ticket, offered_at = renewed.signed_ticket, now()
                 sent, some_were_there = await self._push_some(progress, node, left, offer)
                 yield sum(map(left.pop, sent))
                 # an edited file or a resumed copy: one question instead of a push for each portion
@@ -457,10 +457,14 @@ class ReplicaSender:
         self._pushing += 1
         try:
             reply = await self.nodes.push(node, request)
+        except CollectiveError:
+            progress.bytes_per_second = FIRST_BYTES_PER_SECOND
+            raise
         finally:
             self._pushing -= 1
-        if reply.pushed_bytes >= TIMED_BYTES:
-            progress.bytes_per_second = reply.pushed_bytes / max(self.catalog.clock.monotonic() - began, 0.01)
+        measured = reply.pushed_bytes / max(self.catalog.clock.monotonic() - began, 0.01)
+        if reply.pushed_bytes >= TIMED_BYTES or progress.bytes_per_second < min(measured, FIRST_BYTES_PER_SECOND):
+            progress.bytes_per_second = measured
         return ids, bool(reply.already_there)
 
 
