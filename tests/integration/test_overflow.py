@@ -61,3 +61,29 @@ def test_an_old_film_makes_room_and_has_its_copies_also_when_a_home_is_lost(
         alice.ok("get", f"/media/{name}", tmp_path / "got")
         assert (tmp_path / "got").read_bytes() == content
         (tmp_path / "got").unlink()
+
+
+@pytest.mark.long
+def test_an_owner_without_storage_forwards_a_friends_files(federation: Federation, tmp_path: Path) -> None:
+    """Until a third home is there, the owner's status names the cause."""
+    alice, bob = federation.found("alice", storage=""), federation.join("bob")
+    alice.start()
+    bob.start()
+    federation.connected()
+    alice.ok("datastore", "create", "/shared", "--replicas", "2")
+    for right in ("read", "write"):
+        alice.ok("datastore", "grant", "/shared", right, "bob@media.collective")
+    for name in ("early", "late"):
+        (tmp_path / name).write_bytes(os.urandom(100_000))
+    wait_for(lambda: bob.run("put", tmp_path / "early", "/shared/early").code == 0, "bob's right to write")
+    wait_for(lambda: "fewer than 2 copies" in alice.run("status").out, "the warning")
+    assert "copies are being made" not in alice.run("status").out
+
+    federation.join("carol").start()
+    wait_for(lambda: "fewer than 2 copies" not in alice.run("status").out, "the copy at carol's", 90)
+    bob.ok("put", tmp_path / "late", "/shared/late", "--level", "two")
+    federation.connected()
+    bob.stop()
+    for name in ("early", "late"):
+        alice.ok("get", f"/shared/{name}", tmp_path / f"got-{name}")
+        assert (tmp_path / f"got-{name}").read_bytes() == (tmp_path / name).read_bytes()

@@ -155,7 +155,7 @@ def storage_note(reader: Reader, nodes: Sequence[NodeRecord], starting_log: str)
     if not nodes and not starting_log and reader.own_datastores():
         yield Finding(
             "note",
-            "this home has no storage node: nothing can be stored in its DataStores",
+            "this home has no storage node: nothing can be stored in its DataStores from here",
             "start the coordinator with --storage SIZE, or a node beside it",
             "no-storage",
         )

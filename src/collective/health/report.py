@@ -49,7 +49,7 @@ from collective.health.store_safety import (
 from collective.identity import Credentials
 from collective.net.methods import Caller
 from collective.transfer.feeds.gossip_view import PeerState
-from collective.transfer.nodes.absent_nodes import absent_nodes, unregistered_nodes
+from collective.transfer.nodes.absent_nodes import absent_nodes, lacks_storage, unregistered_nodes
 from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
 from collective.transfer.peers.answer_times import PathTimes
 from collective.transfer.replicas.chunk_repair import ChunkRepair
@@ -271,8 +271,9 @@ class StatusService:
         is_refused = bool(who_replaced(self.catalog.own_domain, peers))  # then it is not the others who are away
         silent = set() if is_refused else {domain for domain, state in peers.items() if not state.connected}
         homes = len(self.catalog.reader.active_members())
+        has_storage = not lacks_storage(self.catalog.reader, self.catalog.own_domain)
         for safety in own_stores:
-            yield from copy_findings(safety, dict(self.copies.reasons), homes, silent)
+            yield from copy_findings(safety, dict(self.copies.reasons), homes, silent, has_storage=has_storage)
             yield from backup_findings(safety, self.catalog.clock.wall())
         yield from lost_file_findings(self.catalog.writer, self.chunk_repair.reasons)
 

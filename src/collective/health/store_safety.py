@@ -172,16 +172,18 @@ def copies_under_way(catalog: Catalog, stores: Iterable[DataStore]) -> tuple[Cou
 
 
 def copy_findings(
-    safety: StoreSafety, reasons: Mapping[str, str], homes: int, silent_members: Set[str]
+    safety: StoreSafety, reasons: Mapping[str, str], homes: int, silent_members: Set[str], *, has_storage: bool = True
 ) -> Iterable[Finding]:
     """Of an own DataStore. `reasons`: why copies could not be made, by member; `homes`: how many there are;
-    `silent_members`: who does not answer, and so may be gone for good."""
+    `silent_members`: who does not answer, and so may be gone for good; `has_storage`: this home."""
     store, path = safety.store, safety.path
     too_few = "no copy" if store.replicas == 1 else f"fewer than {store.replicas} copies"
     if safety.below_target:
         mend = "; ".join(f"{member}: {reason}" for member, reason in sorted(reasons.items()))
         if not mend and safety.files_by_copies.get(0, 0) >= safety.below_target:
             mend = "no home that answers is known to hold them, so no copies can be made"
+        if not mend and not has_storage:
+            mend = "this home has no storage for a copy: if this stays, start its coordinator with --storage SIZE"
         if lost := reasons.keys() & silent_members:
             mend += f"; if a home is gone for good: collective federation remove {min(lost)}, and others get its copies"
         if homes < store.replicas:  # no waiting helps

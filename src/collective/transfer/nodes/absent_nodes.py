@@ -14,6 +14,12 @@ def nodes_on_record(reader: Reader) -> set[str]:
     return {card.address for card in reader.own_member_record().nodes}
 
 
+def lacks_storage(reader: Reader, domain: str) -> bool:
+    """Whether a member has published a member record, and that names no node."""
+    record = reader.member_record(domain)
+    return bool(record.ByteSize()) and not record.nodes
+
+
 def unregistered_nodes(reader: Reader, nodes: NodeDirectory) -> set[str]:
     """The addresses of nodes on the member record that have not registered since the coordinator started."""
     return nodes_on_record(reader) - {str(node.address) for node in nodes.all()}

@@ -1,7 +1,7 @@
 """Encrypted chunks that none of this home's nodes has: read from the homes that hold them, one of a file at a time.
 
 `ChunkRepair` puts them on an own node. `ReplicaSender` has them sent on to a home that is to hold them too, where this
-home gave its own copy up (`--overflow`) and may have no room for it.
+home gave its own copy up (`--overflow`) and may have no room for it, or has no storage at all.
 """
 
 from __future__ import annotations

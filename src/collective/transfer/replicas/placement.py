@@ -19,6 +19,7 @@ from collective.catalog.retention.surplus_copies import members_to_keep
 from collective.catalog.state.stores import SNAPSHOT_COPIES
 from collective.chunks import CandidateMember, PlacementInput, place_members, rank_hosts
 from collective.core.backoff import Backoff
+from collective.transfer.nodes.absent_nodes import lacks_storage
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.wire import feed_pb2
 
@@ -46,7 +47,7 @@ class MemberChooser:
     those that may have it are chosen too, unless `surely_room` is asked for.
 
     What another member wrote goes to the owner too, whatever the ranking says: the writer pushes to the owner, and
-    the owner to the rest.
+    the owner to the rest. An owner without storage forwards it from the writer instead (replicas/forwarding).
     """
 
     catalog: Catalog
@@ -87,6 +88,8 @@ class MemberChooser:
         if writer == own:
             return chosen
         others = [domain for domain in chosen[1:] if domain != own]
+        if store.replicas > 1 and not self.nodes.all() and lacks_storage(self.catalog.reader, own):
+            return [writer, *others]
         return [writer, own, *others[: max(0, store.replicas - 2)]]
 
     def _refresh(self) -> None:

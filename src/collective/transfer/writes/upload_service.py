@@ -20,6 +20,7 @@ from collective.core.address import member_identity
 from collective.core.errors import Refused
 from collective.core.layout import CHACHA20_POLY1305, INLINE_LIMIT_BYTES, VersionLayout
 from collective.core.pacing import Waiters
+from collective.transfer.nodes.absent_nodes import lacks_storage
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.wire import control_pb2, feed_pb2
@@ -104,15 +105,13 @@ class UploadService:
 
     def _expected(self, request: control_pb2.AwaitLevelRequest) -> Set[str]:
         """The other members that are to hold the version or entry. A version of an own DataStore is about to be placed
-        on a host with room instead of one that is away (`PlacementRetry`). One of another member's reaches the
-        others only through its owner's nodes."""
+        on a host with room instead of one that is away (`PlacementRetry`). One that is placed on another
+        owner reaches the others only through that owner's nodes."""
         reader, own = self.catalog.reader, self.catalog.own_domain
         store, members = reader.store(request.store_id), reader.active_members()
-        if request.version_id and store.owner != own:
-            card = members[store.owner].card if store.owner in members else None
-            if card is not None and not card.nodes:
-                return set()
         placed = reader.placed_members(request.store_id, request.version_id) if request.version_id else []
+        if store.owner != own and store.owner in placed and lacks_storage(reader, store.owner):
+            return set()
         if not placed:
             placed = [store.owner, *store.hosts]
         elif store.owner == own and not self.away.isdisjoint(placed):
