@@ -68,6 +68,28 @@ def test_random_reads_fetch_only_their_segments() -> None:
     assert wire.fetched_bytes <= 500 * 64 * KIB * 1.1
 
 
+def test_a_reader_that_goes_from_header_to_header_does_not_fetch_what_lies_between() -> None:
+    wire = Wire()
+    for offset in range(0, 8 * MIB, MIB):
+        wire.read(offset, MIB)
+    for offset in range(8 * MIB, GIB, MIB):
+        wire.read(offset, 4 * KIB)
+    assert wire.fetched_bytes <= GIB // 10
+    wire.missed_bytes = 0
+    for offset in range(GIB, GIB + 32 * MIB, 256 * KIB):
+        wire.read(offset, 256 * KIB)
+    assert wire.missed_bytes <= RUN_BYTES, "it reads in order again"
+
+
+def test_a_film_whose_sound_lies_ahead_of_its_pictures_is_fetched_ahead() -> None:
+    wire = Wire()
+    for offset in range(0, 64 * MIB, 256 * KIB):
+        wire.read(offset, 256 * KIB)
+        if offset >= 4 * MIB and not offset % MIB:
+            wire.read(offset + MIB, 4 * KIB)
+    assert wire.missed_bytes <= RUN_BYTES
+
+
 def test_a_player_that_reopens_for_every_read_is_one_reader() -> None:
     """Nothing about handles reaches the brain: reads with pauses, in small pieces, with steps back of a header."""
     wire = Wire()

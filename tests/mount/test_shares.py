@@ -21,7 +21,7 @@ from collective.mount.read.contents import Content
 from collective.mount.read.read_ahead import RUN_BYTES, Stream
 from collective.mount.read.reader import ContentReader
 from collective.mount.read.shares import ACTIVE_SECONDS, Shares
-from collective.mount.settings import MountSettings
+from collective.mount.settings import MINIMUM_CACHE_BYTES, MountSettings
 
 
 @given(st.integers(1, 40 * MIB), st.sampled_from([64 * KIB, MIB, 4 * MIB, 8 * MIB]))
@@ -89,3 +89,41 @@ async def test_ten_films_at_once_are_fetched_once(
             places[number] += MIB
             await asyncio.sleep(0)
     assert sources.filled_bytes <= 1.02 * len(films) * size
+
+
+def open_new(reader: ContentReader, names: MemoryNames, number: int, size_bytes: int) -> Content:
+    reference = names.content(names.get(names.make_file(b"%d" % number, bytes(size_bytes + number))))
+    assert isinstance(reference, VersionReference)
+    return reader.open(reference)
+
+
+async def read_in_turns(reader: ContentReader, contents: list[Content], size_bytes: int) -> None:
+    for offset in range(0, size_bytes, 256 * KIB):
+        for content in contents:
+            await reader.read(content, offset, 256 * KIB)
+            while reader.is_fetching:
+                await asyncio.sleep(0)
+
+
+async def test_more_readers_than_the_cache_has_runs_do_not_fetch_a_run_for_each_read(
+    names: MemoryNames, sources: MemorySources, tmp_path: Path
+) -> None:
+    settings = MountSettings(tmp_path, cache_size_bytes=MINIMUM_CACHE_BYTES)
+    async with ContentReader(Sources(sources.open), settings, SILENT) as reader:
+        await read_in_turns(reader, [open_new(reader, names, number, 6 * MIB) for number in range(10)], 6 * MIB)
+    assert sources.filled_bytes <= 1.5 * 10 * 6 * MIB
+
+
+@pytest.mark.parametrize("read_bytes", [512 * KIB, 3 * MIB], ids=["beginnings", "whole"])
+async def test_a_scan_leaves_the_cache_to_a_film(
+    names: MemoryNames, sources: MemorySources, tmp_path: Path, read_bytes: int
+) -> None:
+    settings = MountSettings(tmp_path, cache_size_bytes=MINIMUM_CACHE_BYTES)
+    async with ContentReader(Sources(sources.open), settings, SILENT) as reader:
+        for number in range(10):
+            content = open_new(reader, names, number, 5 * MIB // 2)
+            await read_in_turns(reader, [content], read_bytes)
+            reader.close(content)
+        scanned_bytes = sources.filled_bytes
+        await read_in_turns(reader, [open_new(reader, names, 10, 16 * MIB)], 8 * MIB)
+    assert sources.filled_bytes - scanned_bytes == 16 * MIB

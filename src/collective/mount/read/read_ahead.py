@@ -6,7 +6,7 @@ be fetched ahead as much as it has proven, never more than the setting: that dou
 consumed, and a scan that reads a head or a tail of H bytes costs at most about H bytes more. It begins with the first
 whole run: up to there the kernel's own read-ahead will do, and most programs that look into a film have seen enough.
 Only reads move a stream: when they stop, so does its read-ahead. A new stream may be a player that jumped: nothing is
-fetched for the others until they are read again.
+fetched for the others until they are read again. A reader that skips most of what it passes loses its window.
 
     a request …                                     becomes
     near a stream's frontier (`REACH_BYTES`)        a step of that stream (the kernel sends a few out of order)
@@ -29,6 +29,7 @@ from collective.core.sizes import KIB, MIB
 RUN_BYTES = 2 * MIB  # 32 segments: 13 % less work a byte than 1 MiB (measured), still 17 ms at 1 Gbit/s
 REACH_BYTES = 2 * MIB  # the kernel keeps a few 1 MiB requests in flight and they arrive shuffled
 REACH_FACTOR = 2  # times what a stream has proven: few reads at random places are taken for its next step
+SPARSE_FACTOR = 4  # up to so many times the segments that are read cost less than a round trip for each read
 REQUEST_BYTES = 256 * KIB  # of the kernel's read-ahead
 INDEX_BYTES = 4 * MIB  # of a film of three hours
 MAXIMUM_STREAMS = 8  # readers distinguished in one content
@@ -51,11 +52,12 @@ class Stream:
     """One reader, which began at `began`: bytes below `frontier` were asked for, below `scheduled` fetching has begun.
     Once a run was read `window` bytes beyond the frontier may be fetched, until then what lies before `first_end`.
     `waiting` requests of it wait for a home that is away. `is_copy`: only copying programs read here lately; another
-    one did at `played_at`."""
+    one did at `played_at`. `skipped`: by so much its window is smaller, for gaps that no reads have made up for."""
 
     frontier: int
     scheduled: int
     proven: int = 0
+    skipped: int = 0
     window: int = 0
     first_end: int = 0
     began: float = 0.0
@@ -77,13 +79,16 @@ class ReadAhead:
     def observe(self, offset: int, length: int, now: float) -> Stream:
         """Take notice of a read request; the stream it belongs to."""
         end = offset + length
-        stream = self._nearest(offset, end)
-        if stream is None:
-            stream = self._begin(offset, end, now)
-        elif end > stream.frontier:
+        stream = self._nearest(offset, end) or self._begin(offset, end, now)
+        # also behind the frontier: the sound of a badly interleaved film leaves gaps that its pictures fill
+        made_up = SPARSE_FACTOR * max(length, SEGMENT_BYTES)
+        stream.skipped = max(0, stream.skipped + max(0, end - stream.frontier) - made_up)
+        if end > stream.frontier:
             stream.proven += min(length, end - stream.frontier)
             stream.frontier = end
-            stream.window = min(self._maximum_bytes, stream.proven)
+            earned = min(self._maximum_bytes, stream.proven)
+            stream.skipped = min(stream.skipped, earned)
+            stream.window = earned - stream.skipped
         stream.scheduled = max(stream.scheduled, stream.frontier)
         stream.seen = now
         return stream

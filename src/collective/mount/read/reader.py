@@ -202,10 +202,16 @@ class ContentReader:
         return self._short.fetch_beginning(content, source, min(content.size_bytes, self._beginning_bytes))
 
     def close(self, content: Content) -> None:
-        """One reader less; what is known of the content stays for a while."""
+        """One reader less; what is known of the content stays for a while. Only a player is expected back."""
         if read_bytes := content.readahead.proven_bytes:  # programs that look through a folder do the same with each
             self._beginning_bytes = MOST_SHORT_BYTES if read_bytes > SEGMENT_BYTES else SEGMENT_BYTES
         self._contents.release(content)
+        if not content.users and read_bytes < PLAYED_BYTES:  # else a scan reserves every slot, and films get none
+            size = content.block_bytes
+            for stream in content.readahead.streams:
+                for index in range((stream.frontier - stream.proven) // size, stream.scheduled // size + 1):
+                    if (slot := self._cache.peek((content.key, index))) is not None:
+                        slot.unread_since = None
 
     async def read(self, content: Content, offset: int, length: int, *, direct: bool = False) -> bytes | memoryview:
         """The bytes `offset` … of the content, fewer than `length` only at its end. `direct`: for O_DIRECT.
@@ -221,7 +227,10 @@ class ContentReader:
         if content.source is None or content.source.distant_home is not None:  # a near home has no line to share
             content.note_reader(stream)
         if stream.window:
-            stream.window = min(stream.window, self._shares.window(stream, now))
+            if stream.frontier == content.size_bytes:
+                self._shares.leave(stream)
+            elif stream.proven >= RUN_BYTES:
+                stream.window = min(stream.window, self._shares.window(stream, now))
             if content.size_bytes >= PLAYED_BYTES and stream.proven >= MIB:  # scanners read less
                 self._played_at = now
         self.statistics.reads += 1

@@ -2,6 +2,7 @@
 
 A reader is active while it reads again within ACTIVE_SECONDS. Each has the same share: what the cache holds, less the
 runs that are being read, divided by all. So no fetch replaces bytes that another reader has not come to yet.
+When the cache has no run left for one more reader, that one gets only what it asks for, until another stops.
 
 Pure: `now` is an argument.
 """
@@ -12,13 +13,14 @@ from collective.mount.read.read_ahead import RUN_BYTES, Stream
 
 ACTIVE_SECONDS = 5.0  # a player that keeps its own buffer full reads more often
 LOOK_SECONDS = 0.5  # how often it is looked who has stopped
+SPARE_PART = 8  # one run in so many is left to the readers without a share
 
 
 class Shares:
     """The active readers of one cache. `maximum_bytes`: the most for one of them."""
 
     def __init__(self, capacity_bytes: int, maximum_bytes: int) -> None:
-        self._capacity_bytes = capacity_bytes
+        self._runs = capacity_bytes // RUN_BYTES
         self._maximum_bytes = maximum_bytes
         self._active: set[Stream] = set()
         self._looked = float("-inf")
@@ -28,6 +30,12 @@ class Shares:
         if now - self._looked > LOOK_SECONDS:
             self._looked = now
             self._active = {active for active in self._active if now - active.seen <= ACTIVE_SECONDS}
+        if stream not in self._active and len(self._active) >= self._runs - self._runs // SPARE_PART:
+            return 0
         self._active.add(stream)
-        runs = self._capacity_bytes // RUN_BYTES // len(self._active) - 1  # one is being read
+        runs = self._runs // len(self._active) - 1  # one is being read
         return min(self._maximum_bytes, max(1, runs) * RUN_BYTES)
+
+    def leave(self, stream: Stream) -> None:
+        """This reader is at the end of its file."""
+        self._active.discard(stream)
