@@ -17,7 +17,16 @@ from random import Random
 from unittest.mock import AsyncMock, patch
 
 import pytest
-from home_in_memory import ALICE, Coordinator, MemoryCommitter, Mount, coordinator_of, make_home, mount_in_memory
+from home_in_memory import (
+    ALICE,
+    SOURCES,
+    Coordinator,
+    MemoryCommitter,
+    Mount,
+    coordinator_of,
+    make_home,
+    mount_in_memory,
+)
 from memory_library import MemorySource, until
 from replay_world import SETTINGS, submitted
 from support.catalogs import FEDERATION, TestFederation
@@ -30,6 +39,7 @@ from collective.catalog.deleted_datastores import delete_datastore
 from collective.catalog.models import Node
 from collective.catalog.tree.namespace import located
 from collective.core.errors import CollectiveError, Corrupt, Full, NotFound, Refused, Unreachable
+from collective.core.layout import SEGMENT_BYTES
 from collective.core.observe import SILENT
 from collective.mount.changes.operations import RENAME_NO_REPLACE, AttributeChange, NewInode
 from collective.mount.coordinator_interface import EncryptedContent, PlainContent
@@ -1225,6 +1235,30 @@ async def appended(home: Home, monkeypatch: pytest.MonkeyPatch) -> Mount:
 async def retry(mount: Mount) -> None:
     await mount.writing.write_back.tick(inf)
     await mount.settled()
+
+
+async def test_many_small_changes_fetch_each_segment_once_and_none_that_is_overwritten(home: Home) -> None:
+    mount = await home.mount(WholeChunksCommitter(home.coordinator))
+    content = bytearray(Random(0).randbytes(3 * SEGMENT_BYTES))
+    await write_log(mount, 0, 0, bytes(content))
+    filled_bytes = SOURCES.filled_bytes
+    opened, _ = await mount.files.create(top(mount), b"log", file(), os.O_RDWR)
+    for offset, size in [(SEGMENT_BYTES, SEGMENT_BYTES), *((at, 2) for at in range(0, len(content), 10_000))]:
+        content[offset : offset + size] = b"x" * size
+        await mount.files.write(opened.handle, offset, b"x" * size)
+    mount.files.release(opened.handle)
+    await retry(mount)
+    assert SOURCES.filled_bytes - filled_bytes == 2 * SEGMENT_BYTES
+    assert stored(home, mount) == {b"log": content}
+
+
+async def test_a_file_opened_to_read_and_write_counts_for_prefetching(home: Home) -> None:
+    await write_log(await home.mount(), 0, 0, LOG)
+    mount = await home.mount()
+    with patch.object(mount.writing.files.prefetcher, "opened") as noted:
+        opened, _ = await mount.files.create(top(mount), b"log", file(), os.O_RDWR)
+        await until(lambda: noted.called)
+    mount.files.release(opened.handle)
 
 
 async def test_overwriting_a_damaged_file_ends_the_wait(home: Home, appended: Mount) -> None:

@@ -406,14 +406,7 @@ class FileSystem:
 
     async def _open(self, ino: int, flags: int, found: Node | None, *, by_root: bool, thread: int = 0) -> OpenedFile:
         """As `open`, of an inode that has its name still; `found` if it was looked up for that."""
-        if not flags & CHANGING_FLAGS:
-            node = await self._with_present_size(found or self._view.get(ino))
-            opened = self._files.open(node, flags, kernel_size=self._kernel_cache.size_of(ino), thread=thread)
-            entry = self._kernel_cache.name_of(ino)
-            if entry is not None and not opened.keep_cache and has_chunks(node):
-                asyncio.get_running_loop().call_later(READS_AFTER_SECONDS, self._files.prefetcher.opened, *entry, node)
-            return opened
-        node = self._changing().writable(ino)
+        node = self._changing().writable(ino) if flags & CHANGING_FLAGS else found or self._view.get(ino)
         empties = flags & os.O_TRUNC and not node.is_directory
         # until its handle counts as a writer, an emptied file would be sent as a version of its own
         async with self._files.changing(node) if empties else nullcontext():
@@ -424,7 +417,12 @@ class FileSystem:
                 node = self._view.get(ino)
                 self._files.ends.set_known_size(ino, node.size_bytes)  # the kernel cuts it too
             node = await self._with_present_size(node)
-            return self._files.open(node, flags, by_root=by_root, kernel_size=self._kernel_cache.size_of(ino))
+            kernel_size = self._kernel_cache.size_of(ino)
+            opened = self._files.open(node, flags, by_root=by_root, kernel_size=kernel_size, thread=thread)
+        entry = self._kernel_cache.name_of(ino)
+        if entry is not None and not flags & os.O_WRONLY and not opened.keep_cache and has_chunks(node):
+            asyncio.get_running_loop().call_later(READS_AFTER_SECONDS, self._files.prefetcher.opened, *entry, node)
+        return opened
 
     async def _with_present_size(self, node: Node) -> Node:
         """Have the kernel ask for the size of a file that others changed, or it cuts the new content where the old one

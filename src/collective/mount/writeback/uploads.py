@@ -18,13 +18,13 @@ from collective.catalog import Inline, VersionReference
 from collective.catalog.tree.namespace import NUMBER_MASK
 from collective.core.batching import Batcher
 from collective.core.errors import Corrupt, NotFound
-from collective.core.layout import INLINE_LIMIT_BYTES, Run, runs_of
+from collective.core.layout import INLINE_LIMIT_BYTES, SEGMENT_BYTES, Run, runs_of
 from collective.core.sizes import KIB, MIB
 from collective.mount.coordinator_interface import Author, Committer, PlainContent
 from collective.mount.journal.journal import Journal
 from collective.mount.library_interface import OpenSource, Source
 from collective.mount.writeback.dirty_files import DirtyFile, Frozen
-from collective.mount.writeback.extents import BASE, ZEROS
+from collective.mount.writeback.extents import BASE, ZEROS, Piece
 from collective.mount.writeback.flush import expect_content
 from collective.wire import feed_pb2, submit_pb2
 
@@ -78,6 +78,17 @@ def read_journal(journal: Journal, file: DirtyFile | Frozen) -> bytes:
     return b"".join(parts)
 
 
+def _base_ranges(pieces: list[Piece]) -> list[tuple[int, int]]:
+    """What to read of the content below, so that each segment is fetched once. One that is overwritten whole is left
+    out: it may be damaged."""
+    ranges: list[tuple[int, int]] = []
+    for piece in pieces:
+        if piece.seq == BASE:
+            is_near = ranges and piece.start - ranges[-1][1] < SEGMENT_BYTES
+            ranges.append((ranges.pop()[0] if is_near else piece.start, piece.end))
+    return ranges
+
+
 class DamagedBase(Corrupt):
     """A content needs bytes of the one below it, and every holder has lost them."""
 
@@ -98,14 +109,15 @@ class FrozenBytes:
         """Fill the view. Raises: CollectiveError."""
         if len(into) >= PACED_BYTES:
             await self._pace.give_way(len(into))
+        pieces = self._frozen.plan(offset, len(into))
+        for start, end in _base_ranges(pieces):  # first: the other pieces are laid over them
+            await self._read_base(start, into[start - offset : end - offset])
         journalled: Parts = []
-        for piece in self._frozen.plan(offset, len(into)):
+        for piece in pieces:
             view = into[piece.start - offset : piece.end - offset]
             if piece.seq == ZEROS:
                 view[:] = bytes(len(view))
-            elif piece.seq == BASE:
-                await self._read_base(piece.start, view)
-            else:
+            elif piece.seq != BASE:
                 journalled.append((piece.seq, piece.skip, view))
         if journalled:
             await self._read_parts(journalled)
