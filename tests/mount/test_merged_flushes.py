@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
+
 import pytest
 from replay_world import Mount, World, changes, held_uploads, mounted, replayed, until
 
+from collective.core.errors import Refused, Unreachable
+from collective.core.tasks import run_all
 from collective.mount.writeback import file_flushes, send_queue
 
 DATA = b"x" * 10_000
@@ -77,6 +82,66 @@ async def test_a_second_change_does_not_overtake_a_file_that_was_closed_before_i
         gate.set()
         await mount.replay.wait()
         assert [number for number, _ in sent_contents(mount)] == [index, data, index]
+
+
+async def test_a_small_index_does_not_overtake_the_files_that_it_lists(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(send_queue, "BATCH_OPERATIONS", 2)
+    seen = []
+
+    async def look(place: str) -> None:
+        if place == "submitted":
+            seen.append(world.listing())
+
+    async with mounted(world, world.committer(look)) as mount:
+        index = await mount.put(b"index", b"old")
+        for name in (b"a", b"b"):
+            await mount.put(name, name)
+        await add_tag(mount, index)
+        await mount.replay.wait()
+    assert {len(files) for files in seen if files[b"index"] == b"tag"} == {3}
+
+
+@pytest.mark.parametrize("kind", [Unreachable, Refused])
+async def test_an_upload_that_fails_while_it_restarts_does_not_send_the_older_content(
+    world: World, kind: type[Exception]
+) -> None:
+    """The failure hides the cancellation. After a refusal the uploader goes on by itself, with a new ticket."""
+    attempts = []
+
+    async def fail() -> None:
+        raise kind("the node restarts")
+
+    async def hook(place: str) -> None:
+        if place == "upload":
+            attempts.append(asyncio.current_task())
+            if len(attempts) == 1:
+                with suppress(Refused):
+                    await run_all([fail(), add_tag(mount, number)])
+            elif attempts[-1] is not attempts[0]:
+                await asyncio.wait(attempts[:1])
+
+    async with mounted(world, world.committer(hook)) as mount:
+        number = await mount.put(b"song", DATA)
+        await until(lambda: not len(mount.dirty))
+        assert world.read(b"song")[:4] == b"tagx"
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+async def test_fsync_waits_for_a_content_that_moves_back_in_the_queue(world: World, is_first: bool) -> None:
+    """Another program changes the file and closes it meanwhile."""
+    async with mounted(world) as mount:
+        number = mount.create(b"file") if is_first else await mount.put(b"file", DATA)
+        mount.opened(number)
+        await mount.write(number, 0, DATA + b"synced")
+        syncing = asyncio.create_task(mount.replay.flush(world.store_id, world.ino(number)))
+        await asyncio.sleep(0)
+        mount.set_mtime(number, 1)
+        await mount.write(number, 0, b"tag")
+        mount.closed(number)
+        await syncing
+        assert world.read(b"file")[-6:] == b"synced"
 
 
 async def test_a_queue_that_lags_is_not_paced(world: World, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -140,15 +140,15 @@ class Contents:
     def _amend(self, flush: Flush, file: DirtyFile) -> bool:
         """The file is closed: have the flush under way send it complete, as it is now; whether that was possible. A
         second flush would hold the whole queue until the first is answered, which takes one batch for each file."""
-        queue = flush.queue
+        queue, number = flush.queue, file.ino & NUMBER_MASK
         if flush.frozen is not None and flush.covers(file) and (flush.is_awaited or flush.is_final):
             flush.last = True
             flush.frozen = file.frozen = flush.frozen._replace(provisional=False)
             return True
-        if flush.is_in_create and flush.file is file:
-            return self._into_create(file)
+        if flush.is_in_create and flush.file is file:  # a newer create's content may go in a later batch
+            return next(reversed(queue.creates), 0) == number and self._into_create(file)
         # only a new file's upload restarts: that of a busy log would never end
-        if file.ino & NUMBER_MASK not in queue.creates or not queue.holds_only_attributes(flush.item):
+        if number not in queue.creates or not queue.holds_only_attributes(flush.item):
             return False
         flush.cancel_upload()
         flush.move_behind(self._journal.last_seq)
@@ -326,8 +326,10 @@ class Contents:
                 staged = await self._uploads.operation_for(frozen, is_stored=flush.is_stored)
                 if flush.turn is not None and not pause:
                     await is_set_within(flush.turn, CLOSE_SECONDS)
+                flush.check_not_cancelled()
                 self._ready(flush, staged)
             except CollectiveError as error:
+                flush.check_not_cancelled()
                 cause = cause_of(frozen.store_id, error, frozen.size_bytes)
                 if frozen.ino not in self.waiting and cause not in self._retries:  # not for each attempt or file
                     self._observer.warning("replay.upload_waits", reason=error.message, size_bytes=frozen.size_bytes)

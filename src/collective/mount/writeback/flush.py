@@ -73,6 +73,12 @@ class Flush:
             self.task = None  # its traceback refers back to the flush
         self.file.thaw()
 
+    def check_not_cancelled(self) -> None:
+        """Raises: CancelledError in the task of a cancelled upload, which would send an older content in place of the
+        present one. `asyncio.gather` hides a cancellation that arrives just after one of its tasks has failed."""
+        if self.task is not asyncio.current_task():
+            raise asyncio.CancelledError
+
     def move_behind(self, place: int) -> None:
         """The content that is frozen next comes after everything queued so far; `place` is the seq of the newest
         change. Its earlier place passes through, with nothing to send."""

@@ -366,7 +366,11 @@ class WriteBack:
 
         if (file := self.dirty.get(ino)) is not None:
             self._contents.ask(file)
-        await queue.finished(queue.schedule.concerning(Keys((ino & NUMBER_MASK,))), check)
+        upto = self.journal.last_seq
+        while tickets := queue.schedule.concerning(Keys((ino & NUMBER_MASK,))):
+            await queue.finished(tickets, check)
+            if file is None or not file.records or file.records[0] > upto:
+                break  # else the content has moved to a later place in the queue
         self.raise_problem(ino)
 
     def raise_problem(self, ino: int) -> None:
