@@ -140,6 +140,15 @@ def test_only_what_an_interrupted_attempt_added_is_deleted(tmp_path: Path, monke
         assert [name for name in (*kept, "peers.json") if (tmp_path / name).exists()] == kept
 
 
+def test_a_users_own_folder_named_unfinished_stays(tmp_path: Path) -> None:
+    home = Home(tmp_path)
+    for path in (home.identity / LAST_FILE, home.unfinished / "download"):
+        path.parent.mkdir()
+        path.touch()
+    with home.locked():
+        assert (home.unfinished / "download").exists()
+
+
 def test_a_full_disk_leaves_no_half_of_a_home(tmp_path: Path) -> None:
     with pytest.raises(Full, match="cannot be made"), Home(tmp_path).being_made():
         raise OSError(errno.ENOSPC, "No space left on device")

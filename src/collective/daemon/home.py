@@ -19,7 +19,15 @@ from collective.core.disk_errors import disk_error
 from collective.core.errors import Misconfigured
 from collective.core.observe import SILENT, Observer
 from collective.core.whole_files import replace_file, text_or_empty
-from collective.daemon.home_folder import CARRIED_NODE, LAST_FILE, HomeFolder, bucket_of, is_folder, storage_place
+from collective.daemon.home_folder import (
+    ADDITIONS,
+    CARRIED_NODE,
+    LAST_FILE,
+    HomeFolder,
+    bucket_of,
+    is_folder,
+    storage_place,
+)
 from collective.health.history import HealthHistory
 from collective.identity import Credentials, ensure_private_directory
 from collective.net.paths.choice import PathRules
@@ -32,8 +40,6 @@ if TYPE_CHECKING:
     from collective.admission import HomeKeys
     from collective.daemon.config import CoordinatorConfig
     from collective.daemon.config_notify import MediaServerConfig
-
-ADDITIONS = "additions.json"
 
 
 @dataclass(frozen=True)

@@ -23,6 +23,7 @@ from collective.core.unix_sockets import socket_address
 from collective.core.whole_files import replace_file, text_or_empty
 
 CARRIED_NODE = "node-01"  # the one that a coordinator starts itself
+ADDITIONS = "additions.json"
 LAST_FILE = "coord.crt"  # a folder is a home when its identity has this
 SERVICE_COMMANDS = ("sudo systemctl ", "systemctl ")
 LOCK_WAIT_SECONDS = 5.0  # a command holds the lock for well under a second
@@ -235,7 +236,8 @@ class HomeFolder:
                         "a coordinator that is starting or stopping, or another command: try again in a moment",
                     )
                 time.sleep(LOCK_POLL_SECONDS)
-            if self.is_made:  # the command that made it may have been killed before its last step
+            # the command that made it may have been killed before its last step; a user's own files stay
+            if self.is_made and all(path.name in ("identity", ADDITIONS) for path in self.unfinished.glob("*")):
                 shutil.rmtree(self.unfinished, ignore_errors=True)
             yield
         finally:
