@@ -85,6 +85,21 @@ async def test_a_complete_file_of_an_append_only_datastore_is_left_alone(mount: 
     assert mount.files.getattr(node.ino).size_bytes == 12_000
 
 
+@pytest.mark.parametrize(
+    "mount", [control_pb2.DataStoreLimits(append_only=True, keep_seconds=DAY_SECONDS)], indirect=True
+)
+@pytest.mark.parametrize("is_synced", [False, True])
+async def test_an_open_file_keeps_a_name_that_no_complete_one_may_get(mount: Mount, is_synced: bool) -> None:
+    opened, node = await mount.files.create(top(mount), b"tmp", FILE, os.O_WRONLY)
+    await mount.files.write(opened.handle, 0, b"data")
+    if is_synced:
+        await mount.files.fsync(opened.handle)
+    await mount.files.rename((top(mount), b"tmp"), (top(mount), b"index.7"), 0)
+    mount.files.release(opened.handle)
+    await mount.settled()
+    assert mount.committer.coordinator.catalog.reader.tree.lookup(top(mount), b"index.7").ino == node.ino
+
+
 @pytest.mark.parametrize("mount", [control_pb2.DataStoreLimits(quota_bytes=100_000)], indirect=True)
 async def test_a_quota_ends_a_write_and_a_removal_makes_room(mount: Mount) -> None:
     assert mount.writing.space().total_bytes == 100_000

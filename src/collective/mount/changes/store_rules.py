@@ -87,12 +87,15 @@ class StoreRules:
             return
         if node.is_directory:
             had = old is not None and is_lock_folder(old[1])
-            enters = is_lock_folder(new[1]) and any(self._is_kept(store, one) for _, one in self._tree.list(node.ino))
+            entering = [one for _, one in self._tree.list(node.ino)] if is_lock_folder(new[1]) and not had else []
         else:
             had = old is not None and has_housekeeping_name(old, self._tree.place_of)
-            enters = has_housekeeping_name(new, self._tree.place_of) and self._is_kept(store, node)
-        if enters and not had:
-            raise PermissionError(errno.EPERM, refusal(store))
+            entering = [node] if has_housekeeping_name(new, self._tree.place_of) and not had else []
+        for one in entering:
+            if self._is_kept(store, one):
+                raise PermissionError(errno.EPERM, refusal(store))
+            if (dirty := self._dirty.get(one.ino)) is not None:
+                dirty.may_complete_early = False  # the owner would refuse the name
 
     def check_content(self, store: DataStore, node: Node) -> None:
         """Before a program writes to a file. Raises: PermissionError."""

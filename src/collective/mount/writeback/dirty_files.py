@@ -124,6 +124,7 @@ class DirtyFile:
     unsent_since: float = math.inf
     in_place: bool = False
     for_recovery: bool = False
+    may_complete_early: bool = True  # its final content may go before changes that were queued while it was open
     chunks: ChangedChunks = field(init=False)
     hole_bytes: int = field(init=False)
     _cuts: set[int] = field(default_factory=set)  # the truncations among the records

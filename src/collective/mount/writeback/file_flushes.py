@@ -108,14 +108,14 @@ class Contents:
             return
         if ahead is None:
             file.mark()
-            if not (last and self._into_create(file)):
+            if not (last and file.may_complete_early and self._into_create(file)):
                 self._begin(self._queue_up(file, place, growing=growing, last=last))
             return
         if growing:
             return  # one at a time is what the writer can be slowed down to
         if ahead.turn is not None:
             ahead.turn.set()  # a program may wait for the result
-        if last and self._amend(ahead, file):
+        if last and file.may_complete_early and self._amend(ahead, file):
             return
         has_changed = not file.is_marked
         file.mark()
