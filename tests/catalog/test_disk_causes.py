@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import errno
 import os
-import shutil
 import sqlite3
 import subprocess
 import sys
@@ -54,20 +53,6 @@ def test_a_full_and_a_read_only_disk_are_two_things(small_disk: Path) -> None:
     assert isinstance(read_only, Misconfigured)
     assert "read-only" in read_only.message
     assert "dmesg" in read_only.hint
-
-
-def test_a_database_opens_on_a_disk_that_filled_up_while_it_was_closed(small_disk: Path) -> None:
-    """Whether a writer or a reader closed it. The log that stays is empty, so the file alone has everything."""
-    path = small_disk / "catalog.db"
-    subprocess.run(["mount", "-o", "remount,size=2m", str(small_disk)], check=True, timeout=20)
-    with closing(Database(path, writable=True)) as database:
-        database.set_meta("kept", 7)
-    for writable in (False, True, False):
-        with (small_disk / "filler").open("ab") as file:
-            file.write(bytes(shutil.disk_usage(small_disk).free))
-        with closing(Database(path, writable=writable)) as database:
-            assert database.meta("kept") == 7
-        assert not Path(f"{path}-wal").stat().st_size
 
 
 def test_a_broken_file_is_named(tmp_path: Path) -> None:

@@ -7,9 +7,6 @@ Only SQLite opens the database, its log and its index: who closes a file release
 and the next process that ends would delete the log with what was committed since.
 Source: sqlite.org/howtocorrupt.html (2.2).
 
-The emptied log and its index stay when the last process ends: not even a reader opens the database without an index,
-and a full disk has no room for a new one. SQLite deletes both unless the connection that closes last is read-only.
-
 A write that fails is rolled back, and the next may succeed. After a failed sync nobody knows what the disk has: the
 kernel reports it once and forgets the pages (Rebello et al., "Can applications recover from fsync failures?", 2020).
 So nothing more is committed then, and who opens the file next has SQLite write anew what the log holds.
@@ -84,11 +81,7 @@ class Database:
             with lock:
                 connection.close()
         if self._writing is not None:
-            with self.lock, contextlib.ExitStack() as closed_last:
-                with contextlib.suppress(sqlite3.Error, CollectiveError):  # the next writer stores the log
-                    self._writing.execute("PRAGMA busy_timeout = 0")  # no reader delays a stop
-                    _store_log(self._writing)
-                    closed_last.callback(open_for_reading(self.path).close)
+            with self.lock:
                 self._writing.close()
 
     def connection(self) -> sqlite3.Connection:
@@ -265,7 +258,8 @@ def _store_log(connection: sqlite3.Connection) -> None:
 def open_for_reading(path: Path) -> sqlite3.Connection:
     """A connection that cannot write. Raises: Misconfigured."""
     try:
-        uri = f"{path.absolute().as_uri()}?mode=ro"
+        # not mode=ro: a reader of a WAL file whose writer died must be able to make the shared memory file
+        uri = f"{path.absolute().as_uri()}?mode=rw"
         connection = sqlite3.connect(uri, uri=True, isolation_level=None, check_same_thread=False)
         connection.execute(f"PRAGMA busy_timeout = {BUSY_MILLISECONDS}")
         connection.execute("PRAGMA query_only = ON")

@@ -91,8 +91,7 @@ async def run_mounter(home: Home, settings: MountSettings, clock: Clock, ready_d
             os.close(ready_descriptor)
 
     home.check()
-    with suppress(OSError):  # a full disk: a read-only mount works without it, and a journal reports the cause
-        home.mounts.mkdir(mode=0o700, exist_ok=True)
+    home.mounts.mkdir(mode=0o700, exist_ok=True)
     record = home.mounts / f"{os.getpid()}.json"
     try:
         if not is_awaited:
