@@ -7,7 +7,7 @@ import threading
 
 import pytest
 
-from collective.core.tasks import finish
+from collective.core.tasks import finish, run_all
 
 
 async def test_who_is_cancelled_waits_for_the_end_of_a_thread() -> None:
@@ -35,3 +35,15 @@ async def test_an_error_reaches_the_caller() -> None:
 
     with pytest.raises(OSError, match="no room"):
         await finish(asyncio.get_running_loop().run_in_executor(None, work))
+
+
+async def test_a_failure_does_not_hide_that_the_caller_was_cancelled() -> None:
+    async def fail() -> None:
+        raise OSError("no room")
+
+    async def cancel() -> None:
+        caller.cancel()
+
+    caller = asyncio.create_task(run_all([fail(), cancel()]))
+    with pytest.raises(asyncio.CancelledError):
+        await caller

@@ -9,7 +9,6 @@ import pytest
 from replay_world import Mount, World, changes, held_uploads, mounted, replayed, until
 
 from collective.core.errors import Refused, Unreachable
-from collective.core.tasks import run_all
 from collective.mount.writeback import file_flushes, send_queue
 
 DATA = b"x" * 10_000
@@ -118,7 +117,7 @@ async def test_an_upload_that_fails_while_it_restarts_does_not_send_the_older_co
             attempts.append(asyncio.current_task())
             if len(attempts) == 1:
                 with suppress(Refused):
-                    await run_all([fail(), add_tag(mount, number)])
+                    await asyncio.gather(fail(), add_tag(mount, number))
             elif attempts[-1] is not attempts[0]:
                 await asyncio.wait(attempts[:1])
 

@@ -25,10 +25,18 @@ async def end_all(tasks: list[asyncio.Task[T]]) -> None:
 async def run_all(works: Iterable[Coroutine[Any, Any, T]]) -> list[T]:
     """Run them at once. Raises: the first failure, after the others have ended. Not a TaskGroup: before Python 3.13 a
     failure in one hides that its caller was cancelled (gh-116720)."""
+    caller = asyncio.current_task()
+    assert caller is not None
+    cancelled = caller.cancelling()
     tasks = [asyncio.create_task(work) for work in works]
     try:
         return await asyncio.gather(*tasks)
+    except Exception:
+        if caller.cancelling() > cancelled:  # `gather` hides a cancellation that arrives just after a failure
+            raise asyncio.CancelledError from None
+        raise
     finally:
+        del caller  # see `end_all`
         await end_all(tasks)
 
 
