@@ -127,3 +127,22 @@ async def test_a_scan_leaves_the_cache_to_a_film(
         scanned_bytes = sources.filled_bytes
         await read_in_turns(reader, [open_new(reader, names, 10, 16 * MIB)], 8 * MIB)
     assert sources.filled_bytes - scanned_bytes == 16 * MIB
+
+
+@pytest.mark.parametrize("closes", [True, False], ids=["scan", "seeks"])
+async def test_a_film_gets_the_share_of_a_reader_that_has_left(
+    names: MemoryNames, sources: MemorySources, tmp_path: Path, closes: bool
+) -> None:
+    settings = MountSettings(tmp_path, cache_size_bytes=MINIMUM_CACHE_BYTES)
+    async with ContentReader(Sources(sources.open), settings, SILENT) as reader:
+        other = open_new(reader, names, 10, 64 * MIB)
+        for number in range(8):
+            start = 0 if closes else number * 8 * MIB
+            for offset in (start, start + MIB):
+                await reader.read(other, offset, MIB)
+            if closes:
+                reader.close(other)
+                other = open_new(reader, names, number, 3 * MIB)
+        waited = reader.statistics.waited
+        await read_in_turns(reader, [open_new(reader, names, 11, 16 * MIB)], 16 * MIB)
+        assert reader.statistics.waited - waited <= 16, "each read of the first run, then once a run"

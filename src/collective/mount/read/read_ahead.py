@@ -52,7 +52,8 @@ class Stream:
     """One reader, which began at `began`: bytes below `frontier` were asked for, below `scheduled` fetching has begun.
     Once a run was read `window` bytes beyond the frontier may be fetched, until then what lies before `first_end`.
     `waiting` requests of it wait for a home that is away. `is_copy`: only copying programs read here lately; another
-    one did at `played_at`. `skipped`: by so much its window is smaller, for gaps that no reads have made up for."""
+    one did at `played_at`. `skipped`: by so much its window is smaller, for gaps that no reads have made up for.
+    `is_left`: since its last read a scan closed the file, or another stream began."""
 
     frontier: int
     scheduled: int
@@ -64,6 +65,7 @@ class Stream:
     seen: float = 0.0
     waiting: int = 0
     is_copy: bool = False
+    is_left: bool = False
     played_at: float = float("-inf")
 
 
@@ -90,7 +92,7 @@ class ReadAhead:
             stream.skipped = min(stream.skipped, earned)
             stream.window = earned - stream.skipped
         stream.scheduled = max(stream.scheduled, stream.frontier)
-        stream.seen = now
+        stream.seen, stream.is_left = now, False
         return stream
 
     def begin_with(self, first_bytes: int) -> None:
@@ -173,6 +175,8 @@ class ReadAhead:
         return best
 
     def _begin(self, offset: int, end: int, now: float) -> Stream:
+        for stream in self.streams:
+            stream.is_left = True
         if len(self.streams) >= MAXIMUM_STREAMS:
             idle = [stream for stream in self.streams if now - stream.seen > IDLE_SECONDS]
             self.streams.remove(min(idle or self.streams, key=_BY_PROOF))

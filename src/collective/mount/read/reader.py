@@ -209,6 +209,7 @@ class ContentReader:
         if not content.users and read_bytes < PLAYED_BYTES:  # else a scan reserves every slot, and films get none
             size = content.block_bytes
             for stream in content.readahead.streams:
+                stream.is_left = True
                 for index in range((stream.frontier - stream.proven) // size, stream.scheduled // size + 1):
                     if (slot := self._cache.peek((content.key, index))) is not None:
                         slot.unread_since = None

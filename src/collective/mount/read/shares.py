@@ -2,7 +2,8 @@
 
 A reader is active while it reads again within ACTIVE_SECONDS. Each has the same share: what the cache holds, less the
 runs that are being read, divided by all. So no fetch replaces bytes that another reader has not come to yet.
-When the cache has no run left for one more reader, that one gets only what it asks for, until another stops.
+When the cache has no run left for one more reader, that one takes the share of one that closed its file or jumped away,
+or else gets only what it asks for. Such a share is not freed sooner, since an NFS server may close after each read.
 
 Pure: `now` is an argument.
 """
@@ -31,11 +32,14 @@ class Shares:
             self._looked = now
             self._active = {active for active in self._active if now - active.seen <= ACTIVE_SECONDS}
         if stream not in self._active and len(self._active) >= self._runs - self._runs // SPARE_PART:
-            return 0
+            left = next((active for active in self._active if active.is_left), None)
+            if left is None:
+                return 0
+            self.leave(left)
         self._active.add(stream)
         runs = self._runs // len(self._active) - 1  # one is being read
         return min(self._maximum_bytes, max(1, runs) * RUN_BYTES)
 
     def leave(self, stream: Stream) -> None:
-        """This reader is at the end of its file."""
+        """This reader needs its share no more."""
         self._active.discard(stream)
