@@ -243,3 +243,43 @@ async def test_a_slow_download_is_sent_as_its_chunks_fill(world: World) -> None:
         await pause(7)
         assert [one.size_bytes // MIB for one in mount.committer.uploads] == [1, 4, 8, 16, 18]
         assert world.read(b"film") == burst * 18
+
+
+@pytest.mark.parametrize("step", ["synced", "closing", "end_rest", "patched", "rewritten"])
+async def test_a_short_pause_counts_when_a_program_does_more_than_append(world: World, step: str) -> None:
+    async with mounted(world, may_rest=True) as mount:
+        number, burst = mount.create(b"film"), b"x" * MIB
+        mount.opened(number)
+        await mount.write(number, 0, burst)
+        await mount.replay.wait()
+        if step == "rewritten":
+            mount.truncate(number, 0)
+            await mount.write(number, 0, burst)
+        await mount.write(number, MIB, burst)
+        if step == "patched":  # as a muxer fills in the size of a cluster
+            await mount.write(number, MIB, b"x")
+        elif step != "rewritten":
+            getattr(mount.replay, step)(world.ino(number))
+        await mount.replay.tick(mount.clock.monotonic() + send_timing.STEP_SECONDS)
+        await until(lambda: not mount.replay._contents.is_under_way(world.ino(number)))
+        assert len(world.read(b"film")) == 2 * MIB
+
+
+async def test_a_log_that_is_rotated_just_after_a_chunk_filled_has_its_end(
+    world: World, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(send_timing, "BURST_SECONDS", 0.0)
+    async with mounted(world, may_rest=True) as mount:
+        number = mount.create(b"log")
+        mount.opened(number)
+        await mount.write(number, 0, bytes(CHUNK - 2))
+        await mount.replay.wait()
+        await mount.write(number, CHUNK - 2, b"a")
+        mount.clock.advance(send_timing.FOLLOWED_SECONDS)
+        await mount.write(number, CHUNK - 1, b"bc")
+        await until(lambda: not mount.replay._contents.is_under_way(world.ino(number)))
+        mount.closed(number)
+        mount.replay.end_rest(world.ino(number))
+        mount.rename(number, b"log", b"log.1")
+        await until(lambda: "rename" in changes(mount.committer))
+        assert world.read(b"log.1")[-3:] == b"abc"

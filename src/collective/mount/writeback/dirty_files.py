@@ -98,7 +98,8 @@ class DirtyFile:
     IN_FIRST_WRITE), `unowned`: its last name is gone, nothing is sent any more. `busy` counts writes that are being
     journalled. Records up to seq `upto` are in the base, except for [keep_start, keep_end). `in_place`: not all that
     was written since the last flush began was added at the end. `for_recovery`: a database's journal, which others must
-    not find while a program here has it open.
+    not find while a program here has it open. `may_be_complete`: since its last whole flush began, a program synced,
+    closed, renamed or truncated it.
     """
 
     ino: int
@@ -123,6 +124,7 @@ class DirtyFile:
     unsent_bytes: int = 0
     unsent_since: float = math.inf
     in_place: bool = False
+    may_be_complete: bool = False
     for_recovery: bool = False
     may_complete_early: bool = True  # its final content may go before changes that were queued while it was open
     chunks: ChangedChunks = field(init=False)
@@ -200,6 +202,7 @@ class DirtyFile:
         """A truncation record: shorter, or longer by zeros."""
         self.records.append(seq)
         self._cuts.add(seq)
+        self.may_be_complete = True
         self._grown_by = seq if size_bytes >= self.size_bytes else 0
         self.extents.cut(size_bytes)
         self.base_limit = min(self.base_limit, size_bytes)
@@ -297,9 +300,10 @@ class DirtyFile:
             return None
         self._cut_until_mark = _NEVER
         self.chunks.freeze(mark.keep_start, mark.keep_end)
-        self.unsent_bytes, self.unsent_since = 0, math.inf
+        self.unsent_bytes, self.unsent_since = 0, self.touched if mark.keep_end else math.inf
         if self._last_seq() <= mark.upto:
             self.in_place = False
+            self.may_be_complete &= growing
         else:  # written since it was marked
             self.unsent_since = self.touched
             for piece in self.extents:

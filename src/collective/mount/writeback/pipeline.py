@@ -271,6 +271,7 @@ class WriteBack:
         file = self.dirty.get(ino)
         if file is None or file.for_recovery or not file.records:
             return
+        file.may_be_complete = True
         if self._timing.is_due_while_open(file, self._clock.monotonic()):
             self._contents.ask_before_close(file)
 
@@ -278,6 +279,8 @@ class WriteBack:
         """A program closed the file; whether it was the last is still to be seen. Until the file is `released`, its
         content is sent before the next change of the tree. Raises: its `problem`."""
         self._closing[ino] = None
+        if (file := self.dirty.get(ino)) is not None:
+            file.may_be_complete = True
         self.raise_problem(ino)
 
     def _send_closing(self) -> None:
@@ -295,8 +298,11 @@ class WriteBack:
             self.forget(ino)
 
     def end_rest(self, ino: int) -> None:
-        """What is changed next comes after the content of a file that was closed."""
-        if (file := self.dirty.get(ino)) is not None and not file.writers and file.unsent_since < math.inf:
+        """What is changed next comes after the content of a file that was closed. An open one goes at its next pause."""
+        if (file := self.dirty.get(ino)) is None:
+            return
+        file.may_be_complete = True
+        if not file.writers and file.unsent_since < math.inf:
             self._contents.ask(file, last=True)
 
     def removed(self, ino: int, *, is_open: bool) -> None:

@@ -83,7 +83,7 @@ class SendTiming:
         if file.for_recovery:
             return not file.writers and now >= file.touched + LEFT_SECONDS
         is_large = file.size_bytes > STREAM_BYTES and file.extents.size_bytes >= LEAST_BYTES
-        is_stream = is_large and file.provisional and file.only_grew
+        is_stream = is_large and file.provisional and file.only_grew and not (file.in_place or file.may_be_complete)
         paused = not file.writers or now >= file.touched + (STREAM_IDLE_SECONDS if is_stream else IDLE_SECONDS)
         return (paused or now >= file.unsent_since + LONGEST_SECONDS) and self.is_due_while_open(file, now)
 
