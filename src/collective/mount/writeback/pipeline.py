@@ -298,7 +298,7 @@ class WriteBack:
             self.forget(ino)
 
     def end_rest(self, ino: int) -> None:
-        """What is changed next comes after the content of a file that was closed. An open one goes at its next pause."""
+        """What is changed next comes after the content of a closed file. An open one goes at its next pause."""
         if (file := self.dirty.get(ino)) is None:
             return
         file.may_be_complete = True
