@@ -234,7 +234,7 @@ def versions_stated_here(
 
 
 def has_versions(writer: FeedWriter, feed_id: bytes) -> bool:
-    """Whether a feed names any version, whoever holds it."""
+    """Whether a feed names any version, at any home."""
     return writer.database.has("SELECT 1 FROM versions WHERE feed_id = ? LIMIT 1", feed_id)
 
 

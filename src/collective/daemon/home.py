@@ -146,7 +146,7 @@ class Home(HomeFolder):
         replace_file(self.unfinished / ADDITIONS, json.dumps(added).encode())
 
     def _roll_back(self) -> None:
-        """Delete what an interrupted `_take_over` added and nobody has changed since: the next home would take another
+        """Delete what an interrupted `_take_over` added, unless it has changed since: the next home would take another
         federation's root key, settings or database for its own."""
         for name, modified_ns in json.loads(text_or_empty(self.unfinished / ADDITIONS) or "{}").items():
             if (path := self.path / name).exists() and path.stat().st_mtime_ns == modified_ns:
