@@ -289,7 +289,7 @@ def test_a_stolen_home_goes_on_under_another_name(federation: Federation, tmp_pa
         carol.ok("federation", "remove", "alice", "--now")
         owners = lambda: {one["owner"] for one in new.ok("datastore", "list", "--json").json["datastores"]}  # noqa: E731
         wait_for(lambda: owners() == {"alice-2@media.collective"}, "alice-2 to own everything")
-        new.ok("get", "/private/film", tmp_path / "again")
+        wait_for(lambda: new.run("get", "/private/film", tmp_path / "again").code == 0, "a holder to have the adoption")
         assert (tmp_path / "again").read_bytes() == content
         wait_for(lambda: carol.run("get", "/media/film", tmp_path / "carol's").code == 0, "carol to read it as before")
         assert chunks_of(bob) == before

@@ -14,7 +14,7 @@ from support.clocks import ManualClock
 from support.nodes import CHUNK, CLOCK, Parts, World
 
 from collective.chunks import DiskReader
-from collective.core.errors import NotFound, Refused, Unreachable
+from collective.core.errors import Corrupt, NotFound, Refused, Unreachable
 from collective.core.observe import SILENT
 from collective.mount.settings import MountSettings
 from collective.net.data.requests import DataReply
@@ -264,6 +264,32 @@ async def test_who_loses_the_right_to_read_does_not_wait_for_homes(world: World)
     world.may_read_here = lambda store_id, now: False  # type: ignore[method-assign]
     with pytest.raises(Refused, match="may not read"):
         await source.fill(0, 0, 1, out)
+    await fetcher.close()
+
+
+@pytest.mark.parametrize("is_renewal", [False, True])
+async def test_a_refused_ticket_does_not_make_a_file_damaged(
+    world: World, monkeypatch: pytest.MonkeyPatch, is_renewal: bool
+) -> None:
+    """The holder may lack the entry of a grant or an adoption. Only a former holder's refusal is final."""
+    content, out = os.urandom(70_001), memoryview(bytearray(65_536))
+    stored = await world.put(await world.node("alice"), content)
+    pages = {stored.layout.pages[0]: stored.pages[0], stored.layout.key_pages[0]: stored.key_pages[0]}
+    fetcher = world.fetcher()
+    fetcher.clock = clock = ManualClock(CLOCK.wall())
+    source = await fetcher.open(world.reference(), for_bytes=is_renewal)
+    clock.advance(TICKET_SECONDS * is_renewal)
+    monkeypatch.setattr(world, "page", pages.get)
+    with monkeypatch.context() as behind:
+        behind.setattr(world, "open", AsyncMock(side_effect=NotFound("no such version here for you")))
+        with pytest.raises(Unreachable, match="no holder gave the bytes"):
+            await source.fill(0, 0, 1, out)
+        behind.setattr(world, "partial_holders", world.holders)
+        behind.setattr(world, "holders", lambda *version: [])
+        with pytest.raises(Corrupt):
+            await source.fill(0, 0, 1, out)
+    await source.fill(0, 0, 1, out)
+    assert out == content[: len(out)]
     await fetcher.close()
 
 

@@ -349,7 +349,7 @@ class VersionSource:
 
     async def fill(self, chunk_index: int, first_segment: int, segment_count: int, out: memoryview) -> None:
         """Plain bytes of a run of segments into `out`, verified. Raises, with each holder's reason: Unreachable;
-        Corrupt when every holder answered, and none has them whole. Raises: Refused when READ was taken back."""
+        Corrupt when every holder looked, and none has them whole. Raises: Refused when READ was taken back."""
         page_index, inside = divmod(chunk_index, CHUNKS_PER_PAGE)
         page = await self._pages.get(page_index, self._fetch_page)
         if page.chunks[inside].id is None:
@@ -413,10 +413,13 @@ class VersionSource:
                 task.cancel()
         self._check_right()
         message = f"no holder gave the bytes: {'; '.join(reasons) or 'no member holds them'}"
-        if lacks and all(lacks):  # no member is away that might have it: there is nothing to wait for
+        whole = self._fetcher.reader.holders(self._reference.store_id, self._reference.version_id)
+        if lacks and all(lacks):  # no member is away that might have it
+            if any(self._holders.of(domain).opened is None for domain in whole):  # it gave no ticket
+                raise Unreachable(message, "a holder may lack the latest changes: try again shortly", LOST_SECONDS)
             raise Corrupt(message)
         away_seconds = self._away_seconds(reasons)
-        if any(lacks) and not self._fetcher.reader.holders(self._reference.store_id, self._reference.version_id):
+        if any(lacks) and not whole:
             away_seconds = max(away_seconds, LOST_SECONDS)  # former holders rarely still have it: wait less long
             message = f"the file is damaged (store it again, or try when its former holders are back); {message}"
         raise Unreachable(message, away_seconds=away_seconds)

@@ -103,6 +103,9 @@ class Holder:
                     raise
                 self._renew_at = min(self.clock.wall() + RENEW_AGAIN_SECONDS, self._ends())
                 return self.opened
+            except NotFound:
+                self.opened = None
+                raise
             return self.use(opened)
 
     def use(self, opened: control_pb2.OpenVersionReply) -> control_pb2.OpenVersionReply:
