@@ -239,6 +239,19 @@ def test_who_makes_a_file_larger_needs_room_for_that_himself(federation: TestFed
     assert (bob.label(b"/safe/hers", bytes(100)), bob.label(b"/safe/his", bytes(20))) == (errno.EDQUOT, 0)
 
 
+@pytest.mark.parametrize(("path", "her_errno"), [(b"/safe/hers", errno.EDQUOT), (b"/safe", 0)], ids=["file", "root"])
+def test_only_the_datastores_quota_limits_extended_attributes_on_what_others_made(
+    federation: TestFederation, path: bytes, her_errno: int
+) -> None:
+    """The limit that docs/guide/friends.md states: they count for the inode's creator, and the root has none."""
+    alice = federation.catalogs["alice"]
+    limited(alice, quota_bytes=550, member_quotas={"bob.media.collective": 100, alice.own_domain: 200})
+    put(alice, b"/safe/hers", b"")
+    bob, owner = Bob(federation, alice), Bob(federation, alice, alice.own_domain)
+    assert [bob.label(path, bytes(94), b"user.%d" % number) for number in range(6)] == [0] * 5 + [errno.EDQUOT]
+    assert (bob.make(b"his", 1), owner.make(b"more", 1)) == (0, her_errno)
+
+
 def test_what_a_member_added_to_anothers_file_stays_his(federation: TestFederation) -> None:
     """When the content of before is gone, and where there was none yet."""
     alice = limited(federation.catalogs["alice"], member_quotas={"bob.media.collective": 100})
