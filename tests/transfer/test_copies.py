@@ -31,7 +31,10 @@ from support.seeds import seeds
 
 from collective.catalog import Catalog, datastores, holdings
 from collective.catalog.hosted import hosted_here
-from collective.catalog.retention import release
+from collective.catalog.retention import release, unneeded_chunks
+from collective.catalog.retention.needed_chunks import Unneeded, find_unneeded
+from collective.catalog.retention.running_time import DAY_SECONDS, note_running
+from collective.chunks.index import ChunkIndex
 from collective.core.address import FederatedAddress
 from collective.core.errors import Full, Refused, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, ChunkReference, encrypted_size
@@ -799,3 +802,63 @@ async def test_neither_a_rest_nor_one_stall_keeps_pushes_small(
         await world.rounds(maker, 1)
     assert copies_to_send(alice) == []
     assert pushes.call_count <= most_pushes
+
+
+async def test_a_forwarded_film_does_not_outlast_its_ticket(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    store_id, (alice, _, carol), clock = store_of(world), world.federation.catalogs.values(), world.federation.clock
+    key, chunks = Ed25519PrivateKey.generate(), [ChunkReference(os.urandom(32), 8 << 20) for _ in range(30)]
+    world.services[BOB].tickets, world.nodes[ALICE].holds_all = TicketIssuer(BOB, key, clock), False
+    versions = put_versions(alice, store_id, 1, [CAROL, BOB], chunks=chunks)
+    world.federation.sync()
+    holdings.hold(carol.writer, store_id, versions)
+    world.federation.sync()
+
+    async def send(client: NodeClient, id_: bytes, encrypted: memoryview) -> None:
+        clock.advance(len(encrypted) / 125_000)
+        if clock.wall() * 1000 >= open_ticket(client._nodes[0]._signed_ticket, key.public_key()).expires_milliseconds:
+            raise Refused("the ticket has ended")
+        world.nodes[BOB].chunks.add(id_)
+
+    monkeypatch.setattr(Holder, "read", AsyncMock(side_effect=lambda *wanted, hashes: (0, len(wanted[-1]))))
+    monkeypatch.setattr(NodeClient, "present", AsyncMock(return_value=set()))
+    monkeypatch.setattr(NodeClient, "send", send)
+    await world.rounds(maker := world.maker(), 1)
+    assert maker.reasons == {}
+    assert BOB in alice.reader.holders(store_id, versions[0])
+
+
+def run_for_a_day(world: World, host: Catalog) -> None:
+    """With a round of deletion at its end."""
+    world.federation.clock.advance(DAY_SECONDS)
+    note_running(host.writer, DAY_SECONDS)
+    there, chunks, found = world.nodes[host.own_domain].chunks, ChunkIndex(), Unneeded()
+    for id_ in there:
+        chunks.add(id_, encrypted_size(8 << 20))
+    list(find_unneeded(host.writer, chunks, set(), found, {ALICE, CAROL}))
+    list(unneeded_chunks.note_found(host.writer, chunks, found))
+    due = unneeded_chunks.due(host.writer, world.federation.clock.wall(), 100, is_full=False)
+    unneeded_chunks.note_deleted(host.writer, due, ())
+    there.difference_update(due)
+
+
+@pytest.mark.parametrize("days", [10, 20])
+async def test_a_copy_that_takes_weeks_keeps_its_first_chunks(
+    world: World, monkeypatch: pytest.MonkeyPatch, days: int
+) -> None:
+    """An abandoned chunk beside them is deleted as ever."""
+    store_id, (alice, bob, _), there = store_of(world), world.federation.catalogs.values(), world.nodes[BOB].chunks
+    ids, sent = [os.urandom(32) for _ in range(days)], []
+    put_versions(alice, store_id, 1, [ALICE, BOB], chunks=[ChunkReference(id_, 8 << 20) for id_ in ids])
+    world.federation.sync()
+    there.add(os.urandom(32))
+
+    def push(node: Node, request: lane_pb2.PushRequest) -> lane_pb2.PushReply:
+        for id_ in set(request.chunk_ids) - there:
+            sent.append(id_)
+            there.add(id_)
+            run_for_a_day(world, bob)
+        return lane_pb2.PushReply()
+
+    monkeypatch.setattr(Node, "push", AsyncMock(side_effect=push))
+    await world.rounds(world.maker(), 8)
+    assert (len(sent), len(there), len(copies_to_send(alice))) == (days, days, 0)

@@ -118,17 +118,28 @@ class Elsewhere:
     ) -> AsyncIterator[int]:
         """Bring chunks to the node that a member named for them; yields the size of each that is there.
 
-        `bytes_per_second`: 0 for no limit. Raises: Unreachable (that node), NotFound (no holder gives a chunk), Full
-        and others.
+        The caller may renew the ticket in `offer` between two chunks. `bytes_per_second`: 0 for no limit. Raises:
+        Unreachable (that node), NotFound (no holder gives a chunk), Full and others.
         """
-        async with aclosing(self._client(offer, bytes_per_second)) as client:
+        client, ticket = self._client(offer, bytes_per_second), offer.signed_ticket
+
+        async def store(id_: bytes, encrypted: memoryview) -> None:
+            nonlocal client, ticket
+            if ticket != offer.signed_ticket:
+                await client.aclose()
+                client, ticket = self._client(offer, bytes_per_second), offer.signed_ticket
+            await client.send(id_, encrypted)
+
+        try:
             there = await client.present(chunks)
             missing = [chunk for chunk in chunks if chunk[0] not in there]
             try:
-                async for size_bytes in self.bring(version, pages, missing, client.send):
+                async for size_bytes in self.bring(version, pages, missing, store):
                     yield size_bytes
             except Unreachable as error:  # about this version: the member may take others
                 raise NotFound(error.message) from error
+        finally:
+            await client.aclose()
 
     async def arrived(self, offer: control_pb2.OfferCopyReply, chunks: Sequence[tuple[bytes, int]]) -> set[bytes]:
         """Which chunks lie on the node that a member named for them; none if it does not say."""

@@ -20,6 +20,7 @@ from itertools import chain
 from collective.catalog import Catalog, holdings
 from collective.catalog.chunk_origins import ChunkOrigins
 from collective.catalog.hosted import has_begun, hosted_here, note_arrived, note_begun
+from collective.catalog.retention.unneeded_chunks import note_deleted
 from collective.chunks import compute_layout_hash, page_name
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, NotFound, Refused
@@ -179,6 +180,8 @@ class ReplicaReceiver:
                 with _answering(answer, is_alone=len(completed) == 1):
                     if missing := sum(id_ not in there or id_ in to_show for id_ in ids):
                         del wanted[copy.version_id]
+                        if arrived := [id_ for id_ in ids if id_ in there and id_ not in to_show]:
+                            await self.catalog.change(note_deleted, (), arrived)  # not abandoned: they wait anew
                         raise NotFound(f"{missing} of {len(ids)} chunks have not arrived", "they will be sent again")
                     layout = layouts[copy.version_id]
                     pages |= zip([*layout.pages, *layout.key_pages], [*copy.pages, *copy.key_pages], strict=True)

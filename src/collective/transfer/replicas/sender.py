@@ -48,6 +48,7 @@ ROUNDS_AT_ONCE = 2  # of small ones: while one is being stated the next is on it
 INTERRUPTED_COPIES = 2 * ROUNDS_AT_ONCE * COPIES_PER_CALL  # more than are on their way to a member at once
 PUSH_SECONDS, MOST_CHUNKS = 15.0, 256  # of a call to a node: each opens a connection, and shows as progress at its end
 RENEW_SECONDS = 60.0  # of a ticket's ten spare minutes; the others are for the push that begins just before
+KEEP_ALIVE_SECONDS = 3600.0  # a long copy lists its chunks so often: also at a home that runs only in the evening
 FIRST_BYTES_PER_SECOND = 500_000  # assumed until a push was timed, and after one failed …
 RESTED_BYTES_PER_SECOND = 4_500_000  # … and at most after a rest: that push ends in time on another path of 1 Mbit/s
 TIMED_BYTES = 1 * MIB  # a smaller push takes the time of its round trips, so it only corrects a low estimate
@@ -357,22 +358,13 @@ class ReplicaSender:
         ]
         if taken:
             offer.node.CopyFrom(self.coordinators.located(member, offer.node))
-            sent, arrived = self.sent[member], 0
             try:
-                async for size_bytes in self._push(member, progress, holding, taken, offer):
-                    arrived += size_bytes
-                    sent.total += size_bytes
-                    sent.unfinished += size_bytes
-                completed = await self.coordinators.call(
-                    member, COMPLETE_COPY, _completion(taken), CALL_TIMEOUT_SECONDS
-                )
+                completed = await self._transfer(member, progress, holding, taken, offer)
             except Unreachable:
                 raise
             except CollectiveError:  # perhaps earlier contents lack chunks there
                 self._whole.update((member, copy.missing.version_id) for copy in taken)
                 raise
-            finally:
-                sent.unfinished -= arrived
             refused |= _refused(taken, completed.answers)
         return refused
 
@@ -403,29 +395,52 @@ class ReplicaSender:
         )
         return await self.coordinators.call(member, OFFER_COPY, request, CALL_TIMEOUT_SECONDS)
 
-    async def _push(
+    async def _transfer(
         self,
         member: str,
         progress: _Progress,
         holding: dict[bytes, NodeRecord],
         copies: Sequence[_Copy],
         offer: control_pb2.OfferCopyReply,
-    ) -> AsyncIterator[int]:
-        """Each of our nodes sends what it has; yields how many bytes are there, each time more are.
+    ) -> control_pb2.CompleteCopyReply:
+        """Send the chunks of accepted copies, and ask for the statement.
 
         On a slower line than a ticket allows for, the copies are offered again for a new ticket before the old one
         ends: the chunk that is on its way then would be refused. The node stays: it has what arrived before.
         """
-        now, ticket_bytes = self.catalog.clock.monotonic, sum(copy.lacking_bytes for copy in copies)
-        offered_at, renew_seconds = now(), RENEW_SECONDS + ticket_bytes / UPLOAD_BYTES_PER_SECOND
-        for node in self.nodes.all():
-            left, has_asked = {id_: size for id_, size in _chunks_of(copies) if holding.get(id_) is node}, False
-            while left:
+        complete = partial(self.coordinators.call, member, COMPLETE_COPY, _completion(copies), CALL_TIMEOUT_SECONDS)
+        renew_seconds = RENEW_SECONDS + sum(copy.lacking_bytes for copy in copies) / UPLOAD_BYTES_PER_SECOND
+        now, sent, arrived = self.catalog.clock.monotonic, self.sent[member], 0
+        offered_at = listed_at = now()
+        try:
+            async for size_bytes in self._push(progress, holding, copies, offer):
+                arrived += size_bytes
+                sent.total += size_bytes
+                sent.unfinished += size_bytes
                 if now() - offered_at >= renew_seconds:
                     with suppress(CollectiveError):  # the old ticket has minutes left
                         renewed = await self._offer(member, copies)
                         if renewed.signed_ticket and not _refused(copies, renewed.answers):
                             offer.signed_ticket, offered_at = renewed.signed_ticket, now()
+                if len(copies) == 1 and now() - listed_at >= KEEP_ALIVE_SECONDS:
+                    listed_at = now()
+                    with suppress(CollectiveError):  # chunks are missing: the member keeps the others for another week
+                        return await complete()
+            return await complete()
+        finally:
+            sent.unfinished -= arrived
+
+    async def _push(
+        self,
+        progress: _Progress,
+        holding: dict[bytes, NodeRecord],
+        copies: Sequence[_Copy],
+        offer: control_pb2.OfferCopyReply,
+    ) -> AsyncIterator[int]:
+        """Each of our nodes sends what it has; yields how many bytes are there, each time more are."""
+        for node in self.nodes.all():
+            left, has_asked = {id_: size for id_, size in _chunks_of(copies) if holding.get(id_) is node}, False
+            while left:
                 sent, some_were_there = await self._push_some(progress, node, left, offer)
                 yield sum(map(left.pop, sent))
                 # an edited file or a resumed copy: one question instead of a push for each portion
