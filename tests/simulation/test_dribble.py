@@ -160,28 +160,31 @@ def test_news_arrive_while_somebody_dribbles(street: Street) -> None:
     assert dribbler.asked == 2, "it is still being asked"
 
 
-def slow(server: EntryServer, line: asyncio.Lock) -> Follow:
-    """What this server answers, over a line of 1 Mbit/s that several share."""
+def slow(server: EntryServer, line: asyncio.Lock, mbit: float) -> Follow:
+    """What this server answers, over a line that several share."""
 
     answer = server.follow
 
     async def follow(domain: str, request: control_pb2.FollowRequest) -> AsyncIterator[control_pb2.FollowReply]:
         async for reply in answer(domain, request):
             async with line:
-                await asyncio.sleep(reply.ByteSize() / MBIT_BYTES)
+                await asyncio.sleep(reply.ByteSize() / (mbit * MBIT_BYTES))
             yield reply
 
     return follow
 
 
 @pytest.mark.long
-def test_a_slow_line_brings_everything(street: Street, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Entries of almost a megabyte at 1 Mbit/s, from several who have them: all come, and hardly one comes twice."""
+@pytest.mark.parametrize(("mbit", "entries", "seconds", "times"), [(1, 16, 240, 1.5), (0.3, 4, 900, 3)])
+def test_a_slow_line_brings_everything(
+    street: Street, monkeypatch: pytest.MonkeyPatch, mbit: float, entries: int, seconds: float, times: float
+) -> None:
+    """Entries of almost a megabyte, from several who have them: all come, and at 1 Mbit/s hardly one twice."""
     alice, bob, carol, *others = street.homes.values()
     feed = store_of(bob)
     street.network.block([alice.domain], list(street.homes))
     change = feed_pb2.SetXattr(inode=1, name=b"user.large", value=bytes(LARGE_BYTES))
-    for _ in range(16):
+    for _ in range(entries):
         operations = [feed_pb2.TreeOperation(id=operation_id(bob.domain), set_xattr=change) for _ in range(15)]
         bob.catalog.writer.append_store(feed, operations=operations)
     assert bob.life is not None
@@ -192,10 +195,12 @@ def test_a_slow_line_brings_everything(street: Street, monkeypatch: pytest.Monke
     for home in (bob, carol, *others):
         assert home.catalog.reader.heads()[feed] == full
         assert home.life is not None
-        monkeypatch.setattr(home.life.entries, "follow", slow(home.life.entries, line))
+        monkeypatch.setattr(home.life.entries, "follow", slow(home.life.entries, line, mbit))
     carried = street.network.entry_bytes
     street.network.heal()
-    took = street.run_until(lambda: "" if alice.catalog.reader.heads()[feed] == full else "alice lacks entries", 240)
+    took = street.run_until(
+        lambda: "" if alice.catalog.reader.heads()[feed] == full else "alice lacks entries", seconds
+    )
     size_bytes = sum(len(raw) for raw in bob.catalog.writer.entries_after(feed, 0, max_bytes=1 << 30))
     print(f"level after {took:.1f} s; carried {(street.network.entry_bytes - carried) / size_bytes:.2f} times")
-    assert street.network.entry_bytes - carried < 1.5 * size_bytes
+    assert street.network.entry_bytes - carried < times * size_bytes

@@ -207,3 +207,20 @@ async def test_calls_over_data_connections_are_counted_for_the_metrics() -> None
     with pytest.raises(Refused):
         await owner.submit()
     assert owner.answered == {("Submit", "ok"): 1, ("Submit", "refused"): 1}
+
+
+@pytest.mark.parametrize("is_of_today", [True, False], ids=["data connection", "gRPC"])
+async def test_a_large_request_has_the_time_that_a_thin_line_needs(is_of_today: bool) -> None:
+    """256 small files in one call are a megabyte, which takes 40 s at 0.2 Mbit/s."""
+    owner, allowed = Owner(), []
+    owner.is_of_today = is_of_today
+
+    async def by_data(*call: object, timeout_seconds: float, **limits: object) -> DataReply:
+        allowed.append(timeout_seconds)
+        return DataReply(b"", memoryview(b""))
+
+    owner.call = by_data
+    owner.calls.channels.unary = AsyncMock(side_effect=lambda *call: allowed.append(call[-1]))
+    for size_bytes in (4000, 1_000_000):
+        await owner.calls.call(ALICE, SUBMIT, submit_pb2.SubmitRequest(store_id=bytes(size_bytes)), 15)
+    assert allowed[0] <= 15 < 40 < allowed[1]

@@ -15,14 +15,14 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from dataclasses import dataclass, field
 
 from collective.catalog import Catalog, Gap, GoesBack, position_in
-from collective.catalog.entries.entry import parse_entry, parse_store_public
+from collective.catalog.entries.entry import MAX_ENTRY_BYTES, parse_entry, parse_store_public
 from collective.catalog.feeds import contacts
 from collective.catalog.recovery.late_answers import keeps_nothing_of
 from collective.catalog.snapshots import offers
 from collective.core.errors import CollectiveError, Conflict, Unreachable
 from collective.core.sizes import by_size
 from collective.net.calls import FOLLOW
-from collective.transfer.peers.client import PeerCalls
+from collective.transfer.peers.client import LEAST_BYTES_PER_SECOND, PeerCalls
 from collective.transfer.time_slices import in_slices
 from collective.wire import control_pb2, feed_pb2
 
@@ -30,8 +30,10 @@ REPLY_BYTES = 256 * 1024  # per message, a single entry apart: two seconds of a 
 REPLY_ENTRIES = 256
 BYTES_AT_ONCE = 256 * 1024  # applied in one turn of the writer thread: some 3,000 operations, 0.15 s
 SILENCE_SECONDS = 15.0
+SLOW_SILENCE_SECONDS = SILENCE_SECONDS + MAX_ENTRY_BYTES / LEAST_BYTES_PER_SECOND  # an entry arrives whole
+SLOW_MESSAGE_SECONDS = 12.0  # nearly all of the usual time: the small messages before it have used a little
+SLOW_KEPT_SECONDS = 600.0  # longer than the pause between two pulls
 CONNECT_SECONDS = 10.0
-LEAST_BYTES_PER_SECOND = 16 * 1024  # of a pull; an eighth of what a line of 1 Mbit/s carries
 
 
 class EntryServer:
@@ -106,6 +108,7 @@ class EntryTaker:
     after_receive: Callable[[], Awaitable[None]]
     take_snapshot: Callable[[str, bytes], Awaitable[bool]]  # (peer, entry that points to it)
     _entries_only: set[str] = field(default_factory=set)  # peers from or through whom a snapshot could not be had
+    _slow_until: dict[str, float] = field(default_factory=dict)  # by peer, on the event loop's clock
     _bases: dict[str, dict[bytes, feed_pb2.Position]] = field(default_factory=dict)  # of snapshots, by peer and feed
 
     async def take(self, domain: str, feed: bytes, entries: Sequence[bytes]) -> int:
@@ -168,7 +171,7 @@ class EntryTaker:
         )
         answers = self._answers(domain, request)
         progress, complete, returned, left = False, True, False, set[bytes]()
-        patience = _Patience(domain)
+        patience = _Patience(domain, self._slow_until)
         async with contextlib.aclosing(answers):
             while (message := await patience.wait_for(answers)) is not None:
                 returned = returned or message.keeps_nothing
@@ -196,7 +199,8 @@ class EntryTaker:
     ) -> AsyncGenerator[control_pb2.FollowReply, None]:
         """What a member has to say, up to the end: each message is asked for; homes of earlier releases stream them.
         Raises: Unreachable (it says nothing, or the same again, and would be asked without end)."""
-        while (reply := await self.coordinators.call_by_data(domain, FOLLOW, request, SILENCE_SECONDS)) is not None:
+        call = self.coordinators.call_by_data
+        while (reply := await call(domain, FOLLOW, request, SLOW_SILENCE_SECONDS)) is not None:
             yield reply
             if reply.caught_up:
                 return
@@ -236,11 +240,14 @@ class EntryTaker:
 
 
 class _Patience:
-    """How long a stream may bring nothing: 15 s in all, and what its entries earn."""
+    """How long a stream may bring nothing: 15 s in all, and what its entries earn. After a slow message, the
+    member's next streams get the time that the largest entry takes on a thin line; `slow_until` says for how long."""
 
-    def __init__(self, domain: str) -> None:
+    def __init__(self, domain: str, slow_until: dict[str, float]) -> None:
         self._domain = domain
-        self._left_seconds = SILENCE_SECONDS
+        self._slow_until = slow_until
+        is_slow = asyncio.get_running_loop().time() < slow_until.get(domain, 0.0)
+        self._left_seconds = self._most_seconds = SLOW_SILENCE_SECONDS if is_slow else SILENCE_SECONDS
 
     async def wait_for(self, stream: AsyncIterator[control_pb2.FollowReply]) -> control_pb2.FollowReply | None:
         """The next message, None at the end. Raises: Unreachable when it brings next to nothing and does not end."""
@@ -250,10 +257,12 @@ class _Patience:
             async with asyncio.timeout(self._left_seconds):
                 return await anext(stream, None)
         except TimeoutError:
-            raise Unreachable(f"{self._domain} has sent next to nothing for {SILENCE_SECONDS:.0f} s") from None
+            raise Unreachable(f"{self._domain} has sent next to nothing for {self._most_seconds:.0f} s") from None
         finally:
             self._left_seconds -= clock() - began
+            if clock() - began >= SLOW_MESSAGE_SECONDS:
+                self._slow_until[self._domain] = clock() + SLOW_KEPT_SECONDS
 
     def earn(self, size_bytes: int) -> None:
         """So many bytes of use came."""
-        self._left_seconds = min(SILENCE_SECONDS, self._left_seconds + size_bytes / LEAST_BYTES_PER_SECOND)
+        self._left_seconds = min(self._most_seconds, self._left_seconds + size_bytes / LEAST_BYTES_PER_SECOND)

@@ -37,6 +37,7 @@ LISTENS_EVERYWHERE = tuple(join_host_port(host, 0).removesuffix("0") for host in
 SMALL_BYTES = 64 * KIB  # what is larger goes over a connection of its own: small calls would wait behind it
 OPENING_SECONDS = 1.0  # a port that does not answer at all holds a call up for so long, and rests then
 PATHS_TRIED = 3
+LEAST_BYTES_PER_SECOND = 16 * KIB  # an eighth of what a line of 1 Mbit/s carries
 SERVICE = "/collective.v1.Federation/"
 _Request = TypeVar("_Request", bound=Message)
 _Reply = TypeVar("_Reply", bound=Message)
@@ -55,7 +56,9 @@ class PeerCalls:
     async def call(
         self, domain: str, method: PeerMethod[_Request, _Reply], request: _Request, timeout_seconds: float
     ) -> _Reply:
-        """One call; it may arrive twice when a path falls silent. Raises: Unreachable, and what the peer raised."""
+        """One call; it may arrive twice when a path falls silent. The timeout grows by the time that a large request
+        takes on a thin line. Raises: Unreachable, and what the peer raised."""
+        timeout_seconds += max(0, request.ByteSize() - SMALL_BYTES) / LEAST_BYTES_PER_SECOND
         now = asyncio.get_running_loop().time
         deadline = now() + timeout_seconds
         reply = await self.call_by_data(domain, method, request, timeout_seconds)
