@@ -6,6 +6,7 @@ import asyncio
 import os
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import cycle
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -839,6 +840,35 @@ def run_for_a_day(world: World, host: Catalog) -> None:
     due = unneeded_chunks.due(host.writer, world.federation.clock.wall(), 100, is_full=False)
     unneeded_chunks.note_deleted(host.writer, due, ())
     there.difference_update(due)
+
+
+@pytest.mark.parametrize("fits_pledge", [True, False])
+async def test_an_often_interrupted_copy_keeps_its_chunks_within_the_pledge(
+    world: World, monkeypatch: pytest.MonkeyPatch, fits_pledge: bool
+) -> None:
+    """Each attempt breaks off after one push. The pledge may be used up after the offer."""
+    store_id, (alice, bob, _) = store_of(world), world.federation.catalogs.values()
+    ids, there = [os.urandom(32) for _ in range(100)], world.nodes[BOB].chunks
+    put_versions(alice, store_id, 1, [ALICE, BOB], chunks=[ChunkReference(id_, 8 << 20) for id_ in ids])
+    world.federation.sync()
+    maker, breaks = world.maker(), cycle([False, True])
+
+    def push(node: Node, request: lane_pb2.PushRequest) -> lane_pb2.PushReply:
+        if next(breaks):
+            raise Unreachable("the line broke")
+        there.add(ids[len(there)])
+        world.pledge_bytes *= fits_pledge
+        return lane_pb2.PushReply()
+
+    monkeypatch.setattr(Node, "push", AsyncMock(side_effect=push))
+    kept = []
+    for _ in range(10):
+        world.pledge_bytes = 1 << 40
+        await world.rounds(maker, 1)
+        run_for_a_day(world, bob)
+        kept.append(ids[0] in there)
+    assert kept[0]
+    assert all(kept) == fits_pledge
 
 
 @pytest.mark.parametrize("days", [10, 20])

@@ -180,8 +180,7 @@ class ReplicaReceiver:
                 with _answering(answer, is_alone=len(completed) == 1):
                     if missing := sum(id_ not in there or id_ in to_show for id_ in ids):
                         del wanted[copy.version_id]
-                        if arrived := [id_ for id_ in ids if id_ in there and id_ not in to_show]:
-                            await self.catalog.change(note_deleted, (), arrived)  # not abandoned: they wait anew
+                        await self._keep_arrived([id_ for id_ in ids if id_ in there and id_ not in to_show])
                         raise NotFound(f"{missing} of {len(ids)} chunks have not arrived", "they will be sent again")
                     layout = layouts[copy.version_id]
                     pages |= zip([*layout.pages, *layout.key_pages], [*copy.pages, *copy.key_pages], strict=True)
@@ -194,6 +193,14 @@ class ReplicaReceiver:
         if len(completed) > 1:
             reply.answers.extend(answers)
         return reply
+
+    async def _keep_arrived(self, chunk_ids: list[bytes]) -> None:
+        """Restart the wait for deletion of an unfinished copy's chunks. They count against no pledge, so only while
+        all copies that are placed here fit into it."""
+        reader, own = self.catalog.reader, self.catalog.own_domain
+        coming_bytes = reader.hosted_bytes(own) - reader.hosted_bytes(own, arrived=True)
+        if chunk_ids and hosted_here(self.catalog.writer) + coming_bytes <= self.pledge_bytes():
+            await self.catalog.change(note_deleted, (), chunk_ids)
 
     async def _state(self, sender: str, store_id: bytes, whole: dict[bytes, Chunks], pages: dict[bytes, bytes]) -> None:
         """State that versions are here."""

@@ -24,6 +24,7 @@ from collective.catalog.holdings import missing_copies_numbered
 from collective.catalog.retention import release
 from collective.catalog.retention.surplus_copies import Version
 from collective.core.backoff import Backoff
+from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, Corrupt, NotFound, Refused, Unreachable
 from collective.core.layout import bytes_beyond
 from collective.core.pacing import TokenBucket
@@ -147,6 +148,8 @@ class ReplicaSender:
     _whole: set[tuple[str, bytes]] = field(default_factory=set)  # (member, version) to be offered whole next time
     _withdraw_at: dict[str, float] = field(default_factory=dict)  # by member, in monotonic seconds
     _asked_about: set[int] = field(default_factory=set)  # numbers of lost versions that may have arrived
+    _listed_at: dict[int, float] = field(default_factory=lambda: BoundedMap(INTERRUPTED_COPIES))
+    """By the number of a single copy: when its first attempt began, or its chunks were last listed (monotonic)."""
     _pushing: int = 0  # chunks are on their way on so many connections
 
     async def tick(self, now: float) -> None:
@@ -411,7 +414,7 @@ class ReplicaSender:
         complete = partial(self.coordinators.call, member, COMPLETE_COPY, _completion(copies), CALL_TIMEOUT_SECONDS)
         renew_seconds = RENEW_SECONDS + sum(copy.lacking_bytes for copy in copies) / UPLOAD_BYTES_PER_SECOND
         now, sent, arrived = self.catalog.clock.monotonic, self.sent[member], 0
-        offered_at = listed_at = now()
+        offered_at, number = now(), copies[0].missing.number
         try:
             async for size_bytes in self._push(progress, holding, copies, offer):
                 arrived += size_bytes
@@ -422,8 +425,8 @@ class ReplicaSender:
                         renewed = await self._offer(member, copies)
                         if renewed.signed_ticket and not _refused(copies, renewed.answers):
                             offer.signed_ticket, offered_at = renewed.signed_ticket, now()
-                if len(copies) == 1 and now() - listed_at >= KEEP_ALIVE_SECONDS:
-                    listed_at = now()
+                if len(copies) == 1 and now() - self._listed_at.setdefault(number, offered_at) >= KEEP_ALIVE_SECONDS:
+                    self._listed_at[number] = now()
                     with suppress(CollectiveError):  # chunks are missing: the member keeps the others for another week
                         return await complete()
             return await complete()
