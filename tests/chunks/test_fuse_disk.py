@@ -18,7 +18,7 @@ CHUNKS = 30
 
 
 @pytest.fixture
-def pool(tmp_path: Path) -> Iterator[Path]:
+def pool(tmp_path: Path, policy: str) -> Iterator[Path]:
     """Two folders as one through mergerfs, whose syncs and renames are written to `calls` as it makes them."""
     lacking = [name for name in ("mergerfs", "strace") if shutil.which(name) is None]
     if lacking or os.geteuid() != 0 or not os.access("/dev/fuse", os.R_OK | os.W_OK):
@@ -27,10 +27,17 @@ def pool(tmp_path: Path) -> Iterator[Path]:
             pytest.fail(reason)
         pytest.skip(reason)
     place = tmp_path / "pool"
-    for name in ("one", "two", "pool"):
-        (tmp_path / name).mkdir()
+    for name in ("one/chunks", "two/tmp", "pool"):  # as `epmfs` leaves them on two equally empty disks
+        (tmp_path / name).mkdir(parents=True)
     command = ["strace", "-f", "-y", "-o", str(tmp_path / "calls"), "-e", "trace=fsync,fdatasync,rename"]
-    command += ["mergerfs", "-f", f"{tmp_path / 'one'}:{tmp_path / 'two'}", str(place)]
+    command += [
+        "mergerfs",
+        "-f",
+        "-o",
+        f"category.create={policy}",
+        f"{tmp_path / 'one'}:{tmp_path / 'two'}",
+        str(place),
+    ]
     process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
     try:
         deadline = time.monotonic() + 20
@@ -44,6 +51,15 @@ def pool(tmp_path: Path) -> Iterator[Path]:
         process.wait(20)
 
 
+@pytest.mark.parametrize("policy", ["epmfs"])
+def test_the_error_of_a_path_preserving_pool_names_the_option(pool: Path) -> None:
+    command = [sys.executable, str(WRITER), str(pool), "0", "1", "0"]
+    wrote = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
+    assert "failed 0 Misconfigured absent" in wrote.stdout
+    assert "category.create=mfs" in wrote.stderr
+
+
+@pytest.mark.parametrize("policy", ["mfs"])
 def test_every_chunk_is_synced_on_the_disk_below_before_and_after_it_gets_its_name(pool: Path) -> None:
     command = [sys.executable, str(WRITER), str(pool), "0", str(CHUNKS), "0"]
     wrote = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)

@@ -28,6 +28,11 @@ _KINDS: dict[int, tuple[type[CollectiveError], str, str]] = {
     errno.EEXIST: (Misconfigured, "a file stands where a folder should be", "name a folder"),
     errno.EACCES: (Misconfigured, "this user may not use it", _OTHER_OWNER),
     errno.EPERM: (Misconfigured, "this user may not use it", _OTHER_OWNER),
+    errno.EXDEV: (
+        Misconfigured,
+        "its folders are on different disks",
+        "keep them on one file system; mount a mergerfs pool with `-o category.create=mfs`",
+    ),
     errno.EMFILE: (Misconfigured, "too many files are open", "raise the limit: `ulimit -n`, LimitNOFILE= in a unit"),
     errno.EFBIG: (
         Misconfigured,
