@@ -131,7 +131,7 @@ def test_copies_yield_to_a_film(network: Network, federation: Federation, tmp_pa
     alice.ok("datastore", "grant", "/media", "read", "bob@media.collective")
     (tmp_path / "films").mkdir()
     for name in "abcd":
-        (tmp_path / "films" / name).write_bytes(os.urandom(20 << 20))
+        (tmp_path / "films" / name).write_bytes(os.urandom(32 << 20))
     alice.ok("put", tmp_path / "films", "/media/films")
     wait_for(lambda: len(bob.run("ls", "/media/films").out.split()) == 4, "bob to see the films")
     network.line(Line(rtt_ms=30, mbit=20))
@@ -140,7 +140,7 @@ def test_copies_yield_to_a_film(network: Network, federation: Federation, tmp_pa
         film.read(3 << 20)
         copies = [subprocess.Popen(["cp", films / name, tmp_path]) for name in "abc"]
         try:
-            played_bytes = len(film.read(12 << 20))
+            played_bytes = len(film.read(24 << 20))  # copies grow in steps of 1 MiB: each needs time for one
             copied = [(tmp_path / name).stat().st_size for name in "abc"]
         finally:
             for copy in copies:
