@@ -349,7 +349,7 @@ class VersionSource:
 
     async def fill(self, chunk_index: int, first_segment: int, segment_count: int, out: memoryview) -> None:
         """Plain bytes of a run of segments into `out`, verified. Raises, with each holder's reason: Unreachable;
-        Corrupt when every holder looked, and none has them whole. Raises: Refused when READ was taken back."""
+        Corrupt when they are broken or missing at every holder. Raises: Refused when READ was taken back."""
         page_index, inside = divmod(chunk_index, CHUNKS_PER_PAGE)
         page = await self._pages.get(page_index, self._fetch_page)
         if page.chunks[inside].id is None:

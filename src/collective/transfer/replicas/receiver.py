@@ -195,12 +195,12 @@ class ReplicaReceiver:
         return reply
 
     async def _keep_arrived(self, chunk_ids: list[bytes]) -> None:
-        """Restart the wait for deletion of an unfinished copy's chunks. They count against no pledge, so only while
-        all copies that are placed here fit into it."""
+        """Postpone the deletion of an unfinished copy's chunks, if all copies that are placed here fit the pledge.
+        Otherwise a sender could fill the nodes with copies that it never completes."""
         reader, own = self.catalog.reader, self.catalog.own_domain
         coming_bytes = reader.hosted_bytes(own) - reader.hosted_bytes(own, arrived=True)
         if chunk_ids and hosted_here(self.catalog.writer) + coming_bytes <= self.pledge_bytes():
-            await self.catalog.change(note_deleted, (), chunk_ids)
+            await self.catalog.change(note_deleted, (), chunk_ids)  # none is deleted; these are needed
 
     async def _state(self, sender: str, store_id: bytes, whole: dict[bytes, Chunks], pages: dict[bytes, bytes]) -> None:
         """State that versions are here."""
