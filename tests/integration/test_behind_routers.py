@@ -5,12 +5,14 @@ from __future__ import annotations
 import hashlib
 import os
 import select
+import subprocess
 import time
 from collections.abc import Iterator
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
-from support.homes import Federation, Home, wait_for
+from support.homes import Federation, Home, chunks_of, wait_for
 from support.networks import Line, Network, require_namespaces
 from support.routers import forget_connections, port_opener, renumber, set_nat
 
@@ -35,8 +37,8 @@ def behind_router(federation: Federation, network: Network, name: str) -> Home:
     return federation.home(name, address="0.0.0.0", ports=[8001, 8002, 8003], prefix=host.prefix)
 
 
-def found(alice: Home) -> None:
-    alice.ok("federation", "init", "--domain", "media.collective", "--member", "alice", "--no-datastores")
+def found(alice: Home, *options: str) -> None:
+    alice.ok("federation", "init", "--domain", "media.collective", "--member", "alice", "--no-datastores", *options)
     alice.ok("datastore", "create", "/media", "--replicas", "1")
 
 
@@ -82,6 +84,37 @@ def test_a_film_through_a_port_that_the_router_opened(
         assert alice.stop() == 0
     rules = (tmp_path / "miniupnpd.log").read_text()
     assert "removing" in rules or "remov" in rules, "the ports are withdrawn at the end"
+
+
+def copy_film(owner: Home, host: Home, folder: Path) -> None:
+    """The owner stores a film, and waits until the host has a copy."""
+    (folder / "copied").write_bytes(os.urandom(SIZE_BYTES))
+    owner.ok("datastore", "create", f"/{owner.name}", "--replicas", "2")
+    owner.ok("datastore", "grant", f"/{owner.name}", "read", f"{host.name}@media.collective")
+    owner.ok("put", folder / "copied", f"/{owner.name}/film", "--level", "two")
+
+
+@pytest.mark.timeout(200)
+def test_one_forwarded_port_carries_copies_both_ways(federation: Federation, network: Network, tmp_path: Path) -> None:
+    """alice's router forwards 8001, bob's nothing. bob's only storage node is a second machine."""
+    alice, bob = (behind_router(federation, network, name) for name in ("alice", "bob"))
+    network.forward("alice", [8001])
+    place = f"{network.hosts['alice'].public_address}:8001"
+    found(alice, "--endpoint", f"direct:{place}")
+    alice.start()
+    join(bob, alice, place)
+    bob.storage = ""
+    bob.start()
+    machine = network.second_machine("bob")
+    node = Home(tmp_path / "node", "node-02", prefix=machine.prefix)
+    node.ok("enroll", "--token", bob.ok("enroll", "token", "--as", node.name, "--json").json["enroll"].split()[-1])
+    with ExitStack() as stack:
+        command = node.command("node", "--storage", "1GB", "--lane", f"{machine.address}:8003")
+        stack.callback(stack.enter_context(subprocess.Popen(command, stderr=subprocess.DEVNULL)).kill)
+        wait_for(lambda: bob.status()["nodes"], "bob's node to register")
+        copy_film(alice, bob, tmp_path)
+        copy_film(bob, alice, tmp_path)
+        assert len(chunks_of(alice).keys() & chunks_of(node).keys()) == 6
 
 
 def reachable(federation: Federation, network: Network, name: str) -> Home:

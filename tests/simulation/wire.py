@@ -58,6 +58,9 @@ class Wire:
         ways.answered(place)
         return Connection(self, component.domain, place)
 
+    def answered(self, address: str, turn: int, connection: Connection) -> None:
+        """`soon` has noted the path."""
+
     def forgive(self, address: str) -> None:
         """Nothing rests here."""
 

@@ -75,6 +75,7 @@ class Network:
 
     hosts: dict[str, Host] = field(default_factory=dict)
     _routers: dict[str, str] = field(default_factory=dict)  # host -> the namespace of its router
+    _machines: list[Host] = field(default_factory=list)  # that are not on the bridge
     _lines: dict[str, Line] = field(default_factory=dict)  # "HOST HOST", by name
     _line: Line = field(default_factory=Line)  # between all others
     _carrier: subprocess.Popen[str] | None = None
@@ -144,6 +145,20 @@ class Network:
         _run("ip", "-n", namespace, "route", "add", "default", "via", "192.168.1.1")
         _run("nsenter", f"--net=/run/netns/{router}", "--", "sysctl", "-qw", "net.ipv4.ip_forward=1")
         _run("nsenter", f"--net=/run/netns/{router}", "--", "nft", "-f", "-", text=router_rules())
+
+    def second_machine(self, name: str) -> Host:
+        """Another machine in the network behind a host's router. It reaches that host alone."""
+        made = Host(f"{self._tag}-{name}2", "192.168.1.11")
+        self._machines.append(made)
+        _run("ip", "netns", "add", made.namespace)
+        first = self.hosts[name].namespace
+        _run("ip", "-n", first, "link", "add", "eth1", "type", "veth", "peer", "name", "eth1", "netns", made.namespace)
+        _run("ip", "-n", first, "link", "set", "eth1", "up")
+        _run("ip", "-n", first, "route", "add", made.address, "dev", "eth1")
+        _run("ip", "-n", made.namespace, "addr", "add", f"{made.address}/24", "dev", "eth1")
+        for device in ("lo", "eth1"):
+            _run("ip", "-n", made.namespace, "link", "set", device, "up")
+        return made
 
     def forward(self, name: str, ports: Iterable[int]) -> None:
         """Have a host's router let others in to these ports."""
@@ -230,7 +245,7 @@ class Network:
         """Take everything away; what still runs in a namespace keeps it until it ends."""
         if self._carrier is not None:
             self._carrier.communicate()  # it ends with its input
-        hosts = [host.namespace for host in self.hosts.values()]
+        hosts = [host.namespace for host in (*self.hosts.values(), *self._machines)]
         for namespace in [*hosts, *self._routers.values(), self._bridge]:
             _run("ip", "netns", "delete", namespace)
 

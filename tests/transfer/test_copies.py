@@ -70,6 +70,10 @@ class Node:
     sent_by: str = ""  # "": as after a restart
     free_bytes: int = 1 << 50
 
+    @property
+    def carried(self) -> tuple[str, int]:
+        return self.domain, 0
+
     def all(self) -> list[Node]:
         return [self]
 

@@ -224,3 +224,11 @@ async def test_a_large_request_has_the_time_that_a_thin_line_needs(is_of_today: 
     for size_bytes in (4000, 1_000_000):
         await owner.calls.call(ALICE, SUBMIT, submit_pb2.SubmitRequest(store_id=bytes(size_bytes)), 15)
     assert allowed[0] <= 15 < 40 < allowed[1]
+
+
+async def test_a_path_is_in_use_while_one_of_its_connections_answers() -> None:
+    owner = Owner(is_current=True)
+    await owner.submit()
+    owner.calls.paths.to(FederatedAddress("coord", ALICE)).failed(PLACES[0].lane)
+    await owner.submit()
+    assert owner.dialled == [owner.calls.reached_at(ALICE)] == [PLACES[0].lane]

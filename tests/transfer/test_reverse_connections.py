@@ -225,6 +225,23 @@ async def test_half_open_connections_have_a_limit() -> None:
         pass
 
 
+async def test_a_tunnel_leads_only_to_a_registered_node(port: DataPort, alice: ReverseServer) -> None:
+    carol, node = caller(f"coord@{CAROL}"), f"node-02@{ALICE}"
+    alice.pace = Pace(0, ManualClock())
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        place = f"127.0.0.1:{listener.getsockname()[1]}"
+        alice.node_places = lambda address: [place] if address == node else []
+        with pytest.raises(NotFound):
+            await alice.open_tunnel(carol, lane_pb2.OpenTunnelRequest(node_address=place))
+        reply = await alice.open_tunnel(carol, lane_pb2.OpenTunnelRequest(node_address=node))
+        with socket.create_connection(port.listener.getsockname()) as hers, listener.accept()[0] as at_node:
+            hers.sendall(greeting(reply.token) + b"TLS")
+            at_node.setblocking(False)
+            assert await received(at_node, 100) == b"TLS"
+    with pytest.raises(Unreachable, match="does not answer"):
+        await alice.open_tunnel(carol, lane_pb2.OpenTunnelRequest(node_address=node))
+
+
 async def test_forwarding_keeps_to_its_rate(monkeypatch: pytest.MonkeyPatch) -> None:
     """Ten seconds' worth takes ten seconds, however many lines share them."""
     clock = ManualClock()

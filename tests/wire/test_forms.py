@@ -74,6 +74,7 @@ ENUMS = {
         "LANE_FOLLOW": 46,
         "LANE_WRITE_MANY": 47,
         "LANE_WRITE_SHARED": 48,
+        "LANE_OPEN_TUNNEL": 49,
     },
     "LinePort": {"LINE_PORT_UNSPECIFIED": 0, "LINE_CALLS": 1, "LINE_DATA": 2, "LINE_NODE": 3},
 }

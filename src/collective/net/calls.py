@@ -114,6 +114,7 @@ FORWARD = DataMethod(lane_pb2.LANE_OPEN_LINE, lane_pb2.OpenLineRequest, lane_pb2
 PUNCH_HOLE = DataMethod(lane_pb2.LANE_MEET, lane_pb2.MeetRequest, lane_pb2.MeetReply)
 PUNCH_HOLE_BACK = DataMethod(lane_pb2.LANE_MEET_BACK, lane_pb2.MeetBackRequest, lane_pb2.MeetBackReply)
 
+OPEN_TUNNEL = BodyMethod(lane_pb2.LANE_OPEN_TUNNEL, lane_pb2.OpenTunnelRequest, lane_pb2.OpenLineReply)
 SUBMIT_TO_OWN = BodyMethod(lane_pb2.LANE_SUBMIT, submit_pb2.SubmitRequest, submit_pb2.SubmitReply)
 LEASE_OWN_NUMBERS = BodyMethod(
     lane_pb2.LANE_LEASE_NUMBERS, submit_pb2.LeaseNumbersRequest, submit_pb2.LeaseNumbersReply

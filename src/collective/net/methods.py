@@ -270,6 +270,7 @@ COORDINATOR_DATA: Mapping[int, Method] = {
     calls.FORWARD.number: Method(
         Who.COORDINATOR, "that the other member waits here", "", "forwarded bytes, at a limited rate"
     ),
+    calls.OPEN_TUNNEL.number: Method(Who.COORDINATOR, "", "whether a node runs", "a connection to that node"),
     calls.PUNCH_HOLE.number: Method(
         Who.COORDINATOR, "that the other member waits here", "the address that it is seen from"
     ),

@@ -113,6 +113,8 @@ class _LaneMethodEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_LaneMethod
     """the called tells both homes where the other one is seen, and they dial at once"""
     LANE_MEET_BACK: _LaneMethod.ValueType  # 29
     """asked over a waiting line: the same, for the other home"""
+    LANE_OPEN_TUNNEL: _LaneMethod.ValueType  # 49
+    """a connection to a storage node of the called; its messages are the bodies"""
 
 class LaneMethod(_LaneMethod, metaclass=_LaneMethodEnumTypeWrapper):
     """Method numbers. Requests and replies are named after them."""
@@ -205,6 +207,8 @@ LANE_MEET: LaneMethod.ValueType  # 28
 """the called tells both homes where the other one is seen, and they dial at once"""
 LANE_MEET_BACK: LaneMethod.ValueType  # 29
 """asked over a waiting line: the same, for the other home"""
+LANE_OPEN_TUNNEL: LaneMethod.ValueType  # 49
+"""a connection to a storage node of the called; its messages are the bodies"""
 Global___LaneMethod: _TypeAlias = LaneMethod  # noqa: Y015
 
 class _LinePort:
@@ -394,6 +398,25 @@ class OpenLineReply(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___OpenLineReply: _TypeAlias = OpenLineReply  # noqa: Y015
+
+@_typing.final
+class OpenTunnelRequest(_message.Message):
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ADDRESS_FIELD_NUMBER: _builtins.int
+    node_address: _builtins.str
+    def __init__(
+        self,
+        *,
+        node_address: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_address", b"node_address"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___OpenTunnelRequest: _TypeAlias = OpenTunnelRequest  # noqa: Y015
 
 @_typing.final
 class MeetRequest(_message.Message):

@@ -38,7 +38,7 @@ class InboundPaths:
         self.router = RouterPorts(nonce, context.observer, self._publish, context.home, connected=places)
         self.arrivals = Arrivals()
         pace = Pace(context.config.network.forward_rate, context.clock)
-        self.waiting = ReverseServer(self.arrivals, pace, context.observer)
+        self.waiting = ReverseServer(self.arrivals, pace, context.observer, context.nodes.places_of)
 
     async def run(self, to_open: Sequence[int], own_ports: Mapping[int, str], server: DataServer) -> None:
         """Keep the paths open until cancelled. `to_open`: the ports that the router is to open, those of calls and data

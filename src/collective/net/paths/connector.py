@@ -13,7 +13,8 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from collections.abc import Awaitable, Callable, Container
+from collections.abc import Awaitable, Callable, Container, Iterator
+from functools import partial
 
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Unreachable
@@ -23,6 +24,7 @@ from collective.net.endpoints import parse_host_port
 from collective.net.listeners import accept_from
 from collective.net.racing import open_socket
 
+Connect = Callable[[], Awaitable[socket.socket]]
 Opener = Callable[[FederatedAddress, str], Awaitable[socket.socket]]
 """(component, place) -> a connected, non-blocking socket. Raises: Unreachable, Refused, OSError."""
 
@@ -68,14 +70,26 @@ class Connector:
             return place
         key = (peer, place)
         if key not in self._ports:
-            listener = socket.create_server(("127.0.0.1", 0), backlog=BACKLOG)
-            listener.setblocking(False)
-            accepting = self._tasks.start(
-                accept_from(listener, lambda arrived, _: self._tasks.start(self._join(arrived, peer, place)))
-            )
-            accepting.add_done_callback(lambda _: listener.close())
-            self._ports[key] = f"127.0.0.1:{listener.getsockname()[1]}", accepting
+            self._ports[key] = self._listen(partial(self.open, peer, place))
         return self._ports[key][0]
+
+    @contextlib.contextmanager
+    def proxy(self, connect: Connect) -> Iterator[str]:
+        """The address of a local proxy that listens inside the block. Raises: OSError."""
+        address, accepting = self._listen(connect)
+        try:
+            yield address
+        finally:
+            accepting.cancel()
+
+    def _listen(self, connect: Connect) -> tuple[str, asyncio.Task[None]]:
+        listener = socket.create_server(("127.0.0.1", 0), backlog=BACKLOG)
+        listener.setblocking(False)
+        accepting = self._tasks.start(
+            accept_from(listener, lambda arrived, _: self._tasks.start(self._join(arrived, connect)))
+        )
+        accepting.add_done_callback(lambda _: listener.close())
+        return f"127.0.0.1:{listener.getsockname()[1]}", accepting
 
     def close_proxies(self, domains: Container[str]) -> None:
         """Stop listening for connections to these members."""
@@ -87,12 +101,12 @@ class Connector:
         await self._tasks.cancel()
         self._ports.clear()
 
-    async def _join(self, arrived: socket.socket, peer: FederatedAddress, place: str) -> None:
+    async def _join(self, arrived: socket.socket, connect: Connect) -> None:
         """Carry bytes both ways until either side ends; the caller is cut off when the path fails."""
         with arrived, contextlib.suppress(CollectiveError, OSError, TimeoutError):
             arrived.setblocking(False)
             async with asyncio.timeout(OPEN_SECONDS):
-                opened = await self.open(peer, place)
+                opened = await connect()
             with opened:
                 await join(arrived, opened)
 

@@ -22,10 +22,11 @@ from collective.chunks.index import CHUNK_ROW
 from collective.core.address import FederatedAddress, parse_address
 from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Full, Refused, Unreachable
+from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 from collective.core.observe import Observer
 from collective.core.sizes import format_shortfall, format_size
 from collective.core.tasks import is_set_within
-from collective.net.calls import CHUNKS, DELETE, HAS, NODE_STATUS, PRESENT, PUSH, WRITE, DataMethod
+from collective.net.calls import CHUNKS, DELETE, HAS, NODE_STATUS, PRESENT, PUSH, READ, WRITE, DataMethod
 from collective.net.data.connection import DataConnection
 from collective.net.endpoints import EVERYWHERE, parse_host_port
 from collective.transfer.peers.dialing import Dial, dial_first
@@ -177,6 +178,10 @@ class NodeDirectory:
 
     def all(self) -> list[NodeRecord]:
         return list(self._nodes.values())
+
+    def places_of(self, address: str) -> list[str]:
+        """Where this coordinator dials a node; none unless it is registered."""
+        return self._nodes[address].places if address in self._nodes else []
 
     async def withdraw(self, address: str) -> None:
         """Stop using a node, whether it answers or not."""
@@ -407,6 +412,14 @@ class NodeDirectory:
         """Remove chunks for good; the encrypted bytes they had there. Raises: Unreachable, Refused, Misconfigured."""
         request = lane_pb2.DeleteRequest(chunk_ids=chunk_ids)
         return (await self.call(node, DELETE, request, DISK_TIMEOUT_SECONDS)).freed_bytes
+
+    async def read_chunk(self, node: NodeRecord, chunk_id: bytes, size_bytes: int) -> memoryview:
+        """An encrypted chunk, which the node verifies first. Raises: NotFound, Corrupt, Unreachable."""
+        count, into = -(-size_bytes // ENCRYPTED_SEGMENT_BYTES), memoryview(bytearray(size_bytes))
+        request = lane_pb2.ReadRequest(chunk_id=chunk_id, segment_count=count, check=True)
+        async with self._connected(node) as connection:
+            await READ.ask_into(connection, request, DISK_TIMEOUT_SECONDS, into)
+        return into
 
     async def store_chunk(self, node: NodeRecord, signed_ticket: bytes, chunk_id: bytes, encrypted: memoryview) -> None:
         """Put an encrypted chunk on a node; it is durable there when this returns. Raises: Corrupt (not the id's),

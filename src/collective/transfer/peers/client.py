@@ -17,7 +17,7 @@ from typing import TypeVar
 
 from google.protobuf.message import Message
 
-from collective.core.address import FederatedAddress, parse_address
+from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.sizes import KIB
 from collective.net.calls import BodyMethod, PeerMethod
@@ -25,12 +25,12 @@ from collective.net.data.connection import DataConnection
 from collective.net.data.dial import Dialer
 from collective.net.data.frames import MAX_BODY_BYTES
 from collective.net.endpoints import EVERYWHERE, join_host_port, parse_host_port
-from collective.net.paths.connector import LOCAL_PROXY, indirect_kind
+from collective.net.paths.connector import indirect_kind
 from collective.net.paths.table import Paths, host_of, kind_of_address
 from collective.net.rpc.client import Channels, no_answer
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.peers.directory import PeerDirectory
-from collective.transfer.peers.nat_traversal import EMBEDDED_NODE, INDIRECT_KINDS, is_indirect
+from collective.transfer.peers.nat_traversal import INDIRECT_KINDS, is_indirect
 from collective.wire import control_pb2, feed_pb2
 
 LISTENS_EVERYWHERE = tuple(join_host_port(host, 0).removesuffix("0") for host in EVERYWHERE)
@@ -92,6 +92,7 @@ class PeerCalls:
                     raise
             else:
                 self._by_grpc.pop(domain, None)
+                self.connections.answered(f"coord@{domain}", turn, connection)
                 return reply
         return None
 
@@ -207,7 +208,6 @@ class PeerCalls:
         if is_helped and not is_coordinator:  # what it tells of its own network leads nowhere from here
             reported = [place for place in addresses if not place.startswith(LISTENS_EVERYWHERE)]
             addresses = [place for place in reported if kind_of_address(host_of(place)) != "lan"]
-            addresses += self._node_proxy(node, answered)
         elif answered and not is_helped and everywhere:
             addresses = [_elsewhere(place, host_of(answered).strip("[]")) for place in addresses]
         if is_coordinator:
@@ -215,12 +215,6 @@ class PeerCalls:
                 addresses.append(used)  # it may be the port for gRPC, where the router forwards that one alone
             addresses += [end.lane for end in self.book.endpoints(domain) if is_indirect(end)]
         return control_pb2.NodeLocation(address=node.address, lane_addresses=dict.fromkeys(addresses))
-
-    def _node_proxy(self, node: control_pb2.NodeLocation, answered: str) -> list[str]:
-        """The local proxy to a member's storage node, for programs of this machine; others ask its coordinator."""
-        if not indirect_kind(answered) or not node.address.startswith(EMBEDDED_NODE):
-            return []
-        return [self.paths.connector.target(parse_address(node.address), f"{LOCAL_PROXY}/node")]
 
 
 def open_peer_calls(dial: Dialer, book: PeerDirectory, connections: ConnectionPool) -> PeerCalls:

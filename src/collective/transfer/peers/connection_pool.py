@@ -142,6 +142,12 @@ class ConnectionPool:
         except CollectiveError as error:
             return error.bare()
 
+    def answered(self, address: str, turn: int, connection: DataConnection) -> None:
+        """A call was answered: its path works, even if another connection on it has failed."""
+        pooled, ways = self._current.get((address, turn)), self._paths.to_address(address)
+        if pooled is not None and pooled.connection is connection and not ways.in_use:
+            ways.answered(pooled.place)
+
     def is_last_resort(self, address: str) -> bool:
         """See `Paths`."""
         return self._paths.is_last_resort(self._paths.to_address(address).peer)

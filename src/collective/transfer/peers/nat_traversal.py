@@ -28,7 +28,6 @@ from collective.wire import feed_pb2, lane_pb2
 
 KINDS = ("waiting", "both-dial", "forwarded")
 INDIRECT_KINDS = frozenset({*KINDS, LOCAL_PROXY})
-EMBEDDED_NODE = "node-01@"  # the storage node inside a coordinator, the only one that indirect paths lead to
 PORTS = {"calls": lane_pb2.LINE_CALLS, "data": lane_pb2.LINE_DATA, "node": lane_pb2.LINE_NODE}
 FIRST_PAUSE_SECONDS = 2.0
 LAST_PAUSE_SECONDS = {"both-dial": 600.0, "forwarded": 8.0}  # routers that pick ports at random go on doing so

@@ -11,6 +11,8 @@
     carol --LANE_MEET(bob, port)--> alice           hole punching: alice only sends each the address of the other;
                                                     both dial at once (net/paths/hole_punching)
 
+    carol --LANE_OPEN_TUNNEL(node)--> alice         as forwarding, to a storage node of alice's own, and at any rate
+
 A member *waits* at the home to which it keeps a reverse connection. Only coordinators of members may wait and ask, and
 a connection ends only at a port that the waiting home itself names as its own.
 """
@@ -21,7 +23,7 @@ import asyncio
 import contextlib
 import socket
 from collections import Counter
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeVar
@@ -30,12 +32,15 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Full, NotFound, Refused, Unreachable
 from collective.core.observe import Observer
 from collective.core.tasks import Tasks, end_all
-from collective.net.calls import CALL_BACK, FORWARD, PUNCH_HOLE, PUNCH_HOLE_BACK, WAIT, DataMethod
+from collective.net.calls import CALL_BACK, FORWARD, OPEN_TUNNEL, PUNCH_HOLE, PUNCH_HOLE_BACK, WAIT, DataMethod
 from collective.net.data.arrivals import Arrival, Arrivals
 from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataCaller, DataHandler
-from collective.net.paths.connector import join
+from collective.net.endpoints import parse_host_port
+from collective.net.paths.connector import Connect, join
 from collective.net.paths.hole_punching import send_address
+from collective.net.racing import first_to_succeed, open_socket
+from collective.net.tls import keep_socket_alive
 from collective.wire import lane_pb2
 
 CALL_BACK_SECONDS = 5.0  # also for a member that has to dial its reverse connection anew first
@@ -73,11 +78,12 @@ class Pace:
 
 @dataclass
 class ReverseServer:
-    """`arrivals` are those of this home's data port."""
+    """`arrivals` are those of this home's data port. `node_places`: where an own node is dialled, by its address."""
 
     arrivals: Arrivals
     pace: Pace
     observer: Observer
+    node_places: Callable[[str], Sequence[str]] = lambda address: ()
     _waiting: dict[str, _Waiting] = field(default_factory=dict)
     _joined: Counter[str] = field(default_factory=Counter)
     _tasks: Tasks = field(default_factory=Tasks)
@@ -87,6 +93,7 @@ class ReverseServer:
         return {
             WAIT.number: WAIT.answered_by(self.wait),
             FORWARD.number: FORWARD.answered_by(self.forward),
+            OPEN_TUNNEL.number: OPEN_TUNNEL.answered_by(self.open_tunnel),
             PUNCH_HOLE.number: PUNCH_HOLE.answered_by(self.punch_hole),
         }
 
@@ -142,33 +149,48 @@ class ReverseServer:
     async def punch_hole(self, caller: DataCaller, request: lane_pb2.MeetRequest) -> lane_pb2.MeetReply:
         """Have the caller and a member that waits here dial each other at once. Costs this home some packets."""
         back = lane_pb2.MeetBackRequest(port=request.port)
-        return lane_pb2.MeetReply(token=await self._pair(caller, request.member, PUNCH_HOLE_BACK, back, _introduce))
+        connect = self._calling_back(request.member, PUNCH_HOLE_BACK, back)
+        return lane_pb2.MeetReply(token=await self._pair(caller, connect, _introduce))
 
     async def forward(self, caller: DataCaller, request: lane_pb2.OpenLineRequest) -> lane_pb2.OpenLineReply:
         """Carry bytes between the caller and a member that waits here."""
         if not self.pace.bytes_per_second:
             raise Refused("this home forwards nothing")
-        back, carry = lane_pb2.CallBackRequest(port=request.port), partial(join, pace=self.pace)
-        return lane_pb2.OpenLineReply(token=await self._pair(caller, request.member, CALL_BACK, back, carry))
+        connect = self._calling_back(request.member, CALL_BACK, lane_pb2.CallBackRequest(port=request.port))
+        return lane_pb2.OpenLineReply(token=await self._pair(caller, connect, partial(join, pace=self.pace)))
+
+    async def open_tunnel(self, caller: DataCaller, request: lane_pb2.OpenTunnelRequest) -> lane_pb2.OpenLineReply:
+        """Carry bytes between the caller and a storage node of this home."""
+        attempts = [partial(open_socket, *parse_host_port(place)) for place in self.node_places(request.node_address)]
+        if not attempts:
+            raise NotFound("this home has no such storage node")
+        try:
+            token = await self._pair(caller, partial(first_to_succeed, attempts, socket.socket.close), join)
+        except OSError as error:
+            raise Unreachable(f"{request.node_address} does not answer") from error
+        return lane_pb2.OpenLineReply(token=token)
 
     async def close(self) -> None:
         """Cut what is joined."""
         await self._tasks.cancel()
 
-    async def _pair(
-        self, caller: DataCaller, member: str, method: DataMethod[_BackRequest, Any], back: _BackRequest, serve: _Serve
-    ) -> bytes:
-        """Have the member dial back, and return the token with which the caller is to connect. `serve` gets both
-        connections, in the background. Raises: NotFound, Full, and as `open`."""
-        asker = caller.peer.member_domain
+    def _calling_back(self, member: str, method: DataMethod[_BackRequest, Any], back: _BackRequest) -> Connect:
+        """What has a waiting member dial back. Raises: NotFound."""
         if not self.has(member):
             raise NotFound(f"{member} does not wait at this home")
+        return partial(self._asked_for, member, method, back)
+
+    async def _pair(self, caller: DataCaller, connect: Connect, serve: _Serve) -> bytes:
+        """Connect to the other end, and return the token with which the caller is to connect. `serve` gets both
+        connections, in the background. Raises: Full, and as `connect`."""
+        asker = caller.peer.member_domain
         if self._joined[asker] >= CONNECTIONS_PER_MEMBER or self._joined.total() >= CONNECTIONS:
             raise Full("too many connections are joined at this home", "try again later")
         with contextlib.ExitStack() as held:
             self._joined[asker] += 1
             held.callback(self._joined.subtract, [asker])
-            other = held.enter_context(await self._asked_for(member, method, back))
+            other = held.enter_context(await connect())
+            keep_socket_alive(other)
             arrival = held.enter_context(self.arrivals.expect(asker))
             self._tasks.start(_serve_pair(arrival, other, serve, held.pop_all()))
         return arrival.token

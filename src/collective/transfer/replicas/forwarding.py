@@ -1,7 +1,8 @@
 """Encrypted chunks that none of this home's nodes has: read from the homes that hold them, one of a file at a time.
 
 `ChunkRepair` puts them on an own node. `ReplicaSender` has them sent on to a home that is to hold them too, where this
-home gave its own copy up (`--overflow`) and may have no room for it, or has no storage at all.
+home gave its own copy up (`--overflow`) and may have no room for it, or has no storage at all. It sends the same way
+what lies on an own node that cannot reach that home.
 """
 
 from __future__ import annotations
@@ -19,10 +20,11 @@ from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataHandler
 from collective.transfer.content.holder import Holder
 from collective.transfer.content.node_client import NodeClient, UploadPlan
+from collective.transfer.content.small_chunks import bundles
 from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.peers.dialing import Dial
-from collective.wire import control_pb2
+from collective.wire import control_pb2, lane_pb2
 
 FIRST_SEGMENTS = 4  # of the first read: within its timeout at a quarter of a megabit per second
 READ_SECONDS = 2.0  # that each further read is to take: a fifth of its timeout
@@ -140,6 +142,21 @@ class Elsewhere:
                 raise NotFound(error.message) from error
         finally:
             await client.aclose()
+
+    async def relay(
+        self,
+        read: Callable[[bytes, int], Awaitable[memoryview]],
+        chunks: Sequence[tuple[bytes, int]],
+        offer: control_pb2.OfferCopyReply,
+        bytes_per_second: int,
+    ) -> lane_pb2.PushReply:
+        """Do an own node's push for it, with the chunks that `read` gives. Raises: Unreachable, Full and others."""
+        async with aclosing(self._client(offer, bytes_per_second)) as client:
+            there = await client.present(chunks)
+            missing = [chunk for chunk in chunks if chunk[0] not in there]
+            for bundle in bundles(missing):
+                await client.send_many({id_: await read(id_, size) for id_, size in bundle})
+        return lane_pb2.PushReply(pushed_bytes=sum(size for _, size in missing), already_there=len(there))
 
     async def arrived(self, offer: control_pb2.OfferCopyReply, chunks: Sequence[tuple[bytes, int]]) -> set[bytes]:
         """Which chunks lie on the node that a member named for them; none if it does not say."""

@@ -35,6 +35,7 @@ from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages, disti
 from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
 from collective.transfer.nodes.ticket_issuer import UPLOAD_BYTES_PER_SECOND
 from collective.transfer.peers.client import PeerCalls
+from collective.transfer.peers.node_tunnels import tunnel_to
 from collective.transfer.replicas.forwarding import Elsewhere
 from collective.transfer.replicas.receiver import COPIES_PER_CALL
 from collective.transfer.time_slices import by_count
@@ -60,6 +61,7 @@ LONGEST_PAUSE_SECONDS = 3600.0  # … up to this: a full host may refuse a whole
 RETRIES_IN_A_ROW = 3  # rounds of what is offered again; then the list has a turn, however much is due
 LOGGED_REFUSALS = 10
 WITHDRAW_SECONDS = 30.0  # between two entries that take unwanted versions off a member
+RELAY_SECONDS = 600.0  # until a node that did not reach a member tries again itself
 LIST_SECONDS = 600.0  # after which a list is begun anew: what was passed over may be readable here by then
 
 
@@ -96,6 +98,7 @@ class _Progress:
     begun_at: float = 0.0
     logged_at: float = 0.0
     bytes_per_second: float = FIRST_BYTES_PER_SECOND  # of its last push
+    relays_until: dict[str, float] = field(default_factory=dict)  # by own node
     retries: int = 0  # rounds since the list had its turn
     silence: Backoff = field(default_factory=_backoff)  # after the member did not answer
     pauses: dict[int, Backoff] = field(default_factory=dict)  # of refused versions, by number
@@ -362,7 +365,9 @@ class ReplicaSender:
         if taken:
             offer.node.CopyFrom(self.coordinators.located(member, offer.node))
             try:
-                completed = await self._transfer(member, progress, holding, taken, offer)
+                with tunnel_to(self.coordinators, member, offer.node.address) as place:
+                    offer.node.lane_addresses.append(place)
+                    completed = await self._transfer(member, progress, holding, taken, offer)
             except Unreachable:
                 raise
             except CollectiveError:  # perhaps earlier contents lack chunks there
@@ -464,17 +469,10 @@ class ReplicaSender:
         rate = self.rate() // (self._pushing + 1)
         speed = min(progress.bytes_per_second, rate or math.inf)
         ids = next(by_size(sizes, sizes.__getitem__, int(speed * PUSH_SECONDS), MOST_CHUNKS))
-        request = lane_pb2.PushRequest(
-            lane_addresses=offer.node.lane_addresses,
-            node_address=offer.node.address,
-            signed_ticket=offer.signed_ticket,
-            chunk_ids=ids,
-            bytes_per_second=rate,
-        )
         began = self.catalog.clock.monotonic()
         self._pushing += 1
         try:
-            reply = await self.nodes.push(node, request)
+            reply = await self._push_or_relay(progress, node, [(id_, sizes[id_]) for id_ in ids], offer, rate)
         except CollectiveError:
             progress.bytes_per_second = FIRST_BYTES_PER_SECOND
             raise
@@ -484,6 +482,27 @@ class ReplicaSender:
         if reply.pushed_bytes >= TIMED_BYTES or progress.bytes_per_second < min(measured, FIRST_BYTES_PER_SECOND):
             progress.bytes_per_second = measured
         return ids, bool(reply.already_there)
+
+    async def _push_or_relay(
+        self, progress: _Progress, node: NodeRecord, chunks: Chunks, offer: control_pb2.OfferCopyReply, rate: int
+    ) -> lane_pb2.PushReply:
+        """A node on another machine cannot dial the tunnel, and may be outside the VPN: this process sends for it."""
+        now, address = self.catalog.clock.monotonic, node.location().address
+        if now() >= progress.relays_until.get(address, -math.inf):
+            request = lane_pb2.PushRequest(
+                lane_addresses=offer.node.lane_addresses,
+                node_address=offer.node.address,
+                signed_ticket=offer.signed_ticket,
+                chunk_ids=[id_ for id_, _ in chunks],
+                bytes_per_second=rate,
+            )
+            try:
+                return await self.nodes.push(node, request)
+            except (Unreachable, Refused):  # refused: another node has that address in this network
+                if address == self.nodes.carried[0]:
+                    raise
+            progress.relays_until[address] = now() + RELAY_SECONDS
+        return await self.elsewhere.relay(partial(self.nodes.read_chunk, node), chunks, offer, rate)
 
 
 def _together(copies: Iterable[_Copy]) -> Iterator[list[_Copy]]:
