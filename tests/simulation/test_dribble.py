@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 from random import Random
@@ -14,6 +14,7 @@ from simulation.homes import Home
 from simulation.hostile import Hostile, sign_a_grant
 from simulation.ledgers import NAMES, Template
 from simulation.street import Street
+from simulation.wire import Wire
 from simulation.world import Network
 from support.catalogs import operation_id, put
 
@@ -27,7 +28,6 @@ OFFER_SECONDS = 0.25  # how often it says that it has more than anybody
 AHEAD = 1000
 MBIT_BYTES = 125_000
 LARGE_BYTES = 60_000
-Follow = Callable[[str, control_pb2.FollowRequest], AsyncIterator[control_pb2.FollowReply]]
 
 
 @pytest.fixture
@@ -160,25 +160,23 @@ def test_news_arrive_while_somebody_dribbles(street: Street) -> None:
     assert dribbler.asked == 2, "it is still being asked"
 
 
-def slow(server: EntryServer, line: asyncio.Lock, mbit: float) -> Follow:
-    """What this server answers, over a line that several share."""
+def slow_down(wire: Wire, mbit: float) -> None:
+    """Answers to pulls share one line. As on a data connection, no timeout ends an answer that is arriving."""
+    ask, line = wire.ask, asyncio.Lock()
 
-    answer = server.follow
-
-    async def follow(domain: str, request: control_pb2.FollowRequest) -> AsyncIterator[control_pb2.FollowReply]:
-        async for reply in answer(domain, request):
+    async def ask_slowly(peer: str, endpoint: str, method: str, *call: object) -> bytes:
+        reply = await ask(peer, endpoint, method, *call)
+        if method == "Follow":
             async with line:
-                await asyncio.sleep(reply.ByteSize() / (mbit * MBIT_BYTES))
-            yield reply
+                await asyncio.sleep(len(reply) / (mbit * MBIT_BYTES))
+        return reply
 
-    return follow
+    wire.ask = ask_slowly
 
 
 @pytest.mark.long
-@pytest.mark.parametrize(("mbit", "entries", "seconds", "times"), [(1, 16, 240, 1.5), (0.3, 4, 900, 3)])
-def test_a_slow_line_brings_everything(
-    street: Street, monkeypatch: pytest.MonkeyPatch, mbit: float, entries: int, seconds: float, times: float
-) -> None:
+@pytest.mark.parametrize(("mbit", "entries", "seconds", "times"), [(1, 16, 240, 1.5), (0.3, 4, 240, 2.1)])
+def test_a_slow_line_brings_everything(street: Street, mbit: float, entries: int, seconds: float, times: float) -> None:
     """Entries of almost a megabyte, from several who have them: all come, and at 1 Mbit/s hardly one twice."""
     alice, bob, carol, *others = street.homes.values()
     feed = store_of(bob)
@@ -191,11 +189,9 @@ def test_a_slow_line_brings_everything(
     bob.life.notifier.notify()
     street.run(10)
     full = bob.catalog.reader.heads()[feed]
-    line = asyncio.Lock()
     for home in (bob, carol, *others):
         assert home.catalog.reader.heads()[feed] == full
-        assert home.life is not None
-        monkeypatch.setattr(home.life.entries, "follow", slow(home.life.entries, line, mbit))
+    slow_down(alice.life.wire, mbit)
     carried = street.network.entry_bytes
     street.network.heal()
     took = street.run_until(

@@ -32,7 +32,7 @@ MAX_DIGEST_HEADS = 1024  # feeds in one digest; more go in several
 MAX_DISPUTED = 256
 ASK_TIMES = 3
 WAIT_SECONDS = 15.0  # for another's pull, times those who wait: what two send at once is in vain, and seldom sent so …
-MOST_WAITING = 4  # … but no member waits for longer than for so many
+MOST_WAITING = 4  # … but no member waits for longer than for so many, for each pull of its feed
 REST_SECONDS = 10.0  # after a pull that broke off, if others wait: enough for two comparisons with them
 
 MayFollow = Callable[[str, bytes], bool]  # (member domain, feed id)
@@ -222,7 +222,11 @@ class AntiEntropy:
             return []
         free = [feed for feed in feeds if not self.is_pulled(feed)]
         if len(free) < len(feeds):
-            enough = self._waiting.setdefault(peer, now) + WAIT_SECONDS * min(len(self._waiting), MOST_WAITING)
+            since = self._waiting.setdefault(peer, now)
+            pulls = min(sum(feed in some for some in self.pulling.values()) for feed in set(feeds).difference(free))
+            # where two are slow it is most likely this home's line, which a third would only share
+            turns = min(len(self._waiting), MOST_WAITING) if pulls == 1 else MOST_WAITING * pulls
+            enough = since + WAIT_SECONDS * turns
             if now < enough:
                 self._turns[peer].due_by(enough)
             else:

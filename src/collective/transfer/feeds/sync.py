@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 
 from collective.catalog import Catalog, Gap, GoesBack, position_in
@@ -30,9 +30,7 @@ REPLY_BYTES = 256 * 1024  # per message, a single entry apart: two seconds of a 
 REPLY_ENTRIES = 256
 BYTES_AT_ONCE = 256 * 1024  # applied in one turn of the writer thread: some 3,000 operations, 0.15 s
 SILENCE_SECONDS = 15.0
-SLOW_SILENCE_SECONDS = SILENCE_SECONDS + MAX_ENTRY_BYTES / LEAST_BYTES_PER_SECOND  # an entry arrives whole
-SLOW_MESSAGE_SECONDS = 12.0  # nearly all of the usual time: the small messages before it have used a little
-SLOW_KEPT_SECONDS = 600.0  # longer than the pause between two pulls
+STREAM_SECONDS = SILENCE_SECONDS + MAX_ENTRY_BYTES / LEAST_BYTES_PER_SECOND  # gRPC shows only whole messages
 CONNECT_SECONDS = 10.0
 
 
@@ -108,7 +106,6 @@ class EntryTaker:
     after_receive: Callable[[], Awaitable[None]]
     take_snapshot: Callable[[str, bytes], Awaitable[bool]]  # (peer, entry that points to it)
     _entries_only: set[str] = field(default_factory=set)  # peers from or through whom a snapshot could not be had
-    _slow_until: dict[str, float] = field(default_factory=dict)  # by peer, on the event loop's clock
     _bases: dict[str, dict[bytes, feed_pb2.Position]] = field(default_factory=dict)  # of snapshots, by peer and feed
 
     async def take(self, domain: str, feed: bytes, entries: Sequence[bytes]) -> int:
@@ -169,29 +166,32 @@ class EntryTaker:
         request = control_pb2.FollowRequest(
             heads=heads, entries_only=domain in self._entries_only, all_feeds=feeds is None
         )
-        answers = self._answers(domain, request)
+        answers, now = self._answers(domain, request), asyncio.get_running_loop().time
+        asked_at, overdue_seconds = now(), 0.0  # waited for longer than the entries take at the least rate
         progress, complete, returned, left = False, True, False, set[bytes]()
-        patience = _Patience(domain, self._slow_until)
         async with contextlib.aclosing(answers):
-            while (message := await patience.wait_for(answers)) is not None:
+            async for message in answers:
+                overdue_seconds += now() - asked_at
                 returned = returned or message.keeps_nothing
                 try:
                     if message.snapshot_entry:
-                        if await self._start_from(domain, message):
-                            progress = True
-                            patience.earn(len(message.snapshot_entry))
+                        progress = await self._start_from(domain, message) or progress
                         complete = False  # what follows it is asked for next
                     elif message.entries and message.feed_id not in left:
                         new = await self.take(domain, message.feed_id, message.entries)
                         progress = new > 0 or progress
                         if feeds is not None and 2 * new < len(message.entries) and self._has_last(message):
                             return Pulled(progress, complete=False)  # they come from another member, and sooner
-                        patience.earn(sum(map(len, message.entries)))
+                        earned_seconds = sum(map(len, message.entries)) / LEAST_BYTES_PER_SECOND
+                        overdue_seconds = max(0.0, overdue_seconds - earned_seconds)
                 except Conflict:
                     left.add(message.feed_id)  # a fork, or a foreign entry of our own: that feed is taken no further
                 except CollectiveError:
                     left.add(message.feed_id)  # reported by `take`; the other feeds may be fine
                     complete = False
+                if overdue_seconds > SILENCE_SECONDS and not message.caught_up:
+                    raise Unreachable(f"{domain} has sent next to nothing for {overdue_seconds:.0f} s")
+                asked_at = now()
         return Pulled(progress, complete, returned)
 
     async def _answers(
@@ -199,8 +199,7 @@ class EntryTaker:
     ) -> AsyncGenerator[control_pb2.FollowReply, None]:
         """What a member has to say, up to the end: each message is asked for; homes of earlier releases stream them.
         Raises: Unreachable (it says nothing, or the same again, and would be asked without end)."""
-        call = self.coordinators.call_by_data
-        while (reply := await call(domain, FOLLOW, request, SLOW_SILENCE_SECONDS)) is not None:
+        while (reply := await self.coordinators.call_by_data(domain, FOLLOW, request, SILENCE_SECONDS)) is not None:
             yield reply
             if reply.caught_up:
                 return
@@ -214,8 +213,14 @@ class EntryTaker:
         async with contextlib.aclosing(
             self.coordinators.stream(domain, FOLLOW.name, request, FOLLOW.reply, CONNECT_SECONDS)
         ) as replies:
-            async for reply in replies:
-                yield reply
+            try:
+                while True:
+                    async with asyncio.timeout(STREAM_SECONDS):
+                        if (reply := await anext(replies, None)) is None:
+                            return
+                    yield reply
+            except TimeoutError:
+                raise Unreachable(f"{domain} has sent nothing for {STREAM_SECONDS:.0f} s") from None
 
     def _has_last(self, message: control_pb2.FollowReply) -> bool:
         """Whether the last entry of a message stands here; one of an epoch that lost is passed over, and what follows
@@ -237,32 +242,3 @@ class EntryTaker:
         for pointer in parse_store_public(entry.public_part).snapshots:
             self._bases.setdefault(domain, {})[entry.header.feed_id] = pointer.base
         return started
-
-
-class _Patience:
-    """How long a stream may bring nothing: 15 s in all, and what its entries earn. After a slow message, the
-    member's next streams get the time that the largest entry takes on a thin line; `slow_until` says for how long."""
-
-    def __init__(self, domain: str, slow_until: dict[str, float]) -> None:
-        self._domain = domain
-        self._slow_until = slow_until
-        is_slow = asyncio.get_running_loop().time() < slow_until.get(domain, 0.0)
-        self._left_seconds = self._most_seconds = SLOW_SILENCE_SECONDS if is_slow else SILENCE_SECONDS
-
-    async def wait_for(self, stream: AsyncIterator[control_pb2.FollowReply]) -> control_pb2.FollowReply | None:
-        """The next message, None at the end. Raises: Unreachable when it brings next to nothing and does not end."""
-        clock = asyncio.get_running_loop().time
-        began = clock()
-        try:
-            async with asyncio.timeout(self._left_seconds):
-                return await anext(stream, None)
-        except TimeoutError:
-            raise Unreachable(f"{self._domain} has sent next to nothing for {self._most_seconds:.0f} s") from None
-        finally:
-            self._left_seconds -= clock() - began
-            if clock() - began >= SLOW_MESSAGE_SECONDS:
-                self._slow_until[self._domain] = clock() + SLOW_KEPT_SECONDS
-
-    def earn(self, size_bytes: int) -> None:
-        """So many bytes of use came."""
-        self._left_seconds = min(self._most_seconds, self._left_seconds + size_bytes / LEAST_BYTES_PER_SECOND)
