@@ -150,7 +150,7 @@ async def test_a_home_is_asked_again_when_its_router_forgot_the_line(port: DataP
 
 async def test_two_homes_are_joined(port: DataPort, alice: ReverseServer) -> None:
     """carol asks, bob is called back, and what either says reaches the other; the end does too."""
-    alice.pace = AsyncMock()
+    alice.pace = AsyncMock(bytes_per_second=10_000)
     line = BobsConnection(port)
     await alice.wait(caller(f"coord@{BOB}", line), lane_pb2.WaitRequest())
     asked = lane_pb2.OpenLineRequest(member=BOB, port=lane_pb2.LINE_DATA)
@@ -161,9 +161,15 @@ async def test_two_homes_are_joined(port: DataPort, alice: ReverseServer) -> Non
         assert await received(line.opened[0], 100) == HELLO
         await loop.sock_sendall(line.opened[0], b"welcome")
         assert await received(hers, 100) == b"welcome"
+        await loop.sock_sendall(line.opened[0], bytes(5000))
         line.opened[0].close()
-        assert await received(hers, 100) == b""
-    assert sum(call.args[0] for call in alice.pace.await_args_list) == len(HELLO) + len(b"welcome")
+        rest = b""
+        while part := await received(hers, 5000):
+            rest += part
+        assert rest == bytes(5000)
+    portions = [call.args[0] for call in alice.pace.await_args_list]
+    assert sum(portions) == len(HELLO) + len(b"welcome") + 5000
+    assert max(portions) <= 1000, "other connections wait a tenth of a second at most"
 
 
 async def test_who_may_not_ask(port: DataPort, alice: ReverseServer) -> None:

@@ -111,14 +111,21 @@ class Connector:
                 await join(arrived, opened)
 
 
-async def join(one: socket.socket, other: socket.socket, pace: Callable[[int], Awaitable[None]] | None = None) -> None:
+async def join(
+    one: socket.socket,
+    other: socket.socket,
+    pace: Callable[[int], Awaitable[None]] | None = None,
+    portion_bytes: int = JOINED_BYTES,
+) -> None:
     """Carry bytes both ways until one side has ended and all of it has arrived. Closes neither. Raises: OSError.
 
     `pace` is awaited with the size of each portion before that is sent on.
     """
 
     async def carry(source: socket.socket, sink: socket.socket) -> None:
-        loop, buffer = asyncio.get_running_loop(), memoryview(bytearray(JOINED_BYTES))
+        loop, buffer = asyncio.get_running_loop(), memoryview(bytearray(portion_bytes))
+        with contextlib.suppress(OSError):  # with Nagle's algorithm the end of an answer waits for an acknowledgement
+            sink.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         while got := await loop.sock_recv_into(source, buffer):
             if pace is not None:
                 await pace(got)

@@ -21,6 +21,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import math
 import socket
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
@@ -37,7 +38,7 @@ from collective.net.data.arrivals import Arrival, Arrivals
 from collective.net.data.connection import DataConnection
 from collective.net.data.responses import DataCaller, DataHandler
 from collective.net.endpoints import parse_host_port
-from collective.net.paths.connector import Connect, join
+from collective.net.paths.connector import JOINED_BYTES, Connect, join
 from collective.net.paths.hole_punching import send_address
 from collective.net.racing import first_to_succeed, open_socket
 from collective.net.tls import keep_socket_alive
@@ -46,6 +47,7 @@ from collective.wire import lane_pb2
 CALL_BACK_SECONDS = 5.0  # also for a member that has to dial its reverse connection anew first
 CONNECTIONS_PER_MEMBER = 24  # joined at once for one asker: gRPC, and a few data connections to each of some members
 CONNECTIONS = 128
+PORTION_SECONDS = 0.05  # of one connection's turn at the rate: one that waits for a second counts as silent
 SMALLEST_BURST_BYTES = 256 << 10
 _BackRequest = TypeVar("_BackRequest", lane_pb2.CallBackRequest, lane_pb2.MeetBackRequest)
 _Serve = Callable[[socket.socket, socket.socket], Awaitable[None]]  # the asker's connection, and the member's
@@ -157,7 +159,9 @@ class ReverseServer:
         if not self.pace.bytes_per_second:
             raise Refused("this home forwards nothing")
         connect = self._calling_back(request.member, CALL_BACK, lane_pb2.CallBackRequest(port=request.port))
-        return lane_pb2.OpenLineReply(token=await self._pair(caller, connect, partial(join, pace=self.pace)))
+        portion_bytes = min(JOINED_BYTES, math.ceil(self.pace.bytes_per_second * PORTION_SECONDS))
+        carry = partial(join, pace=self.pace, portion_bytes=portion_bytes)
+        return lane_pb2.OpenLineReply(token=await self._pair(caller, connect, carry))
 
     async def open_tunnel(self, caller: DataCaller, request: lane_pb2.OpenTunnelRequest) -> lane_pb2.OpenLineReply:
         """Carry bytes between the caller and a storage node of this home."""
