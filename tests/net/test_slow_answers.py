@@ -1,4 +1,4 @@
-"""When a call with a timeout of 10 s ends, while answers arrive slowly. In virtual time."""
+"""When a call with a timeout of 10 s ends, while bodies arrive slowly. In virtual time."""
 
 from __future__ import annotations
 
@@ -8,24 +8,34 @@ from unittest.mock import Mock
 import pytest
 from simulation.loop import VirtualLoop
 
-from collective.core.errors import Unreachable
+from collective.core.errors import Refused, Unreachable
 from collective.net.data.connection import DataConnection
 from collective.net.data.frames import FrameKind, pack_header
+
+
+def opened(**options) -> DataConnection:
+    connection = DataConnection(Mock(handlers={}), **options)
+    connection._caller = Mock()
+    connection._hello.set()
+    connection._reader.open_wide()
+    return connection
+
+
+def feed(connection: DataConnection, data: bytes) -> None:
+    connection.get_buffer(0)[: len(data)] = data
+    connection.buffer_updated(len(data))
 
 
 def outcome(answered: list[int], bytes_per_second: int, cut_at: int = 1000) -> tuple[bool, float]:
     """Whether call 2 succeeds, and when it ends. Each of the answers takes 15 s; 0 stands for a new call."""
 
     async def run() -> tuple[bool, float]:
-        connection, now = DataConnection(Mock(handlers={})), asyncio.get_running_loop().time
-        connection._caller, began = Mock(), now()
-        connection._hello.set()
-        connection._reader.open_wide()
+        connection, now = opened(), asyncio.get_running_loop().time
+        began = now()
 
         def receive(data: bytes) -> None:
             if now() - began < cut_at:
-                connection.get_buffer(0)[: len(data)] = data
-                connection.buffer_updated(len(data))
+                feed(connection, data)
 
         async def answer() -> None:
             for given in answered:
@@ -63,3 +73,40 @@ def test_a_trickle_keeps_no_call_waiting() -> None:
 
 def test_a_call_fails_once_a_much_later_one_is_answered() -> None:
     assert outcome([1, 0, 0, 2], 30_000) == (False, pytest.approx(30, abs=0.5))
+
+
+@pytest.mark.parametrize(
+    ("records", "keep_alives", "ends_with", "after_seconds"),
+    [
+        pytest.param(100, 0, Refused, 25, id="it arrives, and the method is unknown"),
+        pytest.param(50, 0, Unreachable, 23.5, id="the line is cut"),
+        pytest.param(0, 2000, Unreachable, 35, id="keep-alives without end"),
+    ],
+)
+def test_a_request_behind_a_proxy_that_buffers_it(records, keep_alives, ends_with, after_seconds) -> None:
+    """A megabyte leaves the caller at once, and reaches the other side at a third of a megabit per second."""
+
+    async def run() -> float:
+        caller, called, buffered = opened(notices_silence=True), opened(), bytearray()
+        caller._outbox.attach(buffered.extend)
+        called._outbox.attach(lambda data: feed(caller, data))
+
+        async def carry() -> None:
+            for _ in range(records):
+                await asyncio.sleep(0.4)
+                record = buffered[: min(16384, len(called.get_buffer(0)))]
+                del buffered[: len(record)]
+                feed(called, record)
+            for _ in range(keep_alives):
+                await asyncio.sleep(0.4)
+                feed(caller, pack_header(FrameKind.CANCEL, 1, 0, 0, 0, 0))
+
+        now, carrying = asyncio.get_running_loop().time, asyncio.create_task(carry())
+        began = now()
+        with pytest.raises(ends_with):
+            await caller.call(1, b"", bytes(1_000_000), timeout_seconds=10)
+        carrying.cancel()
+        return now() - began
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        assert runner.run(run()) == pytest.approx(after_seconds, abs=0.6)

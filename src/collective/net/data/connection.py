@@ -7,6 +7,9 @@ straight into the caller's memory (`into`). A call that is given up (timeout, ca
 arrives for it is discarded, and its slot in the window is free again when the answer has arrived. Before the peer's
 HELLO only a HELLO or an ERROR is accepted.
 
+While a long request arrives, its receiver sends keep-alives (CANCEL with id 0). A proxy or a forwarding home buffers
+megabytes, so TCP shows the sender no progress, and a ping waits behind the request.
+
 Both ends judge the other's certificate again whenever the trust store changes, and periodically because it expires.
 Frames are not interleaved: a small call waits behind a large body, 67 ms for 8 MiB at 1 Gbit/s.
 """
@@ -14,6 +17,7 @@ Frames are not interleaved: a small call waits behind a large body, 67 ms for 8 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import cast
@@ -47,6 +51,7 @@ from collective.net.tls import Chain, TrustWatch, limit_rate, peer_chain, peer_p
 from collective.wire import lane_pb2
 
 WRITE_BUFFER_BYTES = 512 * KIB  # encrypted and not yet taken by the kernel
+KEEP_ALIVE_SECONDS = 0.25  # while a request arrives: half the time after which its sender pings
 GOODBYE_SECONDS = 1.0  # for a peer to take in why it is cut
 
 
@@ -96,6 +101,7 @@ class DataConnection(asyncio.BufferedProtocol):
         self._silence = SilenceWatch(
             self._asking, lambda: self.heard_at, lambda: self.on_silence(), self.abort, active=notices_silence
         )
+        self._keep_alive_at = math.inf  # finite while the body of a request arrives
         self._trust_watch = TrustWatch(side.trust, self._rejudge)
 
         # What becomes known, in this order.
@@ -274,8 +280,12 @@ class DataConnection(asyncio.BufferedProtocol):
         if self._reason is not None:
             return  # ending: whatever still comes is discarded
         try:
+            before = self._reader.body_bytes
             self._reader.buffer_updated(nbytes)
-            self._asking.note_bodies(self._reader.body_bytes, self.heard_at)
+            self._asking.note_progress(self._reader.body_bytes - before, self.heard_at)
+            if self.heard_at >= self._keep_alive_at and self._outbox.is_free:
+                self._keep_alive_at = self.heard_at + KEEP_ALIVE_SECONDS
+                self._outbox.send(FrameKind.CANCEL, 0, 0, b"", [])
         except CollectiveError as error:
             self._side.observer.warning("lane.broken", peer=self._who(), reason=error.message)
             self.refuse(error)
@@ -359,6 +369,7 @@ class DataConnection(asyncio.BufferedProtocol):
             return self._asking.body_destination(header)
         if header.kind != FrameKind.REQUEST:
             raise Corrupt("a body where none belongs")
+        self._keep_alive_at = self.heard_at + KEEP_ALIVE_SECONDS
         destination = self._answering.body_destination(header, self._go_on)
         if destination is None:
             assert self._transport is not None
@@ -386,7 +397,10 @@ class DataConnection(asyncio.BufferedProtocol):
         elif not self._hello.is_set() or self._caller is None:
             raise Corrupt("the peer did not greet first")
         elif kind == FrameKind.REQUEST:
+            self._keep_alive_at = math.inf
             self._answering.serve(self._caller, header, head, memoryview(b"") if body is None else body)
+        elif kind == FrameKind.CANCEL and not header.call_id:
+            self._asking.note_keep_alive(self.heard_at)
         elif kind == FrameKind.CANCEL:
             self._answering.cancel(header.call_id)
         else:

@@ -3,8 +3,9 @@
 waiting for the window --slot--> asked --answer--> over
                                    +--timeout, cancellation--> given up --answer (discarded)--> over
 
-Answers arrive one after the other, so on a thin line one may wait for longer than any timeout. A call outlasts its
-timeout while bodies keep arriving, until a call is answered that began after the timeout: then it was not the line.
+Frames travel one after the other, so on a thin line one may wait for longer than any timeout. A call outlasts its
+timeout while bodies keep arriving at either end, until a call is answered that began after the timeout: then it was
+not the line.
 
 A *short call* has no task, timer or memory of its own: its answer, of SHORT_ANSWER_BYTES at most, is taken in the step
 in which it arrives, and its owner handles the timeout.
@@ -33,6 +34,7 @@ from collective.wire import lane_pb2
 SHORT_ANSWER_BYTES = 2 * ENCRYPTED_SEGMENT_BYTES + 4 * KIB  # 64 KiB read at any place lie in two segments; a hash list
 LEAST_BYTES_PER_SECOND = 8 * KIB  # that extend a timeout: 1 Mbit/s, shared by fifteen connections
 MOST_EXTRA_SECONDS = 600.0  # the 16 MiB of answers that a server queues, at a quarter of a megabit per second
+TLS_RECORD_BYTES = 16 * KIB
 LOOK_SECONDS = 0.25  # at a call that outlasts its timeout
 
 
@@ -109,6 +111,7 @@ class AskingHalf:
         self._short_memory = memoryview(b"")
         self._answered_id = 0  # the last
         self._body_bytes, self._body_at = 0, 0.0  # that arrived so far, and when the last did
+        self._sent_bytes = 0  # of requests since it was idle, less what keep-alives have confirmed
         self.knows_ping: asyncio.Future[bool] = self._loop.create_future()
         """Whether the other side does; set with its first answer to one, or when the connection ends."""
         self.last_was_short = False
@@ -140,6 +143,7 @@ class AskingHalf:
         if self._failure is not None:
             self._window.leave(size)
             raise self._failure.bare()
+        self._sent_bytes = size if self.is_idle else self._sent_bytes + size
         call_id, awaited = self._next_id(), _Awaited(self._loop.create_future())
         call = self._asked[call_id] = Call(call_id, awaited, into, size, stays)
         self.last_was_short = False
@@ -162,10 +166,16 @@ class AskingHalf:
             again = call, deadline, seconds, bytes_before, later_id
             call.timer = self._loop.call_later(LOOK_SECONDS, self._time_out, *again)
 
-    def note_bodies(self, total_bytes: int, now: float) -> None:
-        """So many bytes of bodies have arrived on the connection by now."""
-        if total_bytes > self._body_bytes:
-            self._body_bytes, self._body_at = total_bytes, now
+    def note_progress(self, body_bytes: int, now: float) -> None:
+        """So many more bytes of bodies have arrived, here or at the other side."""
+        if body_bytes:
+            self._body_bytes, self._body_at = self._body_bytes + body_bytes, now
+
+    def note_keep_alive(self, now: float) -> None:
+        """More of a request has arrived there: one TLS record at least, and no more than was sent."""
+        arrived_bytes = min(TLS_RECORD_BYTES, self._sent_bytes)
+        self._sent_bytes -= arrived_bytes
+        self.note_progress(arrived_bytes, now)
 
     def begin_short(self, method: int, head: bytes, body: bytes, answer: Receiver) -> Call | None:
         """See DataConnection.begin_short."""

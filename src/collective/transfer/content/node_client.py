@@ -26,7 +26,7 @@ from collective.transfer.peers.dialing import Dial, dial_first
 from collective.transfer.time_slices import by_count
 from collective.wire import control_pb2, lane_pb2
 
-WRITE_TIMEOUT_SECONDS = 120.0  # 8 MiB at half a megabit per second
+WRITE_TIMEOUT_SECONDS = 120.0  # 8 MiB at half a megabit per second; keep-alives extend it
 DIAL_TRIES = 8
 SILENT_SECONDS = 30.0  # a node that was not reached in all tries has one at a time for so long
 IDS_PER_QUESTION = 512
