@@ -23,7 +23,7 @@ from collective.daemon.own_disks import note_disk, note_limits, note_owner, note
 from collective.daemon.runtime import ready
 from collective.identity import Credentials, TrustStore
 from collective.identity.trust import certified_key_hash
-from collective.net.data.dial import Dialer
+from collective.net.data.dial import PATIENT_SECONDS, Dialer
 from collective.net.data.server import DataServer
 from collective.net.endpoints import DEFAULT_PORT, join_host_port, parse_host_port
 from collective.net.paths.table import Paths
@@ -64,7 +64,7 @@ async def run_node(
     trust.add_member(credentials.member_ca)
     store = await _open_store(home, settings, credentials, clock)
     policy = NodePolicy(member_domain=own.member_domain)
-    dial = Dialer(credentials, trust, Paths(clock), clock)
+    dial = Dialer(credentials, trust, Paths(clock), clock, PATIENT_SECONDS)  # a tunnel takes twice the round trips
 
     watch = LoopWatch(clock, observer)
     service = NodeService(
