@@ -1,4 +1,4 @@
-"""A disk behind a FUSE program, as mergerfs pools them: `syncfs` ends at the program, so each file is synced."""
+"""A store on disks that mergerfs pools: durable, truthful about its room, and whole while others move its files."""
 
 from __future__ import annotations
 
@@ -7,66 +7,219 @@ import re
 import shutil
 import subprocess
 import sys
-import time
-from collections.abc import Iterator
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
 import pytest
+from support.homes import Federation, wait_for
+from support.pools import memory_disk, pooled
+from support.power import KEEP_NOTHING, CuttableDisk
+
+from collective.chunks import ChunkStore, derive_chunk_key, encrypt_chunk
+from collective.chunks.backend import FILE_GONE
+from collective.chunks.disk import MARKER, file_system_name
+from collective.core.errors import Corrupt, Full, Misconfigured
+from collective.core.sizes import MIB
+
+pytestmark = pytest.mark.long  # each opening syncs all disks of the machine
 
 WRITER = Path(__file__).with_name("write_chunks.py")
 CHUNKS = 30
+CHUNK_BYTES = 200_000
+DISK_BYTES, ROOM_BYTES = 4 * MIB, 3 * MIB
+OPTIONS = "use_ino,minfreespace=1M,cache.entry=0,cache.attr=0,category.create=epmfs"
+HIDDEN = "xattr=nosys"  # the node cannot see the branches, as in a container
 
 
 @pytest.fixture
-def pool(tmp_path: Path, policy: str) -> Iterator[Path]:
-    """Two folders as one through mergerfs, whose syncs and renames are written to `calls` as it makes them."""
-    lacking = [name for name in ("mergerfs", "strace") if shutil.which(name) is None]
-    if lacking or os.geteuid() != 0 or not os.access("/dev/fuse", os.R_OK | os.W_OK):
-        reason = f"a pool of disks needs root, /dev/fuse, mergerfs and strace (not installed: {lacking})"
-        if os.environ.get("CI") == "true":
-            pytest.fail(reason)
-        pytest.skip(reason)
-    place = tmp_path / "pool"
-    for name in ("one/chunks", "two/tmp", "pool"):  # as `epmfs` leaves them on two equally empty disks
-        (tmp_path / name).mkdir(parents=True)
-    command = ["strace", "-f", "-y", "-o", str(tmp_path / "calls"), "-e", "trace=fsync,fdatasync,rename"]
-    command += [
-        "mergerfs",
-        "-f",
-        "-o",
-        f"category.create={policy}",
-        f"{tmp_path / 'one'}:{tmp_path / 'two'}",
-        str(place),
-    ]
-    process = subprocess.Popen(command, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
+def disks(tmp_path: Path) -> Iterator[list[Path]]:
+    with memory_disk(tmp_path / "one", DISK_BYTES) as one, memory_disk(tmp_path / "two", DISK_BYTES) as two:
+        yield [one, two]
+
+
+@asynccontextmanager
+async def store_on(disks: list[Path], *options: str) -> AsyncIterator[ChunkStore]:
+    """In the folder `node` of their pool."""
+    with pooled(disks[0].parent / "pool", disks, ",".join([OPTIONS, *options])) as pool:
+        store = ChunkStore.open(pool / "node", capacity_bytes=1 << 30)
+        try:
+            yield store
+        finally:
+            await store.close()
+
+
+async def put(store: ChunkStore) -> bytes:
+    plain = os.urandom(CHUNK_BYTES)
+    chunk = encrypt_chunk(derive_chunk_key(bytes(32), plain), plain)
+    await store.put(chunk.id, chunk.encrypted)
+    return chunk.id
+
+
+async def fill(store: ChunkStore) -> Full:
     try:
-        deadline = time.monotonic() + 20
-        while not place.is_mount():
-            assert process.poll() is None, "mergerfs ended"
-            assert time.monotonic() < deadline, "mergerfs did not mount"
-            os.sched_yield()
-        yield place
-    finally:
-        subprocess.run(["umount", "--lazy", str(place)], check=False, timeout=20)
-        process.wait(20)
+        while True:
+            await put(store)
+    except Full as error:
+        return error
 
 
-@pytest.mark.parametrize("policy", ["epmfs"])
-def test_the_error_of_a_path_preserving_pool_names_the_option(pool: Path) -> None:
-    command = [sys.executable, str(WRITER), str(pool), "0", "1", "0"]
-    wrote = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
-    assert "failed 0 Misconfigured absent" in wrote.stdout
-    assert "category.create=mfs" in wrote.stderr
+def chunk_files(*disks: Path) -> list[Path]:
+    return [path for disk in disks for path in disk.glob("node/chunks/??/*")]
 
 
-@pytest.mark.parametrize("policy", ["mfs"])
-def test_every_chunk_is_synced_on_the_disk_below_before_and_after_it_gets_its_name(pool: Path) -> None:
-    command = [sys.executable, str(WRITER), str(pool), "0", str(CHUNKS), "0"]
-    wrote = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
+@pytest.mark.parametrize("policy", ["epmfs", "mfs"])
+def test_every_chunk_is_synced_on_the_disk_below_before_and_after_it_gets_its_name(tmp_path: Path, policy: str) -> None:
+    for name in ("one/chunks", "two/tmp"):  # as `epmfs` leaves them on two equally empty disks
+        (tmp_path / name).mkdir(parents=True)
+    traced = ["strace", "-f", "-y", "-o", str(tmp_path / "calls"), "-e", "trace=fsync,fdatasync,rename"]
+    with pooled(tmp_path / "pool", [tmp_path / "one", tmp_path / "two"], f"category.create={policy}", traced) as pool:
+        command = [sys.executable, str(WRITER), str(pool), "0", str(CHUNKS), "0"]
+        wrote = subprocess.run(command, capture_output=True, text=True, timeout=60, check=True)
+        chunks = {path.name.partition("-")[0] for path in (pool / "chunks").glob("??/*")}
     assert sorted(wrote.stdout.splitlines()) == sorted(["open", *(f"kept {n}" for n in range(CHUNKS))]), wrote.stderr
-    calls = (pool.parent / "calls").read_text()
-    synced = re.findall(r"fsync\(\d+<[^>]*/(tmp|chunks/..)/([0-9a-f]{64})-", calls)
-    chunks = {path.name.partition("-")[0] for path in (pool / "chunks").glob("??/*")}
+    synced = re.findall(r"fsync\(\d+<[^>]*/([0-9a-f]{64})-([^>]*)>", (tmp_path / "calls").read_text())
     assert len(chunks) >= CHUNKS // 2  # a byte's chunk comes from many seeds
-    assert {id_ for place, id_ in synced if place == "tmp"} >= chunks
-    assert {id_ for place, id_ in synced if place != "tmp"} == chunks
+    assert {id_ for id_, ending in synced if ending.endswith(".tmp")} >= chunks
+    assert {id_ for id_, ending in synced if ending.isdigit()} == chunks
+
+
+async def test_acknowledged_chunks_survive_a_power_cut_of_all_disks(tmp_path: Path) -> None:
+    one, two = (CuttableDisk(tmp_path / name, size_bytes=64 * MIB) for name in ("one", "two"))
+    with one, two:
+        async with store_on([one.folder, two.folder]) as store:
+            ids = [await put(store) for _ in range(CHUNKS)]
+        for disk in (one, two):
+            disk.cut(KEEP_NOTHING)
+            assert chunk_files(disk.folder)
+        async with store_on([one.folder, two.folder]) as store:
+            for id_ in ids:
+                store.check(id_)
+
+
+@pytest.mark.parametrize("policy", ["epmfs", "epff", "eplfs", "mspmfs", "mfs", "lfs", "ff", "pfrd"])
+async def test_all_disks_fill_up_as_far_as_the_node_said(disks: list[Path], policy: str) -> None:
+    async with store_on(disks, f"category.create={policy}") as store:
+        assert store.status().free_bytes == pytest.approx(2 * ROOM_BYTES, abs=CHUNK_BYTES)
+        assert store.file_system != file_system_name(store.directory)
+        await fill(store)
+        assert store.status().used_bytes == pytest.approx(2 * ROOM_BYTES, abs=2 * CHUNK_BYTES)
+        assert store.status().free_bytes < 2 * CHUNK_BYTES
+
+
+@pytest.mark.parametrize(("mode", "room_bytes"), [("NC", 0), ("RO", 0), ("RW,3M", MIB)])
+async def test_the_options_of_a_branch_count(disks: list[Path], mode: str, room_bytes: int) -> None:
+    async with store_on([disks[0], Path(f"{disks[1]}={mode}")]) as store:
+        assert store.status().free_bytes == pytest.approx(ROOM_BYTES + room_bytes, abs=CHUNK_BYTES)
+
+
+async def test_a_branch_whose_disk_is_not_mounted_is_not_written_under(disks: list[Path], tmp_path: Path) -> None:
+    (tmp_path / "away").mkdir()
+    async with store_on([*disks, tmp_path / "away"]) as store:
+        await put(store)
+    assert list((tmp_path / "away").iterdir()) == []
+
+
+async def test_a_disk_without_the_folder_is_named_and_used_once_it_has_it(disks: list[Path]) -> None:
+    (disks[0] / "node").mkdir()
+    async with store_on(disks) as store:
+        assert store.status().free_bytes <= ROOM_BYTES
+        assert str(disks[1] / "node") in (await fill(store)).hint
+        (disks[1] / "node").mkdir()
+        store.look()
+        await put(store)
+        assert chunk_files(disks[1])
+
+
+async def test_with_hidden_branches_a_refusal_means_no_room_until_there_is_some(disks: list[Path]) -> None:
+    async with store_on(disks, HIDDEN) as store:
+        ids = [await put(store) for _ in range(3)]
+        await fill(store)
+        assert store.status().free_bytes == 0
+        store.delete(ids)
+        await put(store)
+
+
+async def test_chunks_come_break_and_go_where_no_file_can_leave_its_folder(disks: list[Path]) -> None:
+    for disk, name in [(0, "chunks"), (1, "tmp"), (1, "quarantine")]:
+        (disks[disk] / "node" / name).mkdir(parents=True)
+    async with store_on(disks, HIDDEN) as store:
+        store.delete([await put(store)])
+        id_ = await put(store)
+        (file,) = chunk_files(*disks)
+        os.truncate(file, 10)
+        with pytest.raises(Corrupt):
+            store.check(id_)
+    file.with_name(f"{id_.hex()}-01234567.89abcdef.tmp").write_text("left by a kill")
+    async with store_on(disks, HIDDEN) as store:
+        assert store.missing(b"", 10) == [id_]
+        assert chunk_files(*disks) == [file.with_suffix(".broken")]
+
+
+@pytest.mark.parametrize("options", [OPTIONS, f"{HIDDEN},category.create=mfs"])
+async def test_the_chunks_of_a_disk_are_missing_while_it_is_away(disks: list[Path], options: str) -> None:
+    async with store_on(disks, options) as store:
+        ids = [await put(store) for _ in range(4)]
+        away = next(disk for disk in disks if not (disk / "node" / MARKER).exists())
+        there = sorted(bytes.fromhex(path.name[:64]) for path in chunk_files(away))
+        with memory_disk(away, MIB):
+            store.look()
+            assert store.missing(b"", 10) == there != []
+        store.look()
+        assert store.missing(b"", 10) == []
+        for id_ in ids:
+            store.check(id_)
+
+
+async def test_empty_folders_that_a_mover_removed_are_made_again(disks: list[Path]) -> None:
+    async with store_on(disks) as store:
+        for disk in disks:
+            shutil.rmtree(disk / "node" / "chunks")
+        store.check(await put(store))
+
+
+async def test_a_partial_duplicate_is_set_aside_without_the_whole_one(disks: list[Path]) -> None:
+    async with store_on(disks, "category.create=ff") as store:
+        id_ = await put(store)
+        (shown,) = chunk_files(*disks)
+        shutil.copytree(shown.parent, disks[1] / shown.parent.relative_to(disks[0]), dirs_exist_ok=True)
+        os.truncate(shown, 10)
+        with pytest.raises(Corrupt):
+            store.check(id_)
+        store.look()
+        store.check(id_)
+        assert store.status().quarantined_count == 1
+
+
+async def test_a_chunk_that_was_gone_only_while_it_moved_is_taken_back(disks: list[Path]) -> None:
+    async with store_on(disks) as store:
+        id_ = await put(store)
+        store.quarantine(id_, FILE_GONE)
+        store.look()
+        store.check(id_)
+
+
+async def test_a_moved_marker_is_not_called_an_unmounted_disk(disks: list[Path]) -> None:
+    async with store_on(disks, "category.create=ff") as store:
+        (disks[1] / "node").mkdir(exist_ok=True)
+        shutil.move(disks[0] / "node" / MARKER, disks[1] / "node")
+        with pytest.raises(Misconfigured, match="moved or replaced"):
+            store.status()
+
+
+def test_a_home_on_a_pool_without_mmap_names_the_option(disks: list[Path], tmp_path: Path) -> None:
+    with pooled(tmp_path / "pool", disks, f"{OPTIONS},cache.files=off") as pool:
+        home = Federation(pool).home("alice")
+        made = home.run("federation", "init", "--domain", "a.collective", "--member", "alice", *home.endpoint_option)
+    assert made.code == 0 or "cache.files=partial" in made.err  # a newer mergerfs may allow mmap
+
+
+def test_status_and_doctor_tell_the_room_of_a_pool(disks: list[Path], tmp_path: Path) -> None:
+    (disks[0] / "node").mkdir()
+    with pooled(tmp_path / "pool", disks, OPTIONS) as pool, closing(Federation(tmp_path)) as federation:
+        home = federation.found(storage_path=pool / "node")
+        home.start()
+        wait_for(lambda: home.status()["nodes"], "the node")
+        (disks[0] / "film").write_bytes(bytes(ROOM_BYTES))
+        wait_for(lambda: str(disks[1] / "node") in home.run("status", "--json").out, "the unused disk to be named")
+        assert f"{pool / 'node'} has 0 " in home.run("doctor", "--json").out

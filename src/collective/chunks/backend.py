@@ -12,6 +12,7 @@ from collective.core.errors import CollectiveError, Misconfigured
 
 FOLDERS = 256  # by the first byte of a chunk's id
 GONE = "it is gone"  # why a chunk is set aside of which nothing is left
+FILE_GONE = "the file is gone"
 UNREADABLE = "its file cannot be read"  # why one is set aside that may be whole
 NOT_WRITTEN, NOT_DELETED = "cannot be written to", "does not delete"  # said of an object store, before the cause
 
@@ -71,6 +72,10 @@ class Backend(Protocol):
     def file_system(self) -> bytes:
         """The same for all stores that share their free space. Raises: OSError."""
 
+    @property
+    def room_hint(self) -> str:
+        """Why it can be full while its file system shows room; empty if it cannot."""
+
     def load(self, folder: int) -> Iterable[tuple[bytes, int]]:
         """(id, encrypted size) of every chunk whose id begins with this byte."""
 
@@ -110,6 +115,9 @@ class Backend(Protocol):
     def ensure_ours(self) -> None:
         """Raises: Misconfigured where another disk, or another node's bucket, took the place of what was opened;
         Unreachable."""
+
+    def disks_changed(self) -> bool:
+        """Whether a disk came or went below it since the last call, so that `load` may give other chunks."""
 
     def look(self, found: OnFound, lost: OnLost) -> list[CollectiveError]:
         """Look for some seconds at what is stored, where others can change it; returns what failed meanwhile."""

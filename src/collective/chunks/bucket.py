@@ -107,6 +107,7 @@ class Bucket:
     """`objects` is the store below the bucket's prefix, `url` its address, `directory` the node's own folder."""
 
     is_local = False
+    room_hint = ""
     is_scrubbed = False  # the store checks its disks itself, and reading 20 TB from a rented one is expensive
 
     def __init__(self, objects: Objects, url: str, directory: Path, clock: Clock) -> None:
@@ -345,6 +346,9 @@ class Bucket:
         """The sizes of its objects. Raises: Unreachable."""
         sizes = self._client.sizes(ObjectName.folder(folder))
         return {name: size for path, size in sizes.items() if (name := ObjectName.parse(path)) is not None}
+
+    def disks_changed(self) -> bool:
+        return False
 
     def look(self, found: OnFound, lost: OnLost) -> list[CollectiveError]:
         """Go on with each background task for its share of the time; one that fails holds up no other.

@@ -6,6 +6,9 @@
     DIR/quarantine/              chunks that turned out broken, with reasons.jsonl
     DIR/heads/<feed id>          signed feed heads kept for the coordinator
 
+A FUSE or network file system may be a pool of disks, which can refuse a rename into another folder. There a temporary
+file lies beside its chunk, and the node expects others to add and remove disks, and to move files between them.
+
 Source: docs/protocol/chunks.md.
 """
 
@@ -15,29 +18,36 @@ import contextlib
 import errno
 import fcntl
 import json
+import math
 import os
+import re
 import secrets
 import time
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from pathlib import Path
 
-from collective.chunks.backend import FOLDERS, UNREADABLE, NewChunk, OnFound, OnLost, ReadOnlyDisk
+from collective.chunks.backend import FILE_GONE, FOLDERS, UNREADABLE, NewChunk, OnFound, OnLost, ReadOnlyDisk
 from collective.chunks.chunk_file import BrokenFileError, Descriptors, OpenFile, write_chunk
 from collective.chunks.file_sync import sync_everything, syncs_as_one
 from collective.chunks.group_commit import GroupCommitter, WrittenFile
 from collective.chunks.heads import FeedHeads
 from collective.core.backoff import Backoff
-from collective.core.disk_errors import disk_error, lacks_inodes
+from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.layout import CHUNK_ID_BYTES, MAX_ENCRYPTED_CHUNK_BYTES
-from collective.core.whole_files import text_or_empty
+from collective.core.pools import Branch, branches_of, paths_on_branches, room_bytes
+from collective.core.whole_files import sync_folder, text_or_empty
 
 BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 MARKER = "collective-disk"
 REASONS = "reasons.jsonl"
 LOOK_SECONDS = 2.0  # a node that stops waits for `look`
 OPEN_FILES = 128  # descriptors kept open for reading; a film being played needs one or two
+SMALLEST_DISK_SHARE = 0.005  # of a pool; smaller changes of its size are those of ZFS, whose datasets share their room
+_SUBFOLDERS = ("chunks", *(f"chunks/{number:02x}" for number in range(FOLDERS)), "tmp", "quarantine", "heads")
+_TEMPORARY = re.compile(r"[0-9a-f]{64}-[0-9a-f]{8}\.[0-9a-f]{8}\.tmp")
+_NEW_FILE = os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC
 
 
 class OtherDisk(Misconfigured):
@@ -87,6 +97,10 @@ class Disk:
         self._retry = Backoff(10.0, 3600.0)  # a bad sector stalls the disk for seconds
         self._committer = GroupCommitter(directory)
         self.is_local = syncs_as_one(lock_descriptor)  # FUSE and network file systems have their own ideas of O_DIRECT
+        self._temporary_ending = f".{secrets.token_hex(4)}.tmp"  # others are left from an earlier opening
+        self._branches: list[Branch] = []
+        self._size_blocks = 0  # when the disks last changed
+        self._refused_path = ""  # a file that there was no room to create
 
     @classmethod
     def open(cls, directory: Path, expected_marker: str | None) -> Disk:
@@ -97,7 +111,7 @@ class Disk:
         """
         try:
             if expected_marker is None:
-                directory.mkdir(parents=True, exist_ok=True)
+                _make_on_all_branches(directory)
             descriptor, marker = _take_marker(directory, expected_marker)
             disk = cls(directory, descriptor, marker)
             try:
@@ -112,15 +126,46 @@ class Disk:
         return disk
 
     def _prepare(self) -> None:
-        for folder in (self._chunks, self.temporary, self._quarantine, self.directory / "heads"):
-            folder.mkdir(mode=0o700, exist_ok=True)
-        for number in range(FOLDERS):
-            (self._chunks / f"{number:02x}").mkdir(mode=0o700, exist_ok=True)
-        for left in self.temporary.iterdir():
+        self.disks_changed()
+        try:
+            self._make_folders()
+        except OSError as error:
+            if self.is_local or error.errno != errno.ENOSPC:  # a full pool is still read
+                raise
+        for left in self.temporary.glob("*"):
             left.unlink()
         # A process killed between rename and folder sync leaves names that are here now and may be gone after a
         # power loss. From here on they are reported as stored, so they are made durable first.
         sync_everything(self._lock_descriptor)
+
+    def _make_folders(self) -> None:
+        """Make the folders that are missing, durably: in a pool on each branch that needs them. Raises: OSError."""
+        (self.directory / MARKER).stat()  # a disk that is not mounted is not written under
+        for place in self._branch_folders():
+            with contextlib.suppress(OSError):  # the pool uses its other branches
+                _make_subfolders(place)
+        _make_subfolders(self.directory)
+
+    def _branch_folders(self) -> list[Path]:
+        return [branch.folder for branch in self._branches if branch.needs_folders]
+
+    def disks_changed(self) -> bool:
+        """Also prepares the folder on a branch that is new. Where the branches are hidden, the pool's size tells."""
+        if self.is_local or not os.path.exists(self.directory / MARKER):
+            return False
+        devices = {branch.device for branch in self._branches}
+        self._branches = branches_of(self.directory)
+        with contextlib.suppress(OSError):  # a write reports it
+            if not all((place / "heads").is_dir() for place in self._branch_folders()):
+                self._make_folders()
+        with contextlib.suppress(OSError):
+            size_blocks = os.statvfs(self.directory).f_blocks
+            is_as_large = math.isclose(size_blocks, self._size_blocks, rel_tol=SMALLEST_DISK_SHARE)
+            if not is_as_large or devices != {branch.device for branch in self._branches}:
+                self._size_blocks = size_blocks
+                self._files.close()  # they may lead to a disk that is gone
+                return True
+        return False
 
     def close(self) -> None:
         """Finish pending writes, then let another process open the disk."""
@@ -136,20 +181,42 @@ class Disk:
             marker = self.directory / MARKER
             with contextlib.suppress(FileNotFoundError, NotADirectoryError), marker.open("r+b") as file:
                 if os.path.samestat(os.fstat(file.fileno()), self._opened):
-                    figures = os.statvfs(self.directory)
-                    return 0 if lacks_inodes(self.directory) else figures.f_bavail * figures.f_frsize
+                    return 0 if self._still_refuses() else room_bytes(self.directory, self._branches)
         except OSError as error:
             refusal = disk_error(error, f"{self.directory} cannot be written to")
             if error.errno != errno.EROFS:
                 raise refusal from error
             self.ensure_ours()
             raise ReadOnlyDisk(refusal.message, refusal.hint).local() from error
+        self.ensure_ours()
         gone = f"the disk of {self.directory} is not mounted any more"
         raise Misconfigured(gone, "connect it, and mount it there").local()
 
+    def _still_refuses(self) -> bool:
+        """Whether a pool that had no room for a file still has none, whatever free space it shows."""
+        if path := self._refused_path:
+            try:
+                os.close(os.open(path, _NEW_FILE, 0o600))
+                os.unlink(path)
+            except OSError as error:
+                if error.errno == errno.ENOSPC:
+                    return True
+            self._refused_path = ""
+        return False
+
+    @property
+    def room_hint(self) -> str:
+        if unused := [str(branch.folder) for branch in self._branches if not branch.takes_files]:
+            return f"for more of the pool, make these writable folders on RW branches: {', '.join(unused)}"
+        if self._branches or self._refused_path:
+            return "a pool keeps a minimum free on each disk, and may use only the disks that have the folder"
+        return ""
+
     @property
     def file_system(self) -> bytes:
-        return file_system_name(self.directory)
+        """A pool's is not that of a journal beside it: the node's room would be computed from `statvfs` then."""
+        devices = sorted({branch.device for branch in self._branches if branch.takes_files})
+        return file_system_name(self.directory) + (f" {devices}".encode() if self.room_hint else b"")
 
     def ensure_ours(self) -> None:
         """Raises: Misconfigured where this disk is back after it was gone, or another is in its place: what is open
@@ -157,6 +224,8 @@ class Disk:
         with contextlib.suppress(OSError), (self.directory / MARKER).open("rb") as file:
             if not os.path.samestat(os.fstat(file.fileno()), self._opened):
                 what = "was away and is back" if file.read().strip() == self.marker.encode() else "was swapped"
+                if not self.is_local and os.fstat(file.fileno()).st_dev == self._opened.st_dev:
+                    what = f"had its file {MARKER} moved or replaced"
                 raise Misconfigured(f"the disk of {self.directory} {what}", "start the node again").local()
 
     def fault_of(self, id_: bytes) -> str:
@@ -192,7 +261,14 @@ class Disk:
 
     def load(self, folder: int) -> Iterator[tuple[bytes, int]]:
         """(id, encrypted size) of every chunk in one of the 256 folders, by their names. Raises: OSError."""
-        for name in os.listdir(self._chunks / f"{folder:02x}"):  # whatever else lies there is not ours
+        place = self._chunks / f"{folder:02x}"
+        if not place.exists():  # a pool's mover removes empty folders
+            (self.directory / MARKER).stat()
+            return
+        for name in os.listdir(place):  # whatever else lies there is not ours
+            if _TEMPORARY.fullmatch(name) and not name.endswith(self._temporary_ending):
+                with contextlib.suppress(OSError):
+                    (place / name).unlink()
             id_hex, _, size_text = name.partition("-")
             try:
                 id_, size_bytes = bytes.fromhex(id_hex), int(size_text)
@@ -201,20 +277,36 @@ class Disk:
             canonical = name == f"{id_.hex()}-{size_bytes}" and len(id_) == CHUNK_ID_BYTES and id_[0] == folder
             if canonical and 0 < size_bytes <= MAX_ENCRYPTED_CHUNK_BYTES:
                 try:
-                    if id_ in self._were_unreadable:
+                    if id_ in self._were_unreadable or id_ in self._unreadable:
                         OpenFile(chunk_file(self.directory, id_, size_bytes), size_bytes).close()
                     yield id_, size_bytes
                 except OSError:
                     self._unreadable[id_] = size_bytes
 
+    def _temporary_file(self, id_: bytes) -> str:
+        folder = self.temporary if self.is_local else f"{self._chunks}/{id_[0]:02x}"
+        return f"{folder}/{id_.hex()}-{secrets.token_hex(4)}{self._temporary_ending}"
+
+    def _create(self, id_: bytes, path: str) -> int:
+        """A new file's descriptor. In a pool its folder may be missing on the disks with room. Raises: OSError."""
+        try:
+            return os.open(path, _NEW_FILE, 0o600)
+        except OSError as error:
+            if self.is_local or error.errno not in (errno.ENOENT, errno.ENOSPC, errno.EROFS):
+                raise
+            if error.errno == errno.ENOSPC:
+                self._refused_path = self._temporary_file(id_)
+        self._make_folders()
+        return os.open(path, _NEW_FILE, 0o600)
+
     def write(self, chunks: Iterable[NewChunk]) -> None:
         """Write temporary files, and leave them to the committer together."""
         written = []
         for id_, encrypted, hashes, settle in chunks:
-            temporary = f"{self.temporary}/{id_.hex()}-{secrets.token_hex(4)}"
+            temporary = self._temporary_file(id_)
             descriptor = -1
             try:
-                descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL | os.O_CLOEXEC, 0o600)
+                descriptor = self._create(id_, temporary)
                 write_chunk(descriptor, encrypted, hashes, direct=self.is_local)
             except OSError as error:
                 if descriptor >= 0:
@@ -241,7 +333,7 @@ class Disk:
     def take_out(self, id_: bytes, size_bytes: int) -> Callable[[], None]:
         """Move a chunk file to where it can be removed at leisure: a large one takes its time. Raises:
         Misconfigured."""
-        going = self.temporary / f"deleted-{id_.hex()}-{secrets.token_hex(4)}"
+        going = Path(self._temporary_file(id_))
         try:
             with contextlib.suppress(FileNotFoundError), _unless_read_only():
                 Path(chunk_file(self.directory, id_, size_bytes)).rename(going)
@@ -253,7 +345,8 @@ class Disk:
 
     def set_aside(self, id_: bytes, size_bytes: int, reason: str) -> None:
         """Move a chunk file to the quarantine, its reason beside it if there is room. An UNREADABLE one stays in
-        place for `look`; the sync of its reason shows that the disk as a whole works.
+        place for `look`; the sync of its reason shows that the disk as a whole works. `look` also takes back a whole
+        copy on another branch of a pool, and a file that was gone only while it moved there.
 
         Raises: Misconfigured, OSError; the chunk is where it was, or only its reason could not be written.
         """
@@ -263,10 +356,16 @@ class Disk:
         kept = self._quarantine / path.name
         while kept.exists():  # set aside before and fetched again since: keep both
             kept = self._quarantine / f"{path.name}-{secrets.token_hex(4)}"
+        may_be_whole = reason == UNREADABLE or (reason == FILE_GONE and path.exists())
         with contextlib.suppress(FileNotFoundError), _unless_read_only():
             self._quarantine.mkdir(mode=0o700, exist_ok=True)
-            if reason != UNREADABLE:
-                path.rename(kept)
+            if reason not in (UNREADABLE, FILE_GONE):
+                copies = (self._branches and paths_on_branches(path)) or [path]
+                for copy in copies:
+                    if len(copies) > 1 and _is_whole(str(copy), id_, size_bytes):
+                        may_be_whole = True
+                    else:
+                        _move_to_quarantine(copy, kept.name)
         self._files.forget(id_)
         line = json.dumps({"chunk": kept.name, "reason": reason}).encode() + b"\n"
         with _unless_read_only(errno.ENOSPC, errno.EDQUOT), (self._quarantine / REASONS).open("a+b") as log:
@@ -276,7 +375,7 @@ class Disk:
             log.write(b"\n" + line if torn else line)
             log.flush()
             os.fsync(log.fileno())
-        if reason == UNREADABLE:
+        if may_be_whole:
             self._unreadable_changes += 1
             self._unreadable[id_] = size_bytes
 
@@ -299,6 +398,44 @@ class Disk:
         with contextlib.suppress(OSError):  # the disk's owner may have removed the folder
             return sum(name != REASONS for name in os.listdir(self._quarantine))
         return 0
+
+
+def _make_on_all_branches(folder: Path) -> None:
+    """Make a folder. A path-preserving pool would confine it to one of the disks that have its parent."""
+    if not folder.is_dir():
+        _make_on_all_branches(folder.parent)
+        for branch in branches_of(folder.parent):
+            if branch.needs_folders:
+                with contextlib.suppress(OSError):  # `room_hint` names it
+                    (branch.folder / folder.name).mkdir()
+        folder.mkdir(exist_ok=True)
+
+
+def _make_subfolders(place: Path) -> None:
+    missing = [place / name for name in _SUBFOLDERS if not (place / name).is_dir()]
+    for folder in missing:
+        folder.mkdir(mode=0o700, exist_ok=True)
+    for parent in {folder.parent for folder in missing}:
+        sync_folder(parent)
+
+
+def _is_whole(path: str, id_: bytes, size_bytes: int) -> bool:
+    with contextlib.suppress(BrokenFileError, OSError), contextlib.closing(OpenFile(path, size_bytes)) as file:
+        file.check(id_)
+        return True
+    return False
+
+
+def _move_to_quarantine(path: Path, name: str) -> None:
+    """A file that a pool does not let leave its folder gets another ending. Raises: OSError."""
+    quarantine = path.parents[2] / "quarantine"
+    quarantine.mkdir(mode=0o700, exist_ok=True)
+    try:
+        path.rename(quarantine / name)
+    except OSError as error:
+        if error.errno != errno.EXDEV:
+            raise
+        path.rename(path.with_name(f"{name}.broken"))
 
 
 def is_served(directory: Path) -> bool:

@@ -70,8 +70,11 @@ class ChunkIndex:
         return bytes(found)
 
     def __iter__(self) -> Iterator[tuple[bytes, int]]:
-        for rows in self._folders:
-            yield from CHUNK_ROW.iter_unpack(bytes(rows))  # a copy: the caller may remove chunks meanwhile
+        for folder in range(len(self._folders)):
+            yield from self.in_folder(folder)
+
+    def in_folder(self, folder: int) -> Iterator[tuple[bytes, int]]:
+        return CHUNK_ROW.iter_unpack(bytes(self._folders[folder]))  # a copy: the caller may remove chunks meanwhile
 
     def _find(self, id_: bytes) -> tuple[bytearray, int]:
         """The folder's records and the byte where the id stands or belongs."""

@@ -20,6 +20,7 @@ from pathlib import Path
 from typing_extensions import Buffer
 
 from collective.chunks.backend import (
+    FILE_GONE,
     FOLDERS,
     UNREADABLE,
     Backend,
@@ -53,7 +54,7 @@ class ChunkStore:
         self._backend = backend
         self._capacity_bytes = capacity_bytes
         self._reserve_bytes = reserve_bytes
-        self._lock = threading.Lock()  # of the index and of what is arriving
+        self._lock = threading.RLock()  # of the index and of what is arriving
         self._index = ChunkIndex()
         self._arriving: dict[bytes, Future[None]] = {}
         self._arriving_bytes = 0
@@ -147,9 +148,10 @@ class ChunkStore:
                 return arriving, False
             free_bytes = self._free_bytes(free_on_disk) - self._arriving_bytes
             if size_bytes > free_bytes:
+                hint = self._backend.room_hint
                 raise Full(
                     f"the storage is full: {format_shortfall(size_bytes, free_bytes)}",
-                    "make room on its disk, raise --storage, or add a node",
+                    f"make room on its disk, raise --storage, or add a node{hint and f'; {hint}'}",
                 )
             ours: Future[None] = Future()
             ours.set_running_or_notify_cancel()  # no cancelled wait may cancel it for all
@@ -319,7 +321,7 @@ class ChunkStore:
                         self.quarantine(id_, str(error))
                     raise Corrupt(f"a stored chunk is broken and was set aside: {error}") from error
         except FileNotFoundError as error:
-            self.quarantine(id_, "the file is gone")
+            self.quarantine(id_, FILE_GONE)
             raise Corrupt("a stored chunk's file is gone") from error
         except OSError as error:
             refusal = disk_error(error, "a stored chunk cannot be read")
@@ -345,6 +347,8 @@ class ChunkStore:
         """
         try:
             self._backend.ensure_ours()
+            if self._backend.disks_changed():
+                self._list_again()
             errors = self._backend.look(self._found, self.quarantine)
         except Unreachable as error:  # what is here may be readable all the same
             errors = [error]
@@ -353,6 +357,19 @@ class ChunkStore:
                 self._note(min(errors, key=lambda error: refuses_only_changes(error.message)))
             elif isinstance(self._last_disk_error, Unreachable):  # until now
                 self._disk_errors, self._last_disk_error = 0, None
+
+    def _list_again(self) -> None:
+        """Make the index agree with the folders. Chunks that are gone count as missing."""
+        for folder in range(FOLDERS):
+            with contextlib.suppress(OSError):  # reads and the scrubber find out
+                list(self._backend.load(folder))  # waits for the disks without the lock
+                with self._lock:
+                    there, known = set(self._backend.load(folder)), set(self._index.in_folder(folder))
+                    for id_, _ in known - there:
+                        self._index.remove(id_)
+                        self._missing.add(id_, 0)
+                    for id_, size_bytes in there - known:
+                        self._found(id_, size_bytes)
 
     def _found(self, id_: bytes, size_bytes: int) -> None:
         with self._lock:
@@ -423,7 +440,7 @@ class ChunkStore:
                 disk_room_bytes=disk_room,
                 disk_errors=self._disk_errors,
                 last_disk_error=trouble.message if trouble else "",
-                last_disk_hint=trouble.hint if trouble else "",
+                last_disk_hint=trouble.hint if trouble else self._backend.room_hint,
                 lacks_inodes=not free_on_disk and lacks_inodes(self.directory),
                 is_read_only=refusal is not None,
             )

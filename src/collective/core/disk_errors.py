@@ -31,7 +31,7 @@ _KINDS: dict[int, tuple[type[CollectiveError], str, str]] = {
     errno.EXDEV: (
         Misconfigured,
         "its folders are on different disks",
-        "keep them on one file system; mount a mergerfs pool with `-o category.create=mfs`",
+        "keep them on one file system; mount a mergerfs pool with `-o ignorepponrename=true`",
     ),
     errno.EMFILE: (Misconfigured, "too many files are open", "raise the limit: `ulimit -n`, LimitNOFILE= in a unit"),
     errno.EFBIG: (

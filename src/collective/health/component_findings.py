@@ -122,7 +122,9 @@ def _room_findings(name: str, status: lane_pb2.NodeStatusReply, offered_bytes: i
         yield Finding("warning", message, INODES_HINT, "disk-full", name)
     elif status.free_bytes <= status.capacity_bytes // FULL_SHARE:
         mend = "give up what was removed (`collective trash empty`), remove files, or add storage"
-        if offered_bytes > status.capacity_bytes:
+        if offered_bytes > status.capacity_bytes and status.last_disk_hint and not status.last_disk_error:
+            mend += f"; {status.last_disk_hint}"
+        elif offered_bytes > status.capacity_bytes:
             reserve = format_size(status.reserve_bytes)
             mend += f"; its disk is smaller than --storage says, and the last {reserve} of it stay free"
         yield Finding("warning", f"{name} is nearly full", mend, "disk-full", name)
@@ -365,7 +367,8 @@ def lost_file_findings(writer: FeedWriter, reasons: Mapping[tuple[bytes, bytes],
             "error",
             f"{format_count(gone, 'file')} cannot be read whole: chunks are broken or lost and no other copy is"
             f" known: {named}",
-            "put them again from where they came, or remove them; what is left of them is still readable",
+            "if a disk of a pool is missing, mount it; else put them again from where they came, or remove them; what"
+            " is left of them is still readable",
             "files-lost",
         )
 

@@ -1108,7 +1108,7 @@ class NodeStatusReply(_message.Message):
     is_read_only: _builtins.bool
     """its disk takes nothing; what it has is read"""
     last_disk_hint: _builtins.str
-    """the remedy for last_disk_error"""
+    """the remedy for last_disk_error; without one, what limits the room of a pool"""
     disk_room_bytes: _builtins.int
     """free on its file system beyond the reserve, whatever the pledge"""
     @_builtins.property

@@ -331,6 +331,11 @@ def _kind_of(error: sqlite3.Error | OSError, path: Path) -> CollectiveError:
                 f"the database {path} is locked by another program",
                 f"end what has it open (`fuser {path}` names it): a backup, a sync service, an sqlite3 shell",
             )
+        case sqlite3.SQLITE_IOERR if code == sqlite3.SQLITE_IOERR_SHMMAP:
+            return Misconfigured(
+                f"{what}: it cannot be mapped into memory (mmap)",
+                "keep the home on a plain disk, or mount its mergerfs pool with `-o cache.files=partial`",
+            )
         case sqlite3.SQLITE_IOERR | sqlite3.SQLITE_READONLY | sqlite3.SQLITE_CANTOPEN | sqlite3.SQLITE_PERM:
             refusal = _refusal_of_disk(path)
             if refusal is None and code in (sqlite3.SQLITE_IOERR_READ, *FAILED_SYNCS):
