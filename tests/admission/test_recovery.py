@@ -192,3 +192,9 @@ def test_the_owner_sees_which_homes_have_the_backup(world: World) -> None:
     assert homes_with_backup(world.alice.writer, known) == known
     world.back_up()
     assert homes_with_backup(world.alice.writer, known) == {}
+
+
+async def test_a_friend_without_a_public_address_is_told_so(world: World) -> None:
+    world.back_up()
+    reply = await world.service.allow(Caller(None), admission_pb2.AllowRecoveryRequest(member="alice"))
+    assert "bring the new machine here" in reply.notes[0]

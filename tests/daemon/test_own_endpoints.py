@@ -4,10 +4,13 @@ from __future__ import annotations
 
 from unittest.mock import Mock, patch
 
+import pytest
 from support.clocks import ManualClock
 
 from collective.core.observe import SILENT
 from collective.daemon.coordinator.inbound_paths import InboundPaths
+from collective.daemon.coordinator.own_endpoints import machine_endpoints
+from collective.daemon.joining import place_as_endpoint
 from collective.net.port_mapping.gateways import Gateway
 from collective.net.port_mapping.packets import OpenedPort
 from collective.wire.feed_pb2 import Endpoint
@@ -64,3 +67,16 @@ def test_the_routers_endpoint_changes_after_the_machine_had_the_same_for_a_while
     assert [end.grpc for end in published] == ["192.168.1.10:8001", "203.0.113.7:8001"]
     inbound.reached_at("bob", "203.0.113.8:8001")
     assert [end.grpc for end in published] == ["192.168.1.10:8001", "203.0.113.8:8001"]
+
+
+@pytest.mark.parametrize(("data_port", "published"), [(8002, 8001), (9000, 9000)])
+def test_one_port_is_published_unless_the_data_port_was_moved(data_port: int, published: int) -> None:
+    with patch("collective.daemon.coordinator.own_endpoints.own_addresses", return_value=[("direct", "192.0.2.1")]):
+        (found,) = machine_endpoints(Mock(), "0.0.0.0:8001", f"0.0.0.0:{data_port}")
+    assert (found.grpc, found.lane) == ("192.0.2.1:8001", f"192.0.2.1:{published}")
+
+
+@pytest.mark.parametrize(("asked", "reported", "calls"), [(8001, 8002, 8001), (4443, 8001, 4443), (9002, 8002, 9001)])
+def test_a_guest_keeps_the_forwarded_port_for_calls(asked: int, reported: int, calls: int) -> None:
+    inside = Endpoint(grpc="192.168.1.10:8001", lane=f"192.168.1.10:{reported}")
+    assert place_as_endpoint(f"192.0.2.1:{asked}", [inside]).grpc == f"192.0.2.1:{calls}"

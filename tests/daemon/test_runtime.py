@@ -47,3 +47,31 @@ print(run(main()))
 def test_a_closed_terminal_stops_a_process_except_under_nohup(prefix: list[str], stops: bool) -> None:
     command = [*prefix, sys.executable, "-c", HUNG_UP]
     assert subprocess.run(command, capture_output=True, text=True, timeout=30, check=True).stdout == f"{stops}\n"
+
+
+CANCELLED_DIALS = """
+import asyncio, gc, socket, ssl
+from collective.daemon.runtime import run
+
+async def main():
+    loop, context = asyncio.get_running_loop(), ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    for turns in range(1, 8):
+        ours, theirs = socket.socketpair()
+        theirs.shutdown(socket.SHUT_WR)
+        dial = loop.create_task(loop.create_connection(asyncio.Protocol, sock=ours, ssl=context, server_hostname="a"))
+        for _ in range(turns):
+            await asyncio.sleep(0)
+        dial.cancel()
+        await asyncio.gather(dial, return_exceptions=True)
+    loop.create_future().set_exception(ValueError("a real fault"))
+    gc.collect()
+
+run(main())
+"""
+
+
+def test_a_dial_that_lost_the_race_prints_no_traceback() -> None:
+    command = [sys.executable, "-c", CANCELLED_DIALS]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=30, check=True)
+    assert "a real fault" in done.stderr
+    assert "ConnectionResetError" not in done.stderr

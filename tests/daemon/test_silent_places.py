@@ -17,7 +17,7 @@ from collective.core.observe import SILENT, Observer
 from collective.daemon import node_registration
 from collective.daemon.certificates import renew_if_ended
 from collective.daemon.home import Home
-from collective.daemon.joining import finish_joining, keep_request, kept_request
+from collective.daemon.joining import finish_joining, keep_request, kept_request, look_up
 from collective.daemon.node_registration import Registration
 from collective.daemon.runtime import SystemClock
 from collective.identity import (
@@ -30,6 +30,7 @@ from collective.identity import (
     generate_signing_key,
     save_certificate,
 )
+from collective.identity.invite_code import invite_keys, new_invite, parse_invite_code
 from collective.net.calls import REGISTER_NODE
 from collective.net.data import guests
 from collective.net.data.dial import Dialer
@@ -219,3 +220,12 @@ async def test_registering_a_node(alice: Coordinator, silent_port: int, tmp_path
         keeping.cancel()
         await asyncio.wait({keeping})
     assert alice.asked == ["register"]
+
+
+async def test_a_refusal_is_reported_rather_than_a_dead_address(alice: Coordinator) -> None:
+    keys = invite_keys(parse_invite_code(new_invite(admission_pb2.InviteTerms())[0]))
+    with socket.socket() as closed:
+        closed.bind(("127.0.0.1", 0))
+        places = [f"127.0.0.1:{port}" for port in (closed.getsockname()[1], await alice.answer_guests())]
+        with pytest.raises(Refused, match="the invite is used up"):
+            await look_up(keys, places, CLOCK)

@@ -86,6 +86,10 @@ def test_a_film_through_a_port_that_the_router_opened(
     assert "removing" in rules or "remov" in rules, "the ports are withdrawn at the end"
 
 
+def enrol(machine: Home, home: Home) -> None:
+    machine.ok(*home.ok("enroll", "token", "--as", machine.name, "--json").json["enroll"].split()[1:])
+
+
 def copy_film(owner: Home, host: Home, folder: Path) -> None:
     """The owner stores a film, and waits until the host has a copy."""
     (folder / "copied").write_bytes(os.urandom(SIZE_BYTES))
@@ -102,12 +106,15 @@ def test_one_forwarded_port_carries_copies_both_ways(federation: Federation, net
     place = f"{network.hosts['alice'].public_address}:8001"
     found(alice, "--endpoint", f"direct:{place}")
     alice.start()
-    join(bob, alice, place)
+    join(bob, alice, network.hosts["alice"].public_address)
+    laptop = Home(tmp_path / "laptop", "laptop", prefix=network.second_machine("alice").prefix)
+    enrol(laptop, alice)  # it cannot dial her public address
+    assert "media" in laptop.ok("ls", "/").out
     bob.storage = ""
     bob.start()
     machine = network.second_machine("bob")
     node = Home(tmp_path / "node", "node-02", prefix=machine.prefix)
-    node.ok("enroll", "--token", bob.ok("enroll", "token", "--as", node.name, "--json").json["enroll"].split()[-1])
+    enrol(node, bob)
     with ExitStack() as stack:
         command = node.command("node", "--storage", "1GB", "--lane", f"{machine.address}:8003")
         stack.callback(stack.enter_context(subprocess.Popen(command, stderr=subprocess.DEVNULL)).kill)
@@ -115,6 +122,32 @@ def test_one_forwarded_port_carries_copies_both_ways(federation: Federation, net
         copy_film(alice, bob, tmp_path)
         copy_film(bob, alice, tmp_path)
         assert len(chunks_of(alice).keys() & chunks_of(node).keys()) == 6
+
+
+@pytest.mark.timeout(200)
+def test_a_founder_behind_a_router_adds_a_server(federation: Federation, network: Network, tmp_path: Path) -> None:
+    """Only its port 8001 can be dialled, and it stores nothing. bob joins through it, and it forwards his film."""
+    alice, bob, server = (behind_router(federation, network, name) for name in ("alice", "bob", "server"))
+    for home in (alice, bob):
+        set_nat(network.router(home.name), "random")
+    network.forward("server", [8001])
+    found(alice)
+    alice.start()
+    request, bundle = tmp_path / "request", tmp_path / "bundle"
+    endpoint = f"direct:{network.hosts['server'].public_address}:8001"
+    server.ok("federation", "join", "--request", request, "--member", "server", "--endpoint", endpoint)
+    alice.ok("federation", "bundle", "--request", request, "--out", bundle)
+    server.ok("federation", "join", "--bundle", bundle)
+    server.storage = ""
+    server.start()
+    line = alice.ok("federation", "invite", "create", "--datastores", "/media:read", "--json").json["join"]
+    federation.connected()
+    wait_for(lambda: bob.run(*line.split()[1:], "--member", "bob").code == 0, "the server to know the invite")
+    bob.start()
+    before = network.passed_bytes("server")
+    read_film(bob, alice, tmp_path, "film")
+    assert network.passed_bytes("server") - before > 2 * SIZE_BYTES
+    wait_for(lambda: "reaches this home through a third home" in bob.run("doctor").out, "doctor to name the path")
 
 
 def reachable(federation: Federation, network: Network, name: str) -> Home:
@@ -147,7 +180,7 @@ def joined_by_carol(federation: Federation, network: Network, nat: str, delay_ms
 @pytest.mark.parametrize(
     ("nat", "delay_ms", "direct"),
     [
-        pytest.param("random", 0, False, id="forwarded"),
+        pytest.param("random", 0, False, id="forwarded", marks=pytest.mark.byhand),
         pytest.param("preserving", 0, True, id="both dial"),
         pytest.param("closed", 10, True, id="refused when too early", marks=pytest.mark.byhand),
     ],

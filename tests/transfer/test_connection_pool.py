@@ -235,3 +235,22 @@ def test_a_connection_that_is_no_longer_used_stays_open_while_answers_arrive() -
 
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         runner.run(retire())
+
+
+@pytest.mark.parametrize("relays", [True, False])
+async def test_reads_wait_for_a_closed_port_again_only_without_a_coordinator(relays: bool) -> None:
+    world = World()
+    if relays:
+        await world.pool.get(control_pb2.NodeLocation(address="coord@bob.media.collective", lane_addresses=[LAN]), 0)
+    world.cut = {LAN, VPN}
+    with pytest.raises(Unreachable):
+        await world.pool.get_for_reads(NODE, 0)
+    world.cut = set()
+    if relays:
+        with pytest.raises(Unreachable):
+            await world.pool.get_for_reads(NODE, 0)
+        async with asyncio.timeout(5):
+            while world.pool.opened(NODE.address) is None:
+                await asyncio.sleep(0)
+    assert await world.pool.get_for_reads(NODE, 0) is world.pool.opened(NODE.address)
+    await world.pool.close()

@@ -14,6 +14,7 @@ from support.clocks import ManualClock
 
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Refused, Unreachable
+from collective.daemon.coordinator.inbound_paths import InboundPaths
 from collective.identity import ComponentKind
 from collective.net.calls import SUBMIT
 from collective.net.data.requests import DataReply
@@ -127,6 +128,8 @@ async def test_the_port_for_grpc_goes_before_lines_through_other_homes() -> None
     owner.opens_at = "192.168.1.10:8001"
     assert await owner.submit() == "lane"
     assert owner.dialled == ["192.168.1.10:8002", "192.168.1.10:8001"]
+    inbound: Any = SimpleNamespace(context=SimpleNamespace(coordinators=owner.calls), places=lambda: [ALICE])
+    assert InboundPaths._data_ports(inbound) == {ALICE: ["192.168.1.10:8001"]}, "also for the reverse connection"
     await owner.pool.close()
 
 

@@ -61,7 +61,7 @@ class AdmittingHome:
 
     def code_reply(self, code: str, terms: admission_pb2.InviteTerms) -> admission_pb2.CreateInviteReply:
         """A new code as its command shows it, with the addresses at which it can be redeemed."""
-        places = [endpoint.lane for endpoint in self.endpoints() if endpoint.lane]
+        places = dict.fromkeys(endpoint.lane or endpoint.grpc for endpoint in self.endpoints())
         return admission_pb2.CreateInviteReply(
             code=code, places=places, expires_milliseconds=terms.expires_milliseconds
         )

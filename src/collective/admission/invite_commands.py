@@ -123,7 +123,7 @@ class InviteCommands:
     def _reach_notes(self) -> Iterable[str]:
         endpoints = list(self.home.endpoints())
         if not endpoints:
-            yield "this home publishes no address: give the friend its address, or start it with --endpoint"
+            yield "this home publishes no address: give the friend its address, or set `network.endpoints`"
         elif all(endpoint.type == "lan" for endpoint in endpoints):
             yield (
                 "these addresses work in your own network only; for a friend elsewhere forward port"

@@ -107,15 +107,16 @@ def _with_key(bundle: admission_pb2.Bundle, key: Ed25519PrivateKey) -> control_p
 
 @dataclass(frozen=True)
 class OfflineJoinService:
-    """The root holder's side."""
+    """The root holder's side. `learn` takes the endpoints of a new member, which may not reach this home."""
 
     catalog: Catalog
     home: AdmittingHome
+    learn: Callable[[str, Iterable[feed_pb2.Endpoint]], None] = lambda domain, endpoints: None
 
     async def bundle(self, caller: Caller, request: control_pb2.BundleRequest) -> control_pb2.BundleReply:
         """Admit a member and answer with its bundle. Repeating it for the same request gives the same admission."""
         self.check_signs()
-        key = None
+        key, asked = None, admission_pb2.JoinRequest()
         if request.join_request:
             asked = parse_form(admission_pb2.JoinRequest(), request.join_request, "join request")
             domain = self.home.domain_of(asked.member_domain or asked.member_name)
@@ -126,6 +127,7 @@ class OfflineJoinService:
             domain = self.home.domain_of(request.member)
             key, csr = MemberAuthority.create_request(domain)
         bundle = self.bundle_for(domain, await self.admit_member(domain, csr))
+        self.learn(domain, asked.endpoints)
         return _with_key(bundle, key) if key else control_pb2.BundleReply(bundle=bundle.SerializeToString())
 
     def holds_root(self) -> bool:

@@ -69,7 +69,13 @@ class RecoveryService:
         code, invite = new_invite(terms)
         await self.catalog.change(add_enrolment, invite, member.domain)  # replaces the member's unused code
         await self._notify(member.domain)
-        return self.home.code_reply(code, terms)
+        reply = self.home.code_reply(code, terms)
+        if all(endpoint.type == "lan" for endpoint in self.home.endpoints()):
+            reply.notes.append(
+                "this home publishes no address outside your own network: bring the new machine here for that command,"
+                " or have a home that can be reached from outside make the code"
+            )
+        return reply
 
     async def hand_out(
         self, found: Invitation, join: admission_pb2.SignedJoin, arrived: float

@@ -123,7 +123,7 @@ via_option = click.option(
     multiple=True,
     type=Pasted(),
     metavar="HOST[:PORT]",
-    help="Address of the home that made the code, when the code has none in it (default port: 8002).",
+    help="Address of the home that made the code, when the code has none in it (default ports: 8001, 8002).",
 )
 
 NOBODY_REACHED = "No home can be reached from outside."

@@ -19,6 +19,11 @@ from collective.wire import control_pb2
 
 CLOCK_SECONDS = 5.0  # between homes; at 5 minutes no home can join
 COLOURS = {"ok": "green", "warning": "yellow", "error": "red"}
+OVER_REVERSE_CONNECTION = "over a reverse connection that this home keeps to it"
+WITH_THIRD_HOME = {  # by the type of path; these work both ways
+    "both-dial": "directly, introduced by a third home",
+    "forwarded": "through a third home, whose upload sets the speed",
+}
 
 
 @click.command()
@@ -46,6 +51,7 @@ def _look(home: Home) -> list[Check]:
     try:
         document = read_status(home, need_running=True)
         reach = call(home, control_pb2.CheckReachRequest(), control_pb2.CheckReachReply, need_running=True)
+        paths = call(home, control_pb2.ShowPathsRequest(), control_pb2.ShowPathsReply, need_running=True)
     except CollectiveError as error:
         stopped = Check("coordinator", "error", error.message, error.hint)
         began_once = any(home.path.glob("*.disk"))  # what its node remembers of its disk
@@ -56,7 +62,7 @@ def _look(home: Home) -> list[Check]:
         *check_machine(home, disks, clock.wall()),
         *_clocks(reach.answers),
         *_router(reach),
-        *_ports(reach, any_peers=bool(document["peers"])),
+        *_ports(reach, paths, any_peers=bool(document["peers"])),
         *(
             Check("health", finding["severity"], finding["message"], finding["mend"])
             for finding in document["findings"]
@@ -86,23 +92,12 @@ def _router(reach: control_pb2.CheckReachReply) -> Iterator[Check]:
         yield Check("router", "ok", "it opens the ports that other homes need")
 
 
-def _ports(reach: control_pb2.CheckReachReply, *, any_peers: bool) -> Iterator[Check]:
+def _ports(
+    reach: control_pb2.CheckReachReply, paths: control_pb2.ShowPathsReply, *, any_peers: bool
+) -> Iterator[Check]:
     answered = [answer for answer in reach.answers if not answer.reason]
-    for answer in answered:
-        reached = [place for place in answer.places if not place.calls_reason and not place.data_reason]
-        if reached:
-            where = ", ".join(place.endpoint.grpc for place in reached)
-            yield Check("ports", "ok", f"{answer.member} reaches this home at {where}")
-            continue
-        if answer.over_line:
-            failed = [f"{place.endpoint.grpc}: {place.calls_reason or place.data_reason}" for place in answer.places]
-            message = f"{answer.member} reaches this home over a reverse connection that this home keeps to it"
-            yield Check("ports", "ok", message + (f", not at {'; '.join(failed)}" if failed else ""))
-            continue
-        for place in answer.places:
-            yield from _unreached(answer.member, place)
-        if not answer.places:
-            yield Check("ports", "warning", f"{answer.member} received no address of this home", "see --endpoint")
+    used = {member.member: path.type for member in paths.members for path in member.paths if path.in_use}
+    yield from (_reached(answer, used.get(answer.member, "")) for answer in answered)
     if answered:
         return
     if not any_peers:
@@ -113,9 +108,21 @@ def _ports(reach: control_pb2.CheckReachReply, *, any_peers: bool) -> Iterator[C
         yield Check("ports", "warning", "no other home is there to try them", "are they running?")
 
 
-def _unreached(member: str, place: control_pb2.ReachedPlace) -> Iterator[Check]:
-    for port, reason in ((place.endpoint.grpc, place.calls_reason), (place.endpoint.lane, place.data_reason)):
-        if reason:
-            yield Check(
-                "ports", "warning", f"{member} cannot reach {port}: {reason}", f"open it, or else: {LET_SOMEBODY_IN}"
-            )
+def _reached(answer: control_pb2.ReachAnswer, path_type: str) -> Check:
+    """How a member reaches this home, which reaches it over a path of that type."""
+    places = answer.places
+    if reached := [place.endpoint.grpc for place in places if not place.calls_reason and not place.data_reason]:
+        return Check("ports", "ok", f"{answer.member} reaches this home at {', '.join(reached)}")
+    failed = "; ".join(
+        f"{place.endpoint.grpc}: {place.calls_reason}"
+        if place.calls_reason
+        else f"{place.endpoint.lane}: {place.data_reason}"
+        for place in places
+    )
+    if how := OVER_REVERSE_CONNECTION if answer.over_line else WITH_THIRD_HOME.get(path_type):
+        return Check("ports", "ok", f"{answer.member} reaches this home {how}{failed and ', not at '}{failed}")
+    if failed:
+        mend = f"open it, or else: {LET_SOMEBODY_IN}"
+        return Check("ports", "warning", f"{answer.member} cannot reach {failed}", mend)
+    mend = "set `network.endpoints` in config.json"
+    return Check("ports", "warning", f"{answer.member} has no address of this home that it could dial", mend)

@@ -98,7 +98,7 @@ def find_code(keys: InviteKeys, places: Sequence[str], purpose: str, *, asks: bo
     except Unreachable as error:
         if purpose == "component" or all(map(_is_near, places)):
             raise
-        raise Unreachable(error.message, f"{error.hint or NOBODY_REACHED} {LET_SOMEBODY_IN}") from error
+        raise Unreachable(error.message, f"{(error.hint or NOBODY_REACHED).rstrip('.')}. {LET_SOMEBODY_IN}") from error
     code.offer.check_purpose(purpose)
     return code
 
@@ -111,7 +111,7 @@ def _search(purpose: str, *, asks: bool) -> list[str]:
         return [str(ask("Address of the home that invites (HOST or HOST:PORT)"))]
     raise Unreachable(
         "no home was found on this network",
-        "give the address of the home that made the code: CODE@HOST:8002"
+        "give the address of the home that made the code: CODE@HOST"
         + ("" if purpose == "recovery" else ", or --via HOST"),
     )
 

@@ -115,6 +115,7 @@ def allow(member: str) -> None:
     """Help the member NAME, whose home was lost: print a code for the new machine. All homes see that you did."""
     request = admission_pb2.AllowRecoveryRequest(member=member)
     reply = call(current_folder(), request, admission_pb2.CreateInviteReply, need_running=True)
+    note(*reply.notes)
     say(f"Code for {member}: {reply.code}")
     say("Good for one hour, and once. Give it only to a person whose voice or face you know.")
     say("On the new machine, which asks for the recovery words:")
@@ -144,8 +145,8 @@ def recover(
 ) -> None:
     """Bring a lost home back on this machine, with a friend's code and your twelve recovery words.
 
-    HOST is the friend's address, where the code has none in it (default port: 8002). A script gives the words on
-    standard input.
+    HOST is the friend's address, where the code has none in it (default ports: 8001, 8002). A script gives the words
+    on standard input.
     """
     home = current_home()
     reach = reachability(endpoints, open_ports)

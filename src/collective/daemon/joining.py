@@ -77,13 +77,28 @@ class KnownCode:
 
 
 async def look_up(keys: InviteKeys, places: Sequence[str], clock: Clock) -> KnownCode:
-    """Find a home that knows the code. Raises: Unreachable, and what `judge_offer` raises."""
+    """Find a home that knows the code. Raises: what `judge_offer` raises; Unreachable when no home answers."""
+    refusals: list[CollectiveError] = []
 
-    async def ask(place: str) -> KnownCode:
-        answer, chain = await ask_as_guest(*parse_host_port(place, DEFAULT_PORT + 1), question_about(keys))
-        return KnownCode(keys, judge_offer(keys, answer, chain, clock.wall()), place)
+    async def ask(host: str, port: int) -> KnownCode:
+        answer, chain = await ask_as_guest(host, port, question_about(keys))
+        try:
+            return KnownCode(keys, judge_offer(keys, answer, chain, clock.wall()), join_host_port(host, port))
+        except CollectiveError as error:
+            refusals.append(error.bare())
+            raise
 
-    return await first_to_succeed([partial(ask, place) for place in places], dispose=lambda code: None)
+    try:
+        return await first_to_succeed([partial(ask, *port) for port in _ports(places)], dispose=lambda code: None)
+    except CollectiveError:
+        if refusals:  # a home that knows the code says most
+            raise min(refusals, key=lambda error: isinstance(error, NotFound)) from None
+        raise
+
+
+def _ports(places: Sequence[str]) -> list[tuple[str, int]]:
+    """A host alone has two: the one that routers forward, and the next, where alone earlier releases answer."""
+    return list(dict.fromkeys(parse_host_port(place, DEFAULT_PORT + step) for step in (0, 1) for place in places))
 
 
 def begin_joining(home: Home, code: KnownCode, member: str, reach: Reachability) -> admission_pb2.PendingJoin:
@@ -145,17 +160,22 @@ async def finish_joining(
         raise
     check_bundle(pending.join, raw)
     reach = Reachability(pending.endpoints if pending.endpoints_told else None, pending.open_ports)
-    met = [(pending.server, place_as_endpoint(place)) for place in pending.places]
-    bundle = admitted_home(home, clock, raw, reach, met)
+    bundle = admission_pb2.Bundle.FromString(raw)
+    reported = bundle.issuer_endpoints if bundle.issuer_domain == pending.server else ()
+    met = [(pending.server, place_as_endpoint(place, reported)) for place in pending.places]
+    admitted_home(home, clock, raw, reach, met)
     (home.path / "joining").unlink(missing_ok=True)
     await _introduce(home, bundle.member_domain, pending.places)
     return bundle
 
 
-def place_as_endpoint(place: str) -> feed_pb2.Endpoint:
-    """Where a home answered on its data port; for calls it has the port before, unless it tells otherwise."""
+def place_as_endpoint(place: str, reported: Sequence[feed_pb2.Endpoint]) -> feed_pb2.Endpoint:
+    """Where a home answered a guest. One that `reported` two ports may be of an earlier release, which takes calls at
+    the port before."""
     host, port = parse_host_port(place, DEFAULT_PORT + 1)
-    return feed_pb2.Endpoint(type="direct", grpc=join_host_port(host, port - 1), lane=join_host_port(host, port))
+    has_one_port = port == DEFAULT_PORT or any(end.lane == end.grpc for end in reported)
+    grpc = join_host_port(host, port if has_one_port else port - 1)
+    return feed_pb2.Endpoint(type="direct", grpc=grpc, lane=join_host_port(host, port))
 
 
 async def _admission(pending: admission_pb2.PendingJoin, waiting: Callable[[str], None]) -> bytes:
@@ -173,8 +193,7 @@ async def _admission(pending: admission_pb2.PendingJoin, waiting: Callable[[str]
 
 
 async def _ask_first(places: Sequence[str], question: admission_pb2.GuestRequest) -> admission_pb2.GuestReply:
-    data_ports = [parse_host_port(place, DEFAULT_PORT + 1) for place in places]
-    return await ask_first_as_guest(data_ports, question.SerializeToString(), read_reply, (Unreachable, NotFound))
+    return await ask_first_as_guest(_ports(places), question.SerializeToString(), read_reply, (Unreachable, NotFound))
 
 
 async def _introduce(home: Home, domain: str, places: Sequence[str]) -> None:
@@ -268,6 +287,8 @@ async def enrol(home: Home, code: KnownCode, *, displaces: bool = False) -> Peer
     save_certificate(home.identity / FIRST_ROOT, offer.root)
     save_certificate(home.identity / CURRENT_ROOT, offer.current_root)
     save_certificate(home.identity / "member-ca.crt", authority)
+    if all(end.lane != code.place for end in enrolment.coordinator):  # a container does not know its host's address
+        enrolment.coordinator.append(place_as_endpoint(code.place, enrolment.coordinator))
     home.save_peers({identity.member_domain: enrolment.coordinator})
     if identity.kind is ComponentKind.NODE:
         section = NodeSection(address=str(identity.address), coordinator=f"coord@{identity.member_domain}", lane=lane)

@@ -45,7 +45,7 @@ async def recover_home(home: Home, code: KnownCode, words: tuple[str, ...], reac
         furnish_again(made_home.identity, backup, (offer.root, offer.current_root), member_ca, clock.wall())
         if not keeps_config:
             configure(made_home, offer.terms.federation_domain, terms.member_domain, reach, [offer.server])
-        made_home.save_peers({offer.server: [*recovery.endpoints, place_as_endpoint(code.place)]})
+        made_home.save_peers({offer.server: [*recovery.endpoints, place_as_endpoint(code.place, recovery.endpoints)]})
         made_home.note_lost_machine(backup.machine_keys)
         made_home.note_words_checked(clock.wall())
     return terms.member_domain

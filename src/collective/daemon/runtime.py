@@ -16,7 +16,7 @@ from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
-from typing import IO, TypeVar
+from typing import IO, Any, TypeVar
 
 from collective.core.errors import CollectiveError
 from collective.core.observe import Field, Observer, Severity
@@ -134,9 +134,17 @@ def run(main: Coroutine[object, object, Result]) -> Result:
     gc.set_threshold(_GC_YOUNG_OBJECTS, _GC_YOUNG_ROUNDS, _GC_MIDDLE_ROUNDS)
     try:
         with asyncio.Runner(loop_factory=EventLoop) as runner:
+            runner.get_loop().set_exception_handler(_report_unhandled)
             return runner.run(main)
     except BaseExceptionGroup as group:
         raise first_error(group) from group
+
+
+def _report_unhandled(loop: asyncio.AbstractEventLoop, context: dict[str, Any]) -> None:
+    """uvloop leaves a failed future behind when a dial is cancelled as its TLS handshake begins; that is no fault."""
+    is_reset = isinstance(context.get("exception"), ConnectionResetError)
+    if not is_reset or type(context.get("future")) is not asyncio.Future:
+        loop.default_exception_handler(context)
 
 
 async def output_of(module: str, arguments: Sequence[str], given: bytes, timeout_seconds: float) -> bytes:

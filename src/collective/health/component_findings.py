@@ -89,6 +89,7 @@ def _node_down(node: NodeRecord, start_error: tuple[str, str] | None) -> Finding
         what, mend = f"cannot use its disk: {node.trouble[0]}", node.trouble[1]
     elif start_error is None:
         what, mend = "does not answer", "look at its machine and start it there: collective node"
+        mend += f"; if it runs, its --lane or a firewall keeps this machine from {', '.join(node.places)}"
     else:
         reason, hint = start_error
         what = f"does not answer: {reason}" if reason else "does not answer"

@@ -65,9 +65,9 @@ class InboundPaths:
         self.context.paths.connector.close_proxies(self.context.catalog.reader.removed_members())
 
     def _data_ports(self) -> dict[str, list[str]]:
-        """The data ports of the connected members, as they reported them."""
+        """Where the connected members can be dialled for data connections."""
         return {
-            member: [end.lane for end in self.context.book.endpoints(member) if end.lane and not is_indirect(end)]
+            member: [place for place, end in self.context.coordinators.places(member).items() if not is_indirect(end)]
             for member in self.places()
         }
 

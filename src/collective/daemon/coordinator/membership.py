@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
+from dataclasses import replace
 
 from collective.admission import (
     AdmittingHome,
@@ -20,17 +21,19 @@ from collective.admission import (
 from collective.core.errors import CollectiveError, NotFound, Unreachable
 from collective.daemon.audit_log import AuditedObserver, AuditLog
 from collective.daemon.coordinator.context import HomeContext
+from collective.daemon.coordinator.own_endpoints import machine_endpoints
 from collective.daemon.unsent_changes import count_unsent
 from collective.net.calls import ADMIT, PING
 from collective.net.methods import Handler
 from collective.transfer.feeds.gossip_driver import GossipDriver
 from collective.transfer.feeds.sync import EntryTaker
 from collective.transfer.replicas.node_withdrawal import NodeWithdrawal
-from collective.wire import admission_pb2, control_pb2
+from collective.wire import admission_pb2, control_pb2, feed_pb2
 
 PING_SECONDS = 5.0  # for a home that may be lost
 ADMIT_TIMEOUT_SECONDS = 8.0  # for the root holder; a guest waits no longer on one connection
 COLLECT_SECONDS = 30.0  # for what others have of the root feed, before this home goes on with it
+OTHERS_ENDPOINTS = 2  # in an invite, which is pasted as one line
 
 
 class Membership:
@@ -56,10 +59,10 @@ class Membership:
             observer=AuditedObserver(audit, context.observer),
             after_change=context.after_change,
         )
-        admission = OfflineJoinService(catalog, home)
-        enrolment = EnrolmentService(catalog, home)
+        admission = OfflineJoinService(catalog, home, context.book.learn)
+        enrolment = EnrolmentService(catalog, replace(home, endpoints=self._endpoints_for_machines))
         recovery = RecoveryService(catalog, home, self._answers)
-        invites = InviteCommands(catalog, home)
+        invites = InviteCommands(catalog, replace(home, endpoints=self._endpoints_for_guests))
         self.guests = InviteService(
             catalog, home, admission, enrolment, recovery, forward=self._forward, take_entries=taker.take
         )
@@ -93,6 +96,23 @@ class Membership:
             "TakeOver": deputies.take_over,
             "RevokeMachine": removal.revoke_machine,
         }
+
+    def _endpoints_for_machines(self) -> list[feed_pb2.Endpoint]:
+        """With an address in the home's own network: many routers forward no port for a caller inside."""
+        context = self._context
+        if any(end.type == "lan" for end in context.endpoints):
+            return context.endpoints
+        found = machine_endpoints(context.config, context.settings.listen, context.settings.lane)
+        return [*(end for end in found if end.type == "lan"), *context.endpoints]
+
+    def _endpoints_for_guests(self) -> list[feed_pb2.Endpoint]:
+        """With other members' public addresses, where this home has none: any member answers an invite."""
+        own, book = self._context.endpoints, self._context.book
+        if any(end.type == "direct" for end in own):
+            return own
+        members = sorted(book.members(), key=lambda member: member not in book.present)
+        public = [end for member in members for end in book.endpoints(member) if end.type == "direct"]
+        return [*own, *public[:OTHERS_ENDPOINTS]]
 
     async def _forward(self, domain: str, request: admission_pb2.AdmitRequest) -> admission_pb2.AdmitReply:
         return await self._context.coordinators.call(domain, ADMIT, request, ADMIT_TIMEOUT_SECONDS)

@@ -25,10 +25,17 @@ def own_endpoints(config: CoordinatorConfig, reader: Reader, listen: str, lane: 
         ]
     if not listen and (announced := reader.own_member_record().endpoints):
         return list(announced)
+    return machine_endpoints(config, listen, lane)
+
+
+def machine_endpoints(config: CoordinatorConfig, listen: str, lane: str) -> list[feed_pb2.Endpoint]:
+    """This machine's addresses. They name one port unless `lane` was moved: a firewall may open no other."""
     host, port = parse_host_port(listen or config.coordinator.listen or EVERYWHERE_BY_DEFAULT)
     data_host, data_port = parse_host_port(lane) if lane else (host, port + 1)
     if not port or not data_port:
         return []  # free ones, which are not known yet
+    if (data_host, data_port) == (host, port + 1):
+        data_port = port
     return [
         feed_pb2.Endpoint(
             type=kind,

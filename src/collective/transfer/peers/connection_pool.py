@@ -99,7 +99,13 @@ class ConnectionPool:
 
     async def get_for_reads(self, node: control_pb2.NodeLocation, turn: int) -> DataConnection:
         """As `get`. Calls leave this connection only when it is silent and another one is open: after a stall of the
-        whole link their bytes would come twice."""
+        whole link their bytes would come twice. A node that seems to be behind a closed port is dialled in the
+        background, while its coordinator relays."""
+        is_new = (node.address, turn % CONNECTIONS_PER_NODE) not in self._current
+        if is_new and (reason := self._why_relayed(node)):
+            if not all(self.rests(node.address, place) for place in node.lane_addresses):
+                self._open_in_background(node.address, lambda: node.lane_addresses, turn)
+            raise reason
         connection = await self.get(node, turn)
 
         async def overtake() -> None:
@@ -109,6 +115,13 @@ class ConnectionPool:
 
         connection.on_silence = lambda: self._tasks.start(overtake())
         return connection
+
+    def _why_relayed(self, node: control_pb2.NodeLocation) -> CollectiveError | None:
+        """Why the node was not reached, if no path to it works and one to its coordinator does."""
+        ways = self._paths.to_address(node.address)
+        if ways.in_use or self.opened(f"coord@{ways.peer.domain}") is None:
+            return None
+        return self._why_not(node.address, node.lane_addresses)
 
     def opened(self, address: str) -> DataConnection | None:
         """A data connection to that component if one is open and speaks; nothing is dialled."""
@@ -125,16 +138,22 @@ class ConnectionPool:
         if pooled is not None and pooled.carries and not self._paths.to_address(address).is_blocked(pooled.place):
             self._improve(key, pooled)
             return pooled.connection
-        opening = self._opening.get(key)
-        if opening is None:
-            node = control_pb2.NodeLocation(address=address, lane_addresses=places())
-            opening = self._opening[key] = asyncio.create_task(self._open(node, turn))
-            opening.add_done_callback(lambda _: self._opening.pop(key, None))
+        opening = self._open_in_background(address, places, turn)
         await asyncio.wait({opening}, timeout=patience_seconds)
         opened = opening.result() if opening.done() and not opening.cancelled() else None
         if isinstance(opened, CollectiveError):
             raise opened.bare()
         return opened
+
+    def _open_in_background(
+        self, address: str, places: Callable[[], Sequence[str]], turn: int
+    ) -> asyncio.Task[DataConnection | CollectiveError]:
+        key = (address, turn % CONNECTIONS_PER_NODE)
+        if key not in self._opening:
+            node = control_pb2.NodeLocation(address=address, lane_addresses=places())
+            self._opening[key] = asyncio.create_task(self._open(node, turn))
+            self._opening[key].add_done_callback(lambda _: self._opening.pop(key, None))
+        return self._opening[key]
 
     async def _open(self, node: control_pb2.NodeLocation, turn: int) -> DataConnection | CollectiveError:
         try:
