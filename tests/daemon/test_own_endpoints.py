@@ -39,6 +39,7 @@ def move(inbound: InboundPaths, *found: Endpoint) -> None:
 def with_open_ports(connected: dict[str, str], *own: Endpoint) -> InboundPaths:
     """Of a home whose router does not know the public address."""
     context = Mock(endpoints=list(own), clock=ManualClock(), observer=SILENT)
+    context.settings.listen, context.settings.lane = "127.0.0.1:8001", ""
     context.home_keys.chunk_secret, context.config.network.forward_rate = bytes(32), 0
     inbound = InboundPaths(context, lambda: connected)
     inbound.router._opened[Gateway("192.0.2.1", "192.0.2.2")] = [OpenedPort(one, one, "", 900) for one in (8001, 8002)]

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import pytest
 from support.homes import Federation, Home, chunks_of, wait_for
-from support.networks import Line, Network, require_namespaces
+from support.networks import LAN_ADDRESS, Line, Network, require_namespaces
 from support.routers import forget_connections, port_opener, renumber, set_nat
 
 pytestmark = pytest.mark.long
@@ -122,6 +122,7 @@ def test_one_forwarded_port_carries_copies_both_ways(federation: Federation, net
         copy_film(alice, bob, tmp_path)
         copy_film(bob, alice, tmp_path)
         assert len(chunks_of(alice).keys() & chunks_of(node).keys()) == 6
+    assert LAN_ADDRESS not in alice.ok("ping", "bob@media.collective").out, "there she would answer in his place"
 
 
 @pytest.mark.timeout(200)

@@ -9,7 +9,7 @@ from collections.abc import Callable, Mapping, Sequence
 
 from collective.core.errors import Misconfigured
 from collective.daemon.coordinator.context import HomeContext
-from collective.daemon.coordinator.own_endpoints import own_endpoints
+from collective.daemon.coordinator.own_endpoints import machine_endpoints, own_endpoints
 from collective.daemon.router_ports import RouterPorts
 from collective.net.data.arrivals import Arrivals
 from collective.net.data.server import DataServer
@@ -80,6 +80,7 @@ class InboundPaths:
         """This machine's addresses may have changed. While it has none at all, others keep the last ones."""
         context = self.context
         context.paths.network_changed()
+        context.book.this_machine = machine_endpoints(context.config, context.settings.listen, context.settings.lane)
         found = own_endpoints(context.config, context.catalog.reader, context.settings.listen, context.settings.lane)
         if found and found != self._own:
             self._own = found

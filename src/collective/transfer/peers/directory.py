@@ -49,6 +49,7 @@ class PeerDirectory:
         self._saved: Saved = {}
         self._unpublished: dict[str, feed_pb2.Endpoint] = {}
         self.traversal: NatTraversal | None = None  # of a running coordinator
+        self.this_machine: Iterable[feed_pb2.Endpoint] = ()  # where this home listens, published or not
         self.present: set[str] = set()  # members that answer now, as gossip sees them
         self.away: set[str] = set()  # members that do not; those not heard of yet are in neither
         # where each answered last; of an earlier run what stood first, until it is tried
@@ -155,7 +156,7 @@ class PeerDirectory:
         named = [*self._published.get(domain, ()), *self._catalog.member_record(domain).endpoints]
         if domain == self._catalog.own_domain:
             return named
-        here = {endpoint.grpc for endpoint in self._catalog.own_member_record().endpoints}
+        here = {endpoint.grpc for endpoint in (*self._catalog.own_member_record().endpoints, *self.this_machine)}
         return [endpoint for endpoint in named if endpoint.grpc not in here]
 
     def keep(self) -> None:
