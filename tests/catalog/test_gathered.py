@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+from support.catalogs import make_folder
 from support.operations import likely_operation, random_operation
 
 from collective.catalog.database.connection import Database
@@ -21,7 +22,7 @@ NOW_NS = 1_700_000_000_000_000_000
 
 @pytest.fixture
 def database(tmp_path: Path) -> Iterator[Database]:
-    made = Database(tmp_path / "catalog.db", writable=True)
+    made = Database(make_folder(tmp_path) / "catalog.db", writable=True)
     with made.change():
         yield made
     made.close()

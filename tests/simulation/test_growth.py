@@ -18,6 +18,7 @@ from typing import Any, cast
 
 import pytest
 from support.catalogs import FEDERATION, TestFederation, put_versions, steps
+from support.memory import folder_in_memory
 
 from collective.catalog import Catalog, Member
 from collective.catalog.datastores import create_datastore
@@ -210,9 +211,10 @@ class World:
 
 @pytest.fixture(scope="module")
 def world(tmp_path_factory: pytest.TempPathFactory) -> Iterator[World]:
-    made = World(tmp_path_factory.mktemp("growth"), 600)
-    yield made
-    made.federation.close()
+    with folder_in_memory(tmp_path_factory.mktemp("growth")) as folder:
+        made = World(folder, 600)
+        yield made
+        made.federation.close()
 
 
 async def test_little_moves(world: World) -> None:

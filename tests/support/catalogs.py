@@ -142,6 +142,8 @@ class TestFederation:
         count = 0
         contacts.note_contact(source.writer, target.own_domain)
         offered, have = source.reader.heads(), target.reader.heads()
+        if all(have.get(feed) == head for feed, head in offered.items()):
+            return 0
         for feed in source.reader.in_dependency_order(source.reader.feeds_for(target.own_domain, self.clock.wall())):
             if have.get(feed) == offered.get(feed):
                 continue

@@ -21,6 +21,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 from support.catalogs import FEDERATION, TestFederation, commit_path, operation_id, put, put_versions
 from support.laws import law
+from support.memory import folder_in_memory
 from support.writing import SYSTEM, World
 
 from collective.catalog import datastores
@@ -35,8 +36,6 @@ from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.transfer.replicas.receiver import ReplicaReceiver
 from collective.transfer.writes.reservation_service import ReservationService
 from collective.wire import control_pb2, feed_pb2, submit_pb2
-
-pytestmark = pytest.mark.xdist_group("nothing leaks")  # one home for all
 
 R, W, D = feed_pb2.READ, feed_pb2.WRITE, feed_pb2.DELETE
 MEMBERS = ("nobody", "writer", "former", "reader")
@@ -145,9 +144,10 @@ class Homes:
 
 @pytest.fixture(scope="module")
 def homes(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Homes]:
-    made = Homes(tmp_path_factory.mktemp("homes"))
-    yield made
-    made.close()
+    with folder_in_memory(tmp_path_factory.mktemp("homes")) as folder:
+        made = Homes(folder)
+        yield made
+        made.close()
 
 
 numbers = st.integers(0, 9)  # those of the folders and files there, one that is gone, and one that never was
