@@ -5,8 +5,10 @@ from __future__ import annotations
 
 import contextlib
 import faulthandler
+import fcntl
 import gc
 import os
+import resource
 import sys
 from collections.abc import Generator
 from pathlib import Path
@@ -44,7 +46,22 @@ def pytest_collection() -> Generator[None, object, object]:
         gc.enable()
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_make_collect_report(collector: pytest.Collector) -> Generator[None, object, object]:
+    """One worker rewrites a module's assertions, and the others read its bytecode: 6 s for each in a fresh clone."""
+    if not isinstance(collector, pytest.Module):
+        return (yield)
+    with collector.path.open("rb") as source:
+        fcntl.flock(source, fcntl.LOCK_EX)
+        return (yield)
+
+
 sys.addaudithook(_refuse_open_database)
+# As `collective.daemon.runtime.run` leaves a process, so that no test depends on whether a command ran before it.
+gc.set_threshold(100_000)
+with contextlib.suppress(OSError, ValueError):  # some containers refuse
+    _, most_descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
+    resource.setrlimit(resource.RLIMIT_NOFILE, (most_descriptors, most_descriptors))
 os.umask(0o022)  # tests compare modes, and read files as other users
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(TOP / "src"), os.environ.get("PYTHONPATH")]))
 

@@ -31,7 +31,6 @@ def folder(tmp_path: Path) -> Path:
 
 
 @pytest.mark.timeout(SECONDS * 2)
-@pytest.mark.xdist_group("bin/collective")  # its first use makes an environment, for which a second worker would wait
 class TestPlanTask2:
     """Federation CA generator."""
 

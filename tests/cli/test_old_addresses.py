@@ -15,8 +15,6 @@ from collective.cli.network import _domain_of
 from collective.core.errors import Refused
 from collective.daemon.home import Home as OpenedHome
 
-pytestmark = pytest.mark.xdist_group("old addresses")  # one home for all
-
 
 @pytest.fixture(scope="module")
 def founded(tmp_path_factory: pytest.TempPathFactory) -> Path:

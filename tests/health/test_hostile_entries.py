@@ -42,8 +42,6 @@ from collective.transfer.api.listing import file_info
 from collective.transfer.replicas.placement import MemberChooser
 from collective.wire import control_pb2, feed_pb2
 
-pytestmark = pytest.mark.xdist_group("hostile entries")  # one home for all
-
 KEY, STORE = bytes(range(32)), b"m" * 32  # of mallory's own DataStore, which all may read
 VERSION = a_layout()  # in every snapshot
 ENTRIES = 12

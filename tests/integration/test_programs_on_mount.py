@@ -13,8 +13,6 @@ from pathlib import Path
 import pytest
 from support.homes import Federation, Home, wait_for
 
-pytestmark = pytest.mark.xdist_group("programs")  # one home for all
-
 PROGRAM_SECONDS = 90.0
 
 

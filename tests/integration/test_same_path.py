@@ -12,8 +12,6 @@ from support.homes import Federation, Home, wait_for
 from collective.cli.times import note_what_is_gone
 from collective.daemon.home_folder import HomeFolder
 
-pytestmark = pytest.mark.xdist_group("same path")  # two homes for all
-
 OWN, BOBS = "@alice.media.collective", "@bob.media.collective"
 
 
