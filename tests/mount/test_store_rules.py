@@ -156,3 +156,21 @@ async def test_an_unchanged_datastore_is_counted_once(mount: Mount, monkeypatch:
     monkeypatch.setattr(store_rules, "COUNT_SHARE", 1.0)
     assert mount.writing.space().free_bytes == mount.writing.space().free_bytes == 100_000
     assert count.call_count == 1
+
+
+@pytest.mark.parametrize("mount", [control_pb2.DataStoreLimits(quota_bytes=100_000)], indirect=True)
+async def test_earlier_contents_are_counted_only_when_they_may_exceed_the_quota(
+    mount: Mount, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    earlier = Mock(wraps=mount.writing._rules._earlier)
+    monkeypatch.setattr(mount.writing._rules, "_earlier", earlier)
+    monkeypatch.setattr(store_rules, "COUNTED_SECONDS", 0.0)
+    monkeypatch.setattr(store_rules, "COUNT_SHARE", 1.0)
+    monkeypatch.setattr(space_used, "FEW_ENTRIES", 0)
+    for free_bytes, are_counted in ((100_000, False), (80_000, True)):
+        await write(mount, b"file", os.urandom(60_000))
+        await mount.settled()
+        await mount.files.unlink(top(mount), b"file")
+        await mount.settled()
+        assert mount.writing.space().free_bytes == free_bytes
+        assert earlier.quota_left.called == are_counted

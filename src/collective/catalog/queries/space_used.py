@@ -142,6 +142,12 @@ class EarlierBook:
         return left
 
 
+def earlier_may_matter(reader: Reader, store: DataStore, used: dict[str, int], member: str) -> bool:
+    """Whether `quota_left` may depend on earlier contents. Adds up their sizes, which is far quicker than a count."""
+    most = reader.database.value("SELECT total(size_bytes) FROM history WHERE store = ?", store.store_number)
+    return quota_left(store, used, member, {member: int(most)}) != quota_left(store, used, member, {})
+
+
 def quota_left(store: DataStore, used: dict[str, int], member: str, earlier: dict[str, int]) -> QuotaLeft | None:
     """How much a member may still add to a DataStore; None: no quota counts for it."""
     path = store.path.decode(errors="replace")

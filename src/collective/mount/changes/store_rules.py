@@ -13,7 +13,7 @@ from dataclasses import dataclass
 
 from collective.catalog import Reader
 from collective.catalog.models import DataStore, Node
-from collective.catalog.queries.space_used import EarlierBook, QuotaLeft, UsageBook
+from collective.catalog.queries.space_used import EarlierBook, QuotaLeft, UsageBook, earlier_may_matter, quota_left
 from collective.catalog.state.kept_files import (
     KeptFiles,
     has_housekeeping_name,
@@ -164,11 +164,19 @@ class StoreRules:
         quota = self._quotas.get(store.feed_id)
         if quota is None or now > quota.valid_until:
             used = self._usage.of(self._reader, store)
+            state = self._reader.head(store.feed_id).hash, store.limits, used
+            if quota is not None and quota.state == state:
+                with_earlier = quota.with_earlier
+            else:
+                with_earlier = earlier_may_matter(self._reader, store, used, self._own_domain)
             written_bytes = sum(max(0, one.grown_bytes) for one in self._dirty if one.store_id == store.feed_id)
             valid_seconds = max(COUNTED_SECONDS, (self._clock.monotonic() - now) / COUNT_SHARE)
-            quota = self._quotas[store.feed_id] = _Quota(used, written_bytes, now + valid_seconds)
+            quota = self._quotas[store.feed_id] = _Quota(used, written_bytes, now + valid_seconds, with_earlier, state)
         more_bytes += quota.written_bytes
-        left = self._earlier.quota_left(self._reader, store, quota.used, self._own_domain, more_bytes)
+        if quota.with_earlier:
+            left = self._earlier.quota_left(self._reader, store, quota.used, self._own_domain, more_bytes)
+        else:
+            left = quota_left(store, quota.used, self._own_domain, {})
         return left._replace(left_bytes=left.left_bytes - quota.written_bytes) if left is not None else None
 
     def space(self, space: Space, writable: Iterable[DataStore]) -> Space:
@@ -188,3 +196,5 @@ class _Quota:
     used: dict[str, int]
     written_bytes: int
     valid_until: float  # monotonic seconds
+    with_earlier: bool  # whether earlier contents must be counted: 50,000 hold the event loop for a second
+    state: object  # what that depends on
