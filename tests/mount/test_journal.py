@@ -6,6 +6,7 @@ import asyncio
 import os
 import shutil
 import threading
+import tracemalloc
 from collections.abc import Iterator, Sequence
 from pathlib import Path
 
@@ -285,6 +286,47 @@ async def test_a_torn_blob_counts_only_after_a_power_failure(place: Place) -> No
     segment.write_bytes(data)
     again = await place.open(OTHER_BOOT, path=copies)
     assert [record.seq for record in again.recovered] == [first]
+
+
+async def test_a_settlement_behind_a_torn_blob_does_not_count(place: Place) -> None:
+    journal = await place.open()
+    first = journal.append_operation(STORE, operation(b"first"))
+    journal.settle([first, await journal.append_write(INO, 0, b"B" * MIB, 1)])
+    journal.write_held()
+    copies = place.copy("torn")
+    (segment,) = copies.glob("*/*.segment")
+    segment.write_bytes(segment.read_bytes().replace(b"B" * 1000, b"B" * 500 + bytes(500), 1))
+    again = await place.open(OTHER_BOOT, path=copies)
+    assert [record.seq for record in again.recovered] == [first]
+
+
+async def test_settled_records_take_no_memory_in_recovery(place: Place) -> None:
+    journal = await place.open()
+    stuck = journal.append_operation(STORE, operation(b"stuck"))
+    for _ in range(1000):
+        journal.settle([journal.append_operation(STORE, operation(b"sent"))])
+    await place.close(journal)
+    tracemalloc.start()
+    try:
+        again = await place.open()
+        _, peak_bytes = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert [record.seq for record in again.recovered] == [stuck]
+    assert peak_bytes < 200 * KIB
+
+
+async def test_many_small_writes_fill_the_journal(place: Place, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Those of a file without a name do not count, since sending frees none of them. Names still change."""
+    monkeypatch.setattr(journal_module, "MOST_RECORDS", 3)
+    journal = await place.open(settings=JournalSettings(reserve_bytes=0, deadline_seconds=0.1))
+    journal.disown([await journal.append_write(INO + 1, 0, b"x", 1)])
+    seqs = [await journal.append_write(INO, offset, b"x", 1) for offset in range(3)]
+    with pytest.raises(Full, match="journal is full"):
+        await journal.append_write(INO, 3, b"x", 1)
+    await journal.room(0)
+    journal.on_pressure = lambda: journal.settle(seqs)
+    await journal.append_write(INO, 3, b"x", 1)
 
 
 async def test_segments_go_when_all_in_them_is_settled(place: Place) -> None:

@@ -136,7 +136,7 @@ def test_a_full_batch_goes_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def copy_tree(
-    committer: SlowCommitter, operations: int, every_seconds: float, stuck: int = 0
+    committer: SlowCommitter, operations: int, every_seconds: float, stuck: int = 0, most: int = 10_000
 ) -> list[tuple[float, int]]:
     """(time, length of the queue) after each change of a program whose changes depend on each other."""
     seen = []
@@ -147,7 +147,7 @@ def copy_tree(
         for _ in range(stuck):
             queue.add(Queued([], None), Keys((2,)), ready=False)
         for number in range(operations):
-            await queue.throttle()
+            await queue.throttle(most)
             queue.add(Queued([number], submit_pb2.StagedOperation()), Keys((1,)))
             seen.append((asyncio.get_running_loop().time(), len(queue)))
             await asyncio.sleep(every_seconds)
@@ -173,6 +173,10 @@ def test_a_fast_program_waits_for_a_slow_coordinator(small_limits: None) -> None
     seen = copy_tree(SlowCommitter(1.0), 1000, 0.001)
     assert max(length for _, length in seen) == 200
     assert seen[-1][0] == pytest.approx(80, abs=1)  # the coordinator is never idle
+
+
+def test_a_program_waits_while_a_full_queue_drains_slowly(small_limits: None) -> None:
+    assert max(length for _, length in copy_tree(SlowCommitter(20.0), 600, 0.001, most=300)) == 300
 
 
 def test_changes_pass_a_backlog_that_is_stuck(small_limits: None) -> None:

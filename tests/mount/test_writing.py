@@ -46,6 +46,7 @@ from collective.mount.coordinator_interface import EncryptedContent, PlainConten
 from collective.mount.files.kernel_cache import Stale
 from collective.mount.journal.directory import JournalFolder
 from collective.mount.library_interface import Sources, Space
+from collective.mount.writeback import pipeline, send_queue
 from collective.transfer.writes.validation import ordering_directories, touched_directories
 from collective.wire import control_pb2, feed_pb2, submit_pb2
 
@@ -1332,12 +1333,37 @@ async def test_a_discarded_change_does_not_return_after_a_crash(home: Home, appe
     assert not (await home.mount()).writing.unsent(1)
 
 
+async def test_a_full_backlog_refuses_changes_and_loses_none(home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Removals and another DataStore go on."""
+    monkeypatch.setattr(pipeline, "BACKLOG_OPERATIONS", 2)
+    monkeypatch.setattr(pipeline, "MOST_QUEUED", 6)
+    monkeypatch.setattr(send_queue, "FULL_SECONDS", 0.01)
+    datastores.create_datastore(home.coordinator.catalog.writer, b"/other", feed_pb2.MEDIA, 1, {})
+    mount = await home.mount()
+    other = mount.files.lookup(mount.files.root_ino, b"other").ino
+    old = await create(mount, top(mount), b"old", b"old")
+    await mount.settled()
+    with patch.object(mount.committer, "submit", AsyncMock(side_effect=Unreachable("away"))):
+        for parent, room in ((top(mount), 6), (other, 4)):
+            for number in range(room):
+                await create(mount, parent, b"%d" % number)
+            with pytest.raises(Full, match="too many changes"):
+                await create(mount, parent, b"refused")
+        with pytest.raises(Full, match="too many changes"):
+            await mount.files.open(old.ino, os.O_WRONLY | os.O_TRUNC)
+        await mount.files.unlink(top(mount), b"0")
+    await mount.settled()
+    await create(mount, top(mount), b"6")
+    assert names_in(mount, top(mount)) == [b"1", b"2", b"3", b"4", b"5", b"6", b"old"]
+    assert mount.files.getattr(old.ino).size_bytes == 3
+
+
 async def test_a_file_that_is_removed_while_its_chmod_is_throttled_is_not_found(home: Home) -> None:
     one, two = await home.mount(), await home.mount()
     ino = (await create(two, top(two), b"file")).ino
     await two.settled()
 
-    async def meanwhile(store_id: bytes) -> None:
+    async def meanwhile(store_id: bytes, *, is_removal: bool) -> None:
         await two.files.unlink(top(two), b"file")
         await two.settled()
 

@@ -91,6 +91,7 @@ class Writer:
         for record in self.write_back.recover():
             with suppress(NotFound, Refused):  # an unknown or unreadable DataStore: the change waits, and is not shown
                 view.overlay.apply(record.seq, view.store(record.store_id), record.operation, wall_ns())
+        journal.recovered = ()  # else they take memory for as long as the mount runs
         self.to_claim, self.give_up = self.write_back.to_claim, leases.give_up
         self.waiting_bytes, self.base_versions = dirty.need.taken_bytes, dirty.base_versions
 

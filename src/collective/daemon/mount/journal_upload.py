@@ -31,6 +31,7 @@ BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 REPEATED_EVENTS = (  # during an outage, with each retry or for each file
     "fetch.holder_left",
     "journal.full",
+    "mount.backlog_full",
     "mount.fetch_failed",
     "mount.read_failed",
     "replay.content_not_given_up",

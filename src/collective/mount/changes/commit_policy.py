@@ -60,11 +60,11 @@ class Commits:
         self._observer = observer
 
     async def commit(
-        self, store: DataStore, leased: LeasesWanted, plan: Plan, *, exclusive: bool = False
+        self, store: DataStore, leased: LeasesWanted, plan: Plan, *, exclusive: bool = False, is_removal: bool = False
     ) -> feed_pb2.TreeOperation | None:
         """Make a plan while everything that it relies on is leased, and carry it out. None when there was nothing to
         do."""
-        await self._write_back.throttle(store.feed_id)
+        await self._write_back.throttle(store.feed_id, is_removal=is_removal)
         own = store.owner == self._own_domain
         unanswered: feed_pb2.TreeOperation | None = None  # its owner may have committed it
         while True:

@@ -167,7 +167,7 @@ class TreeChanges:
             self._expect_seen(store, removed, operation)
             return operation, of_directory
 
-        await self._commits.commit(store, leased, plan)
+        await self._commits.commit(store, leased, plan, is_removal=True)
         self._leases.removed(key, name)
         self._lost_name(removed)
         return removed

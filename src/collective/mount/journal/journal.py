@@ -19,7 +19,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from concurrent.futures import Future, ThreadPoolExecutor
-from functools import cached_property, partial
+from functools import cached_property
 from pathlib import Path
 from typing import TypeVar
 
@@ -48,6 +48,7 @@ from collective.wire import feed_pb2
 THREAD_BYTES = 256 * KIB  # writing less holds the event loop under 0.1 ms
 ROOM_LOOK_SECONDS = 1.0
 THREADS = 4
+MOST_RECORDS = 500_000  # however small a write is, it takes 420 bytes of memory, and twice that in recovery
 HELD_RECORDS = 512
 HELD_PAYLOAD_BYTES = 64 * KIB
 T = TypeVar("T")
@@ -237,17 +238,15 @@ class Journal:
         return bool(self._sync.settled)
 
     async def room(self, size_bytes: int) -> None:
-        """Wait until `size_bytes` more of data fit into the bound; 0: until a change of names does, which may exceed
-        it. Raises: Full after the deadline."""
-        if self.space.fits(size_bytes):
+        """Wait until `size_bytes` more of data fit into the bound and MOST_RECORDS; 0: until a change of names does,
+        which may exceed both. Raises: Full after the deadline."""
+        if (self.space.fits(size_bytes) and self._live.owned_count < MOST_RECORDS) or self._has_room(size_bytes):
             return
-        look = partial(self.space.look, size_bytes) if size_bytes else self.space.look_for_change
-        if look():
-            return
-        self._observer.warning("journal.full", size_bytes=self.space.total_bytes)
+        hint = "`collective status` says what holds its changes up, or which disk is full"
+        self._observer.warning("journal.full", size_bytes=self.size_bytes, records=len(self._live), hint=hint)
         loop = asyncio.get_running_loop()
         deadline = loop.time() + self._settings.deadline_seconds
-        while not look():
+        while not self._has_room(size_bytes):
             left = deadline - loop.time()
             if self._active.end >= self.space.segment_bytes:  # as when the limit shrank: only older segments are freed
                 self._prepare()
@@ -258,7 +257,7 @@ class Journal:
             if not self._live:
                 raise Full("the disk of the mount's journal is full", "make room on the disk of the home")
             if left <= 0:
-                raise Full("the mount's journal is full", "its changes are sent too slowly; see `collective status`")
+                raise Full("the mount's journal is full", hint)
             self._freed.clear()
             self.on_pressure()
             if await self.compact():
@@ -267,6 +266,11 @@ class Journal:
                 await asyncio.wait_for(self._freed.wait(), min(left, ROOM_LOOK_SECONDS))
             except TimeoutError:
                 continue  # others may have made room on the disk
+
+    def _has_room(self, size_bytes: int) -> bool:
+        if not size_bytes:
+            return self.space.look_for_change()
+        return self.space.look(size_bytes) and self._live.owned_count < MOST_RECORDS
 
     async def make_room(self) -> None:
         """After an operation was refused: return when space was freed for it. Raises: Full, Unreachable."""

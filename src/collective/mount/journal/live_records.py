@@ -49,6 +49,11 @@ class LiveRecords:
     def __iter__(self) -> Iterator[int]:
         return iter(self._places)
 
+    @property
+    def owned_count(self) -> int:
+        """Those that are not disowned."""
+        return len(self._places) - len(self._disowned)
+
     def put(self, seq: int, number: int, data_number: int = 0, position: int = 0, size_bytes: int = 0) -> None:
         """The record stands in segment `number`, its data in `data_number` (0: the same); also of one that moved."""
         if seq in self._places:

@@ -37,46 +37,77 @@ class Recovery:
     next_segment: int = 1
 
 
-@dataclass(frozen=True)
-class _Step:
-    """One record in the order it was appended; `begin` is where it starts in its segment."""
+class _Scan:
+    """What the segments read so far hold. Settled records are not kept: millions may follow one that is stuck."""
 
-    segment: Segment
-    begin: int
-    seq: int
-    record: Record | None
-    settled: Sequence[int]
+    def __init__(self, first_segment: int) -> None:
+        self._first_segment = first_segment
+        self.live: dict[int, Record] = {}
+        self.segment_of: dict[int, int] = {}
+        self.blobs: list[tuple[WriteRecord, Segment, int]] = []  # with where the record starts
+        self.boots: set[bytes] = set()
+        self.last_seq = 0
+
+    def read(self, segment: Segment) -> None:
+        """Raises: Corrupt; the segment's `end` is then where the bad record starts."""
+        segment.end = SEGMENT_HEAD_BYTES
+        for header, payload, begin in segment.scan():
+            try:
+                if header.kind == Kind.BOOT:
+                    self.boots.add(payload)
+                elif header.kind == Kind.SETTLED:
+                    for seq in unpack_seqs(payload):
+                        self.live.pop(seq, None)
+                        self.segment_of.pop(seq, None)
+                elif (record := decode(header, payload, segment.number, begin)) is not None:
+                    self._add(record, segment, begin - HEADER_BYTES)
+            except Corrupt:
+                segment.end = begin - HEADER_BYTES
+                raise
+            self.last_seq = max(self.last_seq, header.seq)
+
+    def _add(self, record: Record, segment: Segment, begin: int) -> None:
+        if isinstance(record, WriteRecord):
+            if record.segment < self._first_segment:
+                return  # its data is deleted, so it was settled, even if the process died before it wrote that down
+            if record.blob_checksum:
+                self.blobs.append((record, segment, begin))
+        if not (isinstance(record, WriteRecord | TruncateRecord) and record.unowned):
+            self.live[record.seq] = record
+            self.segment_of[record.seq] = segment.number
 
 
 def recover(folder: Path, boot_id: bytes, observer: Observer) -> Recovery:
     """Read a folder's segments and cut what does not count. Raises: Full, Unreachable."""
-    found = Recovery()
     paths = list_segments(folder)
-    steps: list[_Step] = []
-    boots: set[bytes] = set()
+    if not paths:
+        return Recovery()
+    segments: list[Segment] = []
+    scan = _Scan(paths[0][0])
     for index, (number, path) in enumerate(paths):
-        found.next_segment = number + 1
         try:
             segment = Segment.open(number, path)
         except Corrupt as error:
             _set_aside(paths[index:], error.message, observer)
             break
-        found.segments.append(segment)
+        segments.append(segment)
         try:
-            _read_segment(segment, steps, boots)
+            scan.read(segment)
         except Corrupt as error:
             observer.warning("journal.cut", segment=str(path), position=segment.end, reason=error.message)
             segment.cut()
             _set_aside(paths[index + 1 :], "it follows a record that is not whole", observer)
             break
-    steps = _without_dropped_data(found, steps)
-    if boots != {boot_id}:  # also without any: a boot record is deleted with its segment
-        steps = _without_torn_blobs(found, steps, observer)
-    _keep_live(found, steps)
+    # also without any boot record: it is deleted with its segment
+    if scan.boots != {boot_id} and _cut_at_torn_blob(segments, scan, observer):
+        scan = _Scan(paths[0][0])  # what was settled behind the cut counts again
+        for segment in segments:
+            scan.read(segment)
     if (folder / SYNC_FAILED).exists():
-        for segment in found.segments:
+        for segment in segments:
             segment.write_anew()
-    return found
+    records = [scan.live[seq] for seq in sorted(scan.live)]
+    return Recovery(records, scan.segment_of, segments, scan.last_seq + 1, number + 1)
 
 
 def check_whole(segments: Mapping[int, tuple[Segment, int]]) -> None:
@@ -96,71 +127,23 @@ def check_whole(segments: Mapping[int, tuple[Segment, int]]) -> None:
             raise Corrupt("records are missing")
 
 
-def _read_segment(segment: Segment, steps: list[_Step], boots: set[bytes]) -> None:
-    for header, payload, begin in segment.scan():
-        settled: Sequence[int] = ()
-        record = None
-        try:
-            if header.kind == Kind.BOOT:
-                boots.add(payload)
-            elif header.kind == Kind.SETTLED:
-                settled = unpack_seqs(payload)
-            else:
-                record = decode(header, payload, segment.number, begin)
-        except Corrupt as error:
-            segment.end = begin - HEADER_BYTES
-            raise Corrupt(str(error)) from error
-        steps.append(_Step(segment, begin - HEADER_BYTES, header.seq, record, settled))
-
-
-def _without_dropped_data(found: Recovery, steps: list[_Step]) -> list[_Step]:
-    """The steps, with the writes whose data lies in a segment that is gone as settled ones (their seqs stay used).
-
-    Segments go oldest first, each when all in it is settled; that such a write is settled may not have been written
-    when the process died.
-    """
-    first = min((segment.number for segment in found.segments), default=0)
-
-    def dropped(record: Record | None) -> bool:
-        return isinstance(record, WriteRecord) and record.segment < first
-
-    return [replace(step, record=None) if dropped(step.record) else step for step in steps]
-
-
-def _without_torn_blobs(found: Recovery, steps: list[_Step], observer: Observer) -> list[_Step]:
-    """The steps before the first whose blob is not what its record says; the segments are cut there."""
-    segments = {segment.number: segment for segment in found.segments}
-    for index, step in enumerate(steps):
-        record = step.record
-        if not isinstance(record, WriteRecord) or not record.blob_checksum:
-            continue
-        source = segments.get(record.segment)
+def _cut_at_torn_blob(segments: list[Segment], scan: _Scan, observer: Observer) -> bool:
+    """Cut the segments before the first record whose blob is not what it says; whether there is one."""
+    by_number = {segment.number: segment for segment in segments}
+    for record, segment, begin in scan.blobs:
+        source = by_number.get(record.segment)
         if source is not None and source.blob_is_whole(record.position, record.size_bytes, record.blob_checksum):
             continue
-        observer.warning("journal.cut", segment=str(step.segment.path), position=step.begin, reason="data is torn")
-        step.segment.end = step.begin
-        step.segment.cut()
-        later = [segment for segment in found.segments if segment.number > step.segment.number]
-        for segment in later:
-            segment.close()
-            found.segments.remove(segment)
-        _set_aside([(segment.number, segment.path) for segment in later], "it follows torn data", observer)
-        return steps[:index]
-    return steps
-
-
-def _keep_live(found: Recovery, steps: Sequence[_Step]) -> None:
-    live: dict[int, Record] = {}
-    for step in steps:
-        found.next_seq = max(found.next_seq, step.seq + 1)
-        for seq in step.settled:
-            live.pop(seq, None)
-        record = step.record
-        if record is None or (isinstance(record, WriteRecord | TruncateRecord) and record.unowned):
-            continue
-        live[step.seq] = record
-        found.segment_of[step.seq] = step.segment.number
-    found.records = [live[seq] for seq in sorted(live)]
+        observer.warning("journal.cut", segment=str(segment.path), position=begin, reason="data is torn")
+        segment.end = begin
+        segment.cut()
+        later = [one for one in segments if one.number > segment.number]
+        for one in later:
+            one.close()
+            segments.remove(one)
+        _set_aside([(one.number, one.path) for one in later], "it follows torn data", observer)
+        return True
+    return False
 
 
 def _set_aside(paths: Sequence[tuple[int, Path]], reason: str, observer: Observer) -> None:

@@ -33,7 +33,7 @@ from collective.mount.writeback.dirty_files import IN_FIRST_WRITE, DirtyFile, Di
 from collective.mount.writeback.file_flushes import Contents, Settled
 from collective.mount.writeback.ordering import Keys, keys_of
 from collective.mount.writeback.recovery import take_up
-from collective.mount.writeback.send_queue import HOLD_SECONDS, Queued, StoreQueue
+from collective.mount.writeback.send_queue import BACKLOG_OPERATIONS, HOLD_SECONDS, Queued, StoreQueue
 from collective.mount.writeback.send_timing import SendTiming
 from collective.mount.writeback.unsent import Unsent
 from collective.mount.writeback.uploads import Pace, Uploads
@@ -53,8 +53,9 @@ which waits for it."""
 BUSY_SECONDS = 0.001  # between two looks whether a write that was under way is sent too
 GATHERED_BYTES = 64 * MIB  # of one file, before what is complete of it is sent; a share of a large file's size …
 GATHERED_MOST_BYTES = 512 * MIB  # … since each time the list of all its chunks is sent, but never more than this
-GATHERED_RECORDS = 250_000  # of all files: each write takes 300 bytes of memory, however small it is
+GATHERED_RECORDS = 250_000  # of all files: half of what the journal takes
 FEW_RECORDS = 256  # a file with fewer is not sent early for that
+MOST_QUEUED = 20_000  # changes of all DataStores: 220 MB when each brings an inline content
 
 
 class WriteBack:
@@ -353,9 +354,17 @@ class WriteBack:
 
     # ------------------------------------------------------------ waiting
 
-    async def throttle(self, store_id: bytes) -> None:
-        """Before a change: slow a program down to the rate at which the coordinator commits."""
-        await self._queue(store_id).throttle()
+    async def throttle(self, store_id: bytes, *, is_removal: bool = False) -> None:
+        """Before a change: slow a program down to the rate at which the coordinator commits. Raises: Full.
+
+        Past MOST_QUEUED a short queue still takes changes, so that one DataStore does not stop the others, and each
+        takes some removals, which may free the space that it waits for.
+        """
+        queue = self._queue(store_id)
+        if len(queue) >= BACKLOG_OPERATIONS:
+            others = sum(map(len, self._queues.values())) - len(queue)
+            most = max(MOST_QUEUED - others, 2 * BACKLOG_OPERATIONS)
+            await queue.throttle(MOST_QUEUED + BACKLOG_OPERATIONS if is_removal else most)
 
     async def flush(self, store_id: bytes, ino: int, *, patient: bool = True) -> None:
         """Send the file's content as it is now; returns when it, and what was changed of the file before, is in the

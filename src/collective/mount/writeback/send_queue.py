@@ -29,7 +29,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 
 from collective.core.backoff import Backoff
-from collective.core.errors import CollectiveError, Conflict, Corrupt, Refused, Unreachable
+from collective.core.errors import CollectiveError, Conflict, Corrupt, Full, Refused, Unreachable
 from collective.core.halving import in_halves
 from collective.core.observe import Observer
 from collective.core.pacing import TokenBucket
@@ -50,6 +50,7 @@ HOLD_SECONDS = 30.0  # 3 GB at 100 MB/s; others see names late by as much while 
 PATIENCE_SECONDS = 2.0  # a recall of a lease is to be answered within 15, and the program that waits for it is a user's
 BACKLOG_OPERATIONS = 4096  # each takes up to 15 kB of memory
 THROTTLE_SECONDS = 4.0  # with the wait for room in the journal, less than a request's deadline
+FULL_SECONDS = 25.0  # as for room in the journal
 FIRST_PAUSE_SECONDS = 0.1
 LAST_PAUSE_SECONDS = 5.0
 SURPRISES = (submit_pb2.CONFLICT, submit_pb2.REFUSED, submit_pb2.MISSED)
@@ -204,19 +205,26 @@ class StoreQueue:
         finally:
             self._waiters -= 1
 
-    async def throttle(self) -> None:
-        """Wait until the queue has room for another change, THROTTLE_SECONDS at most.
+    async def throttle(self, most: int) -> None:
+        """Wait until the queue has room for another change.
 
-        A queue that is stuck gets a higher limit: the next change may be the removal that frees space.
+        A queue that is stuck for THROTTLE_SECONDS gets a higher limit, so that programs outlast an outage.
+        Raises: Full when it has held `most` changes for FULL_SECONDS.
         """
-        if len(self._items) < self._limit:
+        is_full = len(self) >= most
+        if not is_full and len(self) < self._limit:
             return
         try:
-            async with asyncio.timeout(THROTTLE_SECONDS):
-                while len(self._items) >= self._limit:
+            async with asyncio.timeout(FULL_SECONDS if is_full else THROTTLE_SECONDS):
+                while len(self) >= (most if is_full else self._limit):
                     await self._woken.wait()
         except TimeoutError:
-            self._limit = len(self._items) + BACKLOG_OPERATIONS
+            if is_full:
+                reason = "too many changes wait to be sent"
+                hint = "`collective pending` says what holds them up; write again when they are sent"
+                self._observer.error("mount.backlog_full", reason=reason, changes=len(self), hint=hint)
+                raise Full(reason, hint) from None
+            self._limit = len(self) + BACKLOG_OPERATIONS
 
     def check_sending(self) -> None:
         """Raises: Unreachable when the last attempt to send failed."""
