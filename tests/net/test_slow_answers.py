@@ -9,8 +9,10 @@ import pytest
 from simulation.loop import VirtualLoop
 
 from collective.core.errors import Refused, Unreachable
+from collective.core.tasks import end_all
 from collective.net.data.connection import DataConnection
 from collective.net.data.frames import FrameKind, pack_header
+from collective.net.data.limits import DEFAULT_LIMITS
 
 
 def opened(**options) -> DataConnection:
@@ -110,3 +112,21 @@ def test_a_request_behind_a_proxy_that_buffers_it(records, keep_alives, ends_wit
 
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         assert runner.run(run()) == pytest.approx(after_seconds, abs=0.6)
+
+
+@pytest.mark.parametrize("keep_alives", [True, False])
+def test_a_full_proxy_is_no_stall_while_keep_alives_come(keep_alives) -> None:
+    async def run() -> bool:
+        caller = opened()
+        caller._side.limits = DEFAULT_LIMITS
+        call = asyncio.create_task(caller.call(1, b"", bytes(8_000_000), timeout_seconds=900))
+        caller._check()
+        for _ in range(60):
+            await asyncio.sleep(1)
+            if keep_alives:
+                feed(caller, pack_header(FrameKind.CANCEL, 1, 0, 0, 0, 0))
+        await end_all([call])
+        return caller.is_closed
+
+    with asyncio.Runner(loop_factory=VirtualLoop) as runner:
+        assert runner.run(run()) != keep_alives

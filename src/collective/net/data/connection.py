@@ -347,7 +347,8 @@ class DataConnection(asyncio.BufferedProtocol):
             return
         now, limits = self._loop.time(), self._side.limits
         silent_seconds = now - self.heard_at
-        stalled = self._outbox.stalled_seconds(now) > limits.stall_seconds
+        # a proxy takes nothing while its buffer drains: only keep-alives show progress then
+        stalled = min(self._outbox.stalled_seconds(now), now - self._asking.confirmed_at) > limits.stall_seconds
         reads = self._transport is not None and self._transport.is_reading()  # else it waits for memory
         if stalled or (self._reader.in_frame and reads and silent_seconds > limits.stall_seconds):
             self._side.observer.warning("lane.stalled", peer=self._who(), backlog_bytes=self._outbox.backlog_bytes)

@@ -15,6 +15,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Protocol
@@ -112,6 +113,7 @@ class AskingHalf:
         self._answered_id = 0  # the last
         self._body_bytes, self._body_at = 0, 0.0  # that arrived so far, and when the last did
         self._sent_bytes = 0  # of requests since it was idle, less what keep-alives have confirmed
+        self.confirmed_at = -math.inf  # when a keep-alive last did
         self.knows_ping: asyncio.Future[bool] = self._loop.create_future()
         """Whether the other side does; set with its first answer to one, or when the connection ends."""
         self.last_was_short = False
@@ -173,9 +175,10 @@ class AskingHalf:
 
     def note_keep_alive(self, now: float) -> None:
         """More of a request has arrived there: one TLS record at least, and no more than was sent."""
-        arrived_bytes = min(TLS_RECORD_BYTES, self._sent_bytes)
-        self._sent_bytes -= arrived_bytes
-        self.note_progress(arrived_bytes, now)
+        if arrived_bytes := min(TLS_RECORD_BYTES, self._sent_bytes):
+            self._sent_bytes -= arrived_bytes
+            self.confirmed_at = now
+            self.note_progress(arrived_bytes, now)
 
     def begin_short(self, method: int, head: bytes, body: bytes, answer: Receiver) -> Call | None:
         """See DataConnection.begin_short."""

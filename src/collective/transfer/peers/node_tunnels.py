@@ -12,6 +12,7 @@ import socket
 from contextlib import AbstractContextManager
 
 from collective.core.address import FederatedAddress
+from collective.core.errors import Unreachable
 from collective.net.calls import OPEN_TUNNEL
 from collective.net.data.arrivals import greeting
 from collective.net.paths.connector import LOCAL_PROXY, indirect_kind
@@ -20,6 +21,7 @@ from collective.transfer.peers.client import PeerCalls
 from collective.wire import lane_pb2
 
 CALL_SECONDS = 5.0
+EMBEDDED_NODE = "node-01@"  # the only one for which earlier releases dial back
 
 
 def tunnel_to(coordinators: PeerCalls, member: str, node_address: str) -> AbstractContextManager[str]:
@@ -29,11 +31,11 @@ def tunnel_to(coordinators: PeerCalls, member: str, node_address: str) -> Abstra
     async def connect() -> socket.socket:
         request = lane_pb2.OpenTunnelRequest(node_address=node_address)
         reply = await coordinators.call_by_data(member, OPEN_TUNNEL, request, CALL_SECONDS)
-        if reply is None:  # earlier releases dial back for the node inside their coordinator
-            return await connector.open(coordinator, f"{LOCAL_PROXY}/node")
         place = coordinators.reached_at(member)
-        if not place or indirect_kind(place):
-            place = f"{LOCAL_PROXY}/data"
+        if reply is None and indirect_kind(place) and node_address.startswith(EMBEDDED_NODE):
+            return await connector.open(coordinator, f"{LOCAL_PROXY}/node")
+        if reply is None or not place:
+            raise Unreachable(f"{member} opens no tunnel")
         opened = await connector.open(coordinator, place)
         try:
             keep_socket_alive(opened)

@@ -14,7 +14,7 @@
     carol --LANE_OPEN_TUNNEL(node)--> alice         as forwarding, to a storage node of alice's own, and at any rate
 
 A member *waits* at the home to which it keeps a reverse connection. Only coordinators of members may wait and ask, and
-a connection ends only at a port that the waiting home itself names as its own.
+a connection ends only at a port that the waiting home itself names as its own, or at a registered node.
 """
 
 from __future__ import annotations

@@ -502,7 +502,11 @@ class ReplicaSender:
                 if address == self.nodes.carried[0]:
                     raise
             progress.relays_until[address] = now() + RELAY_SECONDS
-        return await self.elsewhere.relay(partial(self.nodes.read_chunk, node), chunks, offer, rate)
+        try:
+            return await self.elsewhere.relay(partial(self.nodes.read_chunk, node), chunks, offer, rate)
+        except CollectiveError:  # the node was not the cause
+            progress.relays_until.pop(address, None)
+            raise
 
 
 def _together(copies: Iterable[_Copy]) -> Iterator[list[_Copy]]:
