@@ -33,7 +33,7 @@ from collective.core.sizes import MIB, by_size
 from collective.wire import feed_pb2, submit_pb2
 
 Staged = submit_pb2.StagedOperation
-MAX_QUEUED_PER_STORE = 250_000  # each takes about 700 bytes of memory in the coordinator, and in every mount
+MAX_QUEUED_PER_STORE = 1_000_000  # each takes about 700 bytes of memory in the coordinator, and in every mount
 REFUSED_PER_PAGE = 256  # that one round of the sender compares with the tree: a few milliseconds
 WAITING, DONE, REFUSED = "waiting", "done", "refused"
 _KEEPS_CONTENT = frozenset({"create", "link", "set_content"})
