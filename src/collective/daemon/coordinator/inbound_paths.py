@@ -65,9 +65,13 @@ class InboundPaths:
         self.context.paths.connector.close_proxies(self.context.catalog.reader.removed_members())
 
     def _data_ports(self) -> dict[str, list[str]]:
-        """Where the connected members can be dialled for data connections."""
+        """Where the connected members take data connections. One that mDNS found finds this home the same way."""
         return {
-            member: [place for place, end in self.context.coordinators.places(member).items() if not is_indirect(end)]
+            member: [
+                place
+                for place, end in self.context.coordinators.places(member).items()
+                if end.lane and not is_indirect(end)
+            ]
             for member in self.places()
         }
 
