@@ -457,9 +457,9 @@ FOUND_BY: dict[str, int] = {
     "expectations_are_not_checked": 51,
     "sent_twice_is_applied_twice": 12,
     "refused_work_is_dropped": 14,
-    "an_answer_ends_the_staging": 5,
+    "an_answer_ends_the_staging": 7,
     "what_was_done_is_never_sent_again": 12,
-    "the_overlay_is_not_settled": 5,
+    "the_overlay_is_not_settled": 17,
     "a_number_is_handed_out_twice": 2,
     "a_failed_write_costs_later_commits": 10,
 }
