@@ -17,7 +17,6 @@ Frames are not interleaved: a small call waits behind a large body, 67 ms for 8 
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import cast
@@ -51,7 +50,6 @@ from collective.net.tls import Chain, TrustWatch, limit_rate, peer_chain, peer_p
 from collective.wire import lane_pb2
 
 WRITE_BUFFER_BYTES = 512 * KIB  # encrypted and not yet taken by the kernel
-KEEP_ALIVE_SECONDS = 0.25  # while a request arrives: half the time after which its sender pings
 GOODBYE_SECONDS = 1.0  # for a peer to take in why it is cut
 
 
@@ -101,7 +99,6 @@ class DataConnection(asyncio.BufferedProtocol):
         self._silence = SilenceWatch(
             self._asking, lambda: self.heard_at, lambda: self.on_silence(), self.abort, active=notices_silence
         )
-        self._keep_alive_at = math.inf  # finite while the body of a request arrives
         self._trust_watch = TrustWatch(side.trust, self._rejudge)
 
         # What becomes known, in this order.
@@ -283,9 +280,7 @@ class DataConnection(asyncio.BufferedProtocol):
             before = self._reader.body_bytes
             self._reader.buffer_updated(nbytes)
             self._asking.note_progress(self._reader.body_bytes - before, self.heard_at)
-            if self.heard_at >= self._keep_alive_at and self._outbox.is_free:
-                self._keep_alive_at = self.heard_at + KEEP_ALIVE_SECONDS
-                self._outbox.send(FrameKind.CANCEL, 0, 0, b"", [])
+            self._answering.keep_alive(self.heard_at)
         except CollectiveError as error:
             self._side.observer.warning("lane.broken", peer=self._who(), reason=error.message)
             self.refuse(error)
@@ -370,8 +365,7 @@ class DataConnection(asyncio.BufferedProtocol):
             return self._asking.body_destination(header)
         if header.kind != FrameKind.REQUEST:
             raise Corrupt("a body where none belongs")
-        self._keep_alive_at = self.heard_at + KEEP_ALIVE_SECONDS
-        destination = self._answering.body_destination(header, self._go_on)
+        destination = self._answering.body_destination(header, self._go_on, self.heard_at)
         if destination is None:
             assert self._transport is not None
             self._transport.pause_reading()
@@ -398,7 +392,6 @@ class DataConnection(asyncio.BufferedProtocol):
         elif not self._hello.is_set() or self._caller is None:
             raise Corrupt("the peer did not greet first")
         elif kind == FrameKind.REQUEST:
-            self._keep_alive_at = math.inf
             self._answering.serve(self._caller, header, head, memoryview(b"") if body is None else body)
         elif kind == FrameKind.CANCEL and not header.call_id:
             self._asking.note_keep_alive(self.heard_at)

@@ -113,7 +113,7 @@ class AskingHalf:
         self._answered_id = 0  # the last
         self._body_bytes, self._body_at = 0, 0.0  # that arrived so far, and when the last did
         self._sent_bytes = 0  # of requests since it was idle, less what keep-alives have confirmed
-        self.confirmed_at = -math.inf  # when a keep-alive last did
+        self.confirmed_at = -math.inf  # when a keep-alive last confirmed bytes of a request
         self.knows_ping: asyncio.Future[bool] = self._loop.create_future()
         """Whether the other side does; set with its first answer to one, or when the connection ends."""
         self.last_was_short = False

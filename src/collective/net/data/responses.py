@@ -10,6 +10,7 @@ without a task, by one write: in the step in which the question arrives, or when
 from __future__ import annotations
 
 import asyncio
+import math
 import mmap
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
@@ -36,6 +37,7 @@ from collective.wire import lane_pb2
 if TYPE_CHECKING:
     from collective.net.data.connection import DataConnection
 
+KEEP_ALIVE_SECONDS = 0.25  # while a request arrives: half the time after which its sender pings
 REPLY_BACKLOG_BYTES = 16 * MIB  # while more waits to be sent, nothing more takes memory: a slow reader waits alone
 ERROR_TEXT_CHARACTERS = 4096
 FRONT_BYTES = 256  # before the body of an answer given at once: the frame's header and a small head
@@ -106,6 +108,7 @@ class AnsweringHalf:
         """What the bodies of questions were taken from; they are given back with the answers. None: the peer is of the
         own member, or was called from here."""
         self._is_granted = False  # memory of the share, for the body that waits
+        self._keep_alive_at = math.inf  # finite while the body of a request arrives
 
     @property
     def is_idle(self) -> bool:
@@ -116,14 +119,21 @@ class AnsweringHalf:
         """Those that are answered."""
         return sorted([PING_CONNECTION, *self._handlers])
 
-    def body_destination(self, header: FrameHeader, granted: Callable[[], None]) -> Destination | None:
+    def body_destination(self, header: FrameHeader, granted: Callable[[], None], now: float) -> Destination | None:
         """Admit a question with a body. None: the share has no room; ask again when `granted` is called."""
+        self._keep_alive_at = now + KEEP_ALIVE_SECONDS
         if self.share is not None and not self._is_granted and not self.share.try_take(header.body_bytes):
             self.share.take_later(header.body_bytes, partial(self._grant, granted))
             return None
         self._is_granted = False
         self._admit(header)
         return Destination(memoryview(bytearray(header.body_bytes)))
+
+    def keep_alive(self, now: float) -> None:
+        """Bytes have arrived: send a keep-alive if one is due."""
+        if now >= self._keep_alive_at and self._outbox.is_free:
+            self._keep_alive_at = now + KEEP_ALIVE_SECONDS
+            self._outbox.send(FrameKind.CANCEL, 0, 0, b"", [])
 
     def _grant(self, granted: Callable[[], None]) -> None:
         self._is_granted = True
@@ -142,6 +152,7 @@ class AnsweringHalf:
 
     def serve(self, caller: DataCaller, header: FrameHeader, head: bytes, body: memoryview) -> None:
         """Start the handler of a question that is here whole. Raises: as `_admit`."""
+        self._keep_alive_at = math.inf
         if not header.body_bytes:
             self._admit(header)
         question, handler = _Question(caller, header, head, body), self._handlers.get(header.method)
