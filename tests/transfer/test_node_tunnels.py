@@ -1,27 +1,48 @@
-"""Tunnels to the nodes of a home that does not know the method for them."""
+"""Tunnels that cannot be opened, and those to a home that does not know the method for them."""
 
+import asyncio
 from unittest.mock import AsyncMock, Mock
 
 import pytest
 
-from collective.core.errors import Unreachable
+from collective.core.errors import Full, Unreachable
+from collective.net.endpoints import parse_host_port
+from collective.net.paths.connector import Connector
 from collective.transfer.peers.node_tunnels import tunnel_to
 
 BOB = "bob.media.collective"
 
 
-async def dialled(node, place):
-    """The place that a tunnel to bob's node opens, while he is reached at `place`."""
-    calls = Mock(call_by_data=AsyncMock(return_value=None), reached_at=lambda member: place)
-    calls.paths.connector = Mock(proxy=lambda connect: connect, open=AsyncMock(side_effect=lambda peer, place: place))
-    return await tunnel_to(calls, BOB, f"{node}@{BOB}")()
+async def failure_of(node, reached_at, answer=None):
+    """The message with which a push to bob's node fails, and the mock that refuses connections to him."""
+    calls = Mock(call_by_data=AsyncMock(side_effect=[answer]), reached_at=lambda member: reached_at)
+    connector = calls.paths.connector = Connector()
+    connector.open = AsyncMock(side_effect=ConnectionRefusedError)
+    try:
+        with tunnel_to(calls, BOB, f"{node}@{BOB}") as place:
+            reader, writer = await asyncio.open_connection(*parse_host_port(place))
+            await reader.read()
+            writer.close()
+            raise Unreachable(f"cannot reach {node} at {place}")
+    except Unreachable as error:
+        return error.message, connector.open
+    finally:
+        await connector.close()
 
 
 async def test_an_earlier_release_dials_back_for_its_embedded_node():
-    assert await dialled("node-01", "waiting/data") == "line/node"
+    message, dial = await failure_of("node-01", "waiting/data")
+    assert dial.await_args.args[1] == "line/node"
+    assert message.endswith(f"nothing listens for {BOB}")
 
 
 @pytest.mark.parametrize(("node", "place"), [("node-02", "waiting/data"), ("node-01", "203.0.113.1:8002")])
 async def test_it_is_not_asked_for_another_node_or_on_a_direct_path(node, place):
-    with pytest.raises(Unreachable):
-        await dialled(node, place)
+    message, dial = await failure_of(node, place)
+    dial.assert_not_awaited()
+    assert message.endswith("has to upgrade, or to forward the port of its node")
+
+
+async def test_the_error_names_the_cause_and_no_local_port():
+    message, _ = await failure_of("node-01", "waiting/data", Full("too many connections"))
+    assert message == "cannot reach node-01 through its coordinator; the tunnel failed: too many connections"

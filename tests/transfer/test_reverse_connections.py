@@ -25,6 +25,7 @@ from collective.net.data.arrivals import EXPECTED_AT_ONCE, Arrivals, greeting
 from collective.net.data.requests import DataReply
 from collective.net.data.responses import DataCaller
 from collective.net.data.silence import report_of
+from collective.net.paths import connector
 from collective.net.paths.hole_punching import receive_address
 from collective.transfer.peers import reverse_client, reverse_server
 from collective.transfer.peers.reverse_client import QUIET_READER_SECONDS, READER_BYTES, ReverseClient
@@ -170,6 +171,21 @@ async def test_two_homes_are_joined(port: DataPort, alice: ReverseServer) -> Non
     portions = [call.args[0] for call in alice.pace.await_args_list]
     assert sum(portions) == len(HELLO) + len(b"welcome") + 5000
     assert max(portions) <= 1000, "other connections wait a tenth of a second at most"
+
+
+async def test_a_half_closed_connection_is_given_up(monkeypatch: pytest.MonkeyPatch) -> None:
+    """A node has closed the connection of a removed member, which keeps its own end open."""
+    monkeypatch.setattr(connector, "LINGER_SECONDS", 0)
+    (member, one), (node, other) = socket.socketpair(), socket.socketpair()
+    with member, one, other:
+        one.setblocking(False)
+        other.setblocking(False)
+        with node:
+            node.sendall(b"last words")
+        joining = asyncio.create_task(connector.join(one, other))
+        await asyncio.wait([joining], timeout=5)
+        assert isinstance(joining.exception(), TimeoutError)
+        assert member.recv(100) == b"last words"
 
 
 async def test_who_may_not_ask(port: DataPort, alice: ReverseServer) -> None:

@@ -33,6 +33,7 @@ LOCAL_PROXY = "line"
 
 JOINED_BYTES = 256 * KIB  # read at once, each way
 OPEN_SECONDS = 10.0  # as gRPC waits for a connection
+LINGER_SECONDS = 60.0  # for the other side to end too, as Linux waits in FIN-WAIT-2
 BACKLOG = 16
 
 
@@ -117,7 +118,7 @@ async def join(
     pace: Callable[[int], Awaitable[None]] | None = None,
     portion_bytes: int = JOINED_BYTES,
 ) -> None:
-    """Carry bytes both ways until one side has ended and all of it has arrived. Closes neither. Raises: OSError.
+    """Carry bytes both ways until both sides have ended. Closes neither. Raises: OSError, also when only one side ends.
 
     `pace` is awaited with the size of each portion before that is sent on.
     """
@@ -131,5 +132,8 @@ async def join(
                 await pace(got)
             await loop.sock_sendall(sink, buffer[:got])
         sink.shutdown(socket.SHUT_WR)
+        if deadline.when() is None:
+            deadline.reschedule(loop.time() + LINGER_SECONDS)
 
-    await run_all([carry(one, other), carry(other, one)])
+    async with asyncio.timeout(None) as deadline:
+        await run_all([carry(one, other), carry(other, one)])

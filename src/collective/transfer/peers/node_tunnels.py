@@ -9,14 +9,15 @@ from __future__ import annotations
 
 import asyncio
 import socket
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from contextlib import contextmanager
 
 from collective.core.address import FederatedAddress
-from collective.core.errors import Unreachable
+from collective.core.errors import CollectiveError, Unreachable
 from collective.net.calls import OPEN_TUNNEL
 from collective.net.data.arrivals import greeting
 from collective.net.paths.connector import LOCAL_PROXY, indirect_kind
-from collective.net.tls import keep_socket_alive
+from collective.net.tls import handshake_error, keep_socket_alive
 from collective.transfer.peers.client import PeerCalls
 from collective.wire import lane_pb2
 
@@ -24,25 +25,48 @@ CALL_SECONDS = 5.0
 EMBEDDED_NODE = "node-01@"  # the only one for which earlier releases dial back
 
 
-def tunnel_to(coordinators: PeerCalls, member: str, node_address: str) -> AbstractContextManager[str]:
-    """A place on this machine that leads to a member's node. The member is asked only when that place is dialled."""
-    connector, coordinator = coordinators.paths.connector, FederatedAddress("coord", member)
+@contextmanager
+def tunnel_to(coordinators: PeerCalls, member: str, node_address: str) -> Iterator[str]:
+    """A place on this machine that leads to a member's node. The member is asked only when that place is dialled.
+
+    A node sees only that its connection ends, so the cause is added to an `Unreachable` that leaves the block.
+    """
+    cause = ""
 
     async def connect() -> socket.socket:
-        request = lane_pb2.OpenTunnelRequest(node_address=node_address)
-        reply = await coordinators.call_by_data(member, OPEN_TUNNEL, request, CALL_SECONDS)
-        place = coordinators.reached_at(member)
-        if reply is None and indirect_kind(place) and node_address.startswith(EMBEDDED_NODE):
-            return await connector.open(coordinator, f"{LOCAL_PROXY}/node")
-        if reply is None or not place:
-            raise Unreachable(f"{member} opens no tunnel")
-        opened = await connector.open(coordinator, place)
+        nonlocal cause
+        cause = ""
         try:
-            keep_socket_alive(opened)
-            await asyncio.get_running_loop().sock_sendall(opened, greeting(reply.token))
-        except BaseException:
-            opened.close()
+            return await _open(coordinators, member, node_address)
+        except (CollectiveError, OSError) as error:
+            known = error if isinstance(error, CollectiveError) else handshake_error(error, member)
+            cause = f"; the tunnel failed: {known.message}"
             raise
-        return opened
 
-    return connector.proxy(connect)
+    with coordinators.paths.connector.proxy(connect) as place:
+        try:
+            yield place
+        except Unreachable as error:
+            error.message = error.message.replace(f"at {place}", "through its coordinator") + cause
+            raise
+
+
+async def _open(coordinators: PeerCalls, member: str, node_address: str) -> socket.socket:
+    connector, coordinator = coordinators.paths.connector, FederatedAddress("coord", member)
+    request = lane_pb2.OpenTunnelRequest(node_address=node_address)
+    reply = await coordinators.call_by_data(member, OPEN_TUNNEL, request, CALL_SECONDS)
+    place = coordinators.reached_at(member)
+    if reply is None and indirect_kind(place) and node_address.startswith(EMBEDDED_NODE):
+        return await connector.open(coordinator, f"{LOCAL_PROXY}/node")
+    if not place:
+        raise Unreachable(f"{member} does not answer")
+    if reply is None:
+        raise Unreachable(f"{member} has to upgrade, or to forward the port of its node")
+    opened = await connector.open(coordinator, place)
+    try:
+        keep_socket_alive(opened)
+        await asyncio.get_running_loop().sock_sendall(opened, greeting(reply.token))
+    except BaseException:
+        opened.close()
+        raise
+    return opened
