@@ -57,7 +57,7 @@ def test_a_returned_datastore_keeps_its_key(federation: TestFederation) -> None:
         datastores.create_datastore(alice.writer, b"/photos", 0, 0, {})
         put(alice, b"/photos/one")
     with meanwhile(federation) as alice:
-        alice.writer.publish(alice.reader.active_members()[ALICE].card)
+        alice.writer.publish(alice.reader.active_members()[ALICE].record)
     assert alice.reader.tree.find(b"/photos/one")
 
 

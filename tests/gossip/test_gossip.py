@@ -329,7 +329,7 @@ class TestDetection:
         assert engine is not None
         world.run(LAN.heartbeat_seconds + 1)
         for _ in range(LAN.most_health):
-            engine.membership.doubt()
+            engine.membership.lower_local_health()
         member._set_alarm()
         world.run(LAN.heartbeat_seconds / 2)
         assert engine.membership.health == 0

@@ -236,7 +236,7 @@ def test_machines_can_be_revoked_after_the_database_was_lost(
     options = ["--lane", f"127.0.0.1:{free_ports(1)[0]}", "--storage", "1GB"]
     running.append(subprocess.Popen(node.command("node", *options), stderr=subprocess.DEVNULL))
     with closing(Reader.open(HomeFiles(bob.path).database, "bob.media.collective")) as reader:
-        wait_for(lambda: any(one.card and len(one.card.nodes) == 2 for one in reader.members()), "bob to know both")
+        wait_for(lambda: any(one.record and len(one.record.nodes) == 2 for one in reader.members()), "bob to know both")
     running[0].terminate()
     alice.kill()
     bob.stop()

@@ -201,7 +201,7 @@ async def test_what_was_told_before_the_lease_or_a_doubt_is_not_certain(leases: 
     assert leases.certain_since(OTHER) == inf
     leases.made(OTHER, KEY)
     clock.now = 7.0
-    leases.doubt_names()
+    leases.invalidate_names()
     assert leases.holds((KEY,))
     assert leases.certain_since(KEY) == 7.0
     assert not leases.knows_absent(OTHER, b"anything")

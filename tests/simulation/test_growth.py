@@ -75,7 +75,7 @@ class Ledger:
         )
         self.writer = SimpleNamespace(database=SimpleNamespace(column=lambda *query: []))
         self.known = [
-            cast(Member, SimpleNamespace(domain=domain, card=card_of(number), removed=False))
+            cast(Member, SimpleNamespace(domain=domain, record=card_of(number), removed=False))
             for number, domain in enumerate(DOMAINS)
         ]
 

@@ -222,7 +222,7 @@ async def test_a_coordinator_that_has_just_started_does_not_call_chunks_gone(
     """What is on none of the nodes it knows may be on one that has not registered yet."""
     federation = TestFederation(tmp_path)
     catalog = federation.add("alice")
-    own = next(iter(catalog.reader.members())).card
+    own = next(iter(catalog.reader.members())).record
     assert own is not None
     own.nodes.extend(feed_pb2.NodeCard(address=f"{name}@alice.media.collective") for name in two_nodes)
     catalog.writer.append_member([feed_pb2.MemberOperation(id=operation_id(), card=own)])

@@ -199,7 +199,7 @@ async def test_what_a_home_without_a_disk_lacks_goes_to_another(world: World) ->
     lost, *others = world.versions
     holdings.lose(world.bob.writer, [(world.store, lost)])
     own = next(member for member in world.alice.reader.members() if member.domain == BOB)
-    card = own.card or feed_pb2.Card()
+    card = own.record or feed_pb2.Card()
     card.pledge_bytes = 0
     world.bob.writer.append_member([feed_pb2.MemberOperation(id=operation_id(), card=card)])
     world.federation.sync()

@@ -92,12 +92,12 @@ class RemovalService:
 
     def _revoke(self, request: control_pb2.RevokeMachineRequest, voided: list[bytes], address: str) -> None:
         changes: list[Message] = [feed_pb2.Revocation(public_key_hash=one, reason=request.reason) for one in voided]
-        card = self.catalog.reader.own_member_record()
-        others = [node for node in card.nodes if node.address != address]
-        if len(others) < len(card.nodes):
-            del card.nodes[:]
-            card.nodes.extend(others)
-            changes.append(card)
+        record = self.catalog.reader.own_member_record()
+        others = [node for node in record.nodes if node.address != address]
+        if len(others) < len(record.nodes):
+            del record.nodes[:]
+            record.nodes.extend(others)
+            changes.append(record)
         with self.catalog.database.change():
             if changes:
                 self.catalog.writer.publish(*changes)

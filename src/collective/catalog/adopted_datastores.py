@@ -62,11 +62,13 @@ def adoptable_from(writer: FeedWriter, owner: str) -> list[DataStore]:
     """What a removed member left that nobody who may has adopted whole."""
     reader = writer.reader
     stores = [store for store in reader.datastores() if store.owner == owner and not store.is_deleted]
-    heirs = [store for store in reader.datastores() if store.adopted_whole]
+    successors = [store for store in reader.datastores() if store.adopted_whole]
     return [
         old
         for old in stores
-        if not any(heir.adopts == old.feed_id and _may_have_adopted(writer, heir, old) for heir in heirs)
+        if not any(
+            successor.adopts == old.feed_id and _may_have_adopted(writer, successor, old) for successor in successors
+        )
     ]
 
 
@@ -74,19 +76,19 @@ def release_replaced(writer: FeedWriter) -> Iterator[None]:
     """Let what was adopted be deleted when the member that adopted it deletes it: the versions of before do not keep
     it, where that member might have deleted them then. Pins and times of reading go to the DataStore that is shown.
     A change at each step."""
-    for heir in writer.reader.datastores():
-        if not heir.adopted_whole:
+    for successor in writer.reader.datastores():
+        if not successor.adopted_whole:
             continue
         try:
-            old = writer.reader.store(heir.adopts)
+            old = writer.reader.store(successor.adopts)
         except NotFound:
             continue
-        if old.is_hidden and heir.readable and writer.reader.could_adopt(heir.owner, old):
-            writer.database.move_marks(old.store_number, heir.store_number)  # inodes keep their numbers
-        if writer.reader.could_adopt(heir.owner, old, feed_pb2.DELETE):
+        if old.is_hidden and successor.readable and writer.reader.could_adopt(successor.owner, old):
+            writer.database.move_marks(old.store_number, successor.store_number)  # inodes keep their numbers
+        if writer.reader.could_adopt(successor.owner, old, feed_pb2.DELETE):
             page = "SELECT version_id FROM versions WHERE feed_id = ? AND version_id > ? ORDER BY version_id LIMIT ?"
             after = b""
-            while versions := writer.database.column(page, heir.feed_id, after, VERSIONS_AT_ONCE):
+            while versions := writer.database.column(page, successor.feed_id, after, VERSIONS_AT_ONCE):
                 writer.database.execute_many(
                     "UPDATE versions SET released = 1 WHERE feed_id = ? AND version_id = ? AND NOT released",
                     [(old.feed_id, version) for version in versions],
@@ -113,9 +115,9 @@ def _begun(writer: FeedWriter, old: DataStore) -> DataStore | None:
     return None
 
 
-def _may_have_adopted(writer: FeedWriter, heir: DataStore, old: DataStore) -> bool:
+def _may_have_adopted(writer: FeedWriter, successor: DataStore, old: DataStore) -> bool:
     """Any member can state that a DataStore adopts another: that counts of those who could read it."""
-    return heir.owner == writer.own_domain or writer.reader.could_adopt(heir.owner, old)
+    return successor.owner == writer.own_domain or writer.reader.could_adopt(successor.owner, old)
 
 
 def _begin(writer: FeedWriter, old: DataStore, path: bytes, now: float) -> DataStore:

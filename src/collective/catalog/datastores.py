@@ -222,9 +222,9 @@ def hosts_for(writer: FeedWriter, feed_id: bytes, replicas: int) -> list[str]:
 
 def _use_as_host(writer: FeedWriter, member: Member) -> int:
     """3: has room for copies; 2: is full; 1: has no storage for others; 0: has never connected."""
-    if member.card is None:
+    if member.record is None:
         return 0
-    offered = min(member.card.pledge_bytes, sum(node.capacity_bytes for node in member.card.nodes))
+    offered = min(member.record.pledge_bytes, sum(node.capacity_bytes for node in member.record.nodes))
     if not offered:
         return 1
     return 3 if offered_by(writer.reader, member) > offered * (1 - FULL_SHARE) else 2

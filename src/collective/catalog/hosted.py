@@ -69,26 +69,26 @@ def free_for_others(reader: Reader, member: Member) -> int:
     Homes of earlier versions do not say it. What is placed there is counted instead, as far as this home follows those
     DataStores, and each version whole.
     """
-    card, domain = member.card, member.domain
-    if card is None:
+    record, domain = member.record, member.domain
+    if record is None:
         return 0
     placed = reader.hosted_bytes(domain)
-    if card.HasField("free_bytes"):
-        return max(0, card.free_bytes - (placed - reader.hosted_bytes(domain, arrived=True)))
-    capacity = sum(node.capacity_bytes for node in card.nodes)
-    return max(0, min(card.pledge_bytes - placed, capacity - reader.stored_bytes(domain)))
+    if record.HasField("free_bytes"):
+        return max(0, record.free_bytes - (placed - reader.hosted_bytes(domain, arrived=True)))
+    capacity = sum(node.capacity_bytes for node in record.nodes)
+    return max(0, min(record.pledge_bytes - placed, capacity - reader.stored_bytes(domain)))
 
 
 def offered_by(reader: Reader, member: Member) -> int:
     """The most that others may still store at a member: what is on its way may be there already for the greater part,
     and of a home of an earlier version nobody knows how much its own files take."""
-    card = member.card
-    if card is None:
+    record = member.record
+    if record is None:
         return 0
-    if card.HasField("free_bytes"):
-        return card.free_bytes
-    capacity = sum(node.capacity_bytes for node in card.nodes)
-    return min(capacity, card.pledge_bytes) - reader.hosted_bytes(member.domain)
+    if record.HasField("free_bytes"):
+        return record.free_bytes
+    capacity = sum(node.capacity_bytes for node in record.nodes)
+    return min(capacity, record.pledge_bytes) - reader.hosted_bytes(member.domain)
 
 
 def room_to_state(stated_bytes: int | None, free_bytes: int, offered_bytes: int) -> int:

@@ -17,20 +17,20 @@ DELETED = b"/.deleted"  # above the paths of deleted DataStores; who does not kn
 
 @dataclass(frozen=True)
 class Member:
-    """One member of the member list; `card` and `signing_certificate` (DER) None until its feed arrived."""
+    """One member of the member list; `record` and `signing_certificate` (DER) None until its feed arrived."""
 
     domain: str
     ca_certificate: x509.Certificate
     generation: int
     feed_id: bytes
     removed: bool
-    card: feed_pb2.Card | None
+    record: feed_pb2.Card | None
     signing_certificate: bytes | None
 
     @property
     def chunk_format(self) -> int:
         """The newest that its programs read, as far as it has said."""
-        return max(AES_GCM, self.card.chunk_format if self.card is not None else 0)
+        return max(AES_GCM, self.record.chunk_format if self.record is not None else 0)
 
 
 @dataclass(frozen=True)

@@ -111,8 +111,8 @@ def _check_really_lost(
 ) -> None:
     """Raises: Refused when a member would keep a right by another grant."""
     for grant, store in product(withdrawn, stores):
-        sealed = grant.sealed_sub_path
-        folder = reader.decrypt_sub_path(store.feed_id, sealed) if sealed else b""
+        encrypted = grant.sealed_sub_path
+        folder = reader.decrypt_sub_path(store.feed_id, encrypted) if encrypted else b""
         if folder is None or not path_covers(grant.path, store.path):
             continue
         subject = FederatedAddress("coord", member_domain(grant.subject))

@@ -45,7 +45,7 @@ from collective.core.pasted import option_words
         "mkdir": ("names:mkdir", "create a folder"),
         "mount": ("mounts:mount", "show the library as a folder of this machine"),
         "umount": ("mounts:umount", "unmount it"),
-        "heir": ("mounts:heir", ""),
+        "heir": ("mounts:recover_orphaned", ""),
         "mdns": ("mdns:mdns", ""),
         "status": ("status:status", "show what works, what does not, and the remedy"),
         "health": ("status:health", "check that everything is safe; the exit code says it too"),

@@ -25,8 +25,8 @@ from collective.daemon.runtime import run
 @click.option("--root", default="")
 @click.option("--host", default="")
 @click.option("--port", type=int, default=0)
-@click.option("--lane", type=int, default=0)
-def mdns(search: bool, member: str, root: str, host: str, port: int, lane: int) -> None:
+@click.option("--lane", "data_port", type=int, default=0)
+def mdns(search: bool, member: str, root: str, host: str, port: int, data_port: int) -> None:
     """Announce a home and answer questions until stdin ends; or list the homes that are announced.
 
     A question is a line `{"member": DOMAIN}`, its answer a line `{"member": DOMAIN, "places": [HOST:PORT]}`.
@@ -34,7 +34,7 @@ def mdns(search: bool, member: str, root: str, host: str, port: int, lane: int) 
     if search:
         print_json([asdict(home) for home in run(find_homes())])
         return
-    run(_announce(LocalDiscovery(member, root, _Lines()), host, port, lane))
+    run(_announce(LocalDiscovery(member, root, _Lines()), host, port, data_port))
 
 
 class _Lines(Observer):
@@ -47,13 +47,13 @@ class _Lines(Observer):
             print_json({"unavailable": fields["reason"]})
 
 
-async def _announce(discovery: LocalDiscovery, host: str, port: int, lane: int) -> None:
+async def _announce(discovery: LocalDiscovery, host: str, port: int, data_port: int) -> None:
     loop = asyncio.get_running_loop()
     questions = asyncio.StreamReader()
     await loop.connect_read_pipe(lambda: asyncio.StreamReaderProtocol(questions), sys.stdin)
     for number in (signal.SIGTERM, signal.SIGINT, signal.SIGHUP):
         loop.add_signal_handler(number, questions.feed_eof)
-    announcing = asyncio.create_task(discovery.run(host, port, lane))
+    announcing = asyncio.create_task(discovery.run(host, port, data_port))
     while line := await questions.readline():
         member = json.loads(line)["member"]
         print_json({"member": member, "places": await discovery.places(member)})

@@ -27,14 +27,18 @@ def members() -> None:
     seen = {peer["member"]: peer for peer in peers}
     rows, lines = [], []
     for member in known:
-        identity, peer, card = member_identity(member.domain), seen.get(member.domain), member.card or feed_pb2.Card()
-        endpoints = [f"{end.type}:{end.grpc}" for end in card.endpoints]
+        identity, peer, record = (
+            member_identity(member.domain),
+            seen.get(member.domain),
+            member.record or feed_pb2.Card(),
+        )
+        endpoints = [f"{end.type}:{end.grpc}" for end in record.endpoints]
         row = {
             "identity": identity,
             "domain": member.domain,
             "removed": member.removed,
             "endpoints": endpoints,
-            "pledge_bytes": card.pledge_bytes,
+            "pledge_bytes": record.pledge_bytes,
         }
         rows.append(row | {key: peer[key] if peer else None for key in PEER_KEYS})
         state = "removed" if member.removed else describe_peer(peer) if peer else ""

@@ -132,9 +132,9 @@ def mount(
         say(f"The library is at {where}. Unmount it with: collective umount {quote(str(where))}")
 
 
-@click.command(hidden=True)
+@click.command("heir", hidden=True)
 @click.option("--parent", type=int, required=True)
-def heir(parent: int) -> None:
+def recover_orphaned(parent: int) -> None:
     """Send what mounts that died left in their journals, then end."""
     from collective.daemon.mount.journal_upload import recover_journals
 

@@ -90,7 +90,7 @@ class LocalDiscovery:
         digest = blake3(f"{self._root} {member}".encode(), derive_key_context=INSTANCE_CONTEXT).hexdigest(8)
         return f"{member.partition('.')[0][:NAME_CHARACTERS]}-{digest}"
 
-    async def run(self, host: str, port: int, lane: int) -> None:
+    async def run(self, host: str, port: int, data_port: int) -> None:
         """Announce this home, which listens on `host`, gRPC on `port`. Ends only by cancellation.
 
         Anew when this machine's addresses change, and again and again where there is no multicast.
@@ -98,7 +98,7 @@ class LocalDiscovery:
         self._settled.clear()
         while True:
             try:
-                await self._announce(host, port, lane)
+                await self._announce(host, port, data_port)
             except (OSError, RuntimeError, Error, Unreachable) as error:
                 if str(error) != self._unavailable:  # reported once
                     self._unavailable = str(error)
@@ -107,7 +107,7 @@ class LocalDiscovery:
                 self._settled.set()
                 await asyncio.sleep(RETRY_SECONDS)
 
-    async def _announce(self, host: str, port: int, lane: int) -> None:
+    async def _announce(self, host: str, port: int, data_port: int) -> None:
         """Until this machine's addresses change. Raises: OSError, Unreachable (no multicast)."""
         self._here = here = own_interfaces(host)
         if not here:
@@ -124,7 +124,7 @@ class LocalDiscovery:
                 SERVICE,
                 f"{instance}.{SERVICE}",
                 port=port,
-                properties={"address": f"coord@{self._member}", "root": self._root, "lane": str(lane)},
+                properties={"address": f"coord@{self._member}", "root": self._root, "lane": str(data_port)},
                 server=_host_of(instance),
                 parsed_addresses=[str(interface.ip) for interface in here],
             )

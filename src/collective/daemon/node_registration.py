@@ -98,10 +98,14 @@ class Registration:
                 connection.abort(Unreachable("the node registers again"))
 
     async def _registered(
-        self, coordinator: FederatedAddress, known: Sequence[str], request: control_pb2.RegisterNodeRequest, lane: str
+        self,
+        coordinator: FederatedAddress,
+        known: Sequence[str],
+        request: control_pb2.RegisterNodeRequest,
+        data_address: str,
     ) -> tuple[str, DataConnection]:
-        """Register at whichever place answers first: that place, and the connection. `lane` is where the node listens.
-        Raises: Unreachable, Refused."""
+        """Register at whichever place answers first: that place, and the connection. `data_address` is where the
+        node listens. Raises: Unreachable, Refused."""
 
         async def connect(place: str) -> tuple[str, DataConnection]:
             return place, await self.dial(coordinator, place)
@@ -118,7 +122,7 @@ class Registration:
         )
         try:
             request.ClearField("endpoints")
-            request.endpoints.add(type="lan", lane=_published_data_address(*parse_host_port(lane), place))
+            request.endpoints.add(type="lan", lane=_published_data_address(*parse_host_port(data_address), place))
             await self._register(connection, known, request)
         except BaseException:
             connection.abort(Unreachable("the node was not registered"))

@@ -88,10 +88,10 @@ async def _until_whole(old: Home, control: CoordinatorCalls, waiting: Callable[[
         for finding in report["findings"]:
             if finding["kind"] == "replaced":
                 raise Refused(finding["message"], "stop that machine; then recover with a new code and another --home")
-        doubt = report["doubt"]
-        if doubt is None and not old.lost_machine_keys():
+        recovery = report["doubt"]
+        if recovery is None and not old.lost_machine_keys():
             return
-        awaited = list(doubt["awaited"]) if doubt else []
+        awaited = list(recovery["awaited"]) if recovery else []
         if awaited and awaited != told:
             told = awaited
             waiting(", ".join(map(member_identity, awaited)))

@@ -299,7 +299,7 @@ class Engine:
     def _take_suspicion(self, peer: Peer, suspicion: Suspicion, now: float) -> None:
         if suspicion.member == self.own:
             if suspicion.incarnation == self.statements.incarnation:  # a higher one was never this member's
-                self.membership.doubt()
+                self.membership.lower_local_health()
                 self._spread(self.statements.state_myself(UPDATE, suspicion.incarnation + 1), now)
             return
         actions = self.membership.accused(suspicion.member, suspicion.incarnation, suspicion.accusers, now)

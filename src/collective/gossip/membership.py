@@ -108,7 +108,7 @@ class Membership:
     def __init__(self, own: str, settings: GossipSettings, random: Random) -> None:
         self.own = own
         self.peers: dict[str, Peer] = {}
-        self.health = 0  # 0 good; what doubts this member has of itself
+        self.health = 0  # Lifeguard's local health multiplier: 0 is healthy
         self._settings = settings
         self._random = random
         self._probes: dict[int, _Probe] = {}
@@ -284,10 +284,10 @@ class Membership:
         return peer.last_seen if fresh else None
 
     def _period(self) -> float:
-        """Between two heartbeats: the shorter the less this member trusts itself, since answers end the doubt."""
+        """Between two heartbeats: shorter while local health is poor, since answers restore it."""
         return self._settings.heartbeat_seconds / (1 + self.health)
 
-    def doubt(self) -> None:
+    def lower_local_health(self) -> None:
         """This member may be the slow one: it was suspected itself, or none of its helpers answered."""
         self.health = min(self.health + 1, self._settings.most_health)
         self._next_heartbeat = min(self._next_heartbeat, self._probed_at + self._period())
@@ -329,7 +329,7 @@ class Membership:
             return [self._probe(probe.target, now, counts=False), *requests]
         del self._probes[nonce]
         if probe.helpers and not probe.answers:
-            self.doubt()
+            self.lower_local_health()
         return self._suspect(peer, [self.own], now)
 
     def _suspect(self, peer: Peer, accusers: Iterable[str], now: float) -> list[Action]:

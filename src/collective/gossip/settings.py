@@ -10,15 +10,15 @@ class GossipSettings:
     """Times in seconds.
 
     A death is known after at most heartbeat + 2 probes + suspicion, under 25 s in both profiles, and sooner when a
-    connection breaks. A member that begins to doubt itself at that moment may take up to 43 s.
+    connection breaks. A member whose local health falls at that moment may take up to 43 s.
 
     `fanout`: to how many peers a member sends news. `gossip_seconds`: how often heads are compared with a peer.
     `heartbeat_seconds`: how often each member probes. `round_seconds`: how often what is still new is relayed.
     `probe_seconds`: the wait for an answer, direct and again through others. `helpers`: how many others are asked.
     `suspicion_least_seconds`, `suspicion_most_seconds`: how long a suspect may answer, with all accusers and with one.
     `accusers`: how many confirm a suspicion fully. `second_look_seconds`: how often a suspect is probed meanwhile.
-    `most_health`: how far a member that doubts itself stretches its own times (factor 1 + most_health); it asks so much
-    more often, since answers end the doubt.
+    `most_health`: how far poor local health stretches timeouts (factor 1 + most_health); the member probes so much
+    more often, since answers restore it.
     `first_backoff_seconds`, `last_backoff_seconds`: between attempts to reach a member, for ever.
     """
 

@@ -181,7 +181,7 @@ def overflow_notes(reader: Reader, stuck: Mapping[bytes, int]) -> Iterable[Findi
 def earlier_version_notes(reader: Reader) -> Iterable[Finding]:
     """For a machine without AES instructions: members whose version keeps it from the quicker encryption."""
     for member in reader.active_members().values():
-        if member.card is not None and member.domain != reader.own_domain and member.chunk_format < CHACHA20_POLY1305:
+        if member.record is not None and member.domain != reader.own_domain and member.chunk_format < CHACHA20_POLY1305:
             yield Finding(
                 "note",
                 f"the version at {member.domain} does not know the encryption that is four times as fast on this"

@@ -107,7 +107,7 @@ class StatusService:
         reader, writer, now = self.catalog.reader, self.catalog.writer, self.catalog.clock.wall()
         self.history.key_backups = homes_with_backup(writer, self.history.key_backups)
         changes = ChangesReport(self.catalog, [journal for journal in self.journals() if journal.reason])
-        invited = {member.domain for member in reader.members() if member.card is None}
+        invited = {member.domain for member in reader.members() if member.record is None}
         unchecked, moved = self.chunk_repair.unchecked(), elsewhere(writer)
         stores = self._assess(nodes, peers)
         own_stores = [safety for safety in stores if safety.store.owner == reader.own_domain]

@@ -94,7 +94,7 @@ def pledges_document(writer: FeedWriter, pledged_bytes: int) -> dict[str, object
     members = [
         {
             "member": member_identity(member.domain),
-            "pledged_bytes": member.card.pledge_bytes if member.card else 0,
+            "pledged_bytes": member.record.pledge_bytes if member.record else 0,
             "given_bytes": given.get(member.domain, 0),
             "used_bytes": there[member.domain].held_bytes if member.domain in there else 0,
         }

@@ -56,10 +56,12 @@ def reach_of(
     others = frozenset(domain for domain, state in peers.items() if state.connected)
     if not others and not nodes:
         return None
-    cards = {domain: one.card.nodes for domain, one in reader.active_members().items() if domain in others and one.card}
-    silent = {domain: names for domain in cards if (names := [one.address for one in cards[domain] if one.silent])}
+    listed = {
+        domain: one.record.nodes for domain, one in reader.active_members().items() if domain in others and one.record
+    }
+    silent = {domain: names for domain in listed if (names := [one.address for one in listed[domain] if one.silent])}
     surely = others.difference(silent)
-    perhaps = surely.union(domain for domain, names in silent.items() if len(names) < len(cards[domain]))
+    perhaps = surely.union(domain for domain, names in silent.items() if len(names) < len(listed[domain]))
     if any(node.status is not None for node in nodes):
         perhaps |= {reader.own_domain}
         unregistered = nodes_on_record(reader) - {str(node.address) for node in nodes} - awaited

@@ -29,7 +29,7 @@ def begin_contacts(writer: FeedWriter) -> None:
                 writer.heads_kept.keep_contacts(
                     member.domain
                     for member in writer.reader.members()
-                    if member.card is not None or member.signing_certificate or member.domain in contacts
+                    if member.record is not None or member.signing_certificate or member.domain in contacts
                 )
         except (Full, Misconfigured) as error:
             writer.observer.warning("catalog.contacts_not_kept", reason=error.message)
@@ -58,7 +58,7 @@ def known_contacts(writer: FeedWriter) -> set[str] | None:
 def never_connected(writer: FeedWriter) -> set[str]:
     """Members, except removed ones, that were admitted and have neither sent nor received anything. Empty when there is
     no list, or it cannot be read."""
-    silent = {domain for domain, member in writer.reader.active_members().items() if member.card is None}
+    silent = {domain for domain, member in writer.reader.active_members().items() if member.record is None}
     silent.discard(writer.own_domain)
     kept = known_contacts(writer) if silent else None
     return silent - kept - writer.member_responses.contacts if kept is not None else set()

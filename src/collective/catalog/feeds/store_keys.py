@@ -44,7 +44,7 @@ def wrap_for(store_id: bytes, key: bytes, recipient: str, recipient_key: bytes) 
 def readers_of(writer: FeedWriter, store: DataStore, now: float) -> Iterator[tuple[str, bytes]]:
     """(domain, wrapping key) of every member that may read a DataStore now and whose member record has a key."""
     for domain, member in writer.reader.active_members().items():
-        key = member.card.wrapping_key if member.card is not None else b""
+        key = member.record.wrapping_key if member.record is not None else b""
         if is_wrapping_key(key) and writer.reader.may_read(domain, store.feed_id, now):
             yield domain, key
 
@@ -80,7 +80,7 @@ def key_recipients(reader: Reader, store: DataStore) -> set[str]:
 def members_without_key(writer: FeedWriter) -> list[str]:
     """Members whose record is here and has no usable wrapping key; for people."""
     members = writer.reader.active_members().values()
-    return [one.domain for one in members if one.card is not None and not is_wrapping_key(one.card.wrapping_key)]
+    return [one.domain for one in members if one.record is not None and not is_wrapping_key(one.record.wrapping_key)]
 
 
 def missing_wraps(writer: FeedWriter, now: float) -> list[feed_pb2.KeyWrap]:

@@ -127,10 +127,10 @@ class Reader:
                 generation=generation,
                 feed_id=feed_id,
                 removed=bool(removed),
-                card=feed_pb2.Card.FromString(card) if card is not None else None,
+                record=feed_pb2.Card.FromString(record) if record is not None else None,
                 signing_certificate=certificate,
             )
-            for domain, ca, generation, feed_id, removed, card, certificate in rows
+            for domain, ca, generation, feed_id, removed, record, certificate in rows
         ]
 
     def active_members(self) -> dict[str, Member]:

@@ -27,11 +27,11 @@ def deputy_for(writer: FeedWriter, domain: str) -> feed_pb2.Deputy:
     member = writer.reader.active_members().get(domain)
     if member is None:
         raise NotFound(f"{domain} is no member", "`collective federation members` lists them")
-    if member.card is None:
+    if member.record is None:
         raise Refused(f"{domain} was admitted and has never connected", "wait until its coordinator runs")
     if writer.own.root_key is None:
         raise Refused("this home does not hold the federation's root key")
-    recipient, key = member.card.wrapping_key, writer.own.root_key.private_bytes_raw()
+    recipient, key = member.record.wrapping_key, writer.own.root_key.private_bytes_raw()
     wrapped = wrap_key(recipient, key, feed_id=writer.root_feed_id, key_name=KEY_NAME)
     return feed_pb2.Deputy(member_domain=domain, recipient_key=recipient, wrapped_key=wrapped)
 

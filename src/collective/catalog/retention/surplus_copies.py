@@ -75,5 +75,5 @@ def holds(writer: FeedWriter, version: Version, domain: str, in_step: Container[
         *version,
         domain,
     )
-    is_held, card = row or (False, None)
-    return bool(is_held) and not any(node.silent for node in feed_pb2.Card.FromString(card or b"").nodes)
+    is_held, record = row or (False, None)
+    return bool(is_held) and not any(node.silent for node in feed_pb2.Card.FromString(record or b"").nodes)

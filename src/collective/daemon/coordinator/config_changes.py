@@ -73,7 +73,7 @@ class ConfigChanges:
         own = FederatedAddress("coord", self.catalog.own_domain)
         known = set()
         for member in self.catalog.reader.members():
-            known |= {member.domain, *(node.address for node in (member.card.nodes if member.card else ()))}
+            known |= {member.domain, *(node.address for node in (member.record.nodes if member.record else ()))}
         for name in self.config.alerts.not_always_on:
             if not known & parse_machine_names([name], own, own.domain.partition(".")[2]):
                 yield name

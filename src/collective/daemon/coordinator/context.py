@@ -116,12 +116,12 @@ class HomeContext:
             member_ca_cert=self.home_keys.coordinator.member_ca.public_bytes(Encoding.DER),
             nodes=[
                 control_pb2.NodeInfo(
-                    federated_address=card.address,
-                    capacity=card.capacity_bytes,
-                    labels=card.labels,
-                    endpoints=card.endpoints,
+                    federated_address=node.address,
+                    capacity=node.capacity_bytes,
+                    labels=node.labels,
+                    endpoints=node.endpoints,
                 )
-                for card in self.nodes.cards()
+                for node in self.nodes.descriptions()
             ],
             endpoints=self.endpoints,
         )
@@ -148,10 +148,10 @@ class HomeContext:
     async def ask_separate_nodes(self) -> None:
         """Ask the separate nodes, at their last addresses, for the heads that they keep; before anything is signed."""
         nodes = NodeDirectory(self.dial, self.observer)
-        for card in self.catalog.reader.own_member_record().nodes:
-            if card.address.partition("@")[0] != CARRIED_NODE:
+        for node in self.catalog.reader.own_member_record().nodes:
+            if node.address.partition("@")[0] != CARRIED_NODE:
                 nodes.register(
-                    control_pb2.RegisterNodeRequest(federated_address=card.address, endpoints=card.endpoints)
+                    control_pb2.RegisterNodeRequest(federated_address=node.address, endpoints=node.endpoints)
                 )
         with contextlib.suppress(TimeoutError):  # a node that is away holds up the start no longer than this
             async with asyncio.timeout(ASK_NODES_SECONDS):

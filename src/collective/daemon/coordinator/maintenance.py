@@ -158,13 +158,13 @@ class Maintenance:
         """
         if self._catalog.writer.own_feed_is_unverified():
             return  # nothing is signed now; it is stated when the feed is verified
-        published, cards = self._catalog.reader.own_member_record(), self._nodes.cards()
+        published, nodes = self._catalog.reader.own_member_record(), self._nodes.descriptions()
         if keeps_absent:
-            known = {card.address for card in cards} | self._nodes.withdrawn
-            cards += [copy(card) for card in published.nodes if card.address not in known]
-        self._mark_silent(cards, published)
+            known = {node.address for node in nodes} | self._nodes.withdrawn
+            nodes += [copy(node) for node in published.nodes if node.address not in known]
+        self._mark_silent(nodes, published)
         settings = self._context.settings
-        offered = settings.storage_bytes or sum(card.capacity_bytes for card in cards)
+        offered = settings.storage_bytes or sum(node.capacity_bytes for node in nodes)
         pledge = offered if settings.pledge_bytes is None else settings.pledge_bytes
         if any(node.status is not None and _takes_chunks(node.status) for node in self._nodes.all()):
             self._no_room_since = None
@@ -172,36 +172,36 @@ class Maintenance:
             if self._no_room_since is None:
                 self._no_room_since = self._now()
             pledge = published.pledge_bytes if self._now() - self._no_room_since < NO_ROOM_SECONDS else 0
-        card = feed_pb2.Card(
+        record = feed_pb2.Card(
             wrapping_key=self._context.home_keys.keys.wrapping_key.public_key().public_bytes_raw(),
             endpoints=self._context.endpoints,
-            nodes=sorted(cards, key=lambda card: card.address),
+            nodes=sorted(nodes, key=lambda node: node.address),
             pledge_bytes=pledge,
             free_bytes=self._free_bytes(published, pledge),
             chunk_format=NEWEST_CHUNK_FORMAT,
             machines=machine_keys(self._catalog.reader, self._context.home.identity),
         )
-        self._nodes.awaited = card.nodes
-        if _nearly_equal(published, card):
+        self._nodes.awaited = record.nodes
+        if _nearly_equal(published, record):
             return
-        await self._catalog.write(lambda: self._catalog.writer.publish(card))
+        await self._catalog.write(lambda: self._catalog.writer.publish(record))
         self._catalog.notifier.notify()
 
-    def _mark_silent(self, cards: Sequence[feed_pb2.NodeCard], published: feed_pb2.Card) -> None:
+    def _mark_silent(self, nodes: Sequence[feed_pb2.NodeCard], published: feed_pb2.Card) -> None:
         """Say which nodes do not answer: other homes learn from nothing else that their copies cannot be read."""
         now, readable = self._now(), {str(node.address) for node in self._nodes.all() if not node.withholds_chunks}
-        stated = {card.address for card in published.nodes if card.silent}
+        stated = {node.address for node in published.nodes if node.silent}
         self._silent_since = {
-            card.address: self._silent_since.get(card.address, now) for card in cards if card.address not in readable
+            node.address: self._silent_since.get(node.address, now) for node in nodes if node.address not in readable
         }
-        for card in cards:
-            since = self._silent_since.get(card.address)
-            card.silent = since is not None and (card.address in stated or now - since >= SILENT_SECONDS)
+        for node in nodes:
+            since = self._silent_since.get(node.address)
+            node.silent = since is not None and (node.address in stated or now - since >= SILENT_SECONDS)
 
-    def _free_bytes(self, card: feed_pb2.Card, pledge_bytes: int) -> int | None:
+    def _free_bytes(self, record: feed_pb2.Card, pledge_bytes: int) -> int | None:
         """What the next member record is to say of the room for others; None: that is not known yet. Nodes that are
         started anew are away for a moment: less room than stated is said when it lasts."""
-        stated = card.free_bytes if card.HasField("free_bytes") else None
+        stated = record.free_bytes if record.HasField("free_bytes") else None
         room, _ = nodes_room(self._nodes.all())
         free = max(0, min(pledge_bytes - hosted_here(self._catalog.writer), room))
         if self._no_room_since is not None and pledge_bytes:

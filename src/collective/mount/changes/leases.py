@@ -168,7 +168,7 @@ class Leases:
         held = self._valid(key)
         return held.certain_since if held is not None else inf
 
-    def doubt_names(self) -> None:
+    def invalidate_names(self) -> None:
         """Something happened that no lease covers; the catalogue is asked again. The leases stay."""
         now = self._now()
         for held in self._held.values():

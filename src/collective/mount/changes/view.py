@@ -65,7 +65,7 @@ class LeasedNames:
         found = {store.inode_prefix: store.feed_id for store in stores}
         if found != self._store_ids:
             self._store_ids = found
-            self._leases.doubt_names()  # a new DataStore may stand in a folder whose names were known
+            self._leases.invalidate_names()  # a new DataStore may stand in a folder whose names were known
 
     def certain_since(self, parent_ino: int) -> float:
         """Since when (monotonic seconds) no other mount can have changed a directory; infinite when they may have."""
@@ -145,7 +145,7 @@ class TreeView:
             if self.overlay.overrides(flush.file.ino):
                 self._show_content(flush)
         if settled.has_surprises:
-            self._leases.doubt_names()  # names are not what this mount made them
+            self._leases.invalidate_names()  # names are not what this mount made them
 
     def _show_content(self, arrived: Flush) -> None:
         """Other changes of the file are still under way: what the overlay shows of it for their sake has this content

@@ -48,7 +48,7 @@ class ChunkPlaces:
         layout = self.catalog.reader.layout(content.store_id, content.version_id)
         reply.chunk_size_bytes = layout.chunk_size_bytes
         reply.members.extend(self._members(content))
-        reply.nodes.extend(self.nodes.cards())
+        reply.nodes.extend(self.nodes.descriptions())
         for name in layout.pages:
             await self._add_page(reply, content, await self._page(content, name))
             yield reply

@@ -11,7 +11,7 @@ from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
 
 def nodes_on_record(reader: Reader) -> set[str]:
     """The addresses of the nodes that this home's member record names."""
-    return {card.address for card in reader.own_member_record().nodes}
+    return {node.address for node in reader.own_member_record().nodes}
 
 
 def lacks_storage(reader: Reader, domain: str) -> bool:

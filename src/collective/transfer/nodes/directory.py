@@ -329,7 +329,7 @@ class NodeDirectory:
     def _still_awaited(self) -> list[feed_pb2.NodeCard]:
         return [node for node in self.awaited if node.address not in self._nodes and node.address not in self.withdrawn]
 
-    def cards(self) -> list[feed_pb2.NodeCard]:
+    def descriptions(self) -> list[feed_pb2.NodeCard]:
         """The nodes as this home's member record lists them."""
         return [
             feed_pb2.NodeCard(

@@ -135,7 +135,7 @@ class PeerDirectory:
     def is_current(self, domain: str) -> bool:
         """See `Paths`. The releases that need gRPC name no chunk format in their member record."""
         member = self._catalog.active_members().get(domain)
-        return member is not None and member.card is not None and member.card.chunk_format > 0
+        return member is not None and member.record is not None and member.record.chunk_format > 0
 
     def members(self) -> list[str]:
         """Every other member that is not removed."""

@@ -97,7 +97,7 @@ class NodeDrain:
 
     async def tick(self, now: float) -> None:
         """A round for each node that is due, `now` in monotonic seconds."""
-        known = {str(node.address) for node in self.nodes.all()} | {card.address for card in self.nodes.awaited}
+        known = {str(node.address) for node in self.nodes.all()} | {node.address for node in self.nodes.awaited}
         for address in self._due.keys() - known:  # it is out of this home; its name may be another's soon
             self.forget(address)
         self._keep(self.nodes.draining)

@@ -245,17 +245,17 @@ def members_without_room(reader: Reader) -> frozenset[str]:
     return frozenset(
         member.domain
         for member in reader.members()
-        if member.card is not None and not member.card.pledge_bytes and member.domain != reader.own_domain
+        if member.record is not None and not member.record.pledge_bytes and member.domain != reader.own_domain
     )
 
 
 def _candidate(reader: Reader, member: Member, nodes: NodeDirectory, often_away: bool) -> CandidateMember:
     """What is known of a member: pledge, nodes and room from its member record."""
-    card = member.card
-    capacity = sum(node.capacity_bytes for node in card.nodes) if card else 0
-    pledge = card.pledge_bytes if card else 0
+    record = member.record
+    capacity = sum(node.capacity_bytes for node in record.nodes) if record else 0
+    pledge = record.pledge_bytes if record else 0
     free = free_for_others(reader, member)
-    labels = {key: value for node in reversed(card.nodes) for key, value in node.labels.items()} if card else {}
+    labels = {key: value for node in reversed(record.nodes) for key, value in node.labels.items()} if record else {}
     if member.domain == reader.own_domain:
         statuses = [node.status for node in nodes.all() if node.status is not None]
         free = max((status.free_bytes for status in statuses), default=free)

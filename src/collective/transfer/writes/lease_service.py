@@ -66,8 +66,8 @@ class LeaseService:
         self._space = space
         self._journals = journals
         self.orphaned_journals = OrphanedJournals()
-        self._doubt_until = clock.monotonic() + TERM_SECONDS if out_before else 0.0
-        self.table = LeaseTable(self._doubt_until)
+        self._grace_until = clock.monotonic() + TERM_SECONDS if out_before else 0.0
+        self.table = LeaseTable(self._grace_until)
         self._numbers = itertools.count(1)
         self._connections: dict[int, DataConnection] = {}
         self._renewals: dict[int, lane_pb2.RenewRequest] = {}  # the last of each session: what its mount has not sent
@@ -335,7 +335,7 @@ class LeaseService:
 
     def _note_in(self, now: float) -> None:
         """Remove the mark when no lease is out, of this run or the one before."""
-        if self._marked and now >= self._doubt_until and not self.table.all_held(now):
+        if self._marked and now >= self._grace_until and not self.table.all_held(now):
             self._set_mark(out=False)
 
     def _set_mark(self, *, out: bool) -> None:
