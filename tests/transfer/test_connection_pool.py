@@ -50,11 +50,14 @@ class World:
         self.clock = ManualClock()
         self.paths = Paths(self.clock)
         self.cut: set[str] = set()
+        self.passes = asyncio.Event()  # while it is clear, packets are dropped
+        self.passes.set()
         dial: Any = self.dial
         self.pool = ConnectionPool(dial, self.clock, self.paths)
 
     async def dial(self, address: FederatedAddress, place: str) -> Connection:
         ways = self.paths.to(address)
+        await self.passes.wait()
         if place in self.cut:
             ways.failed(place)
             raise Unreachable(f"{place} does not answer")
@@ -253,4 +256,19 @@ async def test_reads_wait_for_a_closed_port_again_only_without_a_coordinator(rel
             while world.pool.opened(NODE.address) is None:
                 await asyncio.sleep(0)
     assert await world.pool.get_for_reads(NODE, 0) is world.pool.opened(NODE.address)
+    await world.pool.close()
+
+
+async def test_reads_do_not_wait_for_a_port_that_a_router_drops() -> None:
+    """The first one waits for a moment, the next not at all; a node that was merely slow is used once it answers."""
+    world = World()
+    await world.pool.get(control_pb2.NodeLocation(address="coord@bob.media.collective", lane_addresses=[LAN]), 0)
+    world.passes.clear()
+    for seconds in (5, 0):
+        with pytest.raises(Unreachable):
+            async with asyncio.timeout(seconds):
+                await world.pool.get_for_reads(NODE, 0)
+    world.passes.set()
+    assert await world.connection() is await world.pool.get_for_reads(NODE, 0)
+    assert world.pool.why_relayed(NODE) is None
     await world.pool.close()

@@ -10,6 +10,7 @@ from types import SimpleNamespace
 import pytest
 from support.nodes import CHUNK, CLOCK, Connection, Parts, RunningNode, World
 
+from collective.chunks import DiskReader
 from collective.core.address import FederatedAddress
 from collective.core.errors import CollectiveError, Corrupt, NotFound, Refused, Unreachable
 from collective.core.layout import SEGMENT_BYTES, decode_page
@@ -17,9 +18,9 @@ from collective.core.observe import SILENT
 from collective.identity import ComponentKind
 from collective.net.data.connection import DataConnection
 from collective.net.data.server import DataServer
-from collective.net.methods import Caller
+from collective.net.methods import Caller, answered_by_release
 from collective.net.paths.table import Paths
-from collective.transfer.content.holder import ConnectionPool
+from collective.transfer.content.holder import ConnectionPool, Holder
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.relay import RelayService, relay_handlers
 from collective.wire import control_pb2, feed_pb2, lane_pb2
@@ -32,6 +33,7 @@ class RelayWorld(World):
     nothing."""
 
     lane_is_open = True
+    is_local = False  # the node is on the coordinator's machine
     streamed = 0
 
     async def start(self) -> None:
@@ -48,7 +50,10 @@ class RelayWorld(World):
                 endpoints=[feed_pb2.Endpoint(type="lan", lane=node.location.lane_addresses[0])],
             )
         )
-        self.service = RelayService(self.directory, ConnectionPool(dial, CLOCK, Paths(CLOCK)), node.policy, CLOCK)
+        disks = DiskReader(list, lambda name: node.folder if self.is_local else None)
+        self.service = RelayService(
+            self.directory, ConnectionPool(dial, CLOCK, Paths(CLOCK)), node.policy, CLOCK, disks=disks
+        )
         self.server = DataServer(coordinator, self.parts.trust, relay_handlers(self.service), clock=CLOCK)
         self.port = await self.server.start("127.0.0.1", 0)
 
@@ -275,7 +280,8 @@ async def test_a_node_gives_its_own_coordinator_without_a_ticket_and_nobody_else
 
 @pytest.mark.parametrize("lane_is_open", [True, False])
 async def test_a_reader_has_a_damaged_chunk_checked_through_the_relay(world: RelayWorld, lane_is_open: bool) -> None:
-    world.lane_is_open = lane_is_open
+    world.lane_is_open, world.is_local = lane_is_open, True
+    await world.directory.refresh()
     await world.put(world.behind, os.urandom(CHUNK))
     (path,) = world.behind.folder.glob("chunks/*/*")
     with path.open("r+b") as file:
@@ -286,3 +292,42 @@ async def test_a_reader_has_a_damaged_chunk_checked_through_the_relay(world: Rel
         await source.fill(0, 0, 1, memoryview(bytearray(SEGMENT_BYTES)))
     await fetcher.close()
     assert world.behind.store.status().quarantined_count == 1
+
+
+@pytest.mark.parametrize("has_second_node", [False, True])
+async def test_a_disk_of_this_machine_is_read_without_its_node(world: RelayWorld, has_second_node: bool) -> None:
+    """Of several nodes, once it is known which has the version. The node counts the bytes all the same."""
+    world.is_local, content = True, os.urandom(6 * CHUNK + 70_001)
+    await world.put(world.behind, content)
+    if has_second_node:
+        second = control_pb2.RegisterNodeRequest(federated_address="node-02@alice.media.collective")
+        second.endpoints.add(type="lan", lane=BLOCKED)
+        world.directory.register(second)
+    await world.directory.refresh()
+    fetcher, node = world.fetcher(), world.behind.service
+    source, out = await fetcher.open(world.reference()), memoryview(bytearray(SEGMENT_BYTES))
+    for index in range(6):
+        await source.fill(index, 0, 1, out)
+        assert out == content[index * CHUNK :][:SEGMENT_BYTES]
+    assert node.served_bytes == 65_552 * has_second_node
+    assert await world.read_all(fetcher) == content
+    for _ in range(2):
+        await world.directory.refresh()
+        assert node.served_bytes == world.service.relayed_bytes > len(content)
+    await fetcher.close()
+
+
+async def test_the_first_read_of_a_further_file_is_one_short_call(world: RelayWorld) -> None:
+    await world.put(world.behind, os.urandom(CHUNK))
+    fetcher = world.fetcher()
+    await world.read_all(fetcher)
+    holder = Holder(world.behind.domain, b"", b"", world, fetcher.connections, CLOCK)
+    await holder.ready()
+    shown = holder.shown(b"", 0)
+    assert shown.connection.peer.kind is ComponentKind.COORDINATOR
+    assert shown.opens_by_reading
+    await fetcher.close()
+
+
+def test_released_coordinators_need_three_calls() -> None:
+    assert lane_pb2.LANE_OPEN_READ not in answered_by_release(ComponentKind.COORDINATOR, knows_ping=True)

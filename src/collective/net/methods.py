@@ -245,13 +245,13 @@ _READ = Method(
     "encrypted chunks",
     "reading the disk",
 )
+_RELAY = _READ._replace(needs="a read ticket and pages that list the chunk", spends="a node's reads, eight at once")
 
 COORDINATOR_DATA: Mapping[int, Method] = {
     calls.PRESENT.number: _TICKET,
     calls.PRESENT_PAGE.number: _PAGE,
-    calls.READ.number: _READ._replace(
-        needs="a read ticket and pages that list the chunk", spends="a node's reads, eight at once"
-    ),
+    calls.READ.number: _RELAY,
+    calls.OPEN_READ.number: _RELAY,
     **{method.number: row for name, row in RPC.items() if (method := calls.PEER_METHODS.get(name.split("/")[1]))},
     calls.RESERVE_NAME.number: Method(
         PROGRAMS, "READ and WRITE", "whether a name is free", "the name, for some seconds"
@@ -306,8 +306,9 @@ LAST_OF_FIRST_RELEASE, LAST_OF_SECOND_RELEASE = calls.CLAIM.number, calls.REGIST
 
 def answered_by_release(kind: ComponentKind, *, knows_ping: bool) -> frozenset[int]:
     """What a component answers whose greeting does not say so: it is of the first release, or, if it answers a ping, of
-    the second. Later methods have higher numbers."""
-    methods = {ComponentKind.COORDINATOR: COORDINATOR_DATA, ComponentKind.NODE: NODE_DATA}.get(kind, {})
+    the second. Later methods have higher numbers, but for OPEN_READ at coordinators."""
+    coordinator = COORDINATOR_DATA.keys() - {calls.OPEN_READ.number}
+    methods = {ComponentKind.COORDINATOR: coordinator, ComponentKind.NODE: set(NODE_DATA)}.get(kind, ())
     last = LAST_OF_SECOND_RELEASE if knows_ping else LAST_OF_FIRST_RELEASE
     return frozenset(number for number in methods if number <= last)
 

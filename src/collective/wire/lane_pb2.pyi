@@ -995,10 +995,13 @@ class NodeStatusRequest(_message.Message):
     MISSING_AFTER_FIELD_NUMBER: _builtins.int
     POLICY_EPOCH_FIELD_NUMBER: _builtins.int
     UNTRUSTED_FIELD_NUMBER: _builtins.int
+    SERVED_BYTES_FIELD_NUMBER: _builtins.int
     missing_after: _builtins.bytes
     """`missing_chunks` past this id"""
     policy_epoch: _builtins.int
     """tickets of earlier ones are void"""
+    served_bytes: _builtins.int
+    """what the coordinator sent from the node's disk since its last request"""
     @_builtins.property
     def untrusted(self) -> Global___Untrusted:
         """whose connections the node is to close, and refuse from now on"""
@@ -1009,10 +1012,11 @@ class NodeStatusRequest(_message.Message):
         missing_after: _builtins.bytes = ...,
         policy_epoch: _builtins.int = ...,
         untrusted: Global___Untrusted | None = ...,
+        served_bytes: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["untrusted", b"untrusted"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["missing_after", b"missing_after", "policy_epoch", b"policy_epoch", "untrusted", b"untrusted"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["missing_after", b"missing_after", "policy_epoch", b"policy_epoch", "served_bytes", b"served_bytes", "untrusted", b"untrusted"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

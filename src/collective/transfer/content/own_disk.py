@@ -25,6 +25,8 @@ ASKING_SHARE = 20  # one part in so many of a film's time: a suspended coordinat
 FOLDER_SECONDS = 5.0  # a node may start again with another folder, or with limits
 READERS = 4  # threads of each disk: one that hangs holds up neither other disks nor decryption
 
+Run = tuple[bytes, int, int, int]  # the chunk's id and encrypted size, the first segment, how many
+
 
 class OwnDisk:
     """One for each process."""
@@ -40,21 +42,16 @@ class OwnDisk:
         self,
         node: str,
         ask_node: Callable[[], Awaitable[tuple[bytes, memoryview]]],
-        run: tuple[bytes, int, int, int],  # the chunk's id and encrypted size, the first segment, how many
+        run: Run,
         memory: memoryview,
         *,
         hashes: bool,
     ) -> tuple[bytes, memoryview]:
         """As `read_run`. `node`: the name of the one that has the version, "" if unknown. The caller checks that this
         home may read the DataStore, and gives `memory` up when it is cancelled. Raises: what `ask_node` raises."""
-
-        async def read(folders: Sequence[Path]) -> tuple[bytes, memoryview]:
-            reading = partial(read_run, folders, *run, memory, hashes=hashes)
-            return await asyncio.get_running_loop().run_in_executor(self._readers[tuple(folders)], reading)
-
-        if node and (folder := self._folder_of(node)) is not None:
-            with suppress(CollectiveError):
-                return await read([folder])
+        if node and (found := await self.read_of(node, run, memory, hashes=hashes)):
+            return found
+        read = partial(self._read, run, memory, hashes=hashes)
         asked = self._clock.monotonic()
         if asked < self._ask_again:
             try:
@@ -71,6 +68,21 @@ class OwnDisk:
             now = self._clock.monotonic()
             self._ask_again = now + max(NOT_ASKED_SECONDS, ASKING_SHARE * (now - asked))
             return found
+
+    async def read_of(
+        self, node: str, run: Run, memory: memoryview, *, hashes: bool
+    ) -> tuple[bytes, memoryview] | None:
+        """As `read`, from that node's disk alone. None: the node has to be asked."""
+        if (folder := self._folder_of(node)) is not None:
+            with suppress(CollectiveError):
+                return await self._read(run, memory, [folder], hashes=hashes)
+        return None
+
+    async def _read(
+        self, run: Run, memory: memoryview, folders: Sequence[Path], *, hashes: bool
+    ) -> tuple[bytes, memoryview]:
+        reading = partial(read_run, folders, *run, memory, hashes=hashes)
+        return await asyncio.get_running_loop().run_in_executor(self._readers[tuple(folders)], reading)
 
     def _folder_of(self, node: str) -> Path | None:
         now, known = self._clock.monotonic(), self._folders.get(node)

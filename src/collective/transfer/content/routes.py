@@ -86,8 +86,6 @@ class NodeRoute:
 
     def shown(self, page_index: int) -> TicketedConnection | None:
         """A connection over which the page's chunks can be asked for at once."""
-        if self.stands_in:
-            return None
         for connection, shown in self._shown.items():
             if page_index in shown.pages and not connection.is_closed and not connection.is_silent:
                 return shown

@@ -56,6 +56,7 @@ class NodeRecord:
     reads_many_layouts: bool = False  # of one ticket
     gate: asyncio.Lock = field(default_factory=asyncio.Lock)
     is_empty: bool = False  # its last status counted no chunk, and no later call suggested one
+    directly_served_bytes: int = 0  # relayed from its disk, and not yet in its own count
     is_reported_silent: bool = False
     is_reported_without_heads: bool = False
     trouble: tuple[str, str] = ("", "")  # why it takes nothing though it answers, and the remedy
@@ -387,7 +388,9 @@ class NodeDirectory:
                 missing_after=missing[-1] if missing else b"",
                 policy_epoch=self.policy_epoch,
                 untrusted=self.untrusted,
+                served_bytes=node.directly_served_bytes,
             )
+            node.directly_served_bytes = 0
             reply = await self.call(node, NODE_STATUS, request)
             if not reply.missing_chunks:
                 return reply, frozenset(missing)

@@ -3,6 +3,8 @@
     reader --PRESENT, PRESENT_PAGE, READ--> coordinator --READ without a handle--> own node
     reader --ReadSegments (gRPC stream)---> coordinator --READ without a handle--> own node
 
+Once the node of a version is known, its disk is read directly if it is on this machine.
+
 The caller's certificate and ticket are judged here as the node would (*ticket_sessions*); the node answers its own
 coordinator. The relayed bytes are encrypted, are checked by the reader against the chunk's id, and are not kept.
 Memory: a member's callers together have `RANGES_PER_MEMBER` ranges of up to 8 MiB under way, each data connection what
@@ -15,18 +17,22 @@ import asyncio
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 
 from typing_extensions import Buffer
 
-from collective.chunks import DiskReader
+from collective.chunks import DiskReader, room_for
+from collective.core.bounded_map import BoundedMap
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, NotFound, Unreachable
 from collective.core.layout import ChunkReference, encrypted_size
-from collective.net.calls import PRESENT, PRESENT_PAGE, READ
+from collective.net.calls import OPEN_READ, PRESENT, PRESENT_PAGE, READ
 from collective.net.data.responses import DataCaller, DataHandler
 from collective.net.methods import Caller
-from collective.transfer.nodes.directory import NodeDirectory
+from collective.transfer.content.own_disk import OwnDisk
+from collective.transfer.nodes.directory import NodeDirectory, NodeRecord
 from collective.transfer.nodes.ticket_sessions import (
+    HANDLES_PER_CONNECTION,
     NodePolicy,
     TicketSessions,
     chunks_listed,
@@ -62,6 +68,7 @@ class RelayService:
 
     def __post_init__(self) -> None:
         self.shown = TicketSessions(self.policy, self.clock)
+        self._own_disk = OwnDisk(self.disks, self.clock) if self.disks is not None else None
 
     async def read(self, caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
         """LANE_READ, as a node answers it."""
@@ -69,10 +76,27 @@ class RelayService:
         size = self.shown.chunk_size(caller, request.handle, request.chunk_id)
         _, length = segment_run(size, request.first_segment, request.segment_count)
         # before the gate: a connection that takes nothing holds up itself alone
-        buffer = await caller.memory(_answer_bytes(request, length))
+        buffer = await caller.memory(room_for(_answer_bytes(request, length)))
+        node_of: dict[int, NodeRecord] = caller.state.setdefault("nodes", BoundedMap(HANDLES_PER_CONNECTION))
+        handle, nodes = request.handle, self.nodes.all()
         async with self._gates[caller.peer.member_domain]:
-            answer, found = await self._from_nodes(request, size, length, buffer)
-        return answer.SerializeToString(), (found,)
+            node = nodes[0] if len(nodes) == 1 else node_of.get(handle)
+            if node is None or not (found := await self._from_disk(node, request, size, buffer)):
+                node_of[handle], found = await self._from_nodes(request, size, length, buffer)
+        return lane_pb2.ReadReply(hash_bytes=len(found[0]), sealed_size_bytes=size).SerializeToString(), found
+
+    async def _from_disk(
+        self, node: NodeRecord, request: lane_pb2.ReadRequest, size: int, buffer: memoryview
+    ) -> tuple[bytes, memoryview] | None:
+        """The hash list and the segments from the disk of a running node. None: the nodes have to be asked."""
+        if self._own_disk is None or request.check or node.status is None:
+            return None
+        count, length = segment_run(size, request.first_segment, request.segment_count)
+        run = request.chunk_id, size, request.first_segment, count
+        if found := await self._own_disk.read_of(node.address.local_part, run, buffer, hashes=request.with_hashes):
+            self.relayed_bytes += length
+            node.directly_served_bytes += length
+        return found
 
     async def read_segments(
         self, caller: Caller, request: control_pb2.ReadSegmentsRequest
@@ -121,14 +145,14 @@ class RelayService:
         """The hash list, if it is asked for, and the encrypted segments. Raises as `_from_nodes`."""
         _, length = segment_run(size, request.first_segment, request.segment_count)
         buffer = memoryview(bytearray(_answer_bytes(request, length)))
-        answer, body = await self._from_nodes(request, size, length, buffer)
-        return bytes(body[: answer.hash_bytes]), bytes(body[answer.hash_bytes :])
+        _, (hashes, encrypted) = await self._from_nodes(request, size, length, buffer)
+        return hashes, bytes(encrypted)
 
     async def _from_nodes(
         self, request: lane_pb2.ReadRequest, size: int, length: int, buffer: memoryview
-    ) -> tuple[lane_pb2.ReadReply, memoryview]:
-        """Ask own nodes in turn until one has it; the reply, and its body in the buffer. Raises: NotFound (none has),
-        Unreachable (one does not answer)."""
+    ) -> tuple[NodeRecord, tuple[bytes, memoryview]]:
+        """Ask own nodes in turn until one has it: that node, the hash list, and the segments in the buffer. Raises:
+        NotFound (none has), Unreachable (one does not answer)."""
         request.handle = 0  # nodes answer their own coordinator without a ticket
         reasons: list[CollectiveError] = [no_such_chunk()]
         for node in self.nodes.all():
@@ -144,7 +168,7 @@ class RelayService:
             if answer.sealed_size_bytes != size or got - answer.hash_bytes != length:
                 continue  # another chunk under the same id cannot be; a node that says so has none for us
             self.relayed_bytes += length
-            return answer, buffer[:got]
+            return node, (bytes(buffer[: answer.hash_bytes]), buffer[answer.hash_bytes : got])
         if isinstance(reasons[0], NotFound) and self.awaits_node():
             raise Unreachable("a storage node of this home has not started yet")
         raise reasons.pop()  # a variable that refers to it would keep this frame, and so the buffer
@@ -161,4 +185,5 @@ def relay_handlers(service: RelayService) -> Mapping[int, DataHandler]:
         PRESENT.number: service.shown.present,
         PRESENT_PAGE.number: service.shown.present_page,
         READ.number: service.read,
+        OPEN_READ.number: partial(service.shown.open_read, service.read),
     }

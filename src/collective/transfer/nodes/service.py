@@ -11,6 +11,7 @@ import itertools
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 
 from google.protobuf.message import DecodeError, Message
 from typing_extensions import Buffer
@@ -108,7 +109,7 @@ class NodeService:
         request = lane_pb2.OpenReadRequest.FromString(head)
         if not self._is_short(request.read):
             return None
-        request.read.handle = handle = self._open(caller, request, body)
+        handle = self.shown.open(caller, request, body)
         return self._read_short(
             caller, request.read, room, lambda reply: lane_pb2.OpenReadReply(handle=handle, read=reply)
         )
@@ -157,19 +158,6 @@ class NodeService:
         self.served_bytes += length
         reply = lane_pb2.ReadReply(hash_bytes=len(hashes), sealed_size_bytes=size)
         return reply.SerializeToString(), (hashes, out)
-
-    async def open_read(self, caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
-        """Ticket, page and a first read in one question; each is judged as if it came alone."""
-        request = lane_pb2.OpenReadRequest.FromString(head)
-        request.read.handle = handle = self._open(caller, request, body)
-        reply, parts = await self.read(caller, request.read.SerializeToString(), memoryview(b""))
-        opened = lane_pb2.OpenReadReply(handle=handle, read=lane_pb2.ReadReply.FromString(reply))
-        return opened.SerializeToString(), parts
-
-    def _open(self, caller: DataCaller, request: lane_pb2.OpenReadRequest, page: memoryview) -> int:
-        handle = self.shown.take_ticket(caller, request.present)
-        self.shown.take_page(caller, handle, request.page_index, bytes(page))
-        return handle
 
     def _opened_size(self, caller: DataCaller, request: lane_pb2.ReadRequest) -> int:
         """The encrypted size of a chunk that is here and that the caller may read. Raises: NotFound, Refused."""
@@ -353,6 +341,7 @@ class NodeService:
         self.policy.policy_epoch = max(self.policy.policy_epoch, request.policy_epoch)
         if request.HasField("untrusted"):
             self.shut_out(request.untrusted)
+        self.served_bytes += request.served_bytes
         status = self.store.status()
         status.served_bytes, status.received_bytes = self.served_bytes, self.received_bytes
         status.storage_path, status.file_system = self.storage_path, self.store.file_system
@@ -420,7 +409,7 @@ def node_handlers(service: NodeService) -> Mapping[int, DataHandler]:
         PRESENT.number: service.shown.present,
         PRESENT_PAGE.number: service.shown.present_page,
         READ.number: QuickHandler(service.read_at_once, service.read),
-        OPEN_READ.number: QuickHandler(service.open_read_at_once, service.open_read),
+        OPEN_READ.number: QuickHandler(service.open_read_at_once, partial(service.shown.open_read, service.read)),
         WRITE.number: service.write,
         WRITE_MANY.number: service.write_many,
         WRITE_SHARED.number: WRITE_SHARED.answered_by(service.write_shared),

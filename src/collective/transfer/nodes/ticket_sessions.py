@@ -22,7 +22,7 @@ from collective.core.clock import Clock
 from collective.core.errors import NotFound, Refused, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES, decode_page, encrypted_size
 from collective.identity import check_ticket, open_ticket
-from collective.net.data.responses import DataCaller
+from collective.net.data.responses import DataCaller, DataHandler
 from collective.wire import feed_pb2, lane_pb2, ticket_pb2
 
 HANDLES_PER_CONNECTION = 1024
@@ -133,6 +133,22 @@ class TicketSessions:
         """Open the chunks that a page of the handle's layout lists. Raises: Refused."""
         handle = self._handle(caller, number, "read")
         handle.chunks.update(chunks_listed(handle.pages, page_index, page))
+
+    async def open_read(
+        self, read: DataHandler, caller: DataCaller, head: bytes, body: memoryview
+    ) -> tuple[bytes, Sequence[Buffer]]:
+        """Ticket, page and a first read in one request; each is judged as if it came alone."""
+        request = lane_pb2.OpenReadRequest.FromString(head)
+        handle = self.open(caller, request, body)
+        reply, parts = await read(caller, request.read.SerializeToString(), memoryview(b""))
+        opened = lane_pb2.OpenReadReply(handle=handle, read=lane_pb2.ReadReply.FromString(reply))
+        return opened.SerializeToString(), parts
+
+    def open(self, caller: DataCaller, request: lane_pb2.OpenReadRequest, page: memoryview) -> int:
+        """Take ticket and page, and give the request's read their handle. Raises: Refused, Unreachable."""
+        request.read.handle = handle = self.take_ticket(caller, request.present)
+        self.take_page(caller, handle, request.page_index, bytes(page))
+        return handle
 
     def chunk_size(self, caller: DataCaller, handle: int, chunk_id: bytes) -> int:
         """The encrypted size of a chunk that a read handle opens. Raises: Refused (no such handle), NotFound."""

@@ -22,7 +22,7 @@ from collective.core.errors import CollectiveError, Unreachable
 from collective.core.tasks import Tasks, end_all
 from collective.net.data.connection import DataConnection
 from collective.net.paths.table import Paths, host_of
-from collective.net.racing import first_to_succeed
+from collective.net.racing import STAGGER_SECONDS, first_to_succeed
 from collective.transfer.peers.dialing import Dial
 from collective.wire import control_pb2
 
@@ -102,9 +102,7 @@ class ConnectionPool:
         whole link their bytes would come twice. A node that seems to be behind a closed port is dialled in the
         background, while its coordinator relays."""
         is_new = (node.address, turn % CONNECTIONS_PER_NODE) not in self._current
-        if is_new and (reason := self._why_relayed(node)):
-            if not all(self.rests(node.address, place) for place in node.lane_addresses):
-                self._open_in_background(node.address, lambda: node.lane_addresses, turn)
+        if is_new and (reason := self.why_relayed(node, turn) or await self._why_late(node, turn)):
             raise reason
         connection = await self.get(node, turn)
 
@@ -116,12 +114,30 @@ class ConnectionPool:
         connection.on_silence = lambda: self._tasks.start(overtake())
         return connection
 
-    def _why_relayed(self, node: control_pb2.NodeLocation) -> CollectiveError | None:
-        """Why the node was not reached, if no path to it works and one to its coordinator does."""
-        ways = self._paths.to_address(node.address)
-        if ways.in_use or self.opened(f"coord@{ways.peer.domain}") is None:
+    def why_relayed(self, node: control_pb2.NodeLocation, turn: int = 0) -> CollectiveError | None:
+        """Why the node was not reached, if its coordinator can relay. It is dialled again in the background."""
+        reason = self._why_not(node.address, node.lane_addresses) if self._relay_for(node) else None
+        if reason and not all(self.rests(node.address, place) for place in node.lane_addresses):
+            self._open_in_background(node.address, lambda: node.lane_addresses, turn)
+        return reason
+
+    async def _why_late(self, node: control_pb2.NodeLocation, turn: int) -> CollectiveError | None:
+        """Wait for a first connection little longer than that to its coordinator took: routers drop what they do not
+        forward. Raises: as `get`."""
+        if (relay := self._relay_for(node)) is None or not (places := node.lane_addresses):
             return None
-        return self._why_not(node.address, node.lane_addresses)
+        if await self.soon(node.address, lambda: places, relay.connect_seconds + STAGGER_SECONDS, turn):
+            return None
+        reason = Unreachable(f"{node.address} has not answered yet")
+        if (node.address, places[0]) not in self._failed:
+            self._failed[node.address, places[0]] = -math.inf, reason
+        return reason.bare()
+
+    def _relay_for(self, node: control_pb2.NodeLocation) -> _Pooled | None:
+        """The connection to the node's coordinator, if that carries while no path to the node is known to."""
+        ways = self._paths.to_address(node.address)
+        pooled = self._current.get((f"coord@{ways.peer.domain}", 0))
+        return pooled if pooled is not None and pooled.carries and not ways.in_use else None
 
     def opened(self, address: str) -> DataConnection | None:
         """A data connection to that component if one is open and speaks; nothing is dialled."""
