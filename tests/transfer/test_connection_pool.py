@@ -263,6 +263,7 @@ async def test_reads_do_not_wait_for_a_port_that_a_router_drops() -> None:
     """The first one waits for a moment, the next not at all; a node that was merely slow is used once it answers."""
     world = World()
     await world.pool.get(control_pb2.NodeLocation(address="coord@bob.media.collective", lane_addresses=[LAN]), 0)
+    await world.pool.close()  # a coordinator asks for tickets over another pool
     world.passes.clear()
     for seconds in (5, 0):
         with pytest.raises(Unreachable):

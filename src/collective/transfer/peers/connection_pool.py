@@ -21,7 +21,7 @@ from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Unreachable
 from collective.core.tasks import Tasks, end_all
 from collective.net.data.connection import DataConnection
-from collective.net.paths.table import Paths, host_of
+from collective.net.paths.table import Paths, Ways, host_of
 from collective.net.racing import STAGGER_SECONDS, first_to_succeed
 from collective.transfer.peers.dialing import Dial
 from collective.wire import control_pb2
@@ -31,6 +31,7 @@ CONNECTIONS_PER_NODE = 2  # one connection tops out at a core's TLS
 # places, and the indirect ones stand last.
 PLACES_PER_NODE = 20
 FAILURES_KEPT = 256
+DIAL_ROUND_TRIPS = 3  # TCP, TLS, hello
 REST_AFTER_FAILED_DIAL = 10.0  # times as long as the dial took: a black hole costs at most a tenth of the time
 INDIRECT_REST_SECONDS = 1.0  # at most, where other homes help: they may have been away for a moment
 RENEW_PROXIED_SECONDS = 60.0  # a forwarded connection may be a direct one the next time; doubled each time
@@ -122,22 +123,25 @@ class ConnectionPool:
         return reason
 
     async def _why_late(self, node: control_pb2.NodeLocation, turn: int) -> CollectiveError | None:
-        """Wait for a first connection little longer than that to its coordinator took: routers drop what they do not
-        forward. Raises: as `get`."""
+        """Wait for a first connection little longer than its handshakes take: routers drop what they do not forward.
+        Raises: as `get`."""
         if (relay := self._relay_for(node)) is None or not (places := node.lane_addresses):
             return None
-        if await self.soon(node.address, lambda: places, relay.connect_seconds + STAGGER_SECONDS, turn):
+        round_trip_seconds = sum(path.latency_seconds or 0.0 for path in relay.view() if path.in_use)
+        seconds = DIAL_ROUND_TRIPS * round_trip_seconds + STAGGER_SECONDS
+        if await self.soon(node.address, lambda: places, seconds, turn):
             return None
         reason = Unreachable(f"{node.address} has not answered yet")
         if (node.address, places[0]) not in self._failed:
             self._failed[node.address, places[0]] = -math.inf, reason
         return reason.bare()
 
-    def _relay_for(self, node: control_pb2.NodeLocation) -> _Pooled | None:
-        """The connection to the node's coordinator, if that carries while no path to the node is known to."""
+    def _relay_for(self, node: control_pb2.NodeLocation) -> Ways | None:
+        """The paths to the node's coordinator, if one of them works and none to the node is known to."""
         ways = self._paths.to_address(node.address)
-        pooled = self._current.get((f"coord@{ways.peer.domain}", 0))
-        return pooled if pooled is not None and pooled.carries and not ways.in_use else None
+        coordinator = f"coord@{ways.peer.domain}"
+        relay = self._paths.to_address(coordinator)
+        return relay if not ways.in_use and (relay.in_use or self.opened(coordinator)) else None
 
     def opened(self, address: str) -> DataConnection | None:
         """A data connection to that component if one is open and speaks; nothing is dialled."""
