@@ -1,6 +1,6 @@
 """Files of a distant home beside sshfs: the first bytes of each, and copied folders.
 
-    python benchmarks/distant.py [--delay MS] [--rate MBIT] [--rounds 3] [--only collective]
+    python benchmarks/distant.py [--delay MS] [--rate MBIT] [--rounds 3] [--only collective] [--one-port]
 
 Two network namespaces with a line between them (30 ms and 50 Mbit/s unless told otherwise), alice's home and an sshd in
 the one, bob's in the other. Both mount afresh for each round, in turns, and read files that nobody there opened before.
@@ -88,6 +88,13 @@ def start_sshd(folder: Path, host: Host) -> subprocess.Popen[bytes]:
     return subprocess.Popen(words, stderr=subprocess.DEVNULL)
 
 
+def drop_ports(host: Host, ports: list[int]) -> None:
+    """As a router does with ports that it does not forward."""
+    rules = "add table inet firewall\nadd chain inet firewall in { type filter hook input priority 0; }\n"
+    rules += "".join(f"add rule inet firewall in iifname eth0 tcp dport {port} drop\n" for port in ports)
+    subprocess.run([*host.prefix, "nft", "-f", "-"], input=rules, text=True, check=True)
+
+
 def by_collective(bob: Home, mountpoint: Path, read: Callable[[Path], Figures]) -> Figures:
     """One round through a mount of bob's."""
     bob.ok("mount", mountpoint)
@@ -116,6 +123,7 @@ def main() -> None:
     options.add_argument("--rate", type=float, default=50.0, metavar="MBIT", help="each way")
     options.add_argument("--rounds", type=int, default=3)
     options.add_argument("--only", choices=["collective"], help="without sshfs, which takes minutes")
+    options.add_argument("--one-port", action="store_true", help="alice's firewall drops packets for her other ports")
     asked = options.parse_args()
     rows: dict[str, list[Figures]] = defaultdict(list)
     with ExitStack() as stack:
@@ -130,6 +138,8 @@ def main() -> None:
         stack.callback(homes.close)
         alice = homes.found("alice", address="0.0.0.0", hidden=True, prefix=there.prefix)
         bob = homes.join("bob", address="0.0.0.0", hidden=True, prefix=here.prefix)
+        if asked.one_port:
+            drop_ports(there, alice.ports[1:])
         alice.start()
         bob.start()
         homes.connected()
