@@ -26,6 +26,7 @@ from collective.catalog.commit.preconditions import changed_inode, named_places
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import put_pages
 from collective.catalog.models import DataStore
+from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.state.validation import ID_BYTES
 from collective.catalog.tree.namespace import located
 from collective.core.errors import Full, NotFound, Refused
@@ -33,7 +34,8 @@ from collective.core.sizes import MIB, by_size
 from collective.wire import feed_pb2, submit_pb2
 
 Staged = submit_pb2.StagedOperation
-MAX_QUEUED_PER_STORE = 1_000_000  # each takes about 700 bytes of memory in the coordinator, and in every mount
+MAX_QUEUED_PER_STORE = 1_000_000  # each takes 300 to 600 bytes of memory in a process that reads the tree
+PENDING_LOOKAHEAD = 10_000  # changes past the listed ones whose renames `pending` follows: 0.3 s
 REFUSED_PER_PAGE = 256  # that one round of the sender compares with the tree: a few milliseconds
 WAITING, DONE, REFUSED = "waiting", "done", "refused"
 _KEEPS_CONTENT = frozenset({"create", "link", "set_content"})
@@ -228,14 +230,23 @@ def send_again(writer: FeedWriter, store_id: bytes) -> int:
 
 
 def pending(writer: FeedWriter, limit: int = 1000) -> list[Pending]:
-    """What waits and what was refused, up to `limit` of each; the oldest first."""
-    query = "SELECT number, feed_id, state, reason, since_ms, operation FROM staged WHERE state = ? ORDER BY 1 LIMIT ?"
-    rows = sorted(row for state in (WAITING, REFUSED) for row in writer.database.rows(query, state, limit))
+    """What waits and what was refused, up to `limit` of each; the oldest first.
+
+    Only refused changes are worth reading a long queue to its end: a user has to find their files.
+    """
+    query = (
+        "SELECT number, feed_id, state, reason, since_ms, operation FROM staged INDEXED BY staged_by_store"
+        " WHERE feed_id IN (SELECT feed_id FROM datastores) AND state = ? ORDER BY number LIMIT ?"
+    )
+    waiting, refused = (writer.database.rows(query, state, limit) for state in (WAITING, REFUSED))
+    tree = writer.reader.tree
+    if waiting and not refused:
+        tree = JoinedTree(writer.reader, up_to=waiting[-1][0] + PENDING_LOOKAHEAD)
     listed = []
-    for number, feed_id, state, reason, since, raw in rows:
+    for number, feed_id, state, reason, since, raw in sorted(waiting + refused):
         store = writer.reader.store(feed_id)
         operation = Staged.FromString(raw).operation
-        path = changed_path(writer.reader.tree, store, operation)
+        path = changed_path(tree, store, operation)
         listed.append(Pending(number, feed_id, store.owner, path, change_word(operation), state, reason, since))
     return listed
 

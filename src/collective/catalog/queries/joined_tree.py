@@ -8,10 +8,11 @@ came back.
 from __future__ import annotations
 
 import builtins
+import math
+import struct
 import threading
 from collections.abc import Sequence
 from contextlib import suppress
-from itertools import islice
 from typing import TYPE_CHECKING, TypeGuard
 
 from collective.catalog.models import DataStore, Inline, Node, VersionReference, folder_entries, leading_folder
@@ -27,16 +28,26 @@ if TYPE_CHECKING:
     from collective.catalog.queries.reader import Counters, Reader
 
 ROWS_PER_LOOK = 1024
-# The index answers for all but refused changes; a row of the table can fill a page.
-_COUNT_SHOWN = (
-    "SELECT count(*) FROM staged INDEXED BY staged_by_store WHERE number <= ? AND (state <> 'refused' OR shown)"
-)
+_ROW = struct.Struct("q16s")  # a queued change's number, and the random part of its id
+# All rows less the others: SQLite counts a whole index by its pages, but tests a condition row by row.
+_COUNT_SHOWN = """
+    WITH RECURSIVE stores (id) AS (
+        SELECT min(feed_id) FROM staged
+        UNION SELECT (SELECT min(feed_id) FROM staged WHERE feed_id > id) FROM stores)
+    SELECT (SELECT count(*) FROM staged) - (SELECT count(*) FROM staged WHERE number > ?1) - count(*)
+    FROM staged INDEXED BY staged_by_store WHERE feed_id IN stores AND state = 'refused' AND number <= ?1 AND NOT shown
+"""
 
 
 class JoinedTree:
-    """Names, inodes and contents by path and inode, as they are at each call. Thread-safe."""
+    """Names, inodes and contents by path and inode, as they are at each call. Thread-safe.
 
-    def __init__(self, reader: Reader) -> None:
+    A call first reads what was queued since the last, which takes seconds for a long queue: a coordinator asks in a
+    thread. Queued changes with numbers above `up_to` are left out.
+    """
+
+    def __init__(self, reader: Reader, up_to: float = math.inf) -> None:
+        self._up_to = up_to
         self._reader = reader
         self._committed: tuple[int, CommittedTree] | None = None  # with the counter `joined`
         self._lock = threading.RLock()  # of the overlay, and all that follows
@@ -44,12 +55,11 @@ class JoinedTree:
         self._seen = -1  # the counter `staged` at the last look
         self._checked: Counters | None = None  # when the overlay was last compared with the tree
         self._stores: dict[bytes, QueuedStore | None] = {}  # those with rows; None: not shown
-        self._rows: dict[int, bytes] = {}  # those read, in order: number -> random part of the operation's id
+        self._rows = bytearray()  # a `_ROW` for each that was read, in order
         self._has_remains = False  # whether the overlay may show effects of changes that were refused or discarded
         self._queued_prefixes: frozenset[int] = frozenset()
-        reader.database.after_rollback.append(self._forget)
 
-    def _forget(self) -> None:
+    def forget(self) -> None:
         """Read everything anew at the next call."""
         self._committed = None
         with self._lock:
@@ -251,29 +261,26 @@ class JoinedTree:
         """Bring the overlay up to date with the queued changes. Repeated when a change comes in between."""
         database = self._reader.database
         if self._rows:
-            gone = self._gone_rows()
-            self._queued_over(committed).settle(gone)
-            for number in gone:
-                id_ = feed_pb2.OperationId(writer=self._reader.own_domain, random=self._rows.pop(number))
-                self._has_remains = self._has_remains or not self._reader.is_applied(id_)
+            self._settle_gone_rows(self._queued_over(committed))
         # a long queue is laid on anew once, at its end, and not after each batch that is refused
         waiting = "SELECT 1 FROM staged INDEXED BY staged_by_store WHERE state = 'waiting' LIMIT 1"
-        if self._has_remains and (len(self._rows) <= ROWS_PER_LOOK or not database.has(waiting)):
+        if self._has_remains and (len(self._rows) <= ROWS_PER_LOOK * _ROW.size or not database.has(waiting)):
             self._rows.clear()
         if not self._rows:
             self._overlay, self._stores, self._has_remains = Overlay(committed, self._queued_content), {}, False
         known = self._reader.stores_at(counters.joined)
-        last = next(reversed(self._rows), 0)
+        last = self._last_read()
         while rows := database.rows(
             "SELECT number, feed_id, random, since_ms, operation, state = 'refused' FROM staged"
-            " WHERE number > ? AND shown ORDER BY number LIMIT ?",
+            " WHERE number > ? AND number <= ? AND shown ORDER BY number LIMIT ?",
             last,
+            self._up_to,
             ROWS_PER_LOOK,
         ):
             for number, feed_id, random, since, raw, refused in rows:
                 last = number
                 store = known.get(feed_id)
-                self._rows[last] = random
+                self._rows += _ROW.pack(number, random)
                 if not _is_shown(store):
                     self._stores[feed_id] = None
                     continue
@@ -282,6 +289,7 @@ class JoinedTree:
                 if (queued := self._stores[feed_id]) is not None:
                     staged = submit_pb2.StagedOperation.FromString(raw)
                     queued.lay_on(last, staged, since * 1_000_000, refused=bool(refused))
+            self._overlay.pack()
         self._queued_prefixes = frozenset(
             store.inode_prefix
             for feed_id, queued in self._stores.items()
@@ -291,17 +299,27 @@ class JoinedTree:
         )
         self._seen = counters.staged
 
-    def _gone_rows(self) -> builtins.list[int]:
-        """Those of `_rows` that left the queue or are not shown any more. The oldest usually leave first, so the search
-        begins there and ends when the count agrees."""
-        database = self._reader.database
-        ((left,),) = database.rows(_COUNT_SHOWN, next(reversed(self._rows)))
-        gone: builtins.list[int] = []
-        numbers = iter(self._rows)
-        while len(gone) < len(self._rows) - left and (page := [*islice(numbers, ROWS_PER_LOOK)]):
+    def _last_read(self) -> int:
+        return _ROW.unpack_from(self._rows, -_ROW.size)[0] if self._rows else 0
+
+    def _settle_gone_rows(self, overlay: Overlay) -> None:
+        """Drop those of `_rows` that left the queue or are not shown any more. The oldest usually leave first, so the
+        search begins there and ends when the count agrees."""
+        database, start = self._reader.database, 0
+        left = database.value(_COUNT_SHOWN, self._last_read())
+        if not left:  # the overlay is replaced
+            self._rows.clear()
+        while len(self._rows) > max(start, left * _ROW.size):
+            part = slice(start, start + ROWS_PER_LOOK * _ROW.size)
+            page = dict(_ROW.iter_unpack(self._rows[part]))
             query = "SELECT number FROM staged WHERE number BETWEEN ? AND ? AND shown"
-            gone += sorted(set(page).difference(database.column(query, page[0], page[-1])))
-        return gone
+            gone = sorted(page.keys() - database.column(query, min(page), max(page)))
+            overlay.settle(gone)
+            for number in gone:
+                id_ = feed_pb2.OperationId(writer=self._reader.own_domain, random=page.pop(number))
+                self._has_remains = self._has_remains or not self._reader.is_applied(id_)
+            self._rows[part] = b"".join(_ROW.pack(*row) for row in page.items())
+            start += len(page) * _ROW.size
 
     def _queued_content(self, number: int) -> Inline | None:
         raw = self._reader.database.value("SELECT operation FROM staged WHERE number = ?", number)

@@ -72,6 +72,7 @@ class Reader:
 
     def _forget(self) -> None:
         self._stores = None
+        self.tree.forget()
 
     def counters(self) -> Counters:
         """All counters, from one read."""

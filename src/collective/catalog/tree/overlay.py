@@ -29,6 +29,7 @@ from collective.catalog.tree.overrides import (
     Names,
     NodeOverride,
     Override,
+    Touched,
     XattrOverride,
 )
 from collective.core.errors import NotFound, Refused
@@ -39,7 +40,7 @@ class Overlay:
     """`base` with changes on top. Its `get`, `lookup`, `list`, `content`, `xattrs` raise as the base's do.
 
     With `read_inline`, inline contents are not kept in memory: it reads the one of an operation, by its seq, and
-    returns None once that is settled.
+    returns None once that is settled. The caller then also calls `pack` after each batch of operations.
     """
 
     def __init__(self, base: Base, read_inline: Callable[[int], Inline | None] | None = None) -> None:
@@ -49,12 +50,13 @@ class Overlay:
         self.names: dict[int, Names] = {}
         self.overridden_xattrs: dict[int, dict[bytes, XattrOverride]] = {}
         self.fresh: dict[int, FreshOverride] = {}
-        self.places: dict[int, tuple[int, bytes]] = {}  # ino -> (directory, name), of names that were given here
+        self.places: dict[int, NameOverride] = {}  # by ino, a name that was given here
         self.kept: dict[int, Kept] = {}
-        self._touched: dict[int, list[Override]] = {}  # seq -> what it touched, until it is settled
+        self._touched = Touched()  # by operations that are not settled
+        self._unpacked: set[NodeOverride] = set()
 
     def __len__(self) -> int:
-        """Operations that are not settled."""
+        """Operations that changed something and are not settled."""
         return len(self._touched)
 
     def overrides(self, ino: int) -> bool:
@@ -79,14 +81,12 @@ class Overlay:
         state = StoreState(self, store, operation.id.writer)
         reason = apply_operation(state, operation, time_ns)
         if not reason:
-            self._touched.setdefault(seq, []).extend(state.touched)
+            self._touched.add(seq, state.touched)
             for override in state.touched if self._read_inline else ():
-                if (
-                    isinstance(override, NodeOverride)
-                    and isinstance(override.content, Inline)
-                    and override.content.data
-                ):
-                    override.content = seq
+                if isinstance(override, NodeOverride):
+                    self._unpacked.add(override)
+                    if isinstance(override.content, Inline) and override.content.data:
+                        override.content = seq
         return reason
 
     def apply_promised(self, seq: int, store: DataStore, operation: feed_pb2.TreeOperation, time_ns: int) -> str:
@@ -104,10 +104,15 @@ class Overlay:
             self.settle((seq,))
         return reason
 
+    def pack(self) -> None:
+        """Shrink the nodes that changed since the last call."""
+        while self._unpacked:
+            self._unpacked.pop().pack()
+
     def settle(self, seqs: Iterable[int]) -> None:
         """The base shows these operations now. Unknown ones are passed over."""
         for seq in seqs:
-            for override in self._touched.pop(seq, ()):
+            for override in self._touched.pop(seq):
                 override.pending -= 1
                 if not override.pending:
                     self._forget(override)
@@ -134,7 +139,7 @@ class Overlay:
                 names.drop(override.name)
                 if not names.by_name:
                     del self.names[override.parent]
-                if self.places.get(override.child) == (override.parent, override.name):
+                if self.places.get(override.child) is override:
                     del self.places[override.child]
             case XattrOverride():
                 xattrs = self.overridden_xattrs[override.ino]
@@ -260,11 +265,13 @@ class Overlay:
 
     def _shown(self, node: Node) -> Node:
         override = self.nodes.get(node.ino)
-        return override.node if override is not None and override.node is not None else node
+        return (override.node or node) if override is not None else node
 
     def content(self, node: Node) -> Contents:
         override = self.nodes.get(node.ino)
         content = override.content if override is not None else None
+        if isinstance(content, bytes):
+            return content_in(node.store_id or b"", feed_pb2.Content.FromString(content))
         if isinstance(content, int):
             content = self._read_inline(content) if self._read_inline else None
         if content is not None:
@@ -297,7 +304,8 @@ class Overlay:
 
     def place_of(self, ino: int) -> tuple[int, bytes] | None:
         """(ino of the directory, name) of an inode, one of them; None of a DataStore's root and of what is gone."""
-        return self.places.get(ino) or self.base.place_of(ino)
+        given = self.places.get(ino)
+        return (given.parent, given.name) if given is not None else self.base.place_of(ino)
 
 
 class StoreState:
@@ -364,7 +372,7 @@ class StoreState:
         ino = self._prefix | number
         override = self._overlay.nodes.get(ino)
         if override is None:
-            override = self._overlay.nodes[ino] = NodeOverride(ino=ino, node=self.find(number))
+            override = self._overlay.nodes[ino] = NodeOverride(ino=ino, _node=self.find(number))
         elif override.node is None:
             override.node = self._overlay.standing_again(ino)
         self._touch(override)
@@ -399,8 +407,8 @@ class StoreState:
 
     def update(self, number: int, changes: dict[str, int]) -> None:
         override = self._override(number)
-        if override.node is not None:
-            override.node = override.node._replace(**changes)  # type: ignore[arg-type]  # columns are fields of Node
+        if (node := override.node) is not None:
+            override.node = node._replace(**changes)  # type: ignore[arg-type]  # columns are fields of Node
 
     def replace_content(self, number: int, content: feed_pb2.Content, *, provisional: bool) -> None:
         override = self._override(number)
@@ -422,12 +430,13 @@ class StoreState:
             self._touch(change)
 
     def add_name(self, parent: int, name: bytes, number: int) -> None:
-        self._name(parent, name).child = self._prefix | number
-        self._overlay.places[self._prefix | number] = (self._prefix | parent, name)
+        override = self._name(parent, name)
+        override.child = self._prefix | number
+        self._overlay.places[override.child] = override
 
     def drop_name(self, parent: int, name: bytes) -> None:
         override = self._name(parent, name)
-        if self._overlay.places.get(override.child) == (override.parent, name):
+        if self._overlay.places.get(override.child) is override:
             del self._overlay.places[override.child]
         override.child = 0
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import bisect
+import marshal
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Protocol
@@ -10,6 +11,7 @@ from typing import Protocol
 from collective.catalog.models import Inline, Node, VersionReference
 
 Contents = Inline | VersionReference
+_SEQS_PER_PAGE = 256  # a byte tells them apart
 
 
 @dataclass(slots=True, eq=False)
@@ -21,11 +23,27 @@ class Override:
 
 @dataclass(slots=True, eq=False)
 class NodeOverride(Override):
-    """`node` None: the inode is gone. `content` None: the base's; a number: inline in the operation of that seq."""
+    """`content` None: the base's; a number: inline in the operation of that seq; bytes: a serialised `Content`."""
 
     ino: int = 0
-    node: Node | None = None
-    content: Contents | int | None = None
+    content: Contents | int | bytes | None = None
+    _node: Node | bytes | None = None
+
+    @property
+    def node(self) -> Node | None:
+        """None: the inode is gone."""
+        return Node._make(marshal.loads(self._node)) if isinstance(self._node, bytes) else self._node
+
+    @node.setter
+    def node(self, node: Node | None) -> None:
+        self._node = node
+
+    def pack(self) -> None:
+        """Hold node and content as bytes, in less than half the memory."""
+        if isinstance(self._node, Node):
+            self._node = marshal.dumps(tuple(self._node))
+        if isinstance(self.content, VersionReference):
+            self.content = self.content.to_content().SerializeToString()
 
 
 @dataclass(slots=True, eq=False)
@@ -51,6 +69,36 @@ class FreshOverride(Override):
     """An inode that the base does not have."""
 
     ino: int = 0
+
+
+class Touched:
+    """The overrides that each operation touched, by its seq. Neighbouring seqs share one list: 25 bytes for an
+    operation, where a list of its own takes 170."""
+
+    def __init__(self) -> None:
+        self._pages: dict[int, tuple[bytearray, list[Override]]] = {}  # a byte of the seq for each override
+
+    def __len__(self) -> int:
+        return sum(len(set(slots)) for slots, _ in self._pages.values())
+
+    def add(self, seq: int, touched: Sequence[Override]) -> None:
+        page, slot = divmod(seq, _SEQS_PER_PAGE)
+        slots, overrides = self._pages.get(page) or self._pages.setdefault(page, (bytearray(), []))
+        for override in touched:
+            slots.append(slot)
+            overrides.append(override)
+
+    def pop(self, seq: int) -> list[Override]:
+        """Remove and return all that was added under a seq, in that order."""
+        page, slot = divmod(seq, _SEQS_PER_PAGE)
+        slots, overrides = self._pages.get(page) or (bytearray(), [])
+        touched = []
+        while (index := slots.find(slot)) >= 0:
+            del slots[index]
+            touched.append(overrides.pop(index))
+        if not slots:
+            self._pages.pop(page, None)
+        return touched
 
 
 @dataclass(slots=True)

@@ -5,6 +5,7 @@ Of its own nodes the home knows each chunk, since it asks them; of other members
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Set
 from dataclasses import dataclass
 
@@ -32,7 +33,7 @@ class ChunkPlaces:
     ) -> AsyncIterator[control_pb2.ShowChunksReply]:
         """Raises: NotFound, Refused (a folder), Unreachable (no list of chunks)."""
         owner = owner_named(self.catalog.reader, request.owner)
-        node = self.catalog.reader.tree.resolve(request.path, owner)
+        node = await asyncio.to_thread(self.catalog.reader.tree.resolve, request.path, owner)
         if node.is_directory or node.store_id is None:
             raise Refused("a folder has no chunks", "name a file in it")
         store = self.catalog.reader.store(node.store_id)

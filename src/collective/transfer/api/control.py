@@ -163,7 +163,8 @@ class ControlService:
         self, caller: Caller, request: control_pb2.ListFilesRequest
     ) -> AsyncIterator[control_pb2.ListFilesReply]:
         reader, owner = self.catalog.reader, owner_named(self.catalog.reader, request.owner)
-        for reply in list_tree(reader, reader.tree, request.path, owner, recursive=request.recursive):
+        replies = list_tree(reader, reader.tree, request.path, owner, recursive=request.recursive)
+        while (reply := await asyncio.to_thread(next, replies, None)) is not None:
             yield reply
 
     # ------------------------------------------------------------ parts

@@ -69,7 +69,8 @@ class PathChangeService:
         if not rest:
             raise Conflict(f"{shown(request.path)} is a DataStore, not a file")
         self._check_may_write(store, rest)
-        standing = self.catalog.reader.tree.find(request.path, owner) if store.readable else None
+        find = self.catalog.reader.tree.find
+        standing = await asyncio.to_thread(find, request.path, owner) if store.readable else None
         self._check_quota(store, standing, request.size_bytes)
         reply = await self.uploads.begin(store, request)
         if standing is not None:
@@ -250,9 +251,9 @@ class PathChangeService:
     async def list_versions(
         self, caller: Caller, request: control_pb2.ListVersionsRequest
     ) -> control_pb2.ListVersionsReply:
-        return control_pb2.ListVersionsReply(
-            versions=versions.list_versions(self.catalog.writer, request.path, self._owner(request.owner))
-        )
+        owner = self._owner(request.owner)
+        found = await asyncio.to_thread(versions.list_versions, self.catalog.writer, request.path, owner)
+        return control_pb2.ListVersionsReply(versions=found)
 
     async def list_pending(
         self, caller: Caller, request: control_pb2.ListPendingRequest
@@ -269,7 +270,7 @@ class PathChangeService:
                     reason=change.reason,
                     staged_milliseconds=change.since_milliseconds,
                 )
-                for change in outbox.pending(self.catalog.writer)
+                for change in await asyncio.to_thread(outbox.pending, self.catalog.writer)
             ]
         )
 

@@ -27,7 +27,7 @@ class PinService:
         if request.path:
             owner = owner_named(self.catalog.reader, request.owner)
             try:
-                node = self.catalog.reader.tree.resolve(request.path, owner)
+                node = await asyncio.to_thread(self.catalog.reader.tree.resolve, request.path, owner)
             except NotFound as error:
                 raise NotFound(
                     error.message, "look with `collective ls`; what is still to come is pinned by its folder"

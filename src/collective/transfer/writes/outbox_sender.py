@@ -125,7 +125,7 @@ class OutboxSender:
         for store in (store for store in stores if store.feed_id in with_refused):
             after = self._queues[store.feed_id].refused_after
             self._queues[store.feed_id].refused_after = outbox.next_refused_page(self.catalog.writer, store, after)
-            if needless := needless_changes(self.catalog.writer, store, after):
+            if needless := await asyncio.to_thread(needless_changes, self.catalog.writer, store, after):
                 await self.catalog.write(partial(outbox.discard, self.catalog.writer, needless))
         for store in stores:
             if store.owner in met and met[store.owner] != self._lives.get(store.owner):
