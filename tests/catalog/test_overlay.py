@@ -14,10 +14,11 @@ from support.catalogs import TestFederation, operation_id
 from support.laws import law
 from support.operations import likely_operation
 
-from collective.catalog import DataStore, Node, datastores
+from collective.catalog import DataStore, Inline, Node, datastores
 from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.tree.namespace import located
 from collective.catalog.tree.overlay import Overlay
+from collective.catalog.tree.overrides import Override, Touched
 from collective.core.errors import NotFound
 from collective.wire import feed_pb2
 
@@ -73,8 +74,9 @@ def shown(view: JoinedTree | Overlay, store: DataStore) -> list[object]:
 
 
 @law(25)
+@pytest.mark.parametrize("packed", [False, True])
 @given(seed=st.integers(0, 2**32))
-def test_an_overlay_shows_what_the_entry_will_make(seed: int) -> None:
+def test_an_overlay_shows_what_the_entry_will_make(packed: bool, seed: int) -> None:
     """Random operations through an overlay and into the feed: every node, link, xattr, listing and refusal is equal.
 
     Some of the operations were applied before the overlay began; when all is settled the overlay is empty again.
@@ -92,11 +94,16 @@ def test_an_overlay_shows_what_the_entry_will_make(seed: int) -> None:
                     sensible_operation(rng, alice.reader.tree, store, now_ns) for _ in range(rng.randint(0, 20))
                 ],
             )
-        overlay, operations, reasons = Overlay(alice.reader.tree), [], {}
+
+        def inline(seq: int) -> Inline:
+            return Inline(operations[seq].create.content.inline or operations[seq].set_content.content.inline)
+
+        overlay, operations, reasons = Overlay(alice.reader.tree, inline if packed else None), [], {}
         for seq in range(rng.randint(1, 40)):
             operation = sensible_operation(rng, overlay, store, now_ns + seq)
             operations.append(operation)
             reason = overlay.apply(seq, store, operation, now_ns)
+            overlay.pack()
             if reason:
                 reasons[seq] = reason
         before = shown(overlay, store)
@@ -113,6 +120,19 @@ def test_an_overlay_shows_what_the_entry_will_make(seed: int) -> None:
         state = overlay
         assert not any((state.nodes, state.names, state.overridden_xattrs, state.fresh, state.places))
         federation.close()
+
+
+@law(25)
+@given(st.lists(st.tuples(st.sampled_from([-257, -256, -1, 0, 1, 255, 256, 257, 2**40]), st.integers(0, 3))))
+def test_touched_overrides_are_kept_as_in_a_dictionary_of_lists(calls: list[tuple[int, int]]) -> None:
+    touched, model = Touched(), dict[int, list[Override]]()
+    for seq, count in calls:
+        if overrides := [Override() for _ in range(count)]:
+            touched.add(seq, overrides)
+            model.setdefault(seq, []).extend(overrides)
+        else:
+            assert touched.pop(seq) == model.pop(seq, [])
+        assert len(touched) == len(model)
 
 
 def created(number: int, name: bytes, parent: int = 1, mode: int = 0o100644) -> feed_pb2.TreeOperation:

@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import gc
 import os
+import random
 import threading
 import tracemalloc
 from concurrent.futures import ThreadPoolExecutor
@@ -500,6 +502,62 @@ def test_readers_keep_no_queued_contents_in_memory(away: Away) -> None:
         tracemalloc.stop()
         assert kept_bytes < 3000 * len(contents)
         assert {path: away.read(path, beside) for path in contents} == contents
+
+
+def test_a_queued_file_takes_a_reader_less_than_a_kilobyte(away: Away) -> None:
+    count = len(queue_files(away, 900))
+    with closing(Reader.open(away.bob.database.path, BOB)) as beside:
+        tracemalloc.start()
+        beside.tree.resolve(b"/media")
+        beside.database.memo().clear()
+        gc.collect()  # empties the free lists
+        kept_bytes, _ = tracemalloc.get_traced_memory()
+        tracemalloc.stop()
+    assert kept_bytes < 1000 * count
+
+
+def test_a_reader_follows_a_new_change_without_visiting_the_others(away: Away) -> None:
+    def cost() -> int:
+        away.bob.reader.tree.resolve(b"/media")
+        queue_files(away, 1)
+        return steps(away.bob, lambda: away.bob.reader.tree.resolve(b"/media"))
+
+    queue_files(away, 1)
+    short = cost()
+    queue_files(away, 900)
+    assert cost() < 2 * short
+
+
+def test_pending_reads_the_beginning_of_a_long_queue(away: Away, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(outbox, "PENDING_LOOKAHEAD", 5)
+    queue_files(away, 10)
+    short = steps(away.bob, lambda: outbox.pending(away.bob.writer, 5))
+    queue_files(away, 900)
+    assert steps(away.bob, lambda: outbox.pending(away.bob.writer, 5)) < 2 * short
+
+
+def test_a_refused_file_is_listed_where_the_whole_queue_leaves_it(away: Away, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(outbox, "PENDING_LOOKAHEAD", 0)
+    _, file = away.put(b"/media/old/file", b"his")
+    away.ask(control_pb2.MovePath(source=b"/media/old", destination=b"/media/new"))
+    outbox.note_outcomes(away.bob.writer, [file], [submit_pb2.OperationOutcome(outcome=submit_pb2.REFUSED)])
+    assert outbox.pending(away.bob.writer, 1)[-1].path == b"/media/new/file"
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_changes_leave_a_queue_of_many_pages_in_any_order(
+    away: Away, seed: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(joined_tree, "ROWS_PER_LOOK", 4)
+    rng, committed = random.Random(seed), tree_of(away.bob).keys()
+    for _ in range(10):
+        queue_files(away, 12)
+        shown = away.bob.database.rows("SELECT number, operation FROM staged WHERE shown")
+        names = {submit_pb2.StagedOperation.FromString(raw).operation.create.name for _, raw in shown}
+        assert tree_of(away.bob).keys() - committed == {b"/media/" + name for name in names}
+        going = [number for number, _ in rng.sample(shown, 7)]
+        away.bob.database.execute_many("UPDATE staged SET state = 'refused', shown = 0 WHERE number = ?", zip(going))
+        outbox.discard(away.bob.writer, going[:4])
 
 
 def test_contents_stay_readable_while_the_queue_drains(away: Away, monkeypatch: pytest.MonkeyPatch) -> None:

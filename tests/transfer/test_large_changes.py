@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 from collections.abc import Callable
 from typing import Any, cast
 
@@ -74,6 +75,14 @@ async def test_others_have_their_turn_while_a_large_folder_is_copied_and_removed
     assert turns.member.names(b"/media") == [b"copy"]
     assert turns.names() == before
     assert max(turns.changed) <= OPERATIONS_AT_ONCE
+
+
+async def test_pending_is_not_listed_on_the_event_loop(turns: Turns, monkeypatch: pytest.MonkeyPatch) -> None:
+    threads = []
+    monkeypatch.setattr(outbox, "pending", lambda writer: threads.append(threading.current_thread()) or [])
+    await turns.service.list_pending(HERE, control_pb2.ListPendingRequest())
+    (thread,) = threads
+    assert thread is not threading.current_thread()
 
 
 def test_a_large_plan_keeps_few_operations_in_memory(turns: Turns, monkeypatch: pytest.MonkeyPatch) -> None:
