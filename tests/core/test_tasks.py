@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 import threading
+import weakref
 
 import pytest
 
@@ -47,3 +49,26 @@ async def test_a_failure_does_not_hide_that_the_caller_was_cancelled() -> None:
     caller = asyncio.create_task(run_all([fail(), cancel()]))
     with pytest.raises(asyncio.CancelledError):
         await caller
+
+
+async def test_the_buffer_of_a_cancelled_caller_is_freed_without_the_garbage_collector() -> None:
+    """A file that is removed during its upload would leave a chunk of 8 MiB behind."""
+    loop, caller = asyncio.get_running_loop(), asyncio.current_task()
+    assert caller is not None
+    work, buffers = loop.create_future(), []
+
+    async def upload() -> None:
+        buffer = memoryview(bytearray(1))
+        buffers.append(weakref.ref(buffer))
+        await finish(work)
+
+    gc.disable()
+    try:
+        loop.call_soon(caller.cancel)
+        loop.call_soon(work.set_result, None)
+        with pytest.raises(asyncio.CancelledError):
+            await upload()
+        await loop.run_in_executor(None, int)  # the step that threw the error refers to it
+        assert buffers[0]() is None
+    finally:
+        gc.enable()

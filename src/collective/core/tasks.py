@@ -49,13 +49,13 @@ async def finish(work: asyncio.Future[T]) -> T:
             await asyncio.wait([work])
         except asyncio.CancelledError as error:
             cancelled = error
-    if cancelled is not None:
-        work.exception()  # else it is logged as never looked at
-        raise cancelled
     try:
+        if cancelled is not None:
+            work.exception()  # else it is logged as never looked at
+            raise cancelled
         return work.result()
     finally:
-        del work  # see `end_all`
+        del work, cancelled  # see `end_all`
 
 
 async def finish_in_thread(work: Callable[[], T]) -> T:
