@@ -45,6 +45,24 @@ def test_what_grown_memory_keeps_is_collected(monkeypatch: pytest.MonkeyPatch, n
     watch.close()
 
 
+@pytest.mark.parametrize("blocks", [1, 10**9])
+def test_garbage_is_collected_at_rest(monkeypatch: pytest.MonkeyPatch, no_collector: None, blocks: int) -> None:
+    """After some growth. A process with very many objects examines the new ones alone."""
+    size = 100 * MIB
+    monkeypatch.setattr(GrowthWatch, "_resident_bytes", lambda watch: size)
+    monkeypatch.setattr("sys.getallocatedblocks", lambda: blocks)
+    watch, in_use = GrowthWatch(), [Failure()]
+    watch.rest()
+    old, new = weakref.ref(in_use.pop()), weakref.ref(Failure())
+    watch.rest()
+    assert new() is not None
+    size += 5 * MIB
+    watch.rest()
+    assert new() is None
+    assert (old() is None) == (blocks == 1)
+    watch.close()
+
+
 def test_free_memory_goes_back_at_rest() -> None:
     """What glibc kept; the second time there is none."""
     watch = GrowthWatch()

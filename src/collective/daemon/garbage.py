@@ -1,7 +1,7 @@
 """Calls the garbage collector when memory grows, and gives free memory back to the system when there is little to do.
 
 By itself the collector comes by after so many new objects, whatever they keep. A few dozen errors that refer to each
-other can keep hundreds of megabytes of buffers.
+other can keep hundreds of megabytes of buffers, and each closed connection keeps 10 to 140 kB.
 
 glibc keeps what was freed for the next who asks, 128 MB of it (`runtime.raise_memory_thresholds`). Loading the modules
 alone leaves 10 MB.
@@ -12,11 +12,13 @@ from __future__ import annotations
 import ctypes
 import gc
 import os
+import sys
 
 from collective.core.sizes import MIB
 
 GROWTH_BYTES = 256 * MIB
 FREED_BYTES = 4 * MIB  # so much more than after the last time is worth a look
+MANY_BLOCKS = 800_000  # of Python's allocator; with more, examining all objects at rest holds the loop too long
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
 
@@ -38,10 +40,11 @@ class GrowthWatch:
         self._least = min(self._least, resident)
 
     def rest(self) -> None:
-        """Give free memory back if there may be some. That takes a millisecond, up to 40 after a large transfer."""
+        """Collect and give free memory back, if there may be some: some milliseconds, 40 after a large transfer."""
         resident = self._resident_bytes()
         self._at_rest = min(self._at_rest, resident)
         if self._trim is not None and resident - self._at_rest > FREED_BYTES:
+            gc.collect(2 if sys.getallocatedblocks() < MANY_BLOCKS else 0)
             self._trim(0)
             self._at_rest = self._resident_bytes()
 
