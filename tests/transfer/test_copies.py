@@ -542,6 +542,7 @@ async def test_a_version_lost_after_its_chunks_arrived_is_acknowledged_by_the_ho
     assert alice.reader.holders(store_id, arrived) == [BOB]
     assert alice.reader.holders(store_id, unsent) == []
     assert world.calls == 0, "a host that has answered is not asked again"
+    assert len(maker._asked_about[BOB]) == 1, "what has a holder again is forgotten"
 
 
 def test_nothing_is_on_its_way_to_or_from_a_removed_member(world: World) -> None:

@@ -150,7 +150,7 @@ class ReplicaSender:
     _busy: dict[tuple[str, bool], asyncio.Task[None]] = field(default_factory=dict)
     _whole: set[tuple[str, bytes]] = field(default_factory=set)  # (member, version) to be offered whole next time
     _withdraw_at: dict[str, float] = field(default_factory=dict)  # by member, in monotonic seconds
-    _asked_about: set[int] = field(default_factory=set)  # numbers of lost versions that may have arrived
+    _asked_about: dict[str, set[int]] = field(default_factory=dict)  # by member: numbers of versions that are lost
     _listed_at: dict[int, float] = field(default_factory=lambda: BoundedMap(INTERRUPTED_COPIES))
     """By the number of a single copy: when its first attempt began, or its chunks were last listed (monotonic)."""
     _pushing: int = 0  # chunks are on their way on so many connections
@@ -207,11 +207,12 @@ class ReplicaSender:
         """Ask a member once to acknowledge what was lost here before it had a copy. If the chunks had arrived when the
         transfer broke off, it becomes a holder, and repair fetches them back. Raises: as the call."""
         lost = await asyncio.to_thread(holdings.lost_before_copied, self.catalog.writer, member, INTERRUPTED_COPIES)
-        for some in by_count([one for one in lost if one.number not in self._asked_about], COPIES_PER_CALL):
+        asked = self._asked_about[member] = self._asked_about.get(member, set()) & {one.number for one in lost}
+        for some in by_count([one for one in lost if one.number not in asked], COPIES_PER_CALL):
             for copies in _together(self._readable(member, some, lambda missing, reason: None)):
                 with suppress(NotFound, Refused):
                     await self.coordinators.call(member, COMPLETE_COPY, _completion(copies), CALL_TIMEOUT_SECONDS)
-                self._asked_about.update(copy.missing.number for copy in copies)
+                asked.update(copy.missing.number for copy in copies)
 
     async def _go_on(self, member: str, progress: _Progress) -> None:
         """One round after the other, until the list is at its end. Raises: Unreachable and others."""
