@@ -258,7 +258,7 @@ def test_a_new_name_shows_and_a_number_from_before_is_found(homes: Homes) -> Non
 
 def test_numbers_of_files_are_forgotten_with_their_names(homes: Homes, monkeypatch: pytest.MonkeyPatch) -> None:
     """Those of folders and of open files stay valid; a file that is looked up again has the number that it had."""
-    monkeypatch.setattr("collective.mount.merged.tree.MOST_NAMES_OF_SMALL", 7)
+    monkeypatch.setattr("collective.mount.merged.tree.MOST_NAMES_OF_SMALL", 11)  # seven names in two folders
     for path in (b"a/1", b"a/2", b"a/sub/3", b"b/4", b"b/5", b"b/6", b"b/7", b"b/8"):
         put(homes.carol, b"/media/" + path)
     tree = homes.tree
@@ -274,6 +274,15 @@ def test_numbers_of_files_are_forgotten_with_their_names(homes: Homes, monkeypat
     assert removed not in tree._places
     assert tree.parent(opened) == tree.parent(folder) == homes.ino("a")
     assert homes.ino("a/2") == closed
+
+
+def test_empty_folders_count_against_the_limit(homes: Homes, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("collective.mount.merged.tree.MOST_NAMES_OF_SMALL", 20)
+    for number in range(12):
+        request = control_pb2.MakeDirectory(path=b"/media/%d" % number)
+        commit_path(homes.carol, operation_id(), request, "client@carol.media.collective")
+    assert [homes.names(name) for name in homes.names()] == [[]] * 12
+    assert len(homes.tree._folders) <= 10
 
 
 def test_small_folders_do_not_push_a_large_one_out(homes: Homes, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -47,6 +47,7 @@ NAMES_PER_TURN, PAUSE_SECONDS = 1000, 0.001
 LARGE = 2000  # names: compared in 3 ms
 MOST_NAMES = 400_000  # of large folders that are remembered, 540 bytes each
 MOST_NAMES_OF_SMALL = 200_000  # those are quick to read again
+FOLDER_NAMES = 2  # a folder takes the memory of so many names, also an empty one
 MOST_CHOSEN = 10_000
 MOST_NOT_FOUND = 10_000  # stale handles of NFS clients: 1 MB
 _new_tuple = tuple.__new__
@@ -308,7 +309,7 @@ class MergedTree:
         self._small.release(ino)
         self._folders[ino] = folder
         budget, most_names = (self._large, MOST_NAMES) if folder.is_large else (self._small, MOST_NAMES_OF_SMALL)
-        for oldest in budget.take(ino, len(folder.names), most_names):
+        for oldest in budget.take(ino, FOLDER_NAMES + len(folder.names), most_names):
             self._forget(self._folders.pop(oldest), {})
         return folder
 
