@@ -12,6 +12,7 @@ from pathlib import Path
 import pytest
 from support.homes import Federation, Home, wait_for
 from support.poor_machine import check_mounting
+from support.processes import processes_of
 
 pytestmark = pytest.mark.long
 
@@ -45,13 +46,8 @@ def test_memory_of_a_home_at_rest(federation: Federation, tmp_path: Path) -> Non
     alice.ok("mount", library)
     (library / "media" / "film").write_bytes(os.urandom(5 << 20))
     wait_for(lambda: alice.run("ls", "/media").out == "film\n", "the film")
-    (mount,) = (
-        int(entry.name)
-        for entry in Path("/proc").iterdir()
-        if entry.name.isdigit() and str(library).encode() in (entry / "cmdline").read_bytes().split(b"\0")
-    )
-    assert alice.coordinator is not None
-    pids = [alice.coordinator.pid, alice.node_pid(), mount]
+    coordinator, node, mount = processes_of(alice).values()
+    pids = [coordinator, node, mount]
     wait_for(lambda: memory_bytes(pids) < MOST_AT_REST_BYTES, "the memory of what was done to be free again")
 
 
