@@ -130,3 +130,10 @@ def test_a_full_proxy_is_no_stall_while_keep_alives_come(keep_alives) -> None:
 
     with asyncio.Runner(loop_factory=VirtualLoop) as runner:
         assert runner.run(run()) != keep_alives
+
+
+async def test_a_closed_connection_keeps_no_buffer_for_short_answers() -> None:
+    connection = opened()
+    connection.give_up_short(connection.begin_short(1, b"", b"", Mock()))
+    connection.abort(Unreachable("lost"))
+    assert not connection._asking._short_memory

@@ -264,6 +264,7 @@ class AskingHalf:
         for call in list(self._asked.values()):
             call.fail(reason.bare())
         self._given_up.clear()
+        self._short_memory = memoryview(b"")  # open and cached files keep closed connections
         self._window.open_wide()
         if not self.knows_ping.done():
             self.knows_ping.set_result(False)
