@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import asyncio
 import os
 from collections.abc import AsyncIterator
 from pathlib import Path
 from types import SimpleNamespace
+from typing import NoReturn
 
 import pytest
 from support.nodes import CHUNK, CLOCK, Connection, Parts, RunningNode, World
@@ -16,6 +18,7 @@ from collective.core.errors import CollectiveError, Corrupt, NotFound, Refused, 
 from collective.core.layout import SEGMENT_BYTES, decode_page
 from collective.core.observe import SILENT
 from collective.identity import ComponentKind
+from collective.net.calls import NODE_STATUS, READ
 from collective.net.data.connection import DataConnection
 from collective.net.data.server import DataServer
 from collective.net.methods import Caller, answered_by_release
@@ -44,18 +47,21 @@ class RelayWorld(World):
             return await self.parts.dial_as(coordinator, address, place)
 
         self.directory = NodeDirectory(dial, SILENT)
-        self.directory.register(
-            control_pb2.RegisterNodeRequest(
-                federated_address=node.location.address,
-                endpoints=[feed_pb2.Endpoint(type="lan", lane=node.location.lane_addresses[0])],
-            )
-        )
+        self.register(node)
         disks = DiskReader(list, lambda name: node.folder if self.is_local else None)
         self.service = RelayService(
             self.directory, ConnectionPool(dial, CLOCK, Paths(CLOCK)), node.policy, CLOCK, disks=disks
         )
         self.server = DataServer(coordinator, self.parts.trust, relay_handlers(self.service), clock=CLOCK)
         self.port = await self.server.start("127.0.0.1", 0)
+
+    def register(self, node: RunningNode) -> None:
+        self.directory.register(
+            control_pb2.RegisterNodeRequest(
+                federated_address=node.location.address,
+                endpoints=[feed_pb2.Endpoint(type="lan", lane=node.location.lane_addresses[0])],
+            )
+        )
 
     async def stop(self) -> None:
         await self.server.stop()
@@ -331,3 +337,65 @@ async def test_the_first_read_of_a_further_file_is_one_short_call(world: RelayWo
 
 def test_released_coordinators_need_three_calls() -> None:
     assert lane_pb2.LANE_OPEN_READ not in answered_by_release(ComponentKind.COORDINATOR, knows_ping=True)
+
+
+async def relayed_holder(world: RelayWorld, connections: ConnectionPool) -> Holder:
+    """One that has read the version's first segment through the coordinator."""
+    holder, page = Holder(world.behind.domain, b"", b"", world, connections, CLOCK), world.uploaded.pages[0]
+    await holder.read(decode_page(page)[0].id, 0, page, 0, 1, memoryview(bytearray(65_552)), hashes=False)
+    assert holder.shown(b"", 0).connection.peer.kind is ComponentKind.COORDINATOR
+    return holder
+
+
+async def test_short_reads_leave_the_relay_when_the_node_is_back(world: RelayWorld) -> None:
+    await world.put(world.behind, os.urandom(CHUNK))
+    fetcher, node = world.fetcher(), world.behind.location
+    holder = await relayed_holder(world, fetcher.connections)
+    holder.opened.nodes[0].lane_addresses.extend(node.lane_addresses)
+    async with asyncio.timeout(5):
+        while (connection := fetcher.connections.opened(node.address)) is None:
+            assert holder.shown(b"", 0) is not None
+            await asyncio.sleep(0)
+    fetcher.connections.answered(node.address, 0, connection)  # as a process's dialer does
+    assert holder.shown(b"", 0) is None
+    await fetcher.close()
+
+
+async def test_short_reads_are_not_relayed_while_another_node_may_have_the_file(world: RelayWorld) -> None:
+    await world.put(world.behind, os.urandom(CHUNK))
+    fetcher = world.fetcher()
+    holder = await relayed_holder(world, fetcher.connections)
+    opened, second = await holder.ready(), world.behind.location
+    second.address = "node-02@alice.media.collective"
+    opened.nodes.insert(1, second)
+    holder.use(opened)
+    assert holder.shown(b"", 0) is None
+    await fetcher.close()
+
+
+@pytest.mark.parametrize("is_silent", [False, True])
+async def test_the_relay_spares_a_node_that_lacks_the_version(world: RelayWorld, is_silent: bool) -> None:
+    """It may hang. It is asked once for a version, and last while it gives no status."""
+    other, asked = RunningNode(world.parts, "alice", world.folder / "other", "node-00"), []
+    await other.start()
+
+    async def refuse(*call: object) -> NoReturn:
+        raise Unreachable("it hangs")
+
+    async def read(*call: object) -> NoReturn:
+        asked.append(call)
+        await refuse()
+
+    other.answer_with({READ.number: read} | ({NODE_STATUS.number: refuse} if is_silent else {}))
+    world.directory._nodes.clear()
+    for node in (other, world.behind):
+        world.register(node)
+    await world.directory.refresh()
+    await world.put(world.behind, os.urandom(3 * CHUNK))
+    fetcher = world.fetcher()
+    source = await fetcher.open(world.reference())
+    for index in range(3):
+        await source.fill(index, 0, 1, memoryview(bytearray(SEGMENT_BYTES)))
+    await fetcher.close()
+    await other.stop()
+    assert len(asked) == (not is_silent)

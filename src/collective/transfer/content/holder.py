@@ -82,14 +82,17 @@ class Holder:
         return self._route.node.address.partition("@")[0] if self._route is not None and is_known else ""
 
     def shown(self, chunk_id: bytes, page_index: int) -> TicketedConnection | None:
-        """A connection over which this chunk can be asked for at once."""
+        """A connection over which this chunk can be asked for at once; the coordinator's only while the node that
+        has it cannot be reached."""
         route = self._route_of.get(chunk_id, self._route)
         if self.opened is None or route is None or self.clock.wall() >= self._renew_at:
             return None
-        shown = route.shown(page_index)
-        if shown is None and self._routes[-1].stands_in and self.connections.why_relayed(route.node):
-            return self._routes[-1].shown(page_index)
-        return shown
+        if not route.stands_in and (shown := route.shown(page_index)):
+            return shown
+        *direct, relay = self._routes
+        unreached = [not one.node.lane_addresses or self.connections.why_relayed(one.node) for one in direct]
+        is_relayed = any(unreached) if route.stands_in else all(unreached)
+        return relay.shown(page_index) if relay.stands_in and is_relayed else None
 
     async def ready(self, *, with_content: bool = False) -> control_pb2.OpenVersionReply:
         """The ticket and what came with it, a first one `with_content`. It is renewed long before it ends; the old one

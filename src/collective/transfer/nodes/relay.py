@@ -3,7 +3,7 @@
     reader --PRESENT, PRESENT_PAGE, READ--> coordinator --READ without a handle--> own node
     reader --ReadSegments (gRPC stream)---> coordinator --READ without a handle--> own node
 
-Once the node of a version is known, its disk is read directly if it is on this machine.
+Once the node of a version is known, its disk is read directly if it shares the coordinator's home folder.
 
 The caller's certificate and ticket are judged here as the node would (*ticket_sessions*); the node answers its own
 coordinator. The relayed bytes are encrypted, are checked by the reader against the chunk's id, and are not kept.
@@ -82,7 +82,7 @@ class RelayService:
         async with self._gates[caller.peer.member_domain]:
             node = nodes[0] if len(nodes) == 1 else node_of.get(handle)
             if node is None or not (found := await self._from_disk(node, request, size, buffer)):
-                node_of[handle], found = await self._from_nodes(request, size, length, buffer)
+                node_of[handle], found = await self._from_nodes(request, size, length, buffer, node)
         return lane_pb2.ReadReply(hash_bytes=len(found[0]), sealed_size_bytes=size).SerializeToString(), found
 
     async def _from_disk(
@@ -149,13 +149,13 @@ class RelayService:
         return hashes, bytes(encrypted)
 
     async def _from_nodes(
-        self, request: lane_pb2.ReadRequest, size: int, length: int, buffer: memoryview
+        self, request: lane_pb2.ReadRequest, size: int, length: int, buffer: memoryview, first: NodeRecord | None = None
     ) -> tuple[NodeRecord, tuple[bytes, memoryview]]:
-        """Ask own nodes in turn until one has it: that node, the hash list, and the segments in the buffer. Raises:
-        NotFound (none has), Unreachable (one does not answer)."""
+        """Ask own nodes in turn, silent ones last, until one has it: that node, the hash list, and the segments in the
+        buffer. Raises: NotFound (none has), Unreachable (one does not answer)."""
         request.handle = 0  # nodes answer their own coordinator without a ticket
         reasons: list[CollectiveError] = [no_such_chunk()]
-        for node in self.nodes.all():
+        for node in sorted(self.nodes.all(), key=lambda one: (one.status is None, one is not first)):
             self._turn += 1
             try:
                 connection = await self.connections.get(node.location(), self._turn)
