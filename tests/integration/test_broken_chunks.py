@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import shutil
+import signal
 from pathlib import Path
 
 import pytest
@@ -96,6 +97,18 @@ def test_a_new_disk_is_filled_again(federation: Federation, film: bytes, tmp_pat
         federation.homes["bob"].kill()
         alice.ok("get", "/media/film", tmp_path / "got")
         assert (tmp_path / "got").read_bytes() == film
+
+
+@pytest.mark.long
+def test_a_node_that_restarts_with_less_is_filled_again(federation: Federation, film: bytes) -> None:
+    """Its coordinator keeps running, as when the disk of a second machine is repaired or replaced."""
+    alice = federation.homes["alice"]
+    wait_for(lambda: "all copies there" in alice.ok("status").out, "the first comparison")
+    node, chunks = alice.node_pid(), chunks_of(alice).keys()
+    os.kill(node, signal.SIGSTOP)
+    next((alice.path / "storage" / "chunks").rglob("*-*")).unlink()
+    os.kill(node, signal.SIGKILL)
+    wait_for(lambda: chunks_of(alice).keys() == chunks, "the chunk to come back")
 
 
 @pytest.mark.long

@@ -1092,6 +1092,7 @@ class NodeStatusReply(_message.Message):
     IS_READ_ONLY_FIELD_NUMBER: _builtins.int
     LAST_DISK_HINT_FIELD_NUMBER: _builtins.int
     DISK_ROOM_BYTES_FIELD_NUMBER: _builtins.int
+    INSTANCE_ID_FIELD_NUMBER: _builtins.int
     capacity_bytes: _builtins.int
     used_bytes: _builtins.int
     free_bytes: _builtins.int
@@ -1115,6 +1116,8 @@ class NodeStatusReply(_message.Message):
     """the remedy for last_disk_error; without one, what limits the room of a pool"""
     disk_room_bytes: _builtins.int
     """free on its file system beyond the reserve, whatever the pledge"""
+    instance_id: _builtins.bytes
+    """random, and new at each start of the node"""
     @_builtins.property
     def missing_chunks(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bytes]:
         """set aside as broken and not here again; up to 1,024 of them"""
@@ -1142,10 +1145,11 @@ class NodeStatusReply(_message.Message):
         is_read_only: _builtins.bool = ...,
         last_disk_hint: _builtins.str = ...,
         disk_room_bytes: _builtins.int = ...,
+        instance_id: _builtins.bytes = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["loop", b"loop"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity_bytes", b"capacity_bytes", "chunk_count", b"chunk_count", "disk_errors", b"disk_errors", "disk_room_bytes", b"disk_room_bytes", "file_system", b"file_system", "free_bytes", b"free_bytes", "is_read_only", b"is_read_only", "lacks_inodes", b"lacks_inodes", "last_disk_error", b"last_disk_error", "last_disk_hint", b"last_disk_hint", "loop", b"loop", "missing_chunks", b"missing_chunks", "quarantined_count", b"quarantined_count", "received_bytes", b"received_bytes", "reserve_bytes", b"reserve_bytes", "served_bytes", b"served_bytes", "storage_path", b"storage_path", "used_bytes", b"used_bytes"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity_bytes", b"capacity_bytes", "chunk_count", b"chunk_count", "disk_errors", b"disk_errors", "disk_room_bytes", b"disk_room_bytes", "file_system", b"file_system", "free_bytes", b"free_bytes", "instance_id", b"instance_id", "is_read_only", b"is_read_only", "lacks_inodes", b"lacks_inodes", "last_disk_error", b"last_disk_error", "last_disk_hint", b"last_disk_hint", "loop", b"loop", "missing_chunks", b"missing_chunks", "quarantined_count", b"quarantined_count", "received_bytes", b"received_bytes", "reserve_bytes", b"reserve_bytes", "served_bytes", b"served_bytes", "storage_path", b"storage_path", "used_bytes", b"used_bytes"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -56,6 +56,7 @@ class Storage:
         present = context.book.present
         elsewhere = Elsewhere(catalog, provider, self.holder_connections, context.dial, present)
         self.chunk_repair = ChunkRepair(catalog, nodes, tickets, elsewhere, context.guard, present)
+        nodes.on_restart = self.chunk_repair.compare_soon
         self.copies = ReplicaSender(
             catalog,
             nodes,

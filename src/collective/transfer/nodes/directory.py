@@ -57,6 +57,7 @@ class NodeRecord:
     gate: asyncio.Lock = field(default_factory=asyncio.Lock)
     is_empty: bool = False  # its last status counted no chunk, and no later call suggested one
     directly_served_bytes: int = 0  # relayed from its disk, and not yet in its own count
+    instance_id: bytes | None = None  # in its last status
     is_reported_silent: bool = False
     is_reported_without_heads: bool = False
     trouble: tuple[str, str] = ("", "")  # why it takes nothing though it answers, and the remedy
@@ -133,6 +134,8 @@ class NodeDirectory:
         """Chunks that a node set aside, of copies that are not whole again."""
         self.awaited: Sequence[feed_pb2.NodeCard] = ()
         """This home's nodes as its member record lists them: some may not have registered since the start."""
+        self.on_restart: Callable[[], None] = lambda: None
+        """Called when a node answers after a restart, which it may have had with a repaired or replaced disk."""
         self._in_use: list[DataConnection] = []  # once for each call under way
         self._registered = asyncio.Event()
         self._refreshed = -math.inf
@@ -362,6 +365,9 @@ class NodeDirectory:
     async def _refresh_one(self, node: NodeRecord) -> None:
         try:
             status, node.missing = await self._ask_status(node)
+            if node.instance_id not in (None, status.instance_id):
+                self.on_restart()
+            node.instance_id = status.instance_id
             if str(node.address) in self.draining:  # it has no share in what is free of its file system
                 status.capacity_bytes, status.free_bytes, status.file_system = status.used_bytes, 0, b""
             node.status, node.is_empty = status, not status.chunk_count

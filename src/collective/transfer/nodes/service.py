@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import os
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
@@ -86,6 +87,7 @@ class NodeService:
     _senders: dict[bytes, tuple[str, ...]] = field(default_factory=lambda: BoundedMap(SENDERS_KEPT))  # chunk -> members
 
     def __post_init__(self) -> None:
+        self._instance_id = os.urandom(8)
         self._heads_gate = asyncio.Lock()
         self._deleting: list[set[bytes]] = []  # the chunks of each deletion under way
         self._shared = SharedReceiver()
@@ -343,6 +345,7 @@ class NodeService:
             self.shut_out(request.untrusted)
         self.served_bytes += request.served_bytes
         status = self.store.status()
+        status.instance_id = self._instance_id
         status.served_bytes, status.received_bytes = self.served_bytes, self.received_bytes
         status.storage_path, status.file_system = self.storage_path, self.store.file_system
         status.missing_chunks.extend(self.store.missing(request.missing_after, MISSING_TOLD))

@@ -5,9 +5,9 @@
         written here: pulled from a member that holds them, chunk by chunk, encrypted, then stated as whole again
 
 A node reports a state, not an event: a coordinator that was away or restarted learns it all the same. A node does not
-know what was on a disk that was replaced. So after the start and once a day everything that this home states to hold is
-compared with one listing of its nodes, while all of them answer. Until that is done `unchecked` says how much counts as
-held on its word alone.
+know what was on a disk that was replaced. So after the start of the coordinator or a node, and once a day, everything
+that this home states to hold is compared with one listing of its nodes, while all of them answer. Until that is done
+`unchecked` says how much counts as held on its word alone.
 """
 
 from __future__ import annotations
@@ -216,7 +216,7 @@ class ChunkRepair:
         self._reported.add(version)
 
     def compare_soon(self) -> None:
-        """Compare from the beginning again, as when a node is gone for good."""
+        """Compare from the beginning again, as when a node has restarted or is gone for good."""
         self._comparison = _Comparison(chains(self.catalog.writer))
 
     def has_compared(self) -> bool:
