@@ -6,6 +6,7 @@ import asyncio
 import errno
 import json
 import os
+import shutil
 import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager
@@ -53,6 +54,44 @@ async def test_what_is_put_is_there_also_after_the_next_opening(tmp_path: Path, 
     assert again.status().chunk_count == 4
     assert again.status().used_bytes == sum(len(chunk.encrypted) for chunk in chunks)
     await again.close()
+
+
+async def test_a_file_that_was_moved_away_is_missing_until_it_is_back(
+    store: ChunkStore, make_chunk: MakeChunk, tmp_path: Path
+) -> None:
+    chunk = make_chunk(1, 300)
+    await store.put(chunk.id, chunk.encrypted)
+    store.look()
+    away = path_of(store, chunk).rename(tmp_path / "away")
+    store.look()
+    assert store.missing(b"", 10) == [chunk.id]
+    away.rename(path_of(store, chunk))
+    store.look()
+    assert store.missing(b"", 10) == []
+    store.check(chunk.id)
+
+
+async def test_a_chunk_folder_that_was_removed_is_filled_again(store: ChunkStore, make_chunk: MakeChunk) -> None:
+    chunk = make_chunk(1, 300)
+    await store.put(chunk.id, chunk.encrypted)
+    read_all(store, chunk.id)
+    os.truncate(path_of(store, chunk), 0)  # shows if the file that is open is read again
+    shutil.rmtree(store.directory / "chunks")
+    store.look()
+    assert await store.put(chunk.id, chunk.encrypted) is False
+    assert read_all(store, chunk.id) == chunk.encrypted
+
+
+async def test_changed_folders_are_listed_in_turns(store: ChunkStore, make_chunk: MakeChunk) -> None:
+    first, last = sorted((make_chunk(seed, 300) for seed in (1, 2)), key=lambda chunk: chunk.id)
+    await store.put_many([(chunk.id, chunk.encrypted) for chunk in (first, last)])
+    path_of(store, last).unlink()
+    with patch("collective.chunks.store.LISTED_PER_LOOK", 1):
+        store.look()
+        assert store.has(last.id)
+        path_of(store, first).parent.touch()
+        store.look()
+        assert not store.has(last.id)
 
 
 async def test_a_disk_that_went_away_is_named_and_noticed_when_it_is_back(store: ChunkStore, tmp_path: Path) -> None:

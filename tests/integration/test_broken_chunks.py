@@ -112,6 +112,15 @@ def test_a_node_that_restarts_with_less_is_filled_again(federation: Federation, 
 
 
 @pytest.mark.long
+def test_a_folder_emptied_under_a_running_node_is_filled_again(federation: Federation, film: bytes) -> None:
+    bob = federation.homes["bob"]
+    node, chunks = bob.node_pid(), chunks_of(bob).keys()
+    (bob.path / "storage" / "chunks").rename(bob.path / "removed")
+    wait_for(lambda: chunks_of(bob).keys() == chunks, "the chunks to come back", 90)
+    assert bob.node_pid() == node
+
+
+@pytest.mark.long
 def test_a_chunk_lost_for_good_leaves_the_rest_readable(federation: Federation, tmp_path: Path) -> None:
     """With one copy only nothing can be made good: status says so, and what is there is still given out."""
     alice = federation.found("alice")

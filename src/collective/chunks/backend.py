@@ -116,8 +116,9 @@ class Backend(Protocol):
         """Raises: Misconfigured where another disk, or another node's bucket, took the place of what was opened;
         Unreachable."""
 
-    def disks_changed(self) -> bool:
-        """Whether a disk came or went below it since the last call, so that `load` may give other chunks."""
+    def changed_folders(self) -> Iterable[int]:
+        """The folders where `load` may give other chunks than before. On a local disk the caller may stop early, and
+        gets the rest first at the next call."""
 
     def look(self, found: OnFound, lost: OnLost) -> list[CollectiveError]:
         """Look for some seconds at what is stored, where others can change it; returns what failed meanwhile."""

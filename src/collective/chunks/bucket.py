@@ -347,8 +347,8 @@ class Bucket:
         sizes = self._client.sizes(ObjectName.folder(folder))
         return {name: size for path, size in sizes.items() if (name := ObjectName.parse(path)) is not None}
 
-    def disks_changed(self) -> bool:
-        return False
+    def changed_folders(self) -> Iterable[int]:
+        return ()
 
     def look(self, found: OnFound, lost: OnLost) -> list[CollectiveError]:
         """Go on with each background task for its share of the time; one that fails holds up no other.

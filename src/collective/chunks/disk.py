@@ -43,6 +43,7 @@ BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 MARKER = "collective-disk"
 REASONS = "reasons.jsonl"
 LOOK_SECONDS = 2.0  # a node that stops waits for `look`
+CTIME_STEP_SECONDS = 1.0  # two changes within it may leave the same ctime
 OPEN_FILES = 128  # descriptors kept open for reading; a film being played needs one or two
 SMALLEST_DISK_SHARE = 0.005  # of a pool; smaller changes of its size are those of ZFS, whose datasets share their room
 _SUBFOLDERS = ("chunks", *(f"chunks/{number:02x}" for number in range(FOLDERS)), "tmp", "quarantine", "heads")
@@ -99,6 +100,7 @@ class Disk:
         self.is_local = syncs_as_one(lock_descriptor)  # FUSE and network file systems have their own ideas of O_DIRECT
         self._temporary_ending = f".{secrets.token_hex(4)}.tmp"  # others are left from an earlier opening
         self._branches: list[Branch] = []
+        self._ctimes = dict.fromkeys(range(FOLDERS) if self.is_local else (), math.nan)  # listed longest ago first
         self._size_blocks = 0  # when the disks last changed
         self._refused_path = ""  # a file that there was no room to create
 
@@ -126,7 +128,7 @@ class Disk:
         return disk
 
     def _prepare(self) -> None:
-        self.disks_changed()
+        self._disks_changed()
         try:
             self._make_folders()
         except OSError as error:
@@ -149,7 +151,24 @@ class Disk:
     def _branch_folders(self) -> list[Path]:
         return [branch.folder for branch in self._branches if branch.needs_folders]
 
-    def disks_changed(self) -> bool:
+    def changed_folders(self) -> Iterator[int]:
+        """All after a pool's disks changed. On a local disk those with a new ctime, which the kernel has cached: the
+        disk is not woken. Folders that were removed there are made again."""
+        if self._disks_changed():
+            yield from range(FOLDERS)
+        with contextlib.suppress(OSError):  # `free_bytes` reports a disk that is away or fails
+            for folder, before in list(self._ctimes.items()):
+                try:
+                    ctime = os.stat(f"{self._chunks}/{folder:02x}").st_ctime
+                except FileNotFoundError:
+                    self._make_folders()
+                    ctime = math.nan
+                if ctime != before:
+                    del self._ctimes[folder]
+                    self._ctimes[folder] = ctime if abs(time.time() - ctime) > CTIME_STEP_SECONDS else math.nan
+                    yield folder
+
+    def _disks_changed(self) -> bool:
         """Also prepares the folder on a branch that is new. Where the branches are hidden, the pool's size tells."""
         if self.is_local or not os.path.exists(self.directory / MARKER):
             return False
@@ -305,6 +324,7 @@ class Disk:
         for id_, encrypted, hashes, settle in chunks:
             temporary = self._temporary_file(id_)
             descriptor = -1
+            self._files.forget(id_)  # its earlier file may have been removed while it was open
             try:
                 descriptor = self._create(id_, temporary)
                 write_chunk(descriptor, encrypted, hashes, direct=self.is_local)

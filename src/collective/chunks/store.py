@@ -41,6 +41,7 @@ from collective.core.tasks import finish
 from collective.wire import lane_pb2
 
 WRITERS = 4  # threads that hash and write; more than the cores only wait
+LISTED_PER_LOOK = 10_000  # names in folders that lost nothing: the node's own writes change folders too
 
 
 class ChunkStore:
@@ -65,6 +66,7 @@ class ChunkStore:
         self._disk_errors = 0
         self._last_disk_error: CollectiveError | None = None
         self._missing = ChunkIndex()  # sorted, since each status lists them in pages; without sizes
+        self._gone = ChunkIndex()  # those of them that a listing did not find
         for id_ in backend.set_aside_ids():
             if not self.has(id_):
                 self._missing.add(id_, 0)
@@ -168,6 +170,7 @@ class ChunkStore:
             if error is None:
                 self._index.add(id_, size_bytes)
                 self._missing.remove(id_)
+                self._gone.remove(id_)
         if error is None:
             arriving.set_result(None)
         else:
@@ -347,8 +350,7 @@ class ChunkStore:
         """
         try:
             self._backend.ensure_ours()
-            if self._backend.disks_changed():
-                self._list_again()
+            self._list_again()
             errors = self._backend.look(self._found, self.quarantine)
         except Unreachable as error:  # what is here may be readable all the same
             errors = [error]
@@ -359,23 +361,34 @@ class ChunkStore:
                 self._disk_errors, self._last_disk_error = 0, None
 
     def _list_again(self) -> None:
-        """Make the index agree with the folders. Chunks that are gone count as missing."""
-        for folder in range(FOLDERS):
+        """Make the index agree with the folders that changed. Chunks that are gone count as missing until they are
+        back. Other files on a local disk stay out of the index: they may have been set aside in place."""
+        is_local, unchanged = self._backend.is_local, 0
+        for folder in self._backend.changed_folders():
             with contextlib.suppress(OSError):  # reads and the scrubber find out
-                list(self._backend.load(folder))  # waits for the disks without the lock
+                known = set(self._index.in_folder(folder))
+                there = set(self._backend.load(folder))  # waits for the disks without the lock
+                if is_local and known <= there and there.isdisjoint(self._gone.in_folder(folder)):
+                    if (unchanged := unchanged + len(there)) >= LISTED_PER_LOOK:
+                        return
+                    continue
                 with self._lock:
                     there, known = set(self._backend.load(folder)), set(self._index.in_folder(folder))
-                    for id_, _ in known - there:
+                    self._backend.ensure_ours()
+                    for id_, size_bytes in known - there:
                         self._index.remove(id_)
                         self._missing.add(id_, 0)
+                        self._gone.add(id_, size_bytes)
                     for id_, size_bytes in there - known:
-                        self._found(id_, size_bytes)
+                        if not is_local or self._gone.size_of(id_):
+                            self._found(id_, size_bytes)
 
     def _found(self, id_: bytes, size_bytes: int) -> None:
         with self._lock:
             if id_ not in self._arriving or not self.is_scrubbed:  # else the new file may not be durable yet
                 self._index.add(id_, size_bytes)
                 self._missing.remove(id_)
+                self._gone.remove(id_)
 
     def quarantine(self, id_: bytes, reason: str) -> None:
         """Set a chunk aside with its reason: from then on it counts as absent. An unknown chunk is ignored.

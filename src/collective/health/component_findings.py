@@ -379,7 +379,7 @@ def checking_findings(copies: int) -> Iterable[Finding]:
     if copies:
         yield Finding(
             "warning",
-            f"being checked: whether {format_count(copies, 'copy', 'copies')} that this home held before its start"
+            f"being checked: whether {format_count(copies, 'copy', 'copies')} that this home held before a restart"
             f" {'is' if copies == 1 else 'are'} on its disks",
             "it ends by itself; every storage node of this home has to answer for it",
             CHECKING,
