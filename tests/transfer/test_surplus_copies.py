@@ -864,3 +864,15 @@ async def test_a_new_datastore_is_compared_unless_empty(world: World, monkeypatc
     await care.tick(2.0)
     assert care.has_compared()
     assert holdings.all_lost_here(world.alice.writer) == {(store, version) for version in not_on_disk}
+
+
+async def test_an_empty_node_that_holds_up_the_comparison_counts_as_silent(world: World) -> None:
+    """Other homes learn from nothing else that they cannot rely on the copies here."""
+    care, (node,) = repair(world), world.disks[ALICE].all()
+    await care.tick(1.0)
+    node.status, node.is_empty = None, True
+    await care.tick(2.0)
+    assert not node.withholds_chunks
+    care.compare_soon()
+    await care.tick(3.0)
+    assert node.withholds_chunks

@@ -117,6 +117,9 @@ class ChunkRepair:
             await self._state_losses()
             self._losses_pause.begin(now)
         self._follow_chains()
+        for node in self.nodes.all():
+            if node.status is None and not self._comparison.is_complete:
+                node.is_empty = False  # it holds up the comparison, so the member record has to mark it as silent
         began = self.catalog.clock.monotonic()
         while now >= self._comparison.due_at and self._all_nodes_answer():
             await self._compare_some(self._comparison, now)
