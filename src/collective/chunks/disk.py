@@ -43,7 +43,6 @@ BOOT_ID = Path("/proc/sys/kernel/random/boot_id")
 MARKER = "collective-disk"
 REASONS = "reasons.jsonl"
 LOOK_SECONDS = 2.0  # a node that stops waits for `look`
-CTIME_STEP_SECONDS = 1.0  # two changes within it may leave the same ctime
 OPEN_FILES = 128  # descriptors kept open for reading; a film being played needs one or two
 SMALLEST_DISK_SHARE = 0.005  # of a pool; smaller changes of its size are those of ZFS, whose datasets share their room
 _SUBFOLDERS = ("chunks", *(f"chunks/{number:02x}" for number in range(FOLDERS)), "tmp", "quarantine", "heads")
@@ -101,6 +100,7 @@ class Disk:
         self._temporary_ending = f".{secrets.token_hex(4)}.tmp"  # others are left from an earlier opening
         self._branches: list[Branch] = []
         self._ctimes = dict.fromkeys(range(FOLDERS) if self.is_local else (), math.nan)  # listed longest ago first
+        self._last_ctimes: dict[int, float] = {}  # at the last look, listed or not
         self._size_blocks = 0  # when the disks last changed
         self._refused_path = ""  # a file that there was no room to create
 
@@ -157,16 +157,21 @@ class Disk:
         if self._disks_changed():
             yield from range(FOLDERS)
         with contextlib.suppress(OSError):  # `free_bytes` reports a disk that is away or fails
-            for folder, before in list(self._ctimes.items()):
-                try:
-                    ctime = os.stat(f"{self._chunks}/{folder:02x}").st_ctime
-                except FileNotFoundError:
-                    self._make_folders()
-                    ctime = math.nan
-                if ctime != before:
+            earlier, self._last_ctimes = self._last_ctimes, {folder: self._ctime(folder) for folder in self._ctimes}
+            for folder, ctime in self._last_ctimes.items():
+                if ctime != self._ctimes[folder]:
                     del self._ctimes[folder]
-                    self._ctimes[folder] = ctime if abs(time.time() - ctime) > CTIME_STEP_SECONDS else math.nan
+                    # another change in the same tick leaves the same ctime, so a new one is listed twice
+                    self._ctimes[folder] = earlier.get(folder, math.nan)
                     yield folder
+
+    def _ctime(self, folder: int) -> float:
+        try:
+            return os.stat(f"{self._chunks}/{folder:02x}").st_ctime
+        except FileNotFoundError:
+            (self.directory / MARKER).stat()  # nothing is written under a disk that was unmounted
+            self._make_folders()
+            return math.nan
 
     def _disks_changed(self) -> bool:
         """Also prepares the folder on a branch that is new. Where the branches are hidden, the pool's size tells."""
