@@ -876,3 +876,34 @@ async def test_an_empty_node_that_holds_up_the_comparison_counts_as_silent(world
     care.compare_soon()
     await care.tick(3.0)
     assert node.withholds_chunks
+
+
+@pytest.mark.parametrize("failed", ["home", "node"])
+async def test_a_copy_that_was_given_up_stays_while_no_holder_can_be_read(world: World, failed: str) -> None:
+    """A dead disk or home states no loss. When the holder is back, the week does not begin anew."""
+
+    def publish(*, silent: bool) -> None:
+        record = world.alice.reader.own_member_record()
+        del record.nodes[:]
+        record.nodes.add(address=f"node-01@{ALICE}", silent=silent)
+        world.alice.writer.publish(record)
+        world.federation.sync()
+
+    world.ask_for(1)
+    await world.place()
+    for host in (world.bob, world.carol):
+        await world.days_pass(host, 1)
+    publish(silent=failed == "node")
+    await world.days_pass(world.bob, 12, in_step=EVERYBODY - {ALICE} if failed == "home" else EVERYBODY)
+    assert set(world.disks[BOB].chunks) == world.chunks
+    publish(silent=False)
+    await world.days_pass(world.bob, 1)
+    assert not world.disks[BOB].chunks
+
+
+async def test_one_readable_holder_lets_a_copy_that_was_given_up_go(world: World) -> None:
+    world.ask_for(2)
+    await world.place()
+    await world.days_pass(world.carol, 1)
+    await world.days_pass(world.carol, 8, in_step=frozenset({BOB}))
+    assert not world.disks[CAROL].chunks

@@ -27,7 +27,7 @@ from collective.catalog.entries.entry import parse_entry, parse_store_public
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import PLACED_HERE, STATED_HERE
 from collective.catalog.retention.conditions import owners_lacking_entries
-from collective.catalog.retention.surplus_copies import Version, is_surplus_here
+from collective.catalog.retention.surplus_copies import Version, holds, is_surplus_here
 from collective.core.errors import Corrupt, NotFound
 from collective.core.layout import ids_in_page
 from collective.wire import feed_pb2, submit_pb2
@@ -35,14 +35,11 @@ from collective.wire import feed_pb2, submit_pb2
 VERSIONS_AT_ONCE = 512  # some 10 ms between two rests
 CHUNKS_AT_ONCE = 2048  # likewise
 RELEASED_PER_ROUND = 100_000  # whose lists are in memory; the others come when these are done
-# whether this home (?1) gave up a version v that no member holds now, and whose owner is still a member
-_LAST_COPY = (
-    "EXISTS (SELECT 1 FROM stated_copies s WHERE s.feed_id = v.feed_id AND s.domain = ?1"
-    " AND s.version_id = v.version_id AND NOT s.held"
-    " AND NOT EXISTS (SELECT 1 FROM copies c JOIN members m ON m.domain = c.domain AND NOT m.removed"
-    " WHERE c.feed_id = s.feed_id AND c.version_id = s.version_id AND c.held)"
-    " AND EXISTS (SELECT 1 FROM datastores d JOIN members m ON m.domain = d.owner AND NOT m.removed"
-    " WHERE d.feed_id = s.feed_id))"
+# whether this home (?1) gave up a version v whose owner is still a member
+_GIVEN_UP = (
+    "EXISTS (SELECT 1 FROM stated_copies s JOIN datastores d USING (feed_id)"
+    " JOIN members m ON m.domain = d.owner AND NOT m.removed"
+    " WHERE s.feed_id = v.feed_id AND s.domain = ?1 AND s.version_id = v.version_id AND NOT s.held)"
 )
 
 
@@ -66,7 +63,8 @@ class Unneeded:
     """What was found beside the chunks that are left: those of them that a released version lists, and (store, version,
     its pages that nothing else uses) of released versions of which no chunk is left. `surplus`: copies to give up.
     `hosted_bytes`: what versions of others' DataStores need. `newest`: `newest_contents` when the search began.
-    `held_back_bytes`: what stays only for the members `lacking_lists`, as the module says."""
+    `held_back_bytes`: what stays only for the members `lacking_lists`, as the module says.
+    `last_readable`: chunks of copies that were given up, while each of their holders is away or has a silent node."""
 
     listed: set[bytes] = field(default_factory=set)
     done: list[tuple[bytes, bytes, list[bytes]]] = field(default_factory=list)
@@ -75,6 +73,7 @@ class Unneeded:
     newest: object = None
     held_back_bytes: int = 0
     lacking_lists: set[str] = field(default_factory=set)
+    last_readable: set[bytes] = field(default_factory=set)
 
 
 def newest_contents(writer: FeedWriter) -> object:
@@ -127,12 +126,12 @@ def _find_released(writer: FeedWriter, found: list[tuple[tuple[bytes, bytes], fe
 
 
 def _portions(writer: FeedWriter, condition: str) -> Iterator[list[tuple[Any, ...]]]:
-    """Versions in order: (store, version, layout, whether this home says it holds it, is to, does or has the last
-    copy, wrote it)."""
+    """Versions in order: (store, version, layout, whether this home says it holds it, is to, does, gave it up,
+    wrote it)."""
     after = (b"", b"")
     while rows := writer.database.rows(
         f"SELECT v.feed_id, v.version_id, v.layout, {STATED_HERE}, {PLACED_HERE}, EXISTS (SELECT 1 FROM held h"
-        f" WHERE h.feed_id = v.feed_id AND h.version_id = v.version_id) OR {_LAST_COPY}, v.writer = ?1"
+        f" WHERE h.feed_id = v.feed_id AND h.version_id = v.version_id), {_GIVEN_UP}, v.writer = ?1"
         f" FROM versions v WHERE (v.feed_id, v.version_id) > (?2, ?3) AND {condition}"
         " ORDER BY v.feed_id, v.version_id LIMIT ?4",
         writer.own_domain,
@@ -217,17 +216,22 @@ class _Search:
             ):
                 self._keep(store_id, feed_pb2.Layout.FromString(raw))
         for rows in _portions(self._writer, "NOT released"):
-            for store_id, version_id, raw, is_here, is_placed, is_held, is_written_here in rows:
-                if not (is_here or is_placed or is_held or self._pages):
+            for store_id, version_id, raw, is_here, is_placed, is_held, is_given_up, is_written_here in rows:
+                if not (is_here or is_placed or is_held or is_given_up or self._pages):
                     continue
-                place = store_id, version_id
+                place, layout = (store_id, version_id), feed_pb2.Layout.FromString(raw)
                 needs_chunks = bool(is_here or is_placed or is_held)
                 if needs_chunks and not is_placed and is_surplus_here(self._writer, place, in_step):
                     found.surplus.append(place)
                     needs_chunks = place[1] in self.named
+                elif is_given_up and not needs_chunks:
+                    holders = self._writer.reader.holders(*place)
+                    needs_chunks = not holders
+                    if holders and not any(holds(self._writer, place, one, in_step) for one in holders):
+                        found.last_readable.update(self.left_of(layout))
                 found.hosted_bytes += (store_id not in self._own) * self._keep(
                     store_id,
-                    feed_pb2.Layout.FromString(raw),
+                    layout,
                     must_be_here=bool(is_here or is_written_here),  # also when it is stated as lost: for want of a list
                     needs_chunks=needs_chunks,
                 )

@@ -1,7 +1,8 @@
 """Copies beyond those that a DataStore asks for, as when `--replicas` was lowered.
 
     placed on too many --the owner, once enough others hold it--> not placed here any more
-        --this home, once all on whom it is placed hold it--> stated as lost --a week of running later--> deleted
+        --this home, once all on whom it is placed hold it--> stated as lost
+        --a week of running later, while one of them still holds it--> deleted
 
 The owner alone decides who keeps a copy, and only among those that hold one: no two homes can give up each other's.
 Only statements of members that are in step now count, so that none is older than what was given up since.

@@ -18,6 +18,7 @@ from collective.core.layout import ids_in_page
 
 LISTED_SECONDS = DAY_SECONDS  # a net against our own mistakes, unless space is short
 UNLISTED_SECONDS = 7 * DAY_SECONDS  # an upload that was begun and is still to be committed
+POSTPONED_SECONDS = 7 * 3600  # no divisor of a day, so that a holder which runs a few hours daily is met
 ROWS_PER_SLICE = 1024
 VERSIONS_PER_SLICE = 256
 
@@ -98,6 +99,14 @@ def note_deleted(writer: FeedWriter, chunk_ids: Iterable[bytes], needed: Iterabl
             "UPDATE unneeded_chunks SET deleted = 1, since = ? WHERE chunk_id = ?", [(now, id_) for id_ in chunk_ids]
         )
         connection.executemany("DELETE FROM unneeded_chunks WHERE chunk_id = ?", [(id_,) for id_ in needed])
+
+
+def postpone(writer: FeedWriter, chunk_ids: Iterable[bytes]) -> None:
+    """Make these chunks due again in POSTPONED_SECONDS, also on a full node."""
+    since = running_seconds(writer) + POSTPONED_SECONDS - UNLISTED_SECONDS
+    writer.database.execute_many(
+        "UPDATE unneeded_chunks SET since = ?, was_listed = 0 WHERE chunk_id = ?", [(since, id_) for id_ in chunk_ids]
+    )
 
 
 def deleted_among(writer: FeedWriter, chunk_ids: Iterable[bytes]) -> list[bytes]:

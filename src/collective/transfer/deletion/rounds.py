@@ -245,7 +245,7 @@ class Deletion:
                 await asyncio.to_thread(unneeded.keep_chunks, self.catalog.writer, chunks, staying)
                 self.catalog.notifier.notify()
             await in_slices(self.catalog.write, unneeded.note_found(self.catalog.writer, chunks, found))
-            freed = await self._delete_due(before, bases)
+            freed = await self._delete_due(before, bases, found.last_readable)
             await in_slices(self.catalog.write, unneeded.note_done(self.catalog.writer, found, self.guard.is_kept))
             await self.catalog.change(note_round)
         self.stopped_by = ""
@@ -253,18 +253,26 @@ class Deletion:
         if left.size_bytes:
             due_at = self.catalog.clock.monotonic() + max(left.running_seconds, LEAST_SECONDS)
             self._next_at = min(self._next_at, due_at)  # `soon` may have been called meanwhile
+        if found.last_readable:
+            reason = "no other holder of these copies can be read now"
+            self.catalog.observer.info("deletion.postponed", chunks=len(found.last_readable), reason=reason)
         if freed:
             await self.nodes.refresh()
             self.catalog.observer.info("deletion.freed", size_bytes=freed, left_bytes=left.size_bytes)
         return freed
 
-    async def _delete_due(self, chains_before: Set[tuple[str, ...]], bases_before: Set[bytes]) -> int:
+    async def _delete_due(
+        self, chains_before: Set[tuple[str, ...]], bases_before: Set[bytes], last_readable: set[bytes]
+    ) -> int:
         freed = 0
         while True:
             now, is_full = self.catalog.clock.wall(), self.is_full()
             ids = await asyncio.to_thread(unneeded.due, self.catalog.writer, now, DELETED_AT_ONCE, is_full=is_full)
             if not ids:
                 return freed
+            if staying := last_readable.intersection(ids):
+                await self.catalog.change(unneeded.postpone, staying)
+                continue
             async with self.guard.deleting(ids) as going:
                 bases = self.bases()
                 if bases is None or bases - bases_before:
