@@ -63,6 +63,7 @@ with contextlib.suppress(OSError, ValueError):  # some containers refuse
     _, most_descriptors = resource.getrlimit(resource.RLIMIT_NOFILE)
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_descriptors, most_descriptors))
 os.umask(0o022)  # tests compare modes, and read files as other users
+os.environ["DNS_DISCOVERY_ENABLED"] = "false"  # keeps made-up domains from this machine's name server
 os.environ["PYTHONPATH"] = os.pathsep.join(filter(None, [str(TOP / "src"), os.environ.get("PYTHONPATH")]))
 
 

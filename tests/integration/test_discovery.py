@@ -184,6 +184,7 @@ def test_a_home_is_found_by_dns(
 ) -> None:
     """By the SRV record of its domain, at any port; by an address of the domain, at port 8001."""
     monkeypatch.setenv("MDNS_ENABLED", "false")
+    monkeypatch.delenv("DNS_DISCOVERY_ENABLED")
     here, there, server = network.host("alice"), network.host("bob"), network.host("dns")
     (tmp_path / "resolv.conf").write_text(f"nameserver {server.address}\n")
     own_dns = ["unshare", "--mount", "sh", "-c", 'mount --bind "$0" /etc/resolv.conf && exec "$@"']
@@ -213,6 +214,17 @@ def test_a_home_is_found_by_dns(
             )
         finally:
             dns.kill()
+
+
+@pytest.mark.parametrize("enabled", ["true", "false"])
+def test_dns_discovery_can_be_turned_off(enabled: str, federation: Federation, network: Network) -> None:
+    host = network.host("bob")
+    federation.found("alice")
+    bob = federation.join("bob", prefix=[*host.prefix, "env", f"DNS_DISCOVERY_ENABLED={enabled}"])
+    bob.start("--debug")
+    wait_for(lambda: events(bob, "debug.gossip.sent")[1:], "bob to try alice again")
+    dialled = {line["places"] for line in events(bob, "debug.gossip.not_found")}
+    assert dialled == ({"alice.media.collective:8001"} if enabled == "true" else set())
 
 
 def test_a_home_with_dynamic_dns_is_reached_at_its_new_address(

@@ -128,7 +128,8 @@ class Home:
             case []:
                 return fork_server.Place()
             case ["nsenter", network, "--"]:
-                return fork_server.Place(network=network.removeprefix("--net="))
+                # the default, since no query leaves a namespace
+                return fork_server.Place(network.removeprefix("--net="), ("DNS_DISCOVERY_ENABLED=true",))
             case ["env", *variables] if variables:
                 return fork_server.Place(variables=tuple(variables))
         return None

@@ -97,6 +97,11 @@ class NetworkSection(Section):
         description="Announce this home on the local network, and look for members there. null: yes, unless the"
         " coordinator listens on loopback alone.",
     )
+    dns: bool = Field(
+        default=True,
+        description="Look up the domain of a member that answers at none of its addresses. The name server learns that"
+        " domain. Host names in addresses are looked up in any case.",
+    )
     open_ports: bool = Field(
         default=False,
         description="Have the router open the coordinator's ports while it runs, so that homes elsewhere can connect"
@@ -341,6 +346,7 @@ COORDINATOR_VARIABLES = (
     Variable("MEMBER_DOMAIN", ("federation", "member_domain")),
     Variable("GOSSIP_ENABLED", ("federation", "enable_gossip")),
     Variable("MDNS_ENABLED", ("network", "mdns")),
+    Variable("DNS_DISCOVERY_ENABLED", ("network", "dns")),
     Variable("OPEN_PORTS", ("network", "open_ports")),
     Variable("STORAGE_CAPACITY", ("coordinator", "storage_capacity")),
     Variable("STORAGE_PATH", ("coordinator", "storage_path")),

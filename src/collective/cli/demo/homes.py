@@ -30,7 +30,8 @@ _KEPT_VARIABLES = ("PATH", "HOME", "USER", "LANG", "LC_ALL", "TMPDIR", "PYTHONPA
 
 def plain_environment() -> dict[str, str]:
     """What a shell needs and nothing that configures a component: the demo's homes are not the person's."""
-    return {name: os.environ[name] for name in _KEPT_VARIABLES if name in os.environ} | {"PYTHONUNBUFFERED": "1"}
+    kept = {name: os.environ[name] for name in _KEPT_VARIABLES if name in os.environ}
+    return kept | {"PYTHONUNBUFFERED": "1", "DNS_DISCOVERY_ENABLED": "false"}
 
 
 def three_free_ports() -> int:

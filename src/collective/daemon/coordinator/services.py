@@ -56,10 +56,11 @@ def build_gossip(context: HomeContext, taker: EntryTaker, local_discovery: Local
     federation, keys = context.config.federation, context.home_keys.keys
     bootstrap = [parse_address(text).domain for text in context.config.coordinator.bootstrap_peers]
     profile = WAN if any(endpoint.type != "lan" for endpoint in context.endpoints) else LAN
+    dns = [("direct", ServiceRecords().places)] if context.config.network.dns else []
     parts = GossipParts(
         catalog=context.catalog,
         coordinators=context.coordinators,
-        finder=Discovery([("lan", local_discovery.places), ("direct", ServiceRecords().places)], context.clock),
+        finder=Discovery([("lan", local_discovery.places), *dns], context.clock),
         own=Self(
             address=context.own.address,
             certificates=(
