@@ -221,7 +221,7 @@ class Life:
         self.wire: Any = Wire(street, self, paths)
         self.book = PeerDirectory(catalog.reader, home.book, self._save_book)
         address = FederatedAddress("coord", home.domain)
-        coordinators = self.coordinators = PeerCalls(self.wire, self.book, paths, self.wire)
+        coordinators = self.coordinators = PeerCalls(lambda: self.wire, self.book, paths, self.wire)
         taker = EntryTaker(catalog, coordinators, self._after_receive, self._no_snapshot)
         self.gossiping = self._join_gossip(taker, address)
         self.recall = RollbackRecovery(catalog, taker, coordinators)

@@ -17,4 +17,4 @@ def calls_by_grpc(channels: Any, book: Any, paths: Paths) -> PeerCalls:
         async def soon(self, *asked: object) -> None:
             raise Unreachable("the data port is closed")
 
-    return PeerCalls(channels, book, paths, Closed(None, paths.clock, paths))
+    return PeerCalls(lambda: channels, book, paths, Closed(None, paths.clock, paths))

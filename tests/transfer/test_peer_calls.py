@@ -61,7 +61,7 @@ class Owner:
         paths = Paths(self.clock, is_current=lambda domain: is_current)
         self.pool = ConnectionPool(dial, self.clock, paths)
         channels = SimpleNamespace(unary=self.call_by_grpc, first_place=self.first_place)
-        self.calls = PeerCalls(cast(Any, channels), cast(Any, book), paths, self.pool)
+        self.calls = PeerCalls(lambda: channels, cast(Any, book), paths, self.pool)
 
     async def receive(self, member: str, request: submit_pb2.SubmitRequest) -> submit_pb2.SubmitReply:
         assert (member, request.store_id) == (BOB, b"store")

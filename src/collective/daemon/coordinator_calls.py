@@ -14,7 +14,6 @@ from google.protobuf.message import Message
 from collective.core.address import FederatedAddress
 from collective.core.errors import Unreachable
 from collective.core.unix_sockets import socket_address
-from collective.net.rpc.calls import LocalChannel
 
 if TYPE_CHECKING:
     from collective.identity import Credentials, TrustStore
@@ -68,6 +67,8 @@ def _changes(method: str, request: Message) -> bool:
 @contextlib.asynccontextmanager
 async def over_socket(path: Path) -> AsyncIterator[CoordinatorCalls | None]:
     """Calls of the Control service; None when no process answers there."""
+    from collective.net.rpc.calls import LocalChannel  # gRPC takes 20 MB and 40 ms, which mounts and nodes save
+
     with socket_address(path) as address:
         channel = LocalChannel(address)
         try:

@@ -163,7 +163,7 @@ async def open_read_side(
     finally:
         await provider.ahead.close()
         await fetcher.close()
-        await coordinators.channels.close()
+        await coordinators.close_channels()
         await paths.connector.close()
         reader.close()
 

@@ -161,7 +161,7 @@ class HomeContext:
     async def close(self) -> None:
         """To be closed last of all parts."""
         await self.coordinators.connections.close()
-        await self.coordinators.channels.close()
+        await self.coordinators.close_channels()
         await self.paths.connector.close()
         await self.nodes.close()
         self.writer.close()

@@ -13,7 +13,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import socket
-from collections.abc import Awaitable, Callable, Container, Iterator
+from collections.abc import Awaitable, Callable, Container, Iterator, Sequence
 from functools import partial
 
 from collective.core.address import FederatedAddress
@@ -23,6 +23,7 @@ from collective.core.tasks import Tasks, run_all
 from collective.net.endpoints import parse_host_port
 from collective.net.listeners import accept_from
 from collective.net.racing import open_socket
+from collective.net.tls import SILENT_HINT
 
 Connect = Callable[[], Awaitable[socket.socket]]
 Opener = Callable[[FederatedAddress, str], Awaitable[socket.socket]]
@@ -137,3 +138,9 @@ async def join(
 
     async with asyncio.timeout(None) as deadline:
         await run_all([carry(one, other), carry(other, one)])
+
+
+def no_answer(peer: FederatedAddress, places: Sequence[str]) -> Unreachable:
+    """The error when none of these places was connected in time."""
+    dialled = " or ".join(place for place in places if not indirect_kind(place))
+    return Unreachable(f"{peer} does not answer {f'at {dialled}' if dialled else 'through other homes'}", SILENT_HINT)

@@ -6,13 +6,13 @@ import asyncio
 from collections.abc import AsyncGenerator
 from typing import TypeVar
 
+import grpc
 from google.protobuf.message import Message
 
 from collective.core.errors import CollectiveError, Full, Refused, Unreachable, error_named
 from collective.core.sizes import MIB
 from collective.core.versions import CONTROL
 from collective.net.decoding import decoded
-from collective.net.rpc.late_grpc import grpc
 
 Reply = TypeVar("Reply", bound=Message)
 # A CompleteCopy of a 4 TB film carries 1,000 pages of each kind, 35 MB; what is larger is cut by its writer.

@@ -12,23 +12,19 @@ import contextlib
 from collections.abc import AsyncGenerator, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import TYPE_CHECKING
 
+import grpc
 from google.protobuf.message import Message
 
 from collective.core.address import FederatedAddress
 from collective.core.errors import Unreachable
 from collective.core.tasks import Tasks
 from collective.identity import Credentials, TrustStore
-from collective.net.paths.connector import Connector, indirect_kind
+from collective.net.paths.connector import Connector, no_answer
 from collective.net.racing import first_to_succeed
 from collective.net.rpc.calls import OPTIONS, ConnectionFailed, NoAnswer, Reply, call_stream, call_unary, settled
-from collective.net.rpc.late_grpc import grpc
 from collective.net.rpc.quiet_threads import quiet_threads
-from collective.net.tls import SILENT_HINT, TrustWatch
-
-if TYPE_CHECKING:  # since Python 3.15 a dataclass looks up dotted annotations, which would load gRPC
-    from grpc.aio import Channel
+from collective.net.tls import TrustWatch
 
 IDLE_SECONDS = 60.0  # gRPC keeps threads that wake up several times a second while there is a channel
 DIAL_OPTIONS = (
@@ -47,17 +43,11 @@ DIAL_OPTIONS = (
 class _Link:
     """One channel, with its calls under way. `idle`: when there are none, the timer that closes it."""
 
-    channel: Channel
+    channel: grpc.aio.Channel
     chain_pem: bytes
     calls: int = 0
     idle: asyncio.TimerHandle | None = None
     is_closed: bool = False
-
-
-def no_answer(peer: FederatedAddress, places: Sequence[str]) -> Unreachable:
-    """The error when none of these places was connected in time."""
-    dialled = " or ".join(place for place in places if not indirect_kind(place))
-    return Unreachable(f"{peer} does not answer {f'at {dialled}' if dialled else 'through other homes'}", SILENT_HINT)
 
 
 class Channels:

@@ -15,7 +15,7 @@ import ctypes
 from collections.abc import Iterator
 from contextlib import contextmanager
 
-from collective.net.rpc.late_grpc import grpc
+import grpc
 
 SLACK_SECONDS = 0.01  # of a process that soon closes its channels: the measurement below may come so much later
 SERVER_SLACK_SECONDS = 1.0  # of one that has a server as long as it runs: three times a second instead of seven

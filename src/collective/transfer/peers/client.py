@@ -11,9 +11,10 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncGenerator, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from dataclasses import dataclass, field
-from typing import TypeVar
+from functools import cached_property
+from typing import TYPE_CHECKING, TypeVar
 
 from google.protobuf.message import Message
 
@@ -25,13 +26,15 @@ from collective.net.data.connection import DataConnection
 from collective.net.data.dial import Dialer
 from collective.net.data.frames import MAX_BODY_BYTES
 from collective.net.endpoints import EVERYWHERE, join_host_port, parse_host_port
-from collective.net.paths.connector import indirect_kind
+from collective.net.paths.connector import indirect_kind, no_answer
 from collective.net.paths.table import Paths, host_of, kind_of_address
-from collective.net.rpc.client import Channels, no_answer
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.transfer.peers.directory import PeerDirectory
 from collective.transfer.peers.nat_traversal import INDIRECT_KINDS, is_indirect
 from collective.wire import control_pb2, feed_pb2
+
+if TYPE_CHECKING:
+    from collective.net.rpc.client import Channels
 
 LISTENS_EVERYWHERE = tuple(join_host_port(host, 0).removesuffix("0") for host in EVERYWHERE)
 SMALL_BYTES = 64 * KIB  # what is larger goes over a connection of its own: small calls would wait behind it
@@ -47,11 +50,20 @@ _Reply = TypeVar("_Reply", bound=Message)
 class PeerCalls:
     """Every call to another member's coordinator."""
 
-    channels: Channels
+    open_channels: Callable[[], Channels]
     book: PeerDirectory
     paths: Paths
     connections: ConnectionPool
     _by_grpc: dict[str, str] = field(default_factory=dict)  # members that answered so last, and where
+
+    @cached_property
+    def channels(self) -> Channels:
+        return self.open_channels()
+
+    async def close_channels(self) -> None:
+        """End the calls by gRPC, if there were any."""
+        if "channels" in vars(self):
+            await self.channels.close()
 
     async def call(
         self, domain: str, method: PeerMethod[_Request, _Reply], request: _Request, timeout_seconds: float
@@ -219,7 +231,13 @@ class PeerCalls:
 
 def open_peer_calls(dial: Dialer, book: PeerDirectory, connections: ConnectionPool) -> PeerCalls:
     """As the component that dials."""
-    return PeerCalls(Channels(dial.credentials, dial.trust, dial.paths.connector), book, dial.paths, connections)
+
+    def open_channels() -> Channels:
+        from collective.net.rpc.client import Channels  # gRPC takes 20 MB, and most mounts never need it
+
+        return Channels(dial.credentials, dial.trust, dial.paths.connector)
+
+    return PeerCalls(open_channels, book, dial.paths, connections)
 
 
 def _elsewhere(place: str, host: str) -> str:
