@@ -142,7 +142,9 @@ def test_who_could_not_read_it_keeps_nobody_from_adopting(world: World) -> None:
 def test_only_who_could_delete_lets_others_forget(world: World, adopter: str) -> None:
     """carol could only read: what she deletes in hers stays where it is."""
     world.remove_alice()
-    world.adopt(world.federation.catalogs[adopter])
+    catalog = world.federation.catalogs[adopter]
+    holdings.hold(catalog.writer, world.adopt(catalog).feed_id, world.films)
+    world.federation.sync()
     list(release_replaced(world.erin.writer))
     ((released,),) = world.erin.database.rows(
         "SELECT total(released) FROM versions WHERE feed_id = ?", world.old.feed_id
@@ -300,7 +302,8 @@ def test_the_newer_files_keep_the_path_when_the_adopter_is_removed_too(world: Wo
 def test_replaced_versions_are_released_in_slices(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("collective.catalog.adopted_datastores.VERSIONS_AT_ONCE", 2)
     world.remove_alice()
-    world.adopt(world.bob)
+    holdings.hold(world.bob.writer, world.adopt(world.bob).feed_id, world.films)
+    world.federation.sync()
     query = "SELECT total(released) FROM versions"
     assert [world.erin.database.value(query) for _ in release_replaced(world.erin.writer)] == [2, 3]
 
@@ -317,3 +320,14 @@ async def test_a_datastore_inside_an_adopted_one_is_adopted_by_its_path(world: W
         service.datastore_named(b"/media/kids", "")
     reply = await service.adopt_datastore(Mock(), control_pb2.AdoptDataStoreRequest(path=b"/media/kids"))
     assert (reply.datastore.path, reply.datastore.owner) == (b"/media/kids", f"bob@{FEDERATION}")
+
+
+def test_a_copy_that_was_given_up_serves_the_adopter(world: World) -> None:
+    """It is the last one, so its version is not released either."""
+    holdings.lose(world.carol.writer, [(world.old.feed_id, film) for film in world.films])
+    world.remove_alice()
+    new = world.adopt(world.bob)
+    list(release_replaced(world.carol.writer))
+    assert not world.carol.database.value("SELECT total(released) FROM versions")
+    for catalog in (world.bob, world.carol):
+        assert catalog.reader.partial_holders(new.feed_id, world.films[0]) == [BOB, CAROL]

@@ -907,3 +907,13 @@ async def test_one_readable_holder_lets_a_copy_that_was_given_up_go(world: World
     await world.days_pass(world.carol, 1)
     await world.days_pass(world.carol, 8, in_step=frozenset({BOB}))
     assert not world.disks[CAROL].chunks
+
+
+async def test_the_last_copy_outlasts_the_removal_of_its_owner(world: World) -> None:
+    """A reader may adopt the DataStore."""
+    world.ask_for(1)
+    await world.place()
+    await world.days_pass(world.bob, 1)
+    world.bob.database.execute("UPDATE members SET removed = 1 WHERE domain = ?", ALICE)
+    await world.days_pass(world.bob, 9)
+    assert set(world.disks[BOB].chunks) == world.chunks

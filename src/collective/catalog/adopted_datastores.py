@@ -75,7 +75,7 @@ def adoptable_from(writer: FeedWriter, owner: str) -> list[DataStore]:
 def release_replaced(writer: FeedWriter) -> Iterator[None]:
     """Let what was adopted be deleted when the member that adopted it deletes it: the versions of before do not keep
     it, where that member might have deleted them then. Pins and times of reading go to the DataStore that is shown.
-    A change at each step."""
+    What that member still lacks stays: it may have to come from a former holder. A change at each step."""
     for successor in writer.reader.datastores():
         if not successor.adopted_whole:
             continue
@@ -86,9 +86,13 @@ def release_replaced(writer: FeedWriter) -> Iterator[None]:
         if old.is_hidden and successor.readable and writer.reader.could_adopt(successor.owner, old):
             writer.database.move_marks(old.store_number, successor.store_number)  # inodes keep their numbers
         if writer.reader.could_adopt(successor.owner, old, feed_pb2.DELETE):
-            page = "SELECT version_id FROM versions WHERE feed_id = ? AND version_id > ? ORDER BY version_id LIMIT ?"
+            page = (
+                "SELECT version_id FROM versions v WHERE feed_id = ?1 AND version_id > ?2 AND NOT EXISTS (SELECT 1"
+                " FROM missing_copies WHERE domain = ?3 AND feed_id = ?1 AND seq = v.seq AND version_id = v.version_id)"
+                " ORDER BY version_id LIMIT ?4"
+            )
             after = b""
-            while versions := writer.database.column(page, successor.feed_id, after, VERSIONS_AT_ONCE):
+            while versions := writer.database.column(page, successor.feed_id, after, successor.owner, VERSIONS_AT_ONCE):
                 writer.database.execute_many(
                     "UPDATE versions SET released = 1 WHERE feed_id = ? AND version_id = ? AND NOT released",
                     [(old.feed_id, version) for version in versions],

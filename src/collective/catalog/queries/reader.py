@@ -559,8 +559,8 @@ class Reader:
     def partial_holders(self, store_id: bytes, version_id: bytes) -> list[str]:
         """Members to ask last: the writer while it lacks a part, who holds what is not placed there any more, and who
         states a copy of which nothing was shown yet. Where no copy is whole, also those that lost or gave up theirs:
-        chunks of it may still lie there."""
-        return self.database.column(
+        chunks of it may still lie there, or where they lay before an adoption."""
+        found: list[str] = self.database.column(
             "WITH whole AS (SELECT domain FROM copies c JOIN members USING (domain) WHERE c.feed_id = ?1"
             " AND version_id = ?2 AND held AND NOT removed)"
             " SELECT m.domain FROM versions v CROSS JOIN members m CROSS JOIN stated_copies s ON s.domain = m.domain"
@@ -570,6 +570,11 @@ class Reader:
             store_id,
             version_id,
         )
+        stores = self.stores_at(self.counters().joined)
+        old = stores.get(stores[store_id].adopts) if store_id in stores else None
+        if old and not self.holders(store_id, version_id) and self.could_adopt(stores[store_id].owner, old):
+            found += self.holders(old.feed_id, version_id) + self.partial_holders(old.feed_id, version_id)
+        return list(dict.fromkeys(found))
 
     def holders_of_entry(self, store_id: bytes, position: feed_pb2.Position) -> list[str]:
         """The members that have an entry: the owner, and every host whose statement reaches it or a later epoch."""

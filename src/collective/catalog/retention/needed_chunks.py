@@ -2,7 +2,7 @@
 
 Needed is what is listed by
 - a version that is not released, and that this home holds, wrote, or is to hold;
-- a copy that this home gave up, while no member holds the version: repair reads from it;
+- a copy that this home gave up, while no member holds the version: repair and adoption read from it;
 - a change that waits here for its owner, or was refused and is still readable;
 - a released version that such a change names, or that the contents in a mount's journal build on;
 - a layout of an entry that was taken back: its owner will sign it anew.
@@ -35,10 +35,9 @@ from collective.wire import feed_pb2, submit_pb2
 VERSIONS_AT_ONCE = 512  # some 10 ms between two rests
 CHUNKS_AT_ONCE = 2048  # likewise
 RELEASED_PER_ROUND = 100_000  # whose lists are in memory; the others come when these are done
-# whether this home (?1) gave up a version v whose owner is still a member
+# whether this home (?1) gave up a version v
 _GIVEN_UP = (
-    "EXISTS (SELECT 1 FROM stated_copies s JOIN datastores d USING (feed_id)"
-    " JOIN members m ON m.domain = d.owner AND NOT m.removed"
+    "EXISTS (SELECT 1 FROM stated_copies s"
     " WHERE s.feed_id = v.feed_id AND s.domain = ?1 AND s.version_id = v.version_id AND NOT s.held)"
 )
 
