@@ -917,3 +917,13 @@ async def test_the_last_copy_outlasts_the_removal_of_its_owner(world: World) -> 
     world.bob.database.execute("UPDATE members SET removed = 1 WHERE domain = ?", ALICE)
     await world.days_pass(world.bob, 9)
     assert set(world.disks[BOB].chunks) == world.chunks
+
+
+async def test_a_file_comes_back_when_the_only_home_that_it_left_for_is_removed(world: World) -> None:
+    """Its chunks are still here."""
+    version = world.store, world.versions[0]
+    overflow.leave(world.alice.writer, version, [BOB])
+    await world.days_pass(world.alice, 1)
+    world.alice.writer.publish_root(feed_pb2.RemoveMember(member_domain=BOB))
+    await PlacementRetry(world.alice, lambda *wanted: [ALICE]).tick(0.0)
+    assert holdings.versions_lost(world.alice.writer) == [version]

@@ -229,11 +229,13 @@ class PlacementRetry:
                 able = [one for one in chosen if one not in idle]
                 answering = [one for one in able if one not in silent]  # no silent member replaces another
                 members = list(dict.fromkeys([*kept, *answering, *standing, *able]))[:wanted]
-            if standing and own in members and own not in standing:
+            else:  # all that it left this home for were removed: repair looks for what remains of it
+                members = [own] if own in self.catalog.reader.partial_holders(store_id, version_id) else []
+            if own in members and own not in standing:
                 if may_come <= 0:
                     continue  # when others have arrived
                 may_come -= 1
-            if standing and set(members) != set(standing):
+            if set(members) != set(standing):
                 placements.append(feed_pb2.Placement(version_id=version_id, members=members))
         if placements:
             place_anew(self.catalog.writer, store_id, placements)
