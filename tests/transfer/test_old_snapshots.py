@@ -10,7 +10,7 @@ import pytest
 from support.catalogs import TestFederation, a_layout, put, tree_of
 from support.memory import tmp_path as tmp_path
 
-from collective.catalog import Offer, datastores
+from collective.catalog import Offer, datastores, holdings
 from collective.catalog.feeds.rollback_check import mend
 from collective.catalog.recovery.new_epochs import open_epoch
 from collective.catalog.rights import revoke
@@ -245,3 +245,24 @@ async def test_a_home_can_offer_the_snapshot_that_it_just_started_from(homes: Ho
     offer = offers.offer_for(homes.alice.writer, store, None)
     assert await homes.take(ALICE, offer)
     assert offers.offer_for(homes.bob.writer, store, None) == offer
+
+
+@pytest.mark.parametrize("outcome", ["copied", "lost"])
+def test_the_only_snapshot_at_another_home_stays_usable(homes: Homes, outcome: str) -> None:
+    """bob has no room for the newest. One that is lost can get no copy, and holds nothing up."""
+    store, writer = homes.create(b"/media"), homes.alice.writer
+    homes.snapshot(store, BOB, ALICE)
+    older = holdings.snapshot_versions(writer)
+    homes.snapshot(store, ALICE)
+    homes.federation.sync()
+    assert not create.due_for_snapshot(writer, 1)
+    assert not offers.droppable(homes.bob.writer, 0)
+    newest = holdings.snapshot_versions(writer) - older
+    if outcome == "lost":
+        holdings.lose(writer, [(store, version) for version in newest])
+    else:
+        placements = [feed_pb2.Placement(version_id=version, members=[ALICE, BOB]) for version in newest]
+        writer.append_store(store, feed_pb2.StorePublic(placements=placements))
+        holdings.hold(homes.bob.writer, store, newest)
+    homes.federation.sync()
+    assert create.due_for_snapshot(writer, 1) == [store]

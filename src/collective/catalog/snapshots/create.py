@@ -11,6 +11,7 @@ from blake3 import blake3
 
 from collective.catalog.database.connection import open_for_reading
 from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.snapshots.offers import awaits_copy
 from collective.catalog.snapshots.truncate import SWEPT_PER_SLICE
 from collective.catalog.state import stores as applying
 from collective.catalog.state.snapshot_blocks import FORMAT, PUBLIC_TABLES, TREE_TABLES, blocks_of, keep_blocks
@@ -26,14 +27,15 @@ def public_snapshot_key(feed_id: bytes) -> bytes:
 
 
 def due_for_snapshot(writer: FeedWriter, every: int) -> list[bytes]:
-    """Own stores with `every` entries since their last snapshot's base, whose tree is all here."""
+    """Own stores with `every` entries since their last snapshot's base, whose tree is all here, and whose older
+    snapshot may be released."""
     rows = writer.database.rows(
         "SELECT f.feed_id FROM feeds f WHERE f.kind = 'store' AND f.owner = ? AND f.opened_seq = f.seq AND NOT f.forked"
         " AND f.seq - coalesce((SELECT max(s.base_seq) FROM snapshots s WHERE s.feed = f.id), 0) >= ?",
         writer.own_domain,
         every,
     )
-    return [feed for (feed,) in rows if not writer.is_unverified(feed)]
+    return [feed for (feed,) in rows if not writer.is_unverified(feed) and not awaits_copy(writer, feed)]
 
 
 def fold(writer: FeedWriter, store_id: bytes) -> feed_pb2.Position:

@@ -61,6 +61,20 @@ def _is_available(writer: FeedWriter, store_id: bytes, owner: str, *versions: by
     return all(set(writer.reader.holders(store_id, version)) - uncertain for version in versions)
 
 
+def awaits_copy(writer: FeedWriter, store_id: bytes) -> bool:
+    """Whether the owner alone holds the newest snapshot, and another home the one before: an owner that loses its disk
+    needs that one, and the entries after it."""
+    owner = writer.reader.store(store_id).owner
+    rows = writer.database.rows(
+        "SELECT s.public_version, s.sealed_version FROM snapshots s JOIN feeds f ON f.id = s.feed"
+        " WHERE f.feed_id = ? ORDER BY s.base_seq",
+        store_id,
+    )
+    holders = [[writer.reader.holders(store_id, version) for version in row] for row in rows]
+    is_copied = [all({*part} - {owner} for part in parts) for parts in holders]
+    return is_copied == [True, False] and all(holders[-1])
+
+
 def offer_in(writer: FeedWriter, raw: bytes) -> Offer | None:
     """What a verified entry offers, None when the feed here is past it or it points to nothing.
 
@@ -124,7 +138,7 @@ def droppable(writer: FeedWriter, now: float) -> list[Offer]:
         offer = _stored(raw, owner, base)
         if offer is None or (opened and not is_readable(writer, offer, now)):
             continue  # a former reader could not rebuild its tree in a rollback
-        if _is_held(writer, offer) and _all_past(writer, offer, now):
+        if _is_held(writer, offer) and _all_past(writer, offer, now) and not awaits_copy(writer, store_id):
             found[store_id] = offer
     return list(found.values())
 
