@@ -22,7 +22,7 @@ from collective.daemon.coordinator.health_watch import HealthWatch
 from collective.gossip import State
 from collective.health.finding import exit_code, summary
 from collective.health.history import HealthHistory
-from collective.health.store_safety import StoreSafety, assess, copy_findings, reach_of
+from collective.health.store_safety import Reach, StoreSafety, assess, copy_findings, reach_of
 from collective.transfer.feeds.gossip_view import PeerState
 from collective.transfer.nodes.directory import NodeRecord
 from collective.wire import feed_pb2, lane_pb2
@@ -217,3 +217,11 @@ def test_a_node_that_was_off_since_the_start_counts_as_silent(alice: Catalog) ->
     alice.writer.publish(card)
     for registered in ([ANSWERS, second], [ANSWERS]):
         assert counted(alice, registered, carol=State.ALIVE).unreadable_at_most == 10
+
+
+def test_no_loss_is_called_survivable_on_a_silent_node(alice: Catalog) -> None:
+    """Its disk may be dead. A home that is off has a day."""
+    assert counted(alice, [ANSWERS], bob=State.DEAD, carol=State.ALIVE).survives
+    assert not counted(alice, [SILENT_NODE], bob=State.ALIVE, carol=State.ALIVE).survives
+    reach = Reach(frozenset({ALICE, CAROL}), frozenset({ALICE, CAROL}), {BOB: [f"node-01@{BOB}"]}, frozenset())
+    assert not assess(alice, store_of(alice), reach, HealthHistory()).survives

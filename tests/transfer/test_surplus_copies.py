@@ -21,7 +21,7 @@ from collective.catalog.recovery.missing_pages import end_search, pages_wanted, 
 from collective.catalog.retention import overflow, pins, popular
 from collective.catalog.retention.needed_chunks import Unneeded, find_unneeded
 from collective.catalog.retention.running_time import DAY_SECONDS, note_running
-from collective.catalog.retention.unneeded_chunks import note_done
+from collective.catalog.retention.unneeded_chunks import leaving, note_done
 from collective.chunks.index import ChunkIndex
 from collective.core.errors import Unreachable
 from collective.core.layout import ChunkReference, ids_in_page
@@ -896,6 +896,8 @@ async def test_a_copy_that_was_given_up_stays_while_no_holder_can_be_read(world:
     publish(silent=failed == "node")
     await world.days_pass(world.bob, 12, in_step=EVERYBODY - {ALICE} if failed == "home" else EVERYBODY)
     assert set(world.disks[BOB].chunks) == world.chunks
+    left = leaving(world.bob.writer)
+    assert (left.size_bytes, left.postponed_bytes) == (0, 3 * 5000)
     publish(silent=False)
     await world.days_pass(world.bob, 1)
     assert not world.disks[BOB].chunks

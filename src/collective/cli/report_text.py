@@ -125,6 +125,8 @@ def returning_lines(space: dict[str, Any] | None) -> Iterator[str]:
         return  # no coordinator runs, or one of an older version
     if space["leaving_bytes"]:
         yield f"  space  {format_size(space['leaving_bytes'])} of the nodes come back {_in(space['leaving_seconds'])}"
+    if postponed := space.get("postponed_bytes"):
+        yield f"  space  {format_size(postponed)} of surplus copies stay until another home that holds them can be read"
     if space["endings"]:
         total, first = sum(ending["size_bytes"] for ending in space["endings"]), space["endings"][0]
         yield f"  space  {format_size(total)} are kept of removed and overwritten files"

@@ -71,6 +71,7 @@ class ReturningSpace:
         return {
             "leaving_bytes": outlook.leaving_bytes,
             "leaving_seconds": outlook.leaving_seconds,
+            "postponed_bytes": outlook.postponed_bytes,
             "waits_for": list(outlook.waits_for),
             "endings": [
                 {

@@ -89,6 +89,7 @@ class StoreSafety:
     owner_returns: bool  # the owner's keys are backed up at other homes
     unreadable_at_most: int  # `unreadable_now`, and files that may lie on a silent node or failing store alone
     silent_nodes: Mapping[str, Sequence[str]]  # as `Reach` has them, of the members that are `away`
+    counts_on_silent_nodes: bool  # of those members, or of this home
 
     @property
     def path(self) -> str:
@@ -103,13 +104,15 @@ class StoreSafety:
 
     @property
     def survives(self) -> str:
-        """The loss of what; "" while nothing is stored in chunks."""
+        """The loss of what; "" while nothing is stored in chunks, or it depends on a disk that may be dead."""
         if not self.files_by_copies:
             return ""
         least = min(self.files_by_copies)
         if least <= 1:
             few = self.files_by_copies.get(0, 0) + self.files_by_copies.get(1, 0)
             return f"no home ({_files_have(few)} no second copy)"
+        if self.counts_on_silent_nodes:
+            return ""
         homes = "any one home" if least == 2 else f"any {least - 1} homes"
         return homes if self.owner_returns else f"{homes} except its owner's"
 
@@ -141,6 +144,7 @@ def assess(catalog: Catalog, store: DataStore, reach: Reach | None, history: Hea
         at_most = counts.versions_with_fewer(1, reach.surely - reach.failing) if below_now or reach.failing else 0
     heard_lately = members - set(history.long_silent())
     is_own = store.owner == reader.own_domain
+    silent_nodes = {domain: reach.silent_nodes[domain] for domain in away if reach and domain in reach.silent_nodes}
     return StoreSafety(
         store=store,
         files=counts.files,
@@ -154,7 +158,8 @@ def assess(catalog: Catalog, store: DataStore, reach: Reach | None, history: Hea
         backup_at=counts.newest_complete(store.replicas, heard_lately) if holds_backups else None,
         owner_returns=bool(history.key_backups) if is_own else key_backup(reader, store.owner) is not None,
         unreadable_at_most=at_most,
-        silent_nodes={domain: reach.silent_nodes[domain] for domain in away if reach and domain in reach.silent_nodes},
+        silent_nodes=silent_nodes,
+        counts_on_silent_nodes=bool(silent_nodes) or reader.own_domain in away,
     )
 
 

@@ -25,10 +25,12 @@ VERSIONS_PER_SLICE = 256
 
 @dataclass(frozen=True)
 class Leaving:
-    """Encrypted bytes that nothing needs, and how much longer this home must run until the first of them go."""
+    """Encrypted bytes that nothing needs, and how much longer this home must run until the first of them go.
+    `postponed_bytes` are not among them: they stay until another holder can be read."""
 
     size_bytes: int
     running_seconds: int
+    postponed_bytes: int
 
 
 def note_found(writer: FeedWriter, chunks: Chunks, found: Unneeded) -> Iterator[None]:
@@ -56,6 +58,7 @@ def note_found(writer: FeedWriter, chunks: Chunks, found: Unneeded) -> Iterator[
         if len(batch) == ROWS_PER_SLICE:
             yield
     writer.database.execute("DELETE FROM unneeded_chunks WHERE deleted AND since <= ?", now - UNLISTED_SECONDS)
+    writer.database.set_meta("postponed_bytes", sum(chunks.size_of(id_) or 0 for id_ in found.last_readable))
 
 
 # two ranges of the index by time, so that chunks which still wait are not read
@@ -87,7 +90,8 @@ def leaving(writer: FeedWriter) -> Leaving:
         LISTED_SECONDS,
         UNLISTED_SECONDS,
     )
-    return Leaving(size_bytes, max(0, first_due - now) if first_due is not None else 0)
+    postponed = min(size_bytes, writer.database.meta("postponed_bytes") or 0)
+    return Leaving(size_bytes - postponed, max(0, first_due - now) if first_due is not None else 0, postponed)
 
 
 def note_deleted(writer: FeedWriter, chunk_ids: Iterable[bytes], needed: Iterable[bytes]) -> None:

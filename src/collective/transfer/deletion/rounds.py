@@ -73,7 +73,7 @@ class Outlook:
 
     `endings`: own DataStores' earlier contents, the soonest first. `leaving_bytes`: on this home's nodes, of whatever
     DataStore, needed by nothing any more; the first of them go in `leaving_seconds` of running time. `waits_for`: what
-    holds that up, in sentences; () when nothing does. `held_back` stays although the rest goes.
+    holds that up, in sentences; () when nothing does. `held_back` and `postponed_bytes` stay although the rest goes.
     """
 
     endings: tuple[Ending, ...]
@@ -81,6 +81,7 @@ class Outlook:
     leaving_seconds: float
     waits_for: tuple[str, ...] = ()
     held_back: HeldBack = field(default_factory=HeldBack)
+    postponed_bytes: int = 0
 
 
 @dataclass
@@ -250,12 +251,9 @@ class Deletion:
             await self.catalog.change(note_round)
         self.stopped_by = ""
         left = await asyncio.to_thread(unneeded.leaving, self.catalog.writer)
-        if left.size_bytes:
+        if left.size_bytes or left.postponed_bytes:
             due_at = self.catalog.clock.monotonic() + max(left.running_seconds, LEAST_SECONDS)
             self._next_at = min(self._next_at, due_at)  # `soon` may have been called meanwhile
-        if found.last_readable:
-            reason = "no other holder of these copies can be read now"
-            self.catalog.observer.info("deletion.postponed", chunks=len(found.last_readable), reason=reason)
         if freed:
             await self.nodes.refresh()
             self.catalog.observer.info("deletion.freed", size_bytes=freed, left_bytes=left.size_bytes)
@@ -306,4 +304,11 @@ class Deletion:
         waits_for = self.waits_for()
         if not waits_for and self.stopped_by:
             waits_for = [self.stopped_by]
-        return Outlook(tuple(endings), leaves.size_bytes, leaves.running_seconds, tuple(waits_for), self.held_back)
+        return Outlook(
+            tuple(endings),
+            leaves.size_bytes,
+            leaves.running_seconds,
+            tuple(waits_for),
+            self.held_back,
+            leaves.postponed_bytes,
+        )
