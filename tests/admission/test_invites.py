@@ -519,7 +519,7 @@ async def test_an_interrupted_removal_reaches_the_trust_store(world: World) -> N
 
     world.alice.write = lambda change: asyncio.to_thread(slowly, change)
     home = replace(world.home("alice"), after_change=lambda: trusted.append(world.members()))
-    removal = RemovalService(world.alice, home, world.service().admission, Mock())
+    removal = RemovalService(world.alice, home, world.service().admission, Mock(), AsyncMock(return_value=set()))
     request = control_pb2.RemoveMemberRequest(member="bob", really=True)
     command = asyncio.create_task(removal.remove_member(Caller(None), request))
     await asyncio.to_thread(begun.wait, 20)

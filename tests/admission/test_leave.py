@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 from pathlib import Path
+from unittest.mock import AsyncMock
 
 import pytest
 from support.catalogs import TestFederation
@@ -28,7 +29,7 @@ def service(
 ) -> LeaveService:
     catalog = TestFederation(folder).add("alice")
     steps = [lambda step=step: log.append(step) for step in ("noted", "taken back", "stopped")]
-    return LeaveService(catalog, steps[0], steps[1], say_goodbye, steps[2], unsent)
+    return LeaveService(catalog, steps[0], steps[1], say_goodbye, steps[2], unsent, AsyncMock(return_value=set()))
 
 
 async def test_nothing_is_noted_when_gossip_does_not_run(tmp_path: Path) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import shutil
 from pathlib import Path
 
 import pytest
@@ -95,3 +96,24 @@ def test_the_local_proxies_of_a_removed_member_are_closed(federation: Federation
     alice.ok("federation", "remove", "bob@media.collective", "--now")
     wait_for(lambda: not listening("bob"), "bob's proxies to be closed")
     assert listening("carol") == 2
+
+
+@pytest.mark.long
+def test_a_home_that_is_being_recovered_confirms_no_copy(federation: Federation, tmp_path: Path) -> None:
+    """bob's disk is new. He cannot state the loss, since his recovery waits for carol."""
+    alice, bob, carol = federation.found("alice"), federation.join("bob"), federation.join("carol", storage="")
+    for home in (alice, bob, carol):
+        home.start()
+    federation.connected()
+    alice.ok("datastore", "create", "/media", "--replicas", "2")
+    (tmp_path / "film").write_bytes(b"x" * 100_000)
+    alice.ok("put", tmp_path / "film", "/media/film", "--level", "two")
+    wait_for(lambda: "stays readable there" in alice.run("federation", "leave").out, "bob to confirm his copy")
+    carol.kill()
+    bob.stop()
+    for path in (*bob.path.glob("catalog.db*"), bob.path / "node-01.disk"):
+        path.unlink()
+    shutil.rmtree(bob.path / "storage")
+    bob.start()
+    federation.connected()
+    assert "is in no other home" in alice.run("federation", "leave").out

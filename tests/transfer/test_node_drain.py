@@ -404,7 +404,7 @@ async def test_a_pushed_chunk_has_time_for_its_share_of_the_least_rate(
 
 async def test_a_node_that_got_a_chunk_since_its_last_status_is_not_removed(home: Home) -> None:
     unused: Any = None
-    withdrawal = NodeWithdrawal(unused, home.nodes, unused, home.drain)
+    withdrawal = NodeWithdrawal(unused, home.nodes, unused, home.drain, Mock())
     await home.nodes.refresh()
     await fill(home.first, 1)
     with pytest.raises(Refused, match="not empty"):
@@ -476,7 +476,7 @@ async def test_a_node_is_not_empty_while_it_has_a_chunk_that_cannot_be_opened(ho
     path.symlink_to(path)
     home.drain.begin("node-01")
     await home.drain.tick(0.0)
-    withdrawal = NodeWithdrawal(Mock(), home.nodes, Mock(), home.drain)
+    withdrawal = NodeWithdrawal(Mock(), home.nodes, Mock(), home.drain, Mock())
     with pytest.raises(Refused, match="not empty"):
         await withdrawal.withdraw_empty(f"node-01@{OWN}")
     path.unlink()

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from simulation.disks import Disk
@@ -33,7 +34,9 @@ async def test_files_that_are_queued_or_lack_their_list_count_as_lost(members: W
         alice.catalog.writer.append_store(store, feed_pb2.StorePublic(layouts=[layout]))
     disk: Any = Disk()
     unused: Any = None
-    found = await NodeWithdrawal(alice.catalog, disk, unused, unused).consequences("node-01")
+    found = await NodeWithdrawal(alice.catalog, disk, unused, unused, AsyncMock(return_value=set())).consequences(
+        "node-01"
+    )
     assert (found.unknown_reason, found.contents_lost) == ("", 1)
 
 
@@ -54,5 +57,20 @@ async def test_a_lost_file_counts_while_the_node_may_have_its_unreadable_chunk(
     (node,) = disk.all()
     node.missing, node.status = frozenset(set_aside or ()), set_aside and node.status
     unused: Any = None
-    found = await NodeWithdrawal(alice.catalog, disk, unused, unused).consequences("node-01")
+    found = await NodeWithdrawal(alice.catalog, disk, unused, unused, AsyncMock(return_value=set())).consequences(
+        "node-01"
+    )
     assert (found.unknown_reason, found.contents_lost) == ("", lost)
+
+
+async def test_a_copy_that_is_not_confirmed_makes_no_node_safe_to_revoke(members: World) -> None:
+    alice, bob = members.members["alice"], members.members["bob"]
+    store = datastores.create_datastore(alice.catalog.writer, b"/media", 0, 2, {}).feed_id
+    layout = a_layout(5000, pages=[b"p" * 32], members=[bob.domain, alice.domain])
+    alice.catalog.writer.append_store(store, feed_pb2.StorePublic(layouts=[layout]))
+    holdings.hold(alice.catalog.writer, store, [layout.version_id])
+    disk: Any = Disk()
+    unused: Any = None
+    withdrawal = NodeWithdrawal(alice.catalog, disk, unused, unused, AsyncMock(side_effect=[set(), {bob.domain}]))
+    assert not (await withdrawal.consequences("node-01")).unknown_reason
+    assert bob.domain in (await withdrawal.consequences("node-01")).unknown_reason

@@ -6,6 +6,7 @@ import asyncio
 import os
 from collections.abc import Iterator
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any
 from unittest.mock import AsyncMock, Mock, patch
@@ -15,8 +16,10 @@ from simulation.disks import Disk
 from support.catalogs import TestFederation, copies_to_send, operation_id, put_versions
 from support.memory import tmp_path as tmp_path
 
+from collective.admission import LeaveService, RemovalService
 from collective.catalog import Catalog, datastores, holdings
 from collective.catalog.hosted import hosted_here, note_arrived, room_to_state
+from collective.catalog.proofs import Examined, note_examined
 from collective.catalog.recovery.missing_pages import end_search, pages_wanted, want_pages
 from collective.catalog.retention import overflow, pins, popular
 from collective.catalog.retention.needed_chunks import Unneeded, find_unneeded
@@ -34,7 +37,8 @@ from collective.transfer.replicas.forwarding import Elsewhere
 from collective.transfer.replicas.kept_copies import KeptCopies
 from collective.transfer.replicas.overflow import Overflow
 from collective.transfer.replicas.placement import PlacementRetry
-from collective.wire import feed_pb2, lane_pb2
+from collective.transfer.replicas.unconfirmed import unconfirmed_members
+from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 NAMES = ("alice", "bob", "carol")
 ALICE, BOB, CAROL = (f"{name}.media.collective" for name in NAMES)
@@ -929,3 +933,28 @@ async def test_a_file_comes_back_when_the_only_home_that_it_left_for_is_removed(
     world.alice.writer.publish_root(feed_pb2.RemoveMember(member_domain=BOB))
     await PlacementRetry(world.alice, lambda *wanted: [ALICE]).tick(0.0)
     assert holdings.versions_lost(world.alice.writer) == [version]
+
+
+@pytest.mark.parametrize("cause", ["unchecked", "no answer", "failed"])
+async def test_no_copy_is_deleted_for_one_that_is_not_confirmed(world: World, cause: str) -> None:
+    """alice is connected and states her copies, as while she recovers her home on a new disk."""
+    world.ask_for(1)
+    await world.place()
+    await world.days_pass(world.bob, 7)
+    note_examined(world.bob.writer, ALICE, Examined(0, failed=cause == "failed"))
+    reply = control_pb2.PingReply(copies_unchecked=cause == "unchecked")
+    call = AsyncMock(return_value=reply, side_effect=Unreachable("off") if cause == "no answer" else None)
+    disk: Any = world.disks[BOB]
+    unconfirmed = partial(unconfirmed_members, world.bob, Mock(call=call), EVERYBODY, lambda: True)
+    await Deletion(world.bob, disk, ChunkGuard(), frozenset, [], lambda: EVERYBODY, unconfirmed, 0.0).sweep()
+    assert set(disk.chunks) == world.chunks
+    leave = LeaveService(world.bob, Mock(), Mock(), Mock(), Mock(), int, unconfirmed)
+    assert "may be the last ones" in str(await leave.leave(Mock(), control_pb2.LeaveRequest()))
+
+
+async def test_a_removal_warns_of_files_whose_other_copies_are_not_confirmed(world: World) -> None:
+    unconfirmed = AsyncMock(side_effect=[{ALICE}, {ALICE, CAROL}])
+    removal = RemovalService(world.alice, Mock(domain_of=str), Mock(), Mock(), unconfirmed)
+    request = control_pb2.RemoveMemberRequest(member=BOB)
+    assert "lost" not in str(await removal.remove_member(Mock(), request))
+    assert "3 of your files may be lost" in str(await removal.remove_member(Mock(), request))

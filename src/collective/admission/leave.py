@@ -11,11 +11,12 @@ removes it. Others show its state as `left` instead of `dead` (gossip/membership
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Set
 from dataclasses import dataclass
 
 from collective.catalog import Catalog, HeldHere, holdings
 from collective.catalog.commit import outbox
+from collective.catalog.retention.unneeded_chunks import leaving
 from collective.core.address import member_identity
 from collective.core.errors import CollectiveError
 from collective.core.sizes import format_count, format_size
@@ -39,13 +40,15 @@ class LeaveService:
     say_goodbye: Callable[[], Awaitable[tuple[list[str], list[str]]]]
     stop: Callable[[], None]
     unsent: Callable[[], int]
+    unconfirmed: Callable[[], Awaitable[Set[str]]]  # members whose copies cannot be relied on now
 
     async def leave(self, caller: Caller, request: control_pb2.LeaveRequest) -> control_pb2.LeaveReply:
         """Say what leaving means; with `really`, leave. Raises: Unreachable while gossip does not run; nothing
         happened then."""
+        unconfirmed = await self.unconfirmed() - {self.catalog.own_domain}
         if request.really:
             await self._send_on_the_way()
-        reply = control_pb2.LeaveReply(means=list(self._means()))
+        reply = control_pb2.LeaveReply(means=list(self._means(unconfirmed)))
         if request.really:
             self.note_left()
             try:
@@ -76,10 +79,14 @@ class LeaveService:
         totals = outbox.pending_totals(self.catalog.writer)
         return {owner: count for owner, state, count, *_ in totals if state == outbox.WAITING}
 
-    def _means(self) -> Iterator[str]:
-        held = holdings.held_here(self.catalog.writer)
+    def _means(self, unconfirmed: Set[str]) -> Iterator[str]:
+        held = holdings.held_here(self.catalog.writer, unconfirmed)
         yield from _own_words(each for each in held if each.owner == self.catalog.own_domain)
         yield from _foreign_words(each for each in held if each.owner != self.catalog.own_domain)
+        if unconfirmed and any(each.alone for each in held):
+            yield f"copies at {', '.join(sorted(unconfirmed))} cannot be confirmed now, and are not counted"
+        if postponed := leaving(self.catalog.writer).postponed_bytes:
+            yield f"{format_size(postponed)} of surplus copies here may be the last ones: no other holder can be read"
         for owner, count in self._waiting().items():
             yield f"not arrived at {member_identity(owner)}, until you come back: {format_count(count, 'change')}"
         if unsent := self.unsent():

@@ -7,7 +7,7 @@ tickets and signatures, and the DataStores that it could read get new keys.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence, Set
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -42,6 +42,7 @@ class RemovalService:
     home: AdmittingHome
     admission: OfflineJoinService
     nodes: StorageNodes
+    unconfirmed: Callable[[], Awaitable[Set[str]]]  # members whose copies cannot be relied on now
 
     async def remove_member(
         self, caller: Caller, request: control_pb2.RemoveMemberRequest
@@ -51,7 +52,7 @@ class RemovalService:
         domain = self._domain(request.member)
         if domain == self.catalog.own_domain:
             raise Refused("this home cannot remove itself", "to leave: collective federation leave")
-        means = await asyncio.to_thread(lambda: list(self._means(domain)))
+        means: list[str] = await asyncio.to_thread(list, self._means(domain, await self.unconfirmed()))
         reply = control_pb2.RemoveMemberReply(member=domain, means=means)
         if request.really:
             await self.home.change(self.catalog, lambda: self._append(domain))
@@ -111,7 +112,7 @@ class RemovalService:
             raise NotFound(f"{domain} is no member", "`collective federation members` lists them")
         return domain
 
-    def _means(self, domain: str) -> Iterator[str]:
+    def _means(self, domain: str, unconfirmed: Set[str]) -> Iterator[str]:
         others = self.catalog.reader.active_members().keys() - {domain}
         for store in self.catalog.reader.datastores():
             path = store.path.decode(errors="replace")
@@ -123,9 +124,11 @@ class RemovalService:
             elif store.owner == domain:
                 yield f"{path}: nothing changes in it any more; what others hold of it stays with them"
             elif store.owner == self.catalog.own_domain:
-                alone = self.catalog.file_counts.of(store.feed_id).versions_with_fewer(1, others)
-                if alone:
+                counts = self.catalog.file_counts.of(store.feed_id)
+                if alone := counts.versions_with_fewer(1, others):
                     yield f"{path}: {alone} of your files lie nowhere else and are lost; fetch them first"
+                if unsure := counts.versions_with_fewer(1, others - unconfirmed) - alone:
+                    yield f"{path}: {unsure} of your files may be lost: no home that stays can confirm a copy now"
         yield "its rights, machines and open invites end everywhere within seconds"
         yield "what it fetched before cannot be taken back, and that name cannot join again"
 

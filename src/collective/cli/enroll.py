@@ -112,8 +112,9 @@ def _print_consequences(name: str, found: control_pb2.RevokeMachineReply) -> Non
     say(f"Revoking {name} means:")
     if found.unknown_reason:
         say(f"  - it is not known which files lie on it alone: {found.unknown_reason}")
-        return
-    if found.contents_elsewhere:
+        if not found.contents_lost:
+            return
+    elif found.contents_elsewhere:
         say(f"  - copied again from other homes: {format_count(found.contents_elsewhere, 'file')}")
     if not found.contents_lost:
         say("  - no file is lost")

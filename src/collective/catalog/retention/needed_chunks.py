@@ -63,7 +63,7 @@ class Unneeded:
     its pages that nothing else uses) of released versions of which no chunk is left. `surplus`: copies to give up.
     `hosted_bytes`: what versions of others' DataStores need. `newest`: `newest_contents` when the search began.
     `held_back_bytes`: what stays only for the members `lacking_lists`, as the module says.
-    `last_readable`: chunks of copies that were given up, while each of their holders is away or has a silent node."""
+    `last_readable`: chunks of copies that were given up, while none of their holders can be relied on."""
 
     listed: set[bytes] = field(default_factory=set)
     done: list[tuple[bytes, bytes, list[bytes]]] = field(default_factory=list)

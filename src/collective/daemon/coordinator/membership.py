@@ -67,7 +67,7 @@ class Membership:
             catalog, home, admission, enrolment, recovery, forward=self._forward, take_entries=taker.take
         )
         """Answers homes that have an invite and no certificate yet."""
-        removal = RemovalService(catalog, home, admission, withdrawal)
+        removal = RemovalService(catalog, home, admission, withdrawal, withdrawal.unconfirmed)
         deputies = DeputyService(
             catalog, home, admission, self._can_be_asked, self._collect_root_feed, context.certificates.renew
         )
@@ -78,6 +78,7 @@ class Membership:
             gossip.leave,
             stop,
             lambda: count_unsent(context.home.mounts),
+            withdrawal.unconfirmed,
         )
         self.handlers: Mapping[str, Handler] = {
             "Admit": self.guests.admit_for_member,

@@ -32,6 +32,7 @@ from collective.transfer.replicas.node_withdrawal import NodeWithdrawal
 from collective.transfer.replicas.overflow import Overflow
 from collective.transfer.replicas.placement import MemberChooser
 from collective.transfer.replicas.sender import ReplicaSender
+from collective.transfer.replicas.unconfirmed import unconfirmed_members
 
 
 class Storage:
@@ -67,7 +68,8 @@ class Storage:
             present,
             context.copy_waiters,
         )
-        self.withdrawal = NodeWithdrawal(catalog, nodes, self.chunk_repair, self.drain)
+        unconfirmed = partial(unconfirmed_members, catalog, coordinators, present, self.chunk_repair.has_compared)
+        self.withdrawal = NodeWithdrawal(catalog, nodes, self.chunk_repair, self.drain, unconfirmed)
         self.kept_copies = KeptCopies(catalog, self.chunk_repair, pages.fetch)
         self.popular_copies = PopularCopies(
             catalog, nodes, self.kept_copies, partial(keeps_popular_files, context.config.datastores)
@@ -80,7 +82,9 @@ class Storage:
             tickets.may_read_now,
             context.config.coordinator.rereplicate_after,
         )
-        self.deletion = Deletion(catalog, nodes, context.guard, bases, tickets.long_uploads, gossip.in_step)
+        self.deletion = Deletion(
+            catalog, nodes, context.guard, bases, tickets.long_uploads, gossip.in_step, unconfirmed
+        )
         self.overflow = Overflow(
             catalog,
             nodes,

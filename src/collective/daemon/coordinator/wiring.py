@@ -110,6 +110,7 @@ class CoordinatorServices:
             endpoints=context.endpoints,
             read_chunks=self.storage.relay.read_chunks,
             reached_at=self.inbound.reached_at,
+            has_compared=self.storage.chunk_repair.has_compared,
         )
         copies = ReplicaReceiver(catalog, context.nodes, context.tickets, context.pledge, context.guard)
         paths = PathChangeService(

@@ -61,6 +61,7 @@ class FederationService:
     endpoints: Sequence[feed_pb2.Endpoint]
     read_chunks: ReadChunks
     reached_at: Callable[[str, str], None] = lambda member, place: None
+    has_compared: Callable[[], bool] = lambda: True
 
     @property
     def own_address(self) -> FederatedAddress:
@@ -185,6 +186,7 @@ class FederationService:
             federated_address=str(self.own_address),
             seen_address=caller.address,
             nodes=self.nodes.locations(),
+            copies_unchecked=not self.has_compared(),
         )
 
     async def register_node(

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Set
+from collections.abc import Awaitable, Callable, Set
 from dataclasses import dataclass, field
 
 from collective.catalog import Catalog
@@ -94,6 +94,7 @@ class Deletion:
     bases: Callable[[], Set[bytes] | None]
     long_uploads: list[int] = field(default_factory=list)  # TicketIssuer's
     in_step: Callable[[], Set[str]] = frozenset  # members whose newest entries are here now
+    unconfirmed: Callable[[], Awaitable[Set[str]]] | None = None  # those whose statements may be wrong all the same
     rest_seconds: float = REST_SECONDS
     stopped_by: str = ""  # why the last round did not come to its end
     held_back: HeldBack = field(default_factory=HeldBack)  # by the last round
@@ -231,8 +232,8 @@ class Deletion:
             counted = counted_here(self.catalog.writer)
             before, bases = chains(self.catalog.writer), self.bases() or set()
             chunks = await list_chunks(self.nodes, self.nodes.all(), self.rest_seconds)
-            found = Unneeded()
-            steps = find_unneeded(self.catalog.writer, chunks, bases, found, self.in_step())
+            found, unconfirmed = Unneeded(), await self.unconfirmed() if self.unconfirmed else frozenset[str]()
+            steps = find_unneeded(self.catalog.writer, chunks, bases, found, self.in_step() - unconfirmed)
             while await asyncio.to_thread(next, steps, True) is None:  # noqa: ASYNC110 - each step is work
                 await asyncio.sleep(self.rest_seconds)
             await self.catalog.change(note_counted, found.hosted_bytes, counted, found.held_back_bytes)

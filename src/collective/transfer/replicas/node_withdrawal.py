@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence, Set
 from dataclasses import dataclass
 
 from collective.catalog import Catalog
@@ -32,6 +32,7 @@ class NodeWithdrawal:
     nodes: NodeDirectory
     repair: ChunkRepair
     drain: NodeDrain
+    unconfirmed: Callable[[], Awaitable[Set[str]]]  # members whose copies cannot be relied on now
 
     def is_node(self, address: str) -> bool:
         """Whether a machine is, or was, a storage node of this home."""
@@ -50,11 +51,13 @@ class NodeWithdrawal:
         except CollectiveError as error:
             reply.unknown_reason = error.message
             return reply
-        portions = self._lacking(others, self._set_aside(address))
+        portions, unconfirmed = self._lacking(others, self._set_aside(address)), await self.unconfirmed()
         while (lacking := await asyncio.to_thread(next, portions, None)) is not None:
             for store_id, version_id in lacking:
-                if set(self.catalog.reader.holders(store_id, version_id)) - {self.catalog.own_domain}:
+                if holders := set(self.catalog.reader.holders(store_id, version_id)) - {self.catalog.own_domain}:
                     reply.contents_elsewhere += 1
+                    if holders <= unconfirmed:
+                        reply.unknown_reason = f"{min(holders)} cannot confirm its copies now"
                     continue
                 reply.contents_lost += 1
                 path = self.catalog.reader.tree.committed().path_of_version(store_id, version_id)
