@@ -64,7 +64,7 @@ def _is_available(writer: FeedWriter, store_id: bytes, owner: str, *versions: by
 def awaits_copy(writer: FeedWriter, store_id: bytes) -> bool:
     """Whether the owner alone holds the newest snapshot, and another home the one before: an owner that loses its disk
     needs that one, and the entries after it."""
-    owner = writer.reader.store(store_id).owner
+    owner = writer.database.value("SELECT owner FROM feeds WHERE feed_id = ?", store_id)
     rows = writer.database.rows(
         "SELECT s.public_version, s.sealed_version FROM snapshots s JOIN feeds f ON f.id = s.feed"
         " WHERE f.feed_id = ? ORDER BY s.base_seq",
