@@ -110,10 +110,12 @@ def test_a_home_that_is_being_recovered_confirms_no_copy(federation: Federation,
     alice.ok("put", tmp_path / "film", "/media/film", "--level", "two")
     wait_for(lambda: "stays readable there" in alice.run("federation", "leave").out, "bob to confirm his copy")
     carol.kill()
+    alice.stop()  # else her first call to bob may fail, which confirms nothing either
     bob.stop()
     for path in (*bob.path.glob("catalog.db*"), bob.path / "node-01.disk"):
         path.unlink()
     shutil.rmtree(bob.path / "storage")
     bob.start()
+    alice.start()
     federation.connected()
     assert "is in no other home" in alice.run("federation", "leave").out
