@@ -125,3 +125,37 @@ async def test_a_friends_fsync_waits_only_for_an_owner_with_storage(tmp_path: Pa
         assert waiting.cancel() == bool(nodes)
         await asyncio.wait([waiting])
     federation.close()
+
+
+async def test_a_copy_on_a_dead_disk_is_no_second_copy(tmp_path: Path) -> None:
+    """`put --move` of files that are stored already would remove their sources."""
+    federation = TestFederation(tmp_path)
+    alice, bob, carol = map(federation.add, ("alice", "bob", "carol"))
+    service = UploadService(alice, None, None, None)
+    store_id = datastores.create_datastore(alice.writer, b"/backups", feed_pb2.BACKUP, 2, {}).feed_id
+    layouts = [a_layout(members=[ALICE, host.own_domain]) for host in (bob, carol)]
+    alice.writer.append_store(store_id, feed_pb2.StorePublic(layouts=layouts))
+    federation.sync()
+    at_bob, at_carol = (layout.version_id for layout in layouts)
+    holdings.hold(bob.writer, store_id, [at_bob])
+    holdings.hold(carol.writer, store_id, [at_carol])
+    record = bob.reader.own_member_record()
+    del record.nodes[:]
+    record.nodes.add(address=f"node-01@{BOB}", silent=True)
+    bob.writer.publish(record)
+    federation.sync()
+    request = control_pb2.AwaitLevelRequest(
+        store_id=store_id,
+        version_id=at_carol,
+        more_versions=[at_bob],
+        level="two",
+        timeout_milliseconds=10_000,
+        unless_away=True,
+    )
+    reply = await service.await_level(request)
+    assert (reply.level, reply.more_reached) == ("two", 0)
+    request.version_id = at_bob
+    reply = await service.await_level(request)
+    assert (reply.level, reply.holders) == ("local", [ALICE])
+    assert f"the copy at {BOB} cannot be read" in reply.reason
+    federation.close()

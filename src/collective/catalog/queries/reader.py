@@ -535,9 +535,10 @@ class Reader:
             return [self.own_domain]
         return found
 
-    def held_by_two(self, store_id: bytes, version_ids: Sequence[bytes]) -> set[bytes]:
-        """Those versions that two members or more hold as it was placed and stated."""
-        return {id_ for id_, holders in self._placed_holders(store_id, version_ids).items() if len(holders) > 1}
+    def held_by_two(self, store_id: bytes, version_ids: Sequence[bytes], ignored: set[str]) -> set[bytes]:
+        """Those versions that two members or more, beside the `ignored`, hold as it was placed and stated."""
+        found = self._placed_holders(store_id, version_ids)
+        return {id_ for id_, holders in found.items() if len(set(holders) - ignored) > 1}
 
     def first_holders(self, store_id: bytes, version_ids: Sequence[bytes]) -> dict[bytes, str]:
         """The member to ask for each of these versions: this home where it holds it, else the first that does."""

@@ -83,8 +83,10 @@ class UploadService:
             counter = self.catalog.reader.change_counter()
             if not request.version_id and not request.position.seq:
                 request.position.CopyFrom(self._last_entry(request.store_id))
+            diskless, unreadable = self._members_with_only_silent_nodes(), set[str]()
             if request.version_id:
-                holders = self.catalog.reader.holders(request.store_id, request.version_id)
+                stated = self.catalog.reader.holders(request.store_id, request.version_id)
+                holders, unreadable = [one for one in stated if one not in diskless], diskless.intersection(stated)
             elif request.position.seq:
                 holders = self._holders_of_entry(request.store_id, request.position)
             else:
@@ -92,16 +94,26 @@ class UploadService:
             level = LEVEL_TWO if len(holders) >= 2 else LEVEL_LOCAL
             left = deadline - self.catalog.clock.monotonic()
             reason = "" if level == request.level else "no second member has said yet that it holds it"
-            if reason and request.unless_away and not self._expected(request) - self.away:
+            if reason and request.unless_away and not self._expected(request) - self.away - unreadable:
                 left, reason = 0.0, "no other home that is to hold it answers"
+            if reason and unreadable:
+                reason = f"the copy at {min(unreadable)} cannot be read: its storage nodes do not answer"
             if level == LEVEL_TWO or request.level != LEVEL_TWO or left <= 0:
                 reply = control_pb2.AwaitLevelReply(level=level, holders=holders, reason=reason)
                 if level == LEVEL_TWO and request.more_versions:
-                    safe = self.catalog.reader.held_by_two(request.store_id, request.more_versions)
+                    safe = self.catalog.reader.held_by_two(request.store_id, request.more_versions, diskless)
                     reply.more_reached = sum(1 for _ in takewhile(safe.__contains__, request.more_versions))
                 return reply
             with self.copy_waiters:
                 await self.catalog.notifier.wait_past(counter, min(left, LOOK_SECONDS))
+
+    def _members_with_only_silent_nodes(self) -> set[str]:
+        """Other members whose disks may be dead, while they still state their copies."""
+        return {
+            domain
+            for domain, member in self.catalog.reader.active_members().items()
+            if member.record and {node.silent for node in member.record.nodes} == {True}
+        } - {self.catalog.own_domain}
 
     def _expected(self, request: control_pb2.AwaitLevelRequest) -> Set[str]:
         """The other members that are to hold the version or entry. A version of an own DataStore is about to be placed
