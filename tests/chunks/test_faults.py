@@ -246,7 +246,7 @@ async def test_a_disk_that_became_read_only_offers_no_room_and_is_still_read(
     chunk, real_open = make_chunk(1, 100), Path.open
     await store.put(chunk.id, chunk.encrypted)
 
-    def open_to_read(path: Path, mode: str = "r") -> object:
+    def open_to_read(path: Path, mode: str = "r", **_: object) -> object:
         if mode not in ("r", "rb"):
             raise OSError(errno.EROFS, "Read-only file system")
         return real_open(path, mode)

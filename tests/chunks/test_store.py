@@ -11,7 +11,7 @@ import threading
 from collections.abc import Callable
 from contextlib import AbstractContextManager
 from pathlib import Path
-from unittest.mock import patch
+from unittest.mock import DEFAULT, patch
 
 import pytest
 from support.poor_machine import needs_io_flags
@@ -540,3 +540,38 @@ async def test_a_broken_inode_does_not_delay_the_return_of_other_chunks(
         store.look()
         assert len(store.missing(b"", 9)) == missing
     await store.close()
+
+
+async def test_an_idle_store_reads_nothing_from_its_disk(store: ChunkStore) -> None:
+    store.heads.keep(bytes(32), b"head")
+    first = store.status().quarantined_count, store.heads.all()
+    with patch("os.listdir", side_effect=AssertionError), patch.object(Path, "read_bytes", side_effect=AssertionError):
+        store.look()
+        assert (store.status().quarantined_count, store.heads.all()) == first
+
+
+async def test_a_read_that_fails_once_loses_no_chunk(store: ChunkStore, make_chunk: MakeChunk) -> None:
+    chunk = make_chunk(1, 300)
+    await store.put(chunk.id, chunk.encrypted)
+    with patch("os.preadv", wraps=os.preadv, side_effect=[OSError(errno.EIO, "reset"), DEFAULT, DEFAULT]):
+        assert read_all(store, chunk.id) == chunk.encrypted
+
+
+async def test_a_cached_read_waits_for_no_open_of_a_file(store: ChunkStore, make_chunk: MakeChunk) -> None:
+    """Neither for its own nor for another thread's: the event loop calls it, and the disk may be spinning up."""
+    chunk, real_open = make_chunk(1, 300), os.open
+    await store.put(chunk.id, chunk.encrypted)
+    opening, awake = threading.Event(), threading.Event()
+
+    def slow_open(path: str, flags: int) -> int:
+        opening.set()
+        assert awake.wait(5)
+        return real_open(path, flags)
+
+    with patch("os.open", slow_open), patch("collective.chunks.chunk_file.open_cached", return_value=None):
+        reading = asyncio.create_task(asyncio.to_thread(read_all, store, chunk.id))
+        await asyncio.to_thread(opening.wait)
+        assert store.read_cached(chunk.id, 0, 1, memoryview(bytearray(1000))) is None
+        assert store.read_cached_hashes(chunk.id) is None
+        awake.set()
+        assert await reading == chunk.encrypted

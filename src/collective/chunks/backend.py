@@ -89,6 +89,9 @@ class Backend(Protocol):
     def reading(self, id_: bytes, size_bytes: int) -> AbstractContextManager[StoredChunk]:
         """The chunk, for as long as the block lasts. Raises: FileNotFoundError (it is gone for good)."""
 
+    def opens_at_once(self, id_: bytes, size_bytes: int) -> bool:
+        """Whether `reading` begins without a wait for the disk."""
+
     def read_at_once(
         self, id_: bytes, size_bytes: int, out: memoryview, offset: int, *, hashes: bool
     ) -> StoredChunk | None:

@@ -267,6 +267,9 @@ class Bucket:
             self._read_lately[id_] = chunk
         yield chunk
 
+    def opens_at_once(self, id_: bytes, size_bytes: int) -> bool:
+        return True
+
     def read_at_once(
         self, id_: bytes, size_bytes: int, out: memoryview, offset: int, *, hashes: bool
     ) -> StoredObject | None:

@@ -41,14 +41,17 @@ class BrokenFileError(Exception):
 
 def read_exactly(descriptor: int, out: memoryview, offset: int) -> None:
     """Fill `out` from a place in the file. Raises: BrokenFileError (short, or a bad sector), OSError."""
-    done = 0
+    done, has_failed = 0, False
     while done < len(out):
         try:
             got = os.preadv(descriptor, [out[done:]], offset + done)
         except OSError as error:
-            if error.errno == errno.EIO:
+            if error.errno != errno.EIO:
+                raise
+            if has_failed:
                 raise BrokenFileError(f"the disk cannot read it at byte {offset + done}") from error
-            raise
+            has_failed = True  # once proves nothing: a USB disk may have been reset
+            continue
         if got == 0:
             raise BrokenFileError(f"the file ends at byte {offset + done}")
         done += got
@@ -222,14 +225,14 @@ class OpenFile:
         os.posix_fadvise(self.descriptor, 0, 0, os.POSIX_FADV_DONTNEED)
 
     def _read_direct(self, memory: memoryview, offset: int, size_bytes: int) -> memoryview | None:
-        """None where the file system cannot, or gave too little. Raises: BrokenFileError, OSError."""
+        """None where the file system cannot, fails, or gave too little. Raises: OSError."""
         before = offset % BLOCK_BYTES
         wanted = -(-(before + size_bytes) // BLOCK_BYTES) * BLOCK_BYTES
         try:
             got = os.preadv(self._direct_descriptor(), [memory[:wanted]], offset - before)
         except OSError as error:
             if error.errno == errno.EIO:
-                raise BrokenFileError(f"the disk cannot read it at byte {offset}") from error
+                return None
             if error.errno != errno.EINVAL:
                 raise
             self._is_direct = False
@@ -277,6 +280,7 @@ class Descriptors:
         self._limit = limit
         self._lock = threading.Lock()
         self._files: OrderedDict[bytes, OpenFile] = OrderedDict()
+        self._forgotten = 0  # calls of `forget`
         self._brief_wait = BriefWait()
 
     def __len__(self) -> int:
@@ -286,8 +290,16 @@ class Descriptors:
     def reading(self, id_: bytes, size_bytes: int, path: str) -> Iterator[OpenFile]:
         """The open file of a chunk, for as long as the block lasts. Raises: OSError."""
         with self._lock:
-            file = self._take(id_) or OpenFile(path, size_bytes)
-            self._keep(id_, file)
+            forgotten = self._forgotten
+            if file := self._take(id_):
+                self._keep(id_, file)
+        if file is None:
+            file = OpenFile(path, size_bytes)  # without the lock, which an event loop takes too
+            with self._lock:
+                if id_ in self._files or forgotten != self._forgotten:  # it may be a file that was replaced
+                    file.close()
+                    file = self._take(id_) or OpenFile(path, size_bytes)
+                self._keep(id_, file)
         try:
             yield file
         finally:
@@ -298,14 +310,8 @@ class Descriptors:
     ) -> OpenFile | None:
         """Fill `out` from the file of a chunk, and return the file, with its hash list known if `hashes` are wanted.
         None when the disk needs longer than a `BriefWait`. Raises: BrokenFileError."""
-        with self._lock:
-            file = self._take(id_)
-            if file is None:
-                opened = open_cached(path)
-                if opened is None:
-                    return None
-                file = OpenFile(path, size_bytes, opened)
-            self._keep(id_, file)
+        if (file := self._use_cached(id_, size_bytes, path)) is None:
+            return None
 
         def is_there() -> bool:  # both are asked for, so that the disk reads them at the same time
             is_listed = not hashes or bool(file.cached_hash_list(id_))
@@ -316,9 +322,27 @@ class Descriptors:
         finally:
             self._leave(file)
 
+    def opens_at_once(self, id_: bytes, size_bytes: int, path: str) -> bool:
+        """Open the file of a chunk unless the disk is needed for that; whether it is open."""
+        if file := self._use_cached(id_, size_bytes, path):
+            self._leave(file)
+        return file is not None
+
+    def _use_cached(self, id_: bytes, size_bytes: int, path: str) -> OpenFile | None:
+        with self._lock:
+            file = self._take(id_)
+            if file is None:
+                opened = open_cached(path)
+                if opened is None:
+                    return None
+                file = OpenFile(path, size_bytes, opened)
+            self._keep(id_, file)
+            return file
+
     def forget(self, id_: bytes) -> None:
         """The file at this chunk's path is not the one it was."""
         with self._lock:
+            self._forgotten += 1
             if id_ in self._files:
                 self._files.pop(id_).close()
 

@@ -89,6 +89,8 @@ class Disk:
         self._opened = os.fstat(lock_descriptor)  # the marker, as it was found in this file system
         self._chunks = directory / "chunks"
         self._quarantine = directory / "quarantine"
+        self._set_asides = 0
+        self._empty_quarantine = (0, 0)  # that count and the folder's ctime, when it was last found empty
         self.heads = FeedHeads(directory / "heads", self.ensure_ours)
         self._files = Descriptors(OPEN_FILES)
         self._unreadable: dict[bytes, int] = {}  # id -> encrypted size, in the order in which they are tried again
@@ -136,6 +138,7 @@ class Disk:
                 raise
         for left in self.temporary.glob("*"):
             left.unlink()
+        self._ctimes = {folder: self._ctime(folder) for folder in self._ctimes}  # the store lists them all next
         # A process killed between rename and folder sync leaves names that are here now and may be gone after a
         # power loss. From here on they are reported as stored, so they are made durable first.
         sync_everything(self._lock_descriptor)
@@ -348,12 +351,16 @@ class Disk:
         """Raises: OSError."""
         return self._files.reading(id_, size_bytes, chunk_file(self.directory, id_, size_bytes))
 
+    def opens_at_once(self, id_: bytes, size_bytes: int) -> bool:
+        """FUSE and network file systems ask their server at every open."""
+        return self.is_local and self._files.opens_at_once(id_, size_bytes, chunk_file(self.directory, id_, size_bytes))
+
     def read_at_once(
         self, id_: bytes, size_bytes: int, out: memoryview, offset: int, *, hashes: bool
     ) -> OpenFile | None:
         """Raises: BrokenFileError."""
         path = chunk_file(self.directory, id_, size_bytes)
-        return self._files.read_at_once(id_, size_bytes, path, out, offset, hashes=hashes)
+        return self._files.read_at_once(id_, size_bytes, path, out, offset, hashes=hashes) if self.is_local else None
 
     def take_out(self, id_: bytes, size_bytes: int) -> Callable[[], None]:
         """Move a chunk file to where it can be removed at leisure: a large one takes its time. Raises:
@@ -392,6 +399,7 @@ class Disk:
                     else:
                         _move_to_quarantine(copy, kept.name)
         self._files.forget(id_)
+        self._set_asides += 1
         line = json.dumps({"chunk": kept.name, "reason": reason}).encode() + b"\n"
         with _unless_read_only(errno.ENOSPC, errno.EDQUOT), (self._quarantine / REASONS).open("a+b") as log:
             size = log.seek(0, os.SEEK_END)
@@ -421,7 +429,11 @@ class Disk:
 
     def set_aside_count(self) -> int:
         with contextlib.suppress(OSError):  # the disk's owner may have removed the folder
-            return sum(name != REASONS for name in os.listdir(self._quarantine))
+            state = self._set_asides, self._quarantine.stat().st_ctime_ns
+            if state != self._empty_quarantine:  # a listing wakes the disk, if only for the atime
+                if count := sum(name != REASONS for name in os.listdir(self._quarantine)):
+                    return count
+                self._empty_quarantine = state
         return 0
 
 
@@ -498,7 +510,8 @@ def _take_marker(directory: Path, expected: str | None) -> tuple[int, str]:
             os.fsync(descriptor)
     except BlockingIOError:
         os.close(descriptor)
-        raise Misconfigured(f"{directory} is in use by another process", "one node per disk") from None
+        hint = "one node per disk; one that was stopped keeps a disk for as long as that hangs"
+        raise Misconfigured(f"{directory} is in use by another process", hint) from None
     except BaseException:
         os.close(descriptor)
         raise

@@ -20,6 +20,7 @@ class FeedHeads:
         self._folder = folder
         self._ensure_ours = ensure_ours
         self._lock = threading.Lock()
+        self._read: tuple[int, dict[bytes, bytes]] | None = None  # the folder's ctime, and the heads that it had then
 
     def keep(self, feed_id: bytes, head: bytes) -> None:
         """Keep a signed feed head, synced, in place of the one before. Raises: Full, Misconfigured."""
@@ -27,6 +28,7 @@ class FeedHeads:
         try:
             # a coordinator on this machine replaces the same files
             with self._lock, replacing_file(self._folder / feed_id.hex(), ending="from-node") as file:
+                self._read = None
                 file.write(head)
         except OSError as error:
             raise disk_error(error, "a feed head cannot be kept") from error
@@ -36,7 +38,10 @@ class FeedHeads:
         self._ensure_ours()
         try:
             with self._lock:
-                paths = [path for path in self._folder.iterdir() if _FEED_NAME.fullmatch(path.name)]
-                return {bytes.fromhex(path.name): path.read_bytes() for path in paths}
+                ctime = self._folder.stat().st_ctime_ns
+                if self._read is None or self._read[0] != ctime:  # a read wakes the disk, if only for the atime
+                    paths = [path for path in self._folder.iterdir() if _FEED_NAME.fullmatch(path.name)]
+                    self._read = ctime, {bytes.fromhex(path.name): path.read_bytes() for path in paths}
+                return dict(self._read[1])
         except OSError as error:
             raise disk_error(error, f"the feed heads in {self._folder} cannot be read") from error

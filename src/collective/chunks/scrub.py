@@ -49,7 +49,7 @@ class Scrubber:
             return []
         try:
             self.store.status()
-        except CollectiveError:
+        except (CollectiveError, OSError):
             return []  # the whole disk fails: its chunks are not broken for that, and keep their turn
         if not self.position:
             self.wait_seconds = self.round_seconds

@@ -116,7 +116,8 @@ class ChunkStore:
             ours: list[tuple[bytes, memoryview]] = []
             writing: list[tuple[Future[None], int]] = []
             others: list[tuple[Future[None], tuple[int, bytes, memoryview]]] = []
-            free_on_disk = self._backend.free_bytes()
+            free = self._backend.free_bytes  # a pool or a server may not answer
+            free_on_disk = free() if self._backend.is_local or not self.is_scrubbed else await asyncio.to_thread(free)
             for chunk in left:
                 index, id_, view = chunk
                 try:
@@ -273,6 +274,8 @@ class ChunkStore:
         """
         size = self.size_of(id_)
         start, wanted = range_of(size, first, count, memory)
+        if not self._backend.opens_at_once(id_, size):
+            return None
         with self._reading(id_, size) as file:
             return file.read_cached(memory, start, wanted)
 
@@ -283,7 +286,9 @@ class ChunkStore:
 
     def read_cached_hashes(self, id_: bytes) -> bytes | None:
         """As `read_hashes`, without waiting for the disk; None if that is needed."""
-        with self._reading(id_, self.size_of(id_)) as file:
+        if not self._backend.opens_at_once(id_, size := self.size_of(id_)):
+            return None
+        with self._reading(id_, size) as file:
             return file.cached_hash_list(id_) or None
 
     def check(self, id_: bytes) -> None:
@@ -438,7 +443,8 @@ class ChunkStore:
             free_on_disk, refusal = self._backend.free_bytes(), None
         except (Unreachable, ReadOnlyDisk) as error:  # not full: that would have the home delete to make room
             free_on_disk, refusal = 0, error.bare()
-        quarantined_count = self._backend.set_aside_count()
+        quarantined_count, file_system = self._backend.set_aside_count(), self.file_system
+        no_inodes = not free_on_disk and lacks_inodes(self.directory)
         with self._lock:
             trouble = self._last_disk_error or refusal
             used, disk_room = self._index.total_bytes, max(0, free_on_disk - self._reserve_bytes)
@@ -454,7 +460,8 @@ class ChunkStore:
                 disk_errors=self._disk_errors,
                 last_disk_error=trouble.message if trouble else "",
                 last_disk_hint=trouble.hint if trouble else self._backend.room_hint,
-                lacks_inodes=not free_on_disk and lacks_inodes(self.directory),
+                lacks_inodes=no_inodes,
+                file_system=file_system,
                 is_read_only=refusal is not None,
             )
 
