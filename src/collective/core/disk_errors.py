@@ -8,6 +8,7 @@ import os
 from collective.core.errors import CollectiveError, Full, Misconfigured
 
 INODES_HINT = "delete files on it, or make its file system anew with more inodes (`df -i` counts them)"
+HUNG_HINT = "look at `dmesg`, and at the disk's cable, power or server; it is used again as soon as it answers"
 
 _OTHER_OWNER = "run as the user whom it belongs to, or give it to this one with `sudo chown -R`"
 _KINDS: dict[int, tuple[type[CollectiveError], str, str]] = {

@@ -9,8 +9,9 @@ from __future__ import annotations
 import asyncio
 import itertools
 import os
-from collections.abc import Callable, Iterable, Mapping, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import contextmanager, suppress
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -23,6 +24,7 @@ from collective.core.address import parse_address
 from collective.core.bounded_map import BoundedMap
 from collective.core.buffers import fresh_buffer
 from collective.core.clock import Clock
+from collective.core.disk_errors import HUNG_HINT
 from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, Refused, Unreachable
 from collective.core.layout import ENCRYPTED_SEGMENT_BYTES
 from collective.core.observe import Observer
@@ -64,6 +66,7 @@ PUSHES_AT_ONCE = 4  # chunks on the way to another node: 32 MiB …
 SMALL_PUSHES_AT_ONCE = 48  # … and beside them small ones, which wait for syncs that they share
 SMALL_PUSH_BYTES = 512 * KIB
 PUSH_CHUNK_TIMEOUT_SECONDS = 900.0  # 8 MiB at a tenth of the least --bwlimit; a dead line is noticed within seconds
+HUNG_SECONDS = 60.0  # for one read or write; a busy USB disk may take half of it for a sync
 SHORT_SEGMENTS = 2  # so many are answered in the step in which they are asked for
 
 
@@ -92,6 +95,23 @@ class NodeService:
         self._deleting: list[set[bytes]] = []  # the chunks of each deletion under way
         self._shared = SharedReceiver()
         self.shown = TicketSessions(self.policy, self.clock)
+        self._status_thread = ThreadPoolExecutor(1, "status")  # reads may occupy all others
+        self._waiting_since: list[float] = []  # of each call to the disk that is under way
+
+    @contextmanager
+    def _timed(self) -> Iterator[None]:
+        """Around a call to the disk. As a decorator it runs in the call's thread, which outlasts a cancelled caller."""
+        self._waiting_since.append(since := self.clock.monotonic())
+        try:
+            yield
+        finally:
+            self._waiting_since.remove(since)
+
+    def _refuse_if_hung(self, kind: type[CollectiveError] = Unreachable) -> None:
+        """Raises: `kind` while a call to the disk is overdue. An object store has timeouts of its own."""
+        now = self.clock.monotonic()
+        if self.store.is_scrubbed and now - min(self._waiting_since, default=now) > HUNG_SECONDS:
+            raise kind(f"the disk of {self.storage_path} has not answered for over a minute", HUNG_HINT).local()
 
     # ------------------------------------------------------------ bytes
 
@@ -138,7 +158,8 @@ class NodeService:
         found = self.store.read_short(*run, hashes=request.with_hashes)
         if found is not None:
             return reply(*found)
-        return lambda: reply(*self.store.read_short_from_disk(*run, hashes=request.with_hashes))
+        self.store.size_of(request.chunk_id)  # a reader who needs another disk does not wait for this one
+        return self._timed()(lambda: reply(*self.store.read_short_from_disk(*run, hashes=request.with_hashes)))
 
     async def read(self, caller: DataCaller, head: bytes, body: memoryview) -> tuple[bytes, Sequence[Buffer]]:
         request = lane_pb2.ReadRequest.FromString(head)
@@ -153,7 +174,7 @@ class NodeService:
         out = self.store.read_cached(*run)
         if out is None:
             async with self.limits.reading:
-                out = await asyncio.to_thread(self.store.read_segments, *run)
+                out = await asyncio.to_thread(self._timed()(self.store.read_segments), *run)
             await self._limit_cache(request.chunk_id, size)
         if hashes is None:
             hashes = await asyncio.to_thread(self.store.read_hashes, request.chunk_id)
@@ -194,6 +215,7 @@ class NodeService:
     async def _keep(self, caller: DataCaller, handle: int, chunks: Sequence[tuple[bytes, memoryview]]) -> list[bool]:
         """Store what is not here, or was not shown by this member yet; which chunks were here."""
         scope = self.shown.upload_scope(caller, handle)
+        self._refuse_if_hung()
         await self._check(caller, [id_ for id_, _ in chunks])  # a client sends also what it could not have checked
         while again := {task for id_, _ in chunks if (task := self._storing.get((scope.upload_id, id_)))}:
             await asyncio.wait(again)  # sent twice, since the line broke: it counts once
@@ -224,7 +246,8 @@ class NodeService:
         kept: list[tuple[bytes, memoryview]] = []
         try:
             async with self.limits.writing:
-                found = await self.store.put_many(coming)
+                with self._timed():
+                    found = await self.store.put_many(coming)
                 if any(one is True for one in found):
                     found = await asyncio.to_thread(_without_wrong, coming, found)
             kept = [chunk for chunk, one in zip(coming, found, strict=True) if not isinstance(one, CollectiveError)]
@@ -273,6 +296,7 @@ class NodeService:
     async def _check(self, caller: DataCaller, ids: Iterable[bytes]) -> None:
         """Set aside what is broken or gone, before a program of this member relies on it and drops its own bytes."""
         if caller.peer.member_domain == self.policy.member_domain and (listed := [*filter(self.store.has, ids)]):
+            self._refuse_if_hung()
             async with self.limits.reading:
                 await asyncio.to_thread(self.store.set_aside_broken, listed)
 
@@ -344,10 +368,11 @@ class NodeService:
         if request.HasField("untrusted"):
             self.shut_out(request.untrusted)
         self.served_bytes += request.served_bytes
-        status = self.store.status()
+        self._refuse_if_hung(Misconfigured)
+        status = await asyncio.wrap_future(self._status_thread.submit(self._timed()(self.store.status)))
         status.instance_id = self._instance_id
         status.served_bytes, status.received_bytes = self.served_bytes, self.received_bytes
-        status.storage_path, status.file_system = self.storage_path, self.store.file_system
+        status.storage_path = self.storage_path
         status.missing_chunks.extend(self.store.missing(request.missing_after, MISSING_TOLD))
         status.loop.CopyFrom(self.loop())
         return status
@@ -371,14 +396,16 @@ class NodeService:
         if len(request.feed_id) != 32:
             raise Refused("a feed id has 32 bytes")
         position = feed_pb2.Position.FromString(request.head)
+        self._refuse_if_hung(Misconfigured)
         async with self._heads_gate:
             kept = _position((await asyncio.to_thread(self.store.heads.all)).get(request.feed_id, b""))
             # never back: an older head may have been overtaken on the way, or be signed over a database put back
             if (position.epoch_number, position.seq) > (kept.epoch_number, kept.seq):
-                await asyncio.to_thread(self.store.heads.keep, request.feed_id, request.head)
+                await asyncio.to_thread(self._timed()(self.store.heads.keep), request.feed_id, request.head)
         return lane_pb2.KeepHeadReply()
 
     async def heads(self, caller: DataCaller, request: lane_pb2.HeadsRequest) -> lane_pb2.HeadsReply:
+        self._refuse_if_hung(Misconfigured)
         heads = await asyncio.to_thread(self.store.heads.all)
         rows = [
             feed_pb2.FeedHead(feed_id=feed_id, head=_position(kept)).SerializeToString()
