@@ -14,7 +14,7 @@ from collective.daemon.home_folder import HomeFolder
 from collective.health.component_findings import unregistered_findings
 from collective.wire import admission_pb2, control_pb2
 
-AWAY = [vars(finding) for finding in unregistered_findings(["node-02@alice.media.collective"])]
+AWAY = [vars(finding) for finding in unregistered_findings(["node-02@alice.media.collective"], {})]
 
 
 @pytest.fixture

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import signal
 import sqlite3
@@ -163,3 +164,29 @@ def test_a_home_put_back_whole_is_betrayed_by_its_node(
     assert set(alice.ok("ls", "/media").out.split()) == {"before", "offline/", "online/"}
     alice.ok("mkdir", "/media/after")
     wait_for(lambda: node.heads() == read_heads(alice.path / "heads"), "the node to keep the heads of the new epoch")
+
+
+@pytest.mark.long
+def test_the_status_says_why_a_separate_node_refuses_its_disk(node: SeparateNode) -> None:
+    """Also that of a coordinator where it has not registered yet."""
+    node.kill()
+    node.disk.rename(node.disk.with_name("unmounted"))
+    words = "--coordinator", f"127.0.0.1:{node.alice.ports[0]}", "--storage", "1GB", "--storage-path", node.disk
+    for _ in range(2):
+        assert node.home.run("node", *words).code == 1
+        (finding,) = (one for one in node.alice.status()["findings"] if one["kind"] == "node-down")
+        assert "it has no marker" in finding["message"]
+        assert finding["mend"].startswith("on its machine: mount the disk")
+        node.alice.stop()
+        node.alice.start()
+
+
+@pytest.mark.long
+def test_a_node_stops_while_its_disk_hangs(node: SeparateNode) -> None:
+    """A pipe among the heads stands for the disk: reading it waits for as long as it is open here."""
+    os.mkfifo(pipe := node.disk / "heads" / ("0" * 64))
+    node.alice.ok("mkdir", "/media/new")
+    assert node.process is not None
+    with pipe.open("w"):
+        node.process.terminate()
+        assert node.process.wait(15) == 1

@@ -17,6 +17,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from collective.core.disk_errors import disk_error
+from collective.core.disk_threads import unless_hung
 from collective.core.errors import Conflict, Misconfigured
 from collective.core.processes import continue_line, is_suspended, process_start
 from collective.core.unix_sockets import socket_address
@@ -61,8 +62,11 @@ def bucket_of(place: str) -> tuple[str, str]:
 
 
 def is_folder(place: str) -> bool:
-    """Whether chunks are kept in a folder that is there."""
-    return not bucket_of(place)[0] and Path(place).is_dir()
+    """Whether chunks are kept in a folder that is there, on a disk that works."""
+    try:
+        return not bucket_of(place)[0] and unless_hung(Path(place), Path(place).is_dir)
+    except OSError:
+        return False
 
 
 def default_home(environment: Mapping[str, str] = os.environ) -> Path:

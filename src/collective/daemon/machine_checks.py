@@ -6,9 +6,12 @@ import ctypes
 import os
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 from shlex import quote
 
+from collective.core.disk_errors import HUNG_HINT
+from collective.core.disk_threads import unless_hung
 from collective.core.errors import CollectiveError
 from collective.core.pools import branches_of, room_bytes
 from collective.core.sizes import format_size
@@ -44,7 +47,10 @@ def check_machine(home: Home, storage_paths: Iterable[str], now: float) -> Itera
     yield _disk(home.path, holds_database=True)
     for path in dict.fromkeys(storage_paths):
         if not bucket_of(path)[0]:
-            yield _disk(Path(path), holds_database=False)
+            try:
+                yield unless_hung(Path(path), partial(_disk, Path(path), holds_database=False))
+            except OSError as error:
+                yield Check("disk", "error", f"{path}: {error.strerror}", HUNG_HINT)
 
 
 def _clock() -> Check:

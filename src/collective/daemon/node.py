@@ -5,13 +5,17 @@ from __future__ import annotations
 import asyncio
 import shlex
 import shutil
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 
 from collective.chunks import ChunkStore, OtherDisk, Scrubber, is_served
 from collective.core.clock import Clock
-from collective.core.errors import Misconfigured
+from collective.core.disk_errors import HUNG_HINT
+from collective.core.disk_threads import SPIN_UP_SECONDS
+from collective.core.errors import CollectiveError, Misconfigured
 from collective.core.full_seconds import sleep_about
 from collective.core.observe import Observer
 from collective.core.whole_files import replace_file, text_or_empty
@@ -20,7 +24,7 @@ from collective.daemon.event_loop_monitor import LoopWatch
 from collective.daemon.home_folder import HomeFolder, bucket_of
 from collective.daemon.node_registration import Places, Registration, fixed_places
 from collective.daemon.own_disks import note_disk, note_limits, note_owner, noted_disk, refuse_other_owner
-from collective.daemon.runtime import ready
+from collective.daemon.runtime import exit_within, ready
 from collective.identity import Credentials, TrustStore
 from collective.identity.trust import certified_key_hash
 from collective.net.data.dial import PATIENT_SECONDS, Dialer
@@ -37,6 +41,7 @@ SCRUB_CHUNKS = 128  # … of so many chunks at most
 SCRUB_BYTES_PER_SECOND = 8e6  # 20 TB in a month
 SCRUB_ROUND_SECONDS = 30 * 86400.0  # of running: the date may be wrong at any start
 SCRUB_NOTED_SECONDS = 3600.0  # so much is checked again after a crash
+STOP_SECONDS = 9.0  # less than a coordinator or Docker waits before it kills the process
 RESERVE_FRACTION = 50  # one part in this many of the disk stays free, for the file system's own good
 RESERVE_LIMIT_BYTES = 5_000_000_000
 
@@ -62,9 +67,20 @@ async def run_node(
     own = credentials.identity
     trust = TrustStore(credentials.root, own.member_domain)
     trust.add_member(credentials.member_ca)
-    store = await _open_store(home, settings, credentials, clock)
     policy = NodePolicy(member_domain=own.member_domain)
     dial = Dialer(credentials, trust, Paths(clock), clock, PATIENT_SECONDS)  # a tunnel takes twice the round trips
+    coordinator = settings.coordinator and join_host_port(*parse_host_port(settings.coordinator, DEFAULT_PORT))
+    places = fixed_places(coordinator) if coordinator else _search(home, credentials)
+    registration = Registration(dial, credentials, policy, trust, home.identity, clock, observer)
+
+    async def limit_stop() -> None:
+        await stop.wait()
+        if not bucket_of(settings.storage_path)[0]:  # calls to an object store have timeouts
+            exit_within(STOP_SECONDS, observer)
+
+    stopping = asyncio.create_task(limit_stop())
+    opening = asyncio.create_task(_open_store(home, settings, credentials, clock))
+    store = await _opened(opening, settings.storage_path, partial(registration.report_problem, places))
 
     watch = LoopWatch(clock, observer)
     service = NodeService(
@@ -83,9 +99,7 @@ async def run_node(
     server = DataServer(credentials, trust, node_handlers(service), clock=clock, observer=observer)
     try:
         host, port = parse_host_port(settings.lane, DEFAULT_PORT + 2)
-        coordinator = settings.coordinator and join_host_port(*parse_host_port(settings.coordinator, DEFAULT_PORT))
         port = await server.start(host, port)
-        registration = Registration(dial, credentials, policy, trust, home.identity, clock, observer)
         request = control_pb2.RegisterNodeRequest(
             federated_address=str(own.address),
             capacity=settings.storage_bytes,
@@ -93,7 +107,6 @@ async def run_node(
             storage_path=settings.storage_path,
             reads_many_layouts=True,
         )
-        places = fixed_places(coordinator) if coordinator else _search(home, credentials)
         async with asyncio.TaskGroup() as group:
             registering = group.create_task(registration.keep(request, places, host, port))
             ready(f"ready: {own.address} on {host}:{port}, chunks in {settings.storage_path}")
@@ -103,12 +116,23 @@ async def run_node(
                 group.create_task(watch.run()),
                 group.create_task(stay_renewed(credentials, trust, home.identity, clock, observer)),
             ]
-            await stop.wait()
+            await stopping
             for task in background:
                 task.cancel()
     finally:
         await server.stop()
         await store.close()
+
+
+async def _opened(
+    opening: asyncio.Task[ChunkStore], path: str, report: Callable[[CollectiveError], Awaitable[None]]
+) -> ChunkStore:
+    """Wait for the store, and `report` that it takes long or fails. Raises: Misconfigured."""
+    while not (await asyncio.wait([opening], timeout=SPIN_UP_SECONDS))[0]:
+        await report(Misconfigured(f"{path} is still being opened", f"a large disk takes minutes; else {HUNG_HINT}"))
+    if isinstance(error := opening.exception(), CollectiveError):
+        await report(error)
+    return opening.result()
 
 
 async def _scrub(store: ChunkStore, note: Path, clock: Clock, observer: Observer) -> None:
@@ -181,9 +205,9 @@ async def _open_disk(home: HomeFolder, settings: NodeSettings, ca_key_hash: byte
     folder = Path(settings.storage_path)
     remembered = home.path / f"{settings.name}.disk"
     expected = remembered.read_text().strip() if remembered.exists() else None
-    reserve = reserve_bytes(settings.storage_bytes, disk_size_bytes(folder))
+    reserve = reserve_bytes(settings.storage_bytes, await asyncio.to_thread(disk_size_bytes, folder))
     if expected is None:
-        refuse_other_owner(folder, ca_key_hash)
+        await asyncio.to_thread(refuse_other_owner, folder, ca_key_hash)
     try:
         store = await asyncio.to_thread(
             ChunkStore.open,
@@ -207,5 +231,5 @@ async def _open_disk(home: HomeFolder, settings: NodeSettings, ca_key_hash: byte
         replace_file(remembered, f"{store.marker}\n".encode(), 0o600)
     note_disk(home, settings.name, folder)
     note_limits(home, settings.name, limits_reads=settings.limits.limit_reads)
-    note_owner(folder, ca_key_hash)
+    await asyncio.to_thread(note_owner, folder, ca_key_hash)
     return store

@@ -7,6 +7,7 @@ import ipaddress
 import math
 import socket
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -19,6 +20,7 @@ from collective.core.address import FederatedAddress
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, Unreachable
 from collective.core.observe import Observer
+from collective.core.printable import printable
 from collective.core.tasks import is_set_within
 from collective.daemon.certificates import renew_if_ended, take_renewed
 from collective.daemon.coordinator_calls import over_network
@@ -96,6 +98,25 @@ class Registration:
                 await is_set_within(connection.closed, REGISTER_SECONDS)
             finally:  # a new connection shows the present certificate
                 connection.abort(Unreachable("the node registers again"))
+
+    async def report_problem(self, places: Places, problem: CollectiveError) -> None:
+        """Tell the coordinator why this node cannot serve, if it answers soon."""
+        coordinator = FederatedAddress("coord", self.credentials.identity.member_domain)
+        request = control_pb2.RegisterNodeRequest(
+            problem=printable(problem.message), problem_hint=f"on its machine: {printable(problem.hint)}"
+        )
+
+        async def tell(place: str) -> None:
+            connection = await self.dial(coordinator, place)
+            try:
+                await REGISTER_NODE.ask(connection, request, TIMEOUT_SECONDS)
+            finally:
+                connection.abort(Unreachable("the node does not start"))
+
+        with suppress(CollectiveError, TimeoutError):
+            async with asyncio.timeout(PATIENCE_SECONDS):
+                if known := await places():
+                    await first_to_succeed([partial(tell, place) for place in known], dispose=lambda _: None)
 
     async def _registered(
         self,

@@ -9,6 +9,7 @@ from pathlib import Path
 
 from collective.chunks import DiskReader
 from collective.chunks.disk import MARKER
+from collective.core.disk_threads import unless_hung
 from collective.core.errors import Misconfigured
 from collective.core.whole_files import replace_file, text_or_empty
 from collective.daemon.home_folder import HomeFolder
@@ -58,9 +59,10 @@ def noted_disk(home: HomeFolder, node: str) -> str:
 
 
 def is_mounted(home: HomeFolder, node: str, folder: Path) -> bool:
-    """Whether the disk in this folder is the one that the node has accepted."""
+    """Whether the disk in this folder is the one that the node has accepted, and answers."""
     try:
-        return (folder / MARKER).read_bytes().strip() == (home.path / f"{node}.disk").read_bytes().strip()
+        marker = unless_hung(folder, (folder / MARKER).read_bytes)
+        return marker.strip() == (home.path / f"{node}.disk").read_bytes().strip()
     except OSError:
         return False
 

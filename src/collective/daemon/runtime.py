@@ -11,6 +11,7 @@ import os
 import resource
 import signal
 import sys
+import threading
 import time
 from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import Callable, Coroutine, Iterator, Mapping, Sequence
@@ -214,6 +215,29 @@ def until_parent_stops() -> Iterator[asyncio.Event]:
             yield stop
         finally:
             loop.remove_reader(stdin)
+
+
+def exit_within(seconds: float, observer: Observer, lock: Path | None = None) -> None:
+    """End a process that is stopping after so long, as a crash would, with exit code 1.
+
+    The kernel keeps a process and its descriptors while one of its threads waits for a hung disk. So its sockets and
+    the file `lock` are released first, and another process can take its place.
+    """
+
+    def leave() -> None:
+        try:
+            observer.error("process.stop_forced", reason=f"it did not stop within {seconds:.0f} s; a disk may hang")
+            null, locked = os.open(os.devnull, os.O_RDWR), lock and os.path.realpath(lock)
+            for link in Path("/proc/self/fd").iterdir():
+                with contextlib.suppress(OSError):
+                    if (target := os.readlink(link)).startswith("socket:") or target == locked:
+                        os.dup2(null, int(link.name))  # not closed: other threads still use the number
+        finally:
+            os._exit(1)
+
+    timer = threading.Timer(seconds, leave)
+    timer.daemon = True
+    timer.start()
 
 
 def ready(line: str) -> None:

@@ -75,11 +75,13 @@ def node_findings(
             yield Finding("warning", f"{name} cannot be emptied: {obstacle.message}", mend, "node-stays-full", name)
 
 
-def unregistered_findings(addresses: Iterable[str]) -> Iterable[Finding]:
-    """Nodes that this home had before its coordinator started, and still waits for."""
+def unregistered_findings(addresses: Iterable[str], problems: Mapping[str, tuple[str, str]]) -> Iterable[Finding]:
+    """Nodes that this home had before its coordinator started, and still waits for. `problems`: why some do not
+    start, and the remedy."""
     for address in sorted(addresses):
         mend = f"start it; if it is gone for good: collective enroll revoke {address.partition('@')[0]}"
-        yield Finding("error", f"{address} {UNREGISTERED}", mend, "node-down", address)
+        reason, mend = problems.get(address, ("", mend))
+        yield Finding("error", f"{address} {UNREGISTERED}{reason and f': {reason}'}", mend, "node-down", address)
 
 
 def _node_down(node: NodeRecord, start_error: tuple[str, str] | None) -> Finding:
@@ -90,10 +92,14 @@ def _node_down(node: NodeRecord, start_error: tuple[str, str] | None) -> Finding
     elif start_error is None:
         what, mend = "does not answer", "look at its machine and start it there: collective node"
         mend += f"; if it runs, its --lane or a firewall keeps this machine from {', '.join(node.places)}"
+        mend += ", or its disk hangs"
     else:
         reason, hint = start_error
         what = f"does not answer: {reason}" if reason else "does not answer"
-        mend = hint or "it is started again by itself; collective logs --process node says why it ended"
+        mend = hint or (
+            "it is started again by itself; collective logs --process node says why it ended;"
+            " if it has not, its disk may hang: look at `dmesg`"
+        )
     return Finding("error", f"{name} {what}", mend, "node-down", name)
 
 

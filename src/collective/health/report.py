@@ -285,7 +285,7 @@ class StatusService:
             yield Finding("warning", "being checked: whether all storage nodes answer", "it ends by itself", CHECKING)
             starting_log = ""
         else:
-            yield from unregistered_findings(unregistered - {carried})
+            yield from unregistered_findings(unregistered - {carried}, self.nodes.start_problems)
         yield from node_findings(nodes, self.nodes.draining, starting_log, start_error)
         yield from drain_notes(nodes, self.nodes.draining, carried)
         yield from storage_note(self.catalog.reader, nodes, starting_log)

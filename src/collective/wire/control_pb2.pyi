@@ -912,6 +912,8 @@ class RegisterNodeRequest(_message.Message):
     STORAGE_PATH_FIELD_NUMBER: _builtins.int
     CERTIFICATE_FIELD_NUMBER: _builtins.int
     READS_MANY_LAYOUTS_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    PROBLEM_HINT_FIELD_NUMBER: _builtins.int
     federated_address: _builtins.str
     capacity: _builtins.int
     storage_path: _builtins.str
@@ -919,6 +921,11 @@ class RegisterNodeRequest(_message.Message):
     """DER; the one it calls with, when it is due for renewal"""
     reads_many_layouts: _builtins.bool
     """it knows tickets for several layouts"""
+    problem: _builtins.str
+    """Why it cannot serve, and the remedy. It is not registered then, and sets no other field: coordinators that do not
+    know these refuse the call.
+    """
+    problem_hint: _builtins.str
     @_builtins.property
     def labels(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]: ...
     @_builtins.property
@@ -935,10 +942,12 @@ class RegisterNodeRequest(_message.Message):
         storage_path: _builtins.str = ...,
         certificate: _builtins.bytes = ...,
         reads_many_layouts: _builtins.bool = ...,
+        problem: _builtins.str = ...,
+        problem_hint: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "certificate", b"certificate", "endpoints", b"endpoints", "federated_address", b"federated_address", "labels", b"labels", "reads_many_layouts", b"reads_many_layouts", "storage_path", b"storage_path"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["capacity", b"capacity", "certificate", b"certificate", "endpoints", b"endpoints", "federated_address", b"federated_address", "labels", b"labels", "problem", b"problem", "problem_hint", b"problem_hint", "reads_many_layouts", b"reads_many_layouts", "storage_path", b"storage_path"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -218,14 +218,9 @@ def judge_own_folders(home: HomeFolder, source: Path) -> Callable[[LocalFile], s
 
     Members who may read the DataStore could act as this home with the keys in its folder.
     """
-    reasons: dict[tuple[int, int], str] = {}
-    for disk in own_disks(home):
-        with suppress(OSError):
-            status = disk.stat()
-            reasons[status.st_dev, status.st_ino] = "the library's own storage is left out"
+    own = None
     with suppress(OSError):
-        status = home.path.stat()
-        reasons[status.st_dev, status.st_ino] = "this home's own folder is left out, since its keys open all your files"
+        own = home.path.stat()
     devices = library_devices()
     with suppress(OSError):
         devices.discard(source.stat().st_dev)
@@ -234,8 +229,13 @@ def judge_own_folders(home: HomeFolder, source: Path) -> Callable[[LocalFile], s
         status = folder.status
         if status.st_dev in devices:
             return "what is mounted from the library is left out"
-        if reason := reasons.get((status.st_dev, status.st_ino)):
-            return reason
+        if own and os.path.samestat(own, status):
+            return "this home's own folder is left out, since its keys open all your files"
+        if os.path.isdir(folder.source / "chunks"):  # only then: a storage disk may hang
+            for disk in own_disks(home):
+                with suppress(OSError):
+                    if os.path.samestat(disk.stat(), status):
+                        return "the library's own storage is left out"
         part = part_of_a_home(folder.source)
         return part and f"{part} is left out"
 

@@ -195,8 +195,7 @@ def open_context(
     dial = Dialer(home_keys.coordinator, trust, paths, clock)
     nodes = NodeDirectory(dial, observer)
     nodes.awaited = catalog.reader.own_member_record().nodes
-    carried = node_disk is not None and node_disk.is_dir()
-    heads.attach(nodes, frozenset({f"{CARRIED_NODE}@{own_domain}"} if carried else ()))
+    heads.attach(nodes, runs_node=node_disk is not None)
     book = PeerDirectory(catalog.reader, without_indirect(home.saved_peers()), home.save_peers)
     paths.known, paths.is_current = book.kinds, book.is_current
     paths.blocked = PathBlocks(home.path, clock).kinds

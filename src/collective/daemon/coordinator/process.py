@@ -25,7 +25,7 @@ from collective.daemon.home import Home
 from collective.daemon.home_folder import CARRIED_NODE, HomeFolder
 from collective.daemon.mdns import is_wanted
 from collective.daemon.own_addresses import watch_addresses
-from collective.daemon.runtime import ready
+from collective.daemon.runtime import exit_within, ready
 from collective.daemon.service_manager import unit_start_line
 from collective.health.access_document import access_document
 from collective.net.data.guests import GuestService
@@ -38,6 +38,7 @@ from collective.wire import feed_pb2, lane_pb2
 
 NODE_START_SECONDS = 20.0
 STOP_GRACE_SECONDS = 2.0
+STOP_SECONDS = 20.0  # after the mounts have handed in; half of it may go to the node
 HOME_CHECK_SECONDS = 4.0
 
 Job = Coroutine[object, object, None]  # runs for as long as the coordinator
@@ -132,6 +133,7 @@ async def _serve(
         )
         await stop.wait()
         await leases.close()  # mounts hand in what they have while the node still runs
+        exit_within(STOP_SECONDS, context.observer, context.home.path / "lock")
         for task in tasks:
             task.cancel()
 
@@ -145,7 +147,9 @@ def _own_node(context: HomeContext, here: feed_pb2.Endpoint) -> NodeChild:
     child = NodeChild(arguments, log, context.clock, context.observer)
     context.nodes.carried = (f"{CARRIED_NODE}@{context.own.member_domain}", parse_host_port(settings.node_lane)[1])
     context.nodes.starting_log = str(log)
-    context.nodes.start_error = lambda: child.error
+    context.nodes.start_error = lambda: (
+        child.error if child.error[0] else context.nodes.start_problems.get(context.nodes.carried[0], ("", ""))
+    )
     return child
 
 

@@ -193,6 +193,9 @@ class FederationService:
         self, caller: Caller, request: control_pb2.RegisterNodeRequest
     ) -> control_pb2.RegisterNodeReply:
         identity = caller.peer
+        if request.problem:
+            self.nodes.start_problems[str(identity.address)] = request.problem, request.problem_hint
+            return control_pb2.RegisterNodeReply()
         if parse_address(request.federated_address) != identity.address:
             raise Refused(f"{identity.address} registers as {request.federated_address}")
         self.nodes.register(request, self.endpoints)

@@ -11,13 +11,13 @@ from __future__ import annotations
 import asyncio
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Sequence
-from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
 from collective.chunks.disk_reader import DiskReader, read_run
 from collective.core.clock import Clock
+from collective.core.disk_threads import DiskThreads
 from collective.core.errors import CollectiveError, NotFound, Unreachable
 
 NOT_ASKED_SECONDS = 1.0  # at least: to ask a node that is stopped takes longer than to read its disk
@@ -36,7 +36,8 @@ class OwnDisk:
         self._clock = clock
         self._ask_again = float("-inf")
         self._folders: dict[str, tuple[float, Path | None]] = {}  # by node: valid until, and its folder
-        self._readers = defaultdict[tuple[Path, ...], ThreadPoolExecutor](lambda: ThreadPoolExecutor(READERS, "disk"))
+        self._beginnings = DiskThreads(READERS)
+        self._readers = defaultdict[tuple[Path, ...], DiskThreads](lambda: DiskThreads(READERS))
 
     async def read(
         self,
@@ -78,11 +79,15 @@ class OwnDisk:
                 return await self._read(run, memory, [folder], hashes=hashes)
         return None
 
+    async def read_beginnings(self, wanted: Sequence[tuple[bytes, int, int]]) -> list[tuple[bytes, bytes] | None]:
+        """As `DiskReader.read_beginnings`."""
+        return await asyncio.wrap_future(self._beginnings.submit(partial(self._disks.read_beginnings, wanted)))
+
     async def _read(
         self, run: Run, memory: memoryview, folders: Sequence[Path], *, hashes: bool
     ) -> tuple[bytes, memoryview]:
         reading = partial(read_run, folders, *run, memory, hashes=hashes)
-        return await asyncio.get_running_loop().run_in_executor(self._readers[tuple(folders)], reading)
+        return await asyncio.wrap_future(self._readers[tuple(folders)].submit(reading))
 
     def _folder_of(self, node: str) -> Path | None:
         now, known = self._clock.monotonic(), self._folders.get(node)
@@ -91,5 +96,5 @@ class OwnDisk:
         return known[1]
 
     def close(self) -> None:
-        for readers in self._readers.values():
-            readers.shutdown(wait=False)
+        for readers in (self._beginnings, *self._readers.values()):
+            readers.close()

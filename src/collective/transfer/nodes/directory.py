@@ -147,6 +147,8 @@ class NodeDirectory:
         self.starting_log = ""  # the log of the node that this coordinator starts itself
         self.start_error: Callable[[], tuple[str, str]] = lambda: ("", "")
         """Why that node ended last, and the remedy, where it said so."""
+        self.start_problems: dict[str, tuple[str, str]] = {}
+        """By address: why a node said that it cannot open its storage, and the remedy; until it registers."""
         self.when_full: Callable[[int], None] = lambda needed_bytes: None
         """Called when so much does not fit: released chunks can then be deleted before their day is over."""
         self.promised_bytes: Callable[[], int] = lambda: 0
@@ -158,6 +160,7 @@ class NodeDirectory:
         """Add a node, or update it; the same node keeps its record. Raises: Refused (another one has that name)."""
         address = parse_address(request.federated_address)
         self.withdrawn.discard(str(address))
+        self.start_problems.pop(str(address), None)
         places = [endpoint.lane for endpoint in request.endpoints]
         carried, port = self.carried
         if port and str(address) == carried and all(parse_host_port(place)[1] != port for place in places):
@@ -250,6 +253,8 @@ class NodeDirectory:
             )
         if any(node.status is None for node in self._nodes.values()) or self.status_age_seconds > STATUS_SECONDS:
             await asyncio.shield(self.refresh_soon())  # shared by all callers
+            if all(node.status is None for node in self._nodes.values()):  # a disk spins up for longer than one call
+                await asyncio.shield(self.refresh_soon())
         usable = [name for name in self._nodes if name not in self.draining] or self._nodes
         candidates = [
             CandidateNode(
@@ -276,7 +281,7 @@ class NodeDirectory:
         """
         found: dict[bytes, NodeRecord] = {}
         silent: list[tuple[NodeRecord, Unreachable]] = []
-        for node in self.all():
+        for node in sorted(self.all(), key=lambda node: node.is_reported_silent):
             try:
                 there = await self.present_on(node, store_id, [chunk for chunk in chunks if chunk[0] not in found])
                 found.update(dict.fromkeys(there, node))
@@ -381,7 +386,8 @@ class NodeDirectory:
                 node.trouble = refusal.message, refusal.hint
         except CollectiveError as error:
             node.status = None
-            node.trouble = ("", "") if isinstance(error, Unreachable) else (error.message, error.hint)
+            reported = self.start_problems.get(str(node.address), ("", ""))
+            node.trouble = reported if isinstance(error, Unreachable) else (error.message, error.hint)
             if not node.is_reported_silent:  # said once, however often it is asked
                 self._observer.warning("nodes.silent", node=str(node.address), reason=error.message)
             node.is_reported_silent = True

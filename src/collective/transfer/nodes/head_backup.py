@@ -1,6 +1,6 @@
-"""Keeps the signed heads of own feeds on separate nodes too: they survive the loss of the coordinator's machine.
+"""Keeps the signed heads of own feeds on the storage nodes too: they survive the loss of the coordinator's machine.
 
-`keep` sends a head to every connected node, then syncs it in the local folders, then waits briefly for those nodes:
+`keep` sends a head to every connected node, then syncs it in the home's folder, then waits briefly for those nodes:
 their round trip runs beside the local syncs. A node that is away or slow delays nothing; it gets the heads that it
 lacks by `compare`, every few seconds and before a coordinator serves. When a node has a newer head than the database,
 the feed is unverified. What this promises: docs/protocol/feeds.md.
@@ -37,24 +37,27 @@ class NodeHeads(FolderHeadKeeper):
         self._observer = observer
         self._nodes: NodeDirectory | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._local_nodes: frozenset[str] = frozenset()
+        self._keep_here = super().keep
+        self._in_home = FolderHeadKeeper(folders[:1])
 
-    def attach(self, nodes: NodeDirectory, local_nodes: frozenset[str]) -> None:
-        """From now on tell the connected nodes, on the running loop; the disks of `local_nodes` are local folders."""
-        self._nodes, self._loop, self._local_nodes = nodes, asyncio.get_running_loop(), local_nodes
+    def attach(self, nodes: NodeDirectory, *, runs_node: bool) -> None:
+        """From now on tell the connected nodes, on the running loop. A process that `runs_node` leaves the heads on
+        the storage disk to that node: a disk that sleeps or hangs would hold up every change."""
+        self._nodes, self._loop = nodes, asyncio.get_running_loop()
+        if runs_node:
+            self._keep_here = self._in_home.keep
 
     def keep(self, feed_id: bytes, position: feed_pb2.Position) -> None:
         """Called on the catalogue's writer thread. Raises: because of the folders, never of a node."""
         known = self._nodes.all() if self._nodes is not None else []
-        separate = [node for node in known if str(node.address) not in self._local_nodes]
-        connected = [node for node in separate if node.connection is not None and not node.connection.is_closed]
+        connected = [node for node in known if node.connection is not None and not node.connection.is_closed]
         if not connected or self._loop is None or self._loop.is_closed():
-            super().keep(feed_id, position)
+            self._keep_here(feed_id, position)
             return
         request = _keep_request(feed_id, position)
         sending = asyncio.run_coroutine_threadsafe(run_all(self._send(node, request) for node in connected), self._loop)
         try:
-            super().keep(feed_id, position)
+            self._keep_here(feed_id, position)
         finally:
             try:
                 sending.result(WAIT_SECONDS)
@@ -76,17 +79,18 @@ async def compare_heads(writer: FeedWriter, nodes: NodeDirectory, observer: Obse
     `write` runs on the catalogue's writer thread: comparing waits for whatever change is under way.
     """
 
+    def unverified(kept: dict[bytes, feed_pb2.Position]) -> set[bytes]:
+        own = writer.own_heads()  # comparing reads the storage disk, which may sleep
+        differing = [feed_id for feed_id, there in kept.items() if there != own.get(feed_id)]
+        return {feed_id for feed_id in differing if rollback_check.compare_head(writer, feed_id, kept[feed_id])}
+
     async def one(node: NodeRecord) -> None:
         try:
             reply = await nodes.call(node, HEADS, lane_pb2.HeadsRequest())
             rows = [feed_pb2.FeedHead.FromString(row) for row in reply.heads]
             kept = {row.feed_id: row.head for row in rows}
             # read after what the node said: never behind it, unless the database is; it may lack the feed altogether
-            doubtful = await write(
-                lambda: {
-                    feed_id for feed_id, there in kept.items() if rollback_check.compare_head(writer, feed_id, there)
-                }
-            )
+            doubtful = await write(lambda: unverified(kept))
             for feed_id, here in writer.own_heads().items():
                 if feed_id not in doubtful and kept.get(feed_id) != here:
                     await nodes.call(node, KEEP_HEAD, _keep_request(feed_id, here))

@@ -128,8 +128,8 @@ class RelayService:
         asked = [(chunk.id or b"", encrypted_size(chunk.size_bytes), count) for chunk, count in wanted]
         async with self._gates[member]:
             found: list[tuple[bytes, bytes] | None] = [None] * len(wanted)
-            if self.disks is not None:
-                found = await asyncio.to_thread(self.disks.read_beginnings, asked)
+            if self._own_disk is not None:
+                found = await self._own_disk.read_beginnings(asked)
             others = [one for one, at_hand in zip(asked, found, strict=True) if at_hand is None]
             from_nodes = iter(await asyncio.gather(*(self._beginning_from_nodes(*one) for one in others)))
             return [at_hand or next(from_nodes) for at_hand in found]

@@ -1,0 +1,61 @@
+"""Threads for calls to a disk that may hang. Such a call cannot be interrupted, so the caller leaves it behind."""
+
+from __future__ import annotations
+
+import errno
+import threading
+from collections.abc import Callable
+from concurrent.futures import Future, wait
+from contextlib import closing
+from pathlib import Path
+from queue import SimpleQueue
+from typing import Any, TypeVar
+
+SPIN_UP_SECONDS = 20.0  # a large disk takes 10 to 15
+T = TypeVar("T")
+
+_overdue: dict[Path, Future[Any]] = {}  # by folder, the last call that was left behind
+
+
+class DiskThreads:
+    """A pool of `count` threads. Unlike those of a ThreadPoolExecutor they do not keep the process from exiting."""
+
+    def __init__(self, count: int) -> None:
+        self._count = count
+        self._started = 0
+        self._calls = SimpleQueue[tuple[Future[Any], Callable[[], Any]] | None]()
+
+    def submit(self, work: Callable[[], T]) -> Future[T]:
+        if self._started < self._count:
+            threading.Thread(target=self._serve, name="disk", daemon=True).start()
+            self._started += 1
+        self._calls.put((future := Future[T](), work))
+        return future
+
+    def close(self) -> None:
+        """Have the threads end after the calls that were submitted; does not wait."""
+        for _ in range(self._count):
+            self._calls.put(None)
+
+    def _serve(self) -> None:
+        for future, work in iter(self._calls.get, None):
+            if future.set_running_or_notify_cancel():
+                try:
+                    future.set_result(work())
+                except Exception as error:
+                    future.set_exception(error)
+            del future, work  # they refer to the caller's buffers
+
+
+def unless_hung(folder: Path, work: Callable[[], T]) -> T:
+    """The result of a short call to the disk of a folder.
+
+    Raises: what `work` raises; TimeoutError after SPIN_UP_SECONDS, and then at once until that call has returned.
+    """
+    if folder not in _overdue or _overdue[folder].done():
+        with closing(DiskThreads(1)) as thread:
+            call = thread.submit(work)
+        if wait([call], SPIN_UP_SECONDS).done:
+            return call.result()
+        _overdue[folder] = call
+    raise TimeoutError(errno.ETIMEDOUT, "the disk does not answer", str(folder))

@@ -1,0 +1,87 @@
+"""A storage disk that hangs holds up nothing that can do without it."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+
+import pytest
+from support.homes import Federation, wait_for
+from support.power import CuttableDisk
+
+from collective.chunks.disk import MARKER
+from collective.core import disk_threads
+from collective.daemon.home_folder import HomeFolder
+from collective.daemon.own_disks import is_mounted
+
+pytestmark = pytest.mark.long
+
+QUICK_STOP = """
+import sys
+from collective.cli.main import main
+from collective.daemon.coordinator import process
+process.STOP_SECONDS = 1.0
+del sys.argv[1:4]
+main()
+"""
+
+
+@contextmanager
+def frozen(disk: CuttableDisk) -> Iterator[None]:
+    """Writes to it wait, and no signal ends them."""
+    assert disk.folder.is_mount()
+    subprocess.run(["fsfreeze", "--freeze", disk.folder], check=True)
+    try:
+        yield
+    finally:
+        subprocess.run(["fsfreeze", "--unfreeze", disk.folder], check=True)
+
+
+def test_a_coordinator_takes_changes_and_stops(federation: Federation, tmp_path: Path) -> None:
+    with CuttableDisk(tmp_path / "disk") as disk:
+        alice = federation.found(storage_path=disk.folder)
+        alice.ok("datastore", "create", "/media")
+        alice.prefix = [sys.executable, "-c", QUICK_STOP]
+        alice.start()
+        alice.prefix = []
+        assert alice.coordinator is not None
+        with frozen(disk):
+            for name in ("one", "two", "three"):
+                alice.ok("mkdir", f"/media/{name}", timeout=10)
+            alice.coordinator.send_signal(signal.SIGTERM)
+            with HomeFolder(alice.path).locked(8):
+                assert "process.stop_forced" in (alice.path / "coordinator.log").read_text()
+        assert alice.ended() == 1
+
+
+def test_get_ends_with_a_friends_copy(federation: Federation, tmp_path: Path) -> None:
+    """A pipe stands for the hung disk: opening it waits for ever."""
+    alice, bob, content = federation.found(), federation.join("bob"), os.urandom(3_000_000)
+    alice.ok("datastore", "create", "/media", "--replicas", "2")
+    alice.start()
+    bob.start()
+    federation.connected()
+    (tmp_path / "film").write_bytes(content)
+    alice.ok("put", tmp_path / "film", "/media/film", "--level", "two")
+    for chunk in list((alice.path / "storage" / "chunks").glob("*/*")):
+        os.mkfifo(tmp_path / "pipe")
+        (tmp_path / "pipe").replace(chunk)
+    assert alice.run("get", "/media/film", tmp_path / "got", timeout=15, cwd=tmp_path).code == 0
+    assert (tmp_path / "got").read_bytes() == content
+
+
+def test_a_hung_disk_counts_as_not_mounted_until_it_answers(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(disk_threads, "SPIN_UP_SECONDS", 0.2)
+    (tmp_path / "node-01.disk").write_text("ours")
+    os.mkfifo(tmp_path / MARKER)
+    assert not is_mounted(HomeFolder(tmp_path), "node-01", tmp_path)
+    with (tmp_path / MARKER).open("w"):
+        (tmp_path / MARKER).unlink()
+        (tmp_path / MARKER).write_text("ours")
+        assert not is_mounted(HomeFolder(tmp_path), "node-01", tmp_path), "no second thread is left behind"
+    wait_for(lambda: is_mounted(HomeFolder(tmp_path), "node-01", tmp_path), "the disk to count again")

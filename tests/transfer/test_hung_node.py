@@ -1,0 +1,44 @@
+"""A node whose disk does not answer."""
+
+from __future__ import annotations
+
+import asyncio
+import threading
+from unittest.mock import Mock, patch
+
+import pytest
+from support.nodes import World
+
+from collective.core.errors import Misconfigured, Unreachable
+from collective.core.observe import SILENT
+from collective.transfer.nodes.directory import NodeDirectory
+from collective.wire import control_pb2, feed_pb2, lane_pb2
+
+
+@pytest.mark.parametrize("call", ["os.statvfs", "os.fsync"])
+async def test_the_status_names_a_hung_disk_until_it_answers(world: World, call: str) -> None:
+    service, request = (await world.node("alice")).service, lane_pb2.NodeStatusRequest()
+    head = lane_pb2.KeepHeadRequest(feed_id=bytes(32), head=feed_pb2.Position(seq=1).SerializeToString())
+    hangs, answers = threading.Event(), threading.Event()
+
+    def hang(_: object) -> None:
+        hangs.set()
+        assert answers.wait(5)
+        raise OSError
+
+    with patch(call, hang), patch("collective.transfer.nodes.service.HUNG_SECONDS", 0.0):
+        asking = service.keep_head(Mock(), head) if call == "os.fsync" else service.status(Mock(), request)
+        first = asyncio.create_task(asking)
+        await asyncio.to_thread(hangs.wait)
+        with pytest.raises(Misconfigured, match="has not answered"):
+            await service.status(Mock(), request)
+        answers.set()
+        await asyncio.gather(first, return_exceptions=True)
+    assert (await service.status(Mock(), request)).free_bytes
+
+
+async def test_an_upload_is_not_refused_for_one_late_status() -> None:
+    nodes = NodeDirectory(Mock(), SILENT)
+    node = nodes.register(control_pb2.RegisterNodeRequest(federated_address="node-01@alice.media.collective"))
+    with patch.object(nodes, "call", side_effect=[Unreachable("late"), lane_pb2.NodeStatusReply(free_bytes=1 << 30)]):
+        assert await nodes.for_writing(b"key", 1) is node
