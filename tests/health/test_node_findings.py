@@ -64,10 +64,11 @@ def test_nodes_have_a_moment_to_register(monkeypatch: pytest.MonkeyPatch, second
     service = Mock(nodes=nodes, started_at=0, catalog=Mock(clock=Mock(monotonic=lambda: seconds)))
     status = lane_pb2.NodeStatusReply(capacity_bytes=OFFERED, free_bytes=OFFERED)
     there = NodeRecord(parse_address(third), OFFERED, {}, [], [], status=status)
+    service.nodes.start_problems = {}
     assert [found.kind for found in report.StatusService._node_findings(service, [there])] == kinds
 
 
 def test_a_silent_node_is_named_with_the_address_that_is_dialled() -> None:
     node = NodeRecord(parse_address("node-02@alice.media.collective"), OFFERED, {}, [], ["127.0.0.1:8003"])
     (found,) = node_findings([node], {}, "", ("", ""))
-    assert found.mend.endswith("--lane or a firewall keeps this machine from 127.0.0.1:8003")
+    assert found.mend.endswith("--lane or a firewall keeps this machine from 127.0.0.1:8003, or its disk hangs")

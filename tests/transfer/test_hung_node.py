@@ -12,6 +12,7 @@ from support.nodes import World
 from collective.core.errors import Misconfigured, Unreachable
 from collective.core.observe import SILENT
 from collective.transfer.nodes.directory import NodeDirectory
+from collective.transfer.nodes.relay import RelayService
 from collective.wire import control_pb2, feed_pb2, lane_pb2
 
 
@@ -42,3 +43,13 @@ async def test_an_upload_is_not_refused_for_one_late_status() -> None:
     node = nodes.register(control_pb2.RegisterNodeRequest(federated_address="node-01@alice.media.collective"))
     with patch.object(nodes, "call", side_effect=[Unreachable("late"), lane_pb2.NodeStatusReply(free_bytes=1 << 30)]):
         assert await nodes.for_writing(b"key", 1) is node
+
+
+async def test_reads_of_a_hung_disk_leave_the_shared_threads_free() -> None:
+    """A coordinator needs them for its status."""
+    answers = threading.Event()
+    disks = Mock(read_beginnings=lambda wanted: answers.wait(5) and [(b"list", b"bytes")])
+    relay, wanted = RelayService(Mock(), Mock(), Mock(), Mock(), disks=disks), [(Mock(size_bytes=1), 1)]
+    reads = [relay.read_chunks(f"member {number}", wanted) for number in range(32)]
+    found = await asyncio.gather(*reads, asyncio.to_thread(answers.set))
+    assert found[0] == [(b"list", b"bytes")]
