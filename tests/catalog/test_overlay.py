@@ -5,16 +5,20 @@ from __future__ import annotations
 import random
 import tempfile
 from collections.abc import Iterator
+from contextlib import closing
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from support.catalogs import TestFederation, operation_id
 from support.laws import law
-from support.operations import likely_operation
+from support.operations import NAMES, NUMBERS, likely_operation
 
 from collective.catalog import DataStore, Inline, Node, datastores
+from collective.catalog.commit import outbox
+from collective.catalog.queries import joined_tree
 from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.tree.namespace import located
 from collective.catalog.tree.overlay import Overlay
@@ -180,3 +184,36 @@ def test_an_open_file_outlives_its_name(federation: TestFederation) -> None:
         overlay.drop(ino)
         with pytest.raises(NotFound):
             overlay.get(ino)
+
+
+def answer(tree: JoinedTree, question: str, *arguments: object) -> object:
+    try:
+        return getattr(tree, question)(*arguments)
+    except NotFound:
+        return None
+
+
+@law(100)
+@given(seed=st.integers(0, 2**32))
+def test_deferring_queued_changes_alters_no_answer(seed: int) -> None:
+    """One tree lays each change on at once, the other when a random question depends on it."""
+    rng = random.Random(seed)
+    with tempfile.TemporaryDirectory() as folder, closing(TestFederation(Path(folder))) as federation:
+        alice = federation.add("alice")
+        store = datastores.create_datastore(alice.writer, b"/media", 0, 0, {})
+        alice.writer.append_store(store.feed_id, operations=[likely_operation(rng, 1) for _ in range(20)])
+        eager, lazy = JoinedTree(alice.reader), JoinedTree(alice.reader)
+        with alice.database.change():
+            for time_ns in range(1, 120):
+                operation = sensible_operation(rng, eager, store, time_ns)
+                operation.id.writer = alice.own_domain
+                staged = outbox.Staged(operation=operation, promised=rng.random() < 0.1)
+                outbox.enqueue(alice.writer, store.feed_id, [staged], now=1e9)
+                if rng.random() < 0.15:
+                    ino = located(store, rng.choice(NUMBERS))
+                    asked = rng.choice(["get", "list", "xattrs", "place_of", "lookup"])
+                    arguments = (ino, rng.choice(NAMES)) if asked == "lookup" else (ino,)
+                    expected = answer(eager, asked, *arguments)
+                    with patch.object(joined_tree, "ROWS_PER_LOOK", 1):
+                        assert answer(lazy, asked, *arguments) == expected
+        assert shown(lazy, store) == shown(eager, store)

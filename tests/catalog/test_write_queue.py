@@ -7,6 +7,7 @@ import os
 import random
 import threading
 import tracemalloc
+import weakref
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import closing
 from dataclasses import dataclass
@@ -31,6 +32,7 @@ from collective.catalog.commit import inode_numbers, outbox
 from collective.catalog.commit.batch import commit_operations
 from collective.catalog.commit.outbox import needless_changes
 from collective.catalog.queries import joined_tree
+from collective.catalog.queries.queued_store import QueuedStore
 from collective.catalog.requests import versions
 from collective.catalog.rights import revoke
 from collective.catalog.snapshots.create import fold
@@ -142,7 +144,6 @@ def test_staged_changes_show_at_once_and_stay_the_same(away: Away, tmp_path: Pat
     assert tree_of(away.alice) == shown
     assert away.bob.database.row("SELECT count(*) FROM staged") == (0,)
     assert outbox.pending(away.bob.writer) == []
-    assert len(away.bob.reader.tree._overlay) == 0
     beside.close()
 
 
@@ -575,3 +576,73 @@ def test_contents_stay_readable_while_the_queue_drains(away: Away, monkeypatch: 
     put(away.alice, b"/media/a", b"hers")
     away.federation.sync()
     assert away.read(b"/media/a") == b"hers"
+
+
+@pytest.fixture
+def long_queues(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Every change but the first is deferred."""
+    monkeypatch.setattr(joined_tree, "ROWS_PER_LOOK", 1)
+
+
+def test_another_datastore_is_read_without_the_queue(away: Away) -> None:
+    def cost() -> int:
+        return steps(away.bob, lambda: joined_tree.JoinedTree(away.bob.reader).find(b"/his/file"))
+
+    datastores.create_datastore(away.bob.writer, b"/his", 0, 0, {})
+    queue_files(away, 1)
+    short = cost()
+    queue_files(away, 300)
+    assert cost() < 2 * short
+
+
+def test_only_the_changes_that_a_path_depends_on_are_laid_on(away: Away, long_queues: None) -> None:
+    for path in (b"/media/a/1", b"/media/b/1", b"/media/b/2", b"/media/a/2"):
+        away.put(path, path)
+    away.bob.reader.tree.forget()
+    assert away.read(b"/media/a/2") == b"/media/a/2"
+    assert len(away.bob.reader.tree._overlay) == 4  # both folders, and the files of one
+
+
+def test_a_deferred_move_sees_the_moves_before_it(away: Away, long_queues: None) -> None:
+    """The two name no common inode, but without the first the second would put a folder below itself."""
+    put(away.alice, b"/media/a/b/c/d/file", b"")
+    away.federation.sync()
+    away.put(b"/media/first", b"")
+    away.ask(control_pb2.MovePath(source=b"/media/a/b/c", destination=b"/media/hers/c"))
+    away.ask(control_pb2.MovePath(source=b"/media/a", destination=b"/media/hers/c/d/a"))
+    away.bob.reader.tree.forget()
+    assert away.bob.reader.tree.find(b"/media/a") is None
+
+
+def test_changes_that_drain_during_a_lookup_are_shown(
+    away: Away, long_queues: None, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The folder is in the overlay, and the create of its file leaves the queue before it is laid on."""
+    away.put(b"/media/new/a", b"his")
+    away.ask(control_pb2.MovePath(source=b"/media/new/a", destination=b"/media/new/b"))
+    tree, take = away.bob.reader.tree, QueuedStore.take_deferred
+    folder = tree.resolve(b"/media/new")
+
+    def drain_first(store: QueuedStore, inos: list[int]) -> list[int]:
+        monkeypatch.setattr(QueuedStore, "take_deferred", take)
+        away.deliver(limit=2)
+        away.federation.sync()
+        return take(store, inos)
+
+    tree.forget()
+    monkeypatch.setattr(QueuedStore, "take_deferred", drain_first)
+    assert tree.lookup(folder.ino, b"b").size_bytes == 3
+
+
+@pytest.mark.parametrize("process", ["coordinator", "mount"])
+async def test_a_drained_queue_is_freed(away: Away, long_queues: None, process: str) -> None:
+    queue_files(away, 5)
+    tree_of(away.bob)
+    overlay = weakref.ref(away.bob.reader.tree._overlay)
+    away.deliver()
+    away.federation.sync()
+    if process == "coordinator":
+        await OutboxSender(away.bob, Mock(), lambda owner: 0).tick()
+    else:
+        tree_of(away.bob)
+    assert overlay() is None

@@ -20,7 +20,7 @@ from collective.catalog.entries.chain_rules import FeedState, Gap
 from collective.catalog.feeds.applier import EntryApplier
 from collective.catalog.feeds.receiver import FeedReceiver
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.tree.overlay import Overlay
+from collective.catalog.queries.joined_tree import JoinedTree
 from collective.core.errors import CollectiveError
 from collective.gossip.announcements import Statements
 from collective.gossip.anti_entropy import AntiEntropy
@@ -326,23 +326,14 @@ def _what_was_done_is_never_sent_again(patch: pytest.MonkeyPatch) -> None:
 
 def _the_overlay_is_not_settled(patch: pytest.MonkeyPatch) -> None:
     """What was queued is shown over what its owner made of it."""
-    patch.setattr(Overlay, "settle", lambda self, seqs: None)
-    patch.setattr("collective.catalog.queries.joined_tree.JoinedTree._look_at_queued", _without_a_fresh_overlay())
+    original = JoinedTree._look
 
+    def look(self: JoinedTree) -> object:
+        committed, queued = original(self)
+        return committed, queued | {ino >> 40 for ino in self._overlay.nodes}
 
-def _without_a_fresh_overlay() -> Callable[..., None]:
-    from collective.catalog.queries.joined_tree import JoinedTree
-
-    original = JoinedTree._look_at_queued
-
-    def look(self: Any, committed: Any, counters: Any) -> None:
-        overlay = getattr(self, "_overlay", None)
-        original(self, committed, counters)
-        if overlay is not None and self._overlay is not overlay and len(overlay):
-            self._overlay = overlay
-            self._queued_prefixes = frozenset(ino >> 40 for ino in overlay.nodes)
-
-    return look
+    patch.setattr(JoinedTree, "_settle_gone_rows", lambda self: None)
+    patch.setattr(JoinedTree, "_look", look)
 
 
 def _a_number_is_handed_out_twice(patch: pytest.MonkeyPatch) -> None:

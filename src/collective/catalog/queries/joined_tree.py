@@ -11,13 +11,13 @@ import builtins
 import math
 import struct
 import threading
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from contextlib import suppress
-from typing import TYPE_CHECKING, TypeGuard
+from typing import TYPE_CHECKING, TypeGuard, TypeVar
 
 from collective.catalog.models import DataStore, Inline, Node, VersionReference, folder_entries, leading_folder
 from collective.catalog.queries.committed_tree import CommittedTree, check_readable
-from collective.catalog.queries.queued_store import QueuedStore
+from collective.catalog.queries.queued_store import ROWS_PER_LOOK, QueuedStore
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, ROOT_INO, located
 from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER
 from collective.catalog.tree.overlay import Overlay
@@ -27,13 +27,16 @@ from collective.wire import feed_pb2, submit_pb2
 if TYPE_CHECKING:
     from collective.catalog.queries.reader import Counters, Reader
 
-ROWS_PER_LOOK = 1024
 _ROW = struct.Struct("q16s")  # a queued change's number, and the random part of its id
-# All rows less the others: SQLite counts a whole index by its pages, but tests a condition row by row.
-_COUNT_SHOWN = """
+_Answer = TypeVar("_Answer")
+_WITH_STORES = """
     WITH RECURSIVE stores (id) AS (
         SELECT min(feed_id) FROM staged
         UNION SELECT (SELECT min(feed_id) FROM staged WHERE feed_id > id) FROM stores)
+"""
+_QUEUED_STORES = f"{_WITH_STORES} SELECT id FROM stores"
+# All rows less the others: SQLite counts a whole index by its pages, but tests a condition row by row.
+_COUNT_SHOWN = f"""{_WITH_STORES}
     SELECT (SELECT count(*) FROM staged) - (SELECT count(*) FROM staged WHERE number > ?1) - count(*)
     FROM staged INDEXED BY staged_by_store WHERE feed_id IN stores AND state = 'refused' AND number <= ?1 AND NOT shown
 """
@@ -42,8 +45,9 @@ _COUNT_SHOWN = """
 class JoinedTree:
     """Names, inodes and contents by path and inode, as they are at each call. Thread-safe.
 
-    A call first reads what was queued since the last, which takes seconds for a long queue: a coordinator asks in a
-    thread. Queued changes with numbers above `up_to` are left out.
+    A call about a DataStore with queued changes first reads what was queued since the last, which takes seconds for a
+    long queue: a coordinator asks in a thread. Of a long queue only the changes that an answer depends on are laid on
+    the tree. Queued changes with numbers above `up_to` are left out.
     """
 
     def __init__(self, reader: Reader, up_to: float = math.inf) -> None:
@@ -51,21 +55,30 @@ class JoinedTree:
         self._reader = reader
         self._committed: tuple[int, CommittedTree] | None = None  # with the counter `joined`
         self._lock = threading.RLock()  # of the overlay, and all that follows
-        self._overlay: Overlay  # from the first look on
+        self._overlay = Overlay(self)  # empty, and replaced before it is asked
         self._seen = -1  # the counter `staged` at the last look
         self._checked: Counters | None = None  # when the overlay was last compared with the tree
         self._stores: dict[bytes, QueuedStore | None] = {}  # those with rows; None: not shown
         self._rows = bytearray()  # a `_ROW` for each that was read, in order
         self._has_remains = False  # whether the overlay may show effects of changes that were refused or discarded
-        self._queued_prefixes: frozenset[int] = frozenset()
+        self._queued: tuple[int, int, frozenset[int]] = (-1, -1, frozenset())  # `joined`, `staged`, what `_look` found
 
     def forget(self) -> None:
         """Read everything anew at the next call."""
-        self._committed = None
+        self._committed, self._queued = None, (-1, -1, frozenset())
         with self._lock:
-            self._rows.clear()
-            self._queued_prefixes = frozenset()
-            self._seen = -1
+            self._rows, self._stores, self._seen = bytearray(), {}, -1
+            self._overlay = Overlay(self)
+
+    @property
+    def holds_long_queue(self) -> bool:
+        return len(self._rows) > ROWS_PER_LOOK * _ROW.size
+
+    def free_drained(self) -> None:
+        """Free the memory of a long queue of which most has drained."""
+        count = "SELECT count(*) FROM staged"
+        if self.holds_long_queue and self._reader.database.value(count) * _ROW.size < len(self._rows) // 4:
+            self.forget()
 
     def committed(self) -> CommittedTree:
         """The tree as it is, without what is queued."""
@@ -77,24 +90,25 @@ class JoinedTree:
             cached = self._committed = (joined, CommittedTree(self._reader, joined))
         return cached[1]
 
-    def _look(self) -> CommittedTree:
-        """The tree as it is, after a look at what is queued."""
+    def _look(self) -> tuple[CommittedTree, frozenset[int]]:
+        """The tree as it is, and the inode prefixes of the DataStores that show queued changes."""
         counters = self._reader.counters()
-        committed = self._committed_at(counters.joined)
-        if counters.staged != self._seen or (self._stores and counters != self._checked):
-            with self._lock:
-                if counters.staged != self._seen:
-                    self._look_at_queued(committed, counters)
-                if self._is_outdated(counters):
-                    self._rows.clear()
-                    self._look_at_queued(committed, counters)
-                self._checked = counters
-        return committed
+        joined, staged, queued = self._queued
+        if counters.staged != staged or counters.joined != joined:
+            stores = map(self._reader.stores_at(counters.joined).get, self._reader.database.column(_QUEUED_STORES))
+            before, queued = queued, frozenset(store.inode_prefix for store in stores if _is_shown(store))
+            if before - queued:
+                self.free_drained()
+            self._queued = counters.joined, counters.staged, queued
+        return self._committed_at(counters.joined), queued
 
-    def _queued_over(self, committed: CommittedTree) -> Overlay:
-        """For inodes of DataStores with queued changes; under the lock."""
-        self._overlay.base = committed
-        return self._overlay
+    def _ask(self, ino: int, question: Callable[[CommittedTree | Overlay], _Answer]) -> _Answer:
+        """Ask the tree that shows this inode."""
+        committed, queued = self._look()
+        if ino >> NUMBER_BITS not in queued:
+            return question(committed)
+        with self._lock:
+            return question(self._queued_over(committed, ino))
 
     def change_counter(self) -> int:
         """Grows with every change to any name or attribute."""
@@ -104,37 +118,36 @@ class JoinedTree:
 
     def get(self, ino: int) -> Node:
         """Raises: NotFound."""
-        committed = self._look()
-        if ino >> NUMBER_BITS not in self._queued_prefixes:
-            return committed.get(ino)
-        with self._lock:
-            return self._queued_over(committed).get(ino)
+        return self._ask(ino, lambda tree: tree.get(ino))
 
     def lookup(self, parent_ino: int, name: bytes) -> Node:
         """Raises: NotFound; Refused below a DataStore that is not readable here."""
-        committed = self._look()
-        if parent_ino >> NUMBER_BITS not in self._queued_prefixes:
-            return self._with_queued(committed.lookup(parent_ino, name))
+        committed, queued = self._look()
+        if parent_ino >> NUMBER_BITS not in queued:
+            return self._with_queued(committed.lookup(parent_ino, name), queued)
         with self._lock:
-            return self._queued_over(committed).lookup(parent_ino, name)
+            node = self._queued_over(committed, parent_ino).lookup(parent_ino, name)
+            return self._overlay.get(node.ino) if self._lay_on_deferred([node.ino]) else node
 
     def list(self, ino: int, after: bytes = b"", limit: int = 1000) -> builtins.list[tuple[bytes, Node]]:
         """A page of a directory: names above `after` in byte order. Raises: NotFound, Refused."""
-        committed = self._look()
-        if ino >> NUMBER_BITS not in self._queued_prefixes:
+        committed, queued = self._look()
+        if ino >> NUMBER_BITS not in queued:
             page = committed.list(ino, after, limit)
-            return [(name, self._with_queued(node)) for name, node in page] if self._queued_prefixes else page
+            return [(name, self._with_queued(node, queued)) for name, node in page] if queued else page
         with self._lock:
-            return self._queued_over(committed).list(ino, after, limit)
+            page = self._queued_over(committed, ino).list(ino, after, limit)
+            has_changed = self._lay_on_deferred([node.ino for _, node in page])
+            return self._overlay.list(ino, after, limit) if has_changed else page
 
-    def _with_queued(self, node: Node) -> Node:
+    def _with_queued(self, node: Node, queued: frozenset[int]) -> Node:
         """A node in a folder without queued changes: the root of a DataStore that has some is as they leave it."""
-        return self.get(node.ino) if node.ino >> NUMBER_BITS in self._queued_prefixes else node
+        return self.get(node.ino) if node.ino >> NUMBER_BITS in queued else node
 
     def names(self, ino: int) -> builtins.list[tuple[bytes, int, int, int]]:
         """(name, ino, mode, size) of what a folder's own DataStore has in it, by name. Raises: NotFound, Refused."""
-        committed = self._look()
-        if ino >> NUMBER_BITS not in self._queued_prefixes:
+        committed, queued = self._look()
+        if ino >> NUMBER_BITS not in queued:
             return committed.names(ino)
         return [
             (name, node.ino, node.mode, node.size_bytes)
@@ -144,7 +157,7 @@ class JoinedTree:
 
     def get_many(self, inos: Sequence[int]) -> dict[int, Node]:
         """Those of these inodes that are there and readable, with few questions."""
-        committed, staged = self._look(), self._queued_prefixes
+        committed, staged = self._look()
         found = committed.get_many([ino for ino in inos if ino >> NUMBER_BITS not in staged])
         for ino in inos if staged else ():
             if ino >> NUMBER_BITS in staged:
@@ -154,27 +167,15 @@ class JoinedTree:
 
     def content(self, node: Node) -> Inline | VersionReference:
         """Where a file's content is. Raises: NotFound."""
-        committed = self._look()
-        if node.ino >> NUMBER_BITS not in self._queued_prefixes:
-            return committed.content(node)
-        with self._lock:
-            return self._queued_over(committed).content(node)
+        return self._ask(node.ino, lambda tree: tree.content(node))
 
     def xattrs(self, ino: int) -> dict[bytes, bytes]:
         """The extended attributes of an inode. Raises: NotFound."""
-        committed = self._look()
-        if ino >> NUMBER_BITS not in self._queued_prefixes:
-            return committed.xattrs(ino)
-        with self._lock:
-            return dict(self._queued_over(committed).xattrs(ino))
+        return self._ask(ino, lambda tree: dict(tree.xattrs(ino)))
 
     def place_of(self, ino: int) -> tuple[int, bytes] | None:
         """(ino of the directory, name) of an inode, one of them; None of a DataStore's root and of what is gone."""
-        committed = self._look()
-        if ino >> NUMBER_BITS not in self._queued_prefixes:
-            return committed.place_of(ino)
-        with self._lock:
-            return self._queued_over(committed).place_of(ino)
+        return self._ask(ino, lambda tree: tree.place_of(ino))
 
     def parent(self, ino: int) -> int:
         """The folder of the joined tree in which an inode stands, by one of its names. Raises: NotFound."""
@@ -248,6 +249,32 @@ class JoinedTree:
 
     # ------------------------------------------------------------ what is queued
 
+    def _queued_over(self, committed: CommittedTree, ino: int) -> Overlay:
+        """The overlay, up to date for this inode and the names in it; under the lock."""
+        self._overlay.base = committed
+        counters = self._reader.counters()
+        if counters.staged != self._seen:
+            self._look_at_queued(committed, counters)
+        if counters != self._checked and self._is_outdated(counters):
+            self._rows.clear()
+            self._look_at_queued(committed, counters)
+        self._checked = counters
+        self._lay_on_deferred([ino])
+        return self._overlay
+
+    def _lay_on_deferred(self, inos: Sequence[int]) -> bool:
+        """Apply the deferred changes that these inodes depend on; whether there were any."""
+        work = [(store, rows) for store in self._stores.values() if store and (rows := store.take_deferred(inos))]
+        try:
+            for store, rows in work:
+                if self._reader.counters().staged != self._seen:  # else old overrides hide what has drained since
+                    self._settle_gone_rows()
+                store.lay_on_rows(rows)
+        except BaseException:
+            self.forget()  # the rows are taken
+            raise
+        return bool(work)
+
     def _is_outdated(self, counters: Counters) -> bool:
         """Whether a DataStore with rows came to be shown, or a refused file may have lost its place."""
         known = self._reader.stores_at(counters.joined)
@@ -261,23 +288,23 @@ class JoinedTree:
         """Bring the overlay up to date with the queued changes. Repeated when a change comes in between."""
         database = self._reader.database
         if self._rows:
-            self._settle_gone_rows(self._queued_over(committed))
+            self._settle_gone_rows()
         # a long queue is laid on anew once, at its end, and not after each batch that is refused
         waiting = "SELECT 1 FROM staged INDEXED BY staged_by_store WHERE state = 'waiting' LIMIT 1"
-        if self._has_remains and (len(self._rows) <= ROWS_PER_LOOK * _ROW.size or not database.has(waiting)):
+        if self._has_remains and (not self.holds_long_queue or not database.has(waiting)):
             self._rows.clear()
         if not self._rows:
             self._overlay, self._stores, self._has_remains = Overlay(committed, self._queued_content), {}, False
         known = self._reader.stores_at(counters.joined)
         last = self._last_read()
         while rows := database.rows(
-            "SELECT number, feed_id, random, since_ms, operation, state = 'refused' FROM staged"
+            "SELECT number, feed_id, random, since_ms, operation, state FROM staged"
             " WHERE number > ? AND number <= ? AND shown ORDER BY number LIMIT ?",
             last,
             self._up_to,
             ROWS_PER_LOOK,
         ):
-            for number, feed_id, random, since, raw, refused in rows:
+            for number, feed_id, random, since_ms, raw, state in rows:
                 last = number
                 store = known.get(feed_id)
                 self._rows += _ROW.pack(number, random)
@@ -287,34 +314,27 @@ class JoinedTree:
                 if feed_id not in self._stores:
                     self._stores[feed_id] = QueuedStore(self._reader, self._overlay, store)
                 if (queued := self._stores[feed_id]) is not None:
-                    staged = submit_pb2.StagedOperation.FromString(raw)
-                    queued.lay_on(last, staged, since * 1_000_000, refused=bool(refused))
+                    queued.add(number, raw, since_ms, state, defer=self.holds_long_queue)
             self._overlay.pack()
-        self._queued_prefixes = frozenset(
-            store.inode_prefix
-            for feed_id, queued in self._stores.items()
-            if queued
-            and (store := known.get(feed_id))
-            and database.has("SELECT 1 FROM staged WHERE feed_id = ? LIMIT 1", feed_id)
-        )
         self._seen = counters.staged
 
     def _last_read(self) -> int:
         return _ROW.unpack_from(self._rows, -_ROW.size)[0] if self._rows else 0
 
-    def _settle_gone_rows(self, overlay: Overlay) -> None:
+    def _settle_gone_rows(self) -> None:
         """Drop those of `_rows` that left the queue or are not shown any more. The oldest usually leave first, so the
         search begins there and ends when the count agrees."""
         database, start = self._reader.database, 0
         left = database.value(_COUNT_SHOWN, self._last_read())
-        if not left:  # the overlay is replaced
+        if not left:
             self._rows.clear()
+            self._overlay = Overlay(self._overlay.base)
         while len(self._rows) > max(start, left * _ROW.size):
             part = slice(start, start + ROWS_PER_LOOK * _ROW.size)
             page = dict(_ROW.iter_unpack(self._rows[part]))
             query = "SELECT number FROM staged WHERE number BETWEEN ? AND ? AND shown"
             gone = sorted(page.keys() - database.column(query, min(page), max(page)))
-            overlay.settle(gone)
+            self._overlay.settle(gone)
             for number in gone:
                 id_ = feed_pb2.OperationId(writer=self._reader.own_domain, random=page.pop(number))
                 self._has_remains = self._has_remains or not self._reader.is_applied(id_)

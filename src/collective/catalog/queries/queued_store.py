@@ -6,20 +6,25 @@ them.
 
 from __future__ import annotations
 
+import json
 import stat
+from collections.abc import Iterable
 from functools import cached_property
 from typing import TYPE_CHECKING
 
 from collective.catalog.models import DataStore
+from collective.catalog.queries.deferred_changes import DeferredChanges, inodes_of
 from collective.catalog.tree.inode_tables import CHANGES_PER_SEQ
-from collective.catalog.tree.namespace import conflict_name, located
-from collective.catalog.tree.operations import MAX_DEPTH, ROOT_NUMBER, bounded
+from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, conflict_name, located
+from collective.catalog.tree.operations import MAX_DEPTH, RENAME_EXCHANGE, ROOT_NUMBER, bounded
 from collective.catalog.tree.overlay import Overlay, StoreState
 from collective.wire import feed_pb2, submit_pb2
 
 if TYPE_CHECKING:
     from collective.catalog.queries.reader import Reader
 
+ROWS_PER_LOOK = 1024
+_ROWS = "SELECT number, operation, since_ms FROM json_each(?) CROSS JOIN staged ON number = value WHERE shown"
 _REMOVED_SINCE = (
     "SELECT inode FROM history INDEXED BY history_by_end WHERE store = ? AND replaced_change >= ? AND removed"
 )
@@ -34,9 +39,40 @@ class QueuedStore:
         self._store = store
         self._state = StoreState(overlay, store, reader.own_domain)
         self._checked_seq = reader.head(store.feed_id).seq
-        self._has_skipped = False  # a file that has to be shown if it is refused
+        self._has_skipped = False  # or deferred a file that has to be shown if it is refused
+        self._deferred = DeferredChanges()
 
-    def lay_on(self, number: int, staged: submit_pb2.StagedOperation, time_ns: int, *, refused: bool) -> None:
+    def add(self, number: int, raw: bytes, since_ms: int, state: str, *, defer: bool) -> None:
+        """Take the next row of the queue. With `defer` it is left for `take_deferred`, where that is possible."""
+        staged = submit_pb2.StagedOperation.FromString(raw)
+        place = _unchecked_place(staged)
+        if defer and state == "waiting" and place is None:
+            self._deferred.add(number, staged.operation)
+            self._has_skipped = True
+            return
+        if self._deferred.last and state == "refused":  # it may be shown in any folder
+            self.lay_on_rows(self._deferred.take([*self._deferred.last]))
+        elif self._deferred.last:
+            self.lay_on_rows(self._deferred.take(inodes_of(staged.operation)))
+            if place and (standing := self._state.target(*place)):
+                self.lay_on_rows(self._deferred.take([standing]))
+        self._lay_on(number, staged, since_ms * 1_000_000, refused=state == "refused")
+
+    def take_deferred(self, inos: Iterable[int]) -> list[int]:
+        """The rows that the caller has to lay on before the overlay shows these inodes of the joined tree."""
+        if not self._deferred.last:
+            return []
+        return self._deferred.take(ino & NUMBER_MASK for ino in inos if ino >> NUMBER_BITS == self._store.inode_prefix)
+
+    def lay_on_rows(self, numbers: list[int]) -> None:
+        """Apply deferred rows, except those that have left the queue."""
+        for start in range(0, len(numbers), ROWS_PER_LOOK):
+            rows = self._reader.database.rows(_ROWS, json.dumps(numbers[start : start + ROWS_PER_LOOK]))
+            for number, raw, since_ms in sorted(rows):
+                self._lay_on(number, submit_pb2.StagedOperation.FromString(raw), since_ms * 1_000_000, refused=False)
+            self._overlay.pack()
+
+    def _lay_on(self, number: int, staged: submit_pb2.StagedOperation, time_ns: int, *, refused: bool) -> None:
         """Apply a queued change to the overlay. Under a taken name it gets the name that the owner will give it; an
         impossible change is skipped."""
         operation = staged.operation
@@ -97,3 +133,16 @@ class QueuedStore:
         """The entries with changes of this home. No index has them, so they are read once."""
         query = "SELECT DISTINCT seq FROM absorbed WHERE writer = ? AND tree = ?"
         return set(self._reader.database.column(query, self._reader.own_domain, self._store.store_number))
+
+
+def _unchecked_place(staged: submit_pb2.StagedOperation) -> tuple[int, bytes] | None:
+    """The folder and name at which a change removes or moves whichever inode stands there."""
+    operation = staged.operation
+    match operation.WhichOneof("change"):
+        case "create" | "link" as kind if staged.promised:
+            return getattr(operation, kind).parent, getattr(operation, kind).name
+        case "unlink" if not operation.unlink.inode:
+            return operation.unlink.parent, operation.unlink.name
+        case "rename" if operation.rename.flags & RENAME_EXCHANGE:
+            return operation.rename.to_parent, operation.rename.to_name
+    return None

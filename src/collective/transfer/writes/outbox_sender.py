@@ -133,6 +133,8 @@ class OutboxSender:
         self._lives = met
         for store_id in outbox.stores_with_work(self.catalog.writer):
             self._wake(store_id)
+        if self.catalog.reader.tree.holds_long_queue:
+            await asyncio.to_thread(self.catalog.reader.tree.free_drained)
 
     async def close(self) -> None:
         """Stop sending; waiting changes stay queued."""
