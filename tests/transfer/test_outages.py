@@ -6,6 +6,7 @@ import asyncio
 import os
 from collections import Counter
 from collections.abc import Awaitable, Callable
+from contextlib import nullcontext
 from pathlib import Path
 from unittest.mock import AsyncMock, Mock
 
@@ -24,6 +25,7 @@ from collective.transfer.content.holder import Holder
 from collective.transfer.content.short_reads import ShortReads
 from collective.transfer.content.ticket_client import RpcTicketProvider
 from collective.transfer.content.version_pages import KnownChunk
+from collective.transfer.version_stream import write_version
 from collective.wire import control_pb2, lane_pb2
 
 TICKET_SECONDS = 600
@@ -306,3 +308,29 @@ async def test_a_damaged_file_waits_shorter_for_a_former_holder_than_for_a_whole
         await world.read_all(fetcher)
     assert whole.value.away_seconds < former.value.away_seconds == MountSettings(Path()).away_seconds - 30
     await fetcher.close()
+
+
+@pytest.mark.parametrize(("behind_seconds", "is_fetched"), [(3, True), (30, False)])
+async def test_a_download_waits_briefly_for_a_holder_that_is_behind(
+    world: World, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, behind_seconds: int, is_fetched: bool
+) -> None:
+    content, clock, give_ticket = os.urandom(70_001), ManualClock(CLOCK.wall()), world.open
+    stored = await world.put(await world.node("alice"), content)
+    pages = {stored.layout.pages[0]: stored.pages[0], stored.layout.key_pages[0]: stored.key_pages[0]}
+    caught_up_at = clock.monotonic() + behind_seconds
+
+    async def answer(holder: str, store_id: bytes, version_id: bytes, *, with_content: bool) -> object:
+        clock.advance(1)
+        if clock.monotonic() <= caught_up_at:
+            raise NotFound("no such version here for you")
+        return await give_ticket(holder, store_id, version_id)
+
+    monkeypatch.setattr("collective.transfer.content.download.ASK_AGAIN_SECONDS", 0)
+    monkeypatch.setattr(world, "open", answer)
+    monkeypatch.setattr(world, "page", pages.get)
+    fetcher = world.fetcher()
+    fetcher.clock, fetcher.catch_up_seconds = clock, 5
+    with (tmp_path / "got").open("wb") as file, nullcontext() if is_fetched else pytest.raises(Unreachable):
+        await write_version(await fetcher.open(world.reference()), file.fileno())
+    await fetcher.close()
+    assert (tmp_path / "got").read_bytes() == content * is_fetched

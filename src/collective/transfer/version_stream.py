@@ -7,6 +7,7 @@ import os
 from collections.abc import Awaitable, Callable
 
 from collective.chunks.encryption import encrypt_chunk
+from collective.core.errors import Unreachable
 from collective.core.layout import CHUNKS_PER_PAGE, SEGMENT_BYTES, ChunkReference, Run, runs_of
 from collective.core.tasks import end_all, finish_in_thread
 from collective.transfer.content.download import VersionSource
@@ -43,8 +44,13 @@ async def write_version(
 
     async def fetch(run: Run, buffer: bytearray) -> memoryview:
         view = memoryview(buffer)[: run.size_bytes]
-        await source.fill(run.chunk_index, run.first_segment, run.segment_count, view)
-        return view
+        while True:
+            try:
+                await source.fill(run.chunk_index, run.first_segment, run.segment_count, view)
+                return view
+            except Unreachable:
+                if not await source.wait_for_holder():
+                    raise
 
     async def write_first() -> None:
         nonlocal done

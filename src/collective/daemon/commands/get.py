@@ -40,6 +40,7 @@ from collective.daemon.library_client import ReadSide, open_read_side
 from collective.transfer.version_stream import write_all
 
 FILES_AT_ONCE = 8  # small files wait for answers and syncs, not for bytes
+CATCH_UP_SECONDS = 5.0  # for a holder that lacks a new grant: entries reach a connected home within a second
 
 
 @dataclass
@@ -79,6 +80,7 @@ async def get_path(
     result = GetResult()
     began = clock.monotonic()
     async with open_read_side(home, clock) as side:
+        side.fetcher.catch_up_seconds = CATCH_UP_SECONDS
         is_returning_home = is_returning(home.database)
         tree: FileTree = side.reader.tree if at_ns is None else PastTree(side.reader, at_ns)
         node = tree.resolve(path, owner or None)

@@ -51,6 +51,7 @@ MOST_ASKING = 256  # requests for tickets: a holder that is slower than the firs
 CHECK_SECONDS = 2.0  # a process that is done waits so long for a holder to look at its disk
 BACK_OFF_SECONDS = 10.0  # a holder that failed or stalled is asked last for so long
 LOST_SECONDS = 270.0  # a copy that no home reports counts as away for so long: a mount waits half a minute for it
+ASK_AGAIN_SECONDS = 0.5  # a holder that refused a ticket
 SPARE_BYTES = 32 * MIB
 NEAR_BYTES = 1 << 30  # more than anybody asks for at a time
 FIRST_AHEAD_BYTES = MIB * 5 // 8  # what players read before they show the first picture, and media servers too
@@ -82,6 +83,8 @@ class Fetcher:
     disks: DiskReader | None = None  # of this home's nodes, where they are on this machine
     on_read: Callable[[bytes], None] = lambda version_id: None  # called whenever a good part of one was read
     cache: DiskCache | None = None
+    catch_up_seconds: float = 0.0  # how long `wait_for_holder` goes on, for all versions together
+    first_refused_at: float = float("inf")  # monotonic
 
     def __post_init__(self) -> None:
         self.absences = Absences(self.clock)
@@ -219,6 +222,17 @@ class VersionSource:
         holder = self._holders.of(ahead.issuer)
         self._learn(holder, holder.use(ahead.ticket), ahead.encrypted)
         self._holders.use(holder)
+
+    async def wait_for_holder(self) -> bool:
+        """Give a holder that refused a ticket a moment to get the entry that it may lack; whether to ask again."""
+        fetcher, now = self._fetcher, self._fetcher.clock.monotonic()
+        if not any(holder.refuses_ticket for holder in self._holders.all()):
+            return False
+        fetcher.first_refused_at = min(fetcher.first_refused_at, now)
+        if now >= fetcher.first_refused_at + fetcher.catch_up_seconds:
+            return False
+        await asyncio.sleep(ASK_AGAIN_SECONDS)
+        return True
 
     def _is_distant_film(self, holder: Holder) -> bool:
         """Whoever opens one reads more of it than comes with a ticket, and asks for all of that at once."""

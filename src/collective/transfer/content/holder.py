@@ -62,6 +62,7 @@ class Holder:
     clock: Clock
     latency_seconds: float = 0.05  # of a usual answer, smoothed
     opened: control_pb2.OpenVersionReply | None = None
+    refuses_ticket: bool = False  # its last answer
     reported: set[bytes] = field(default_factory=set)  # chunks that it was asked to check
     _renew_at: float = 0.0  # wall
     _opening: asyncio.Lock = field(default_factory=asyncio.Lock)
@@ -110,14 +111,14 @@ class Holder:
                 self._renew_at = min(self.clock.wall() + RENEW_AGAIN_SECONDS, self._ends())
                 return self.opened
             except NotFound:
-                self.opened = None
+                self.opened, self.refuses_ticket = None, True
                 raise
             return self.use(opened)
 
     def use(self, opened: control_pb2.OpenVersionReply) -> control_pb2.OpenVersionReply:
         """Show this ticket from now on."""
         del opened.nodes[NODES_PER_HOLDER:]
-        self.opened = opened
+        self.opened, self.refuses_ticket = opened, False
         self._routes = [NodeRoute(node, self.connections) for node in opened.nodes]
         self._route = next(iter(self._routes), None)
         self._route_of.clear()
