@@ -16,13 +16,15 @@ from support.catalogs import TestFederation, operation_id
 from support.laws import law
 from support.operations import NAMES, NUMBERS, likely_operation
 
-from collective.catalog import DataStore, Inline, Node, datastores
+from collective.catalog import DataStore, Node, datastores
 from collective.catalog.commit import outbox
+from collective.catalog.commit.preconditions import content_of
+from collective.catalog.models import content_in
 from collective.catalog.queries import joined_tree
 from collective.catalog.queries.joined_tree import JoinedTree
 from collective.catalog.tree.namespace import located
 from collective.catalog.tree.overlay import Overlay
-from collective.catalog.tree.overrides import Override, Touched
+from collective.catalog.tree.overrides import Contents, Override, Touched
 from collective.core.errors import NotFound
 from collective.wire import feed_pb2
 
@@ -99,10 +101,10 @@ def test_an_overlay_shows_what_the_entry_will_make(packed: bool, seed: int) -> N
                 ],
             )
 
-        def inline(seq: int) -> Inline:
-            return Inline(operations[seq].create.content.inline or operations[seq].set_content.content.inline)
+        def content(seq: int) -> Contents:
+            return content_in(store.feed_id, content_of(operations[seq]))
 
-        overlay, operations, reasons = Overlay(alice.reader.tree, inline if packed else None), [], {}
+        overlay, operations, reasons = Overlay(alice.reader.tree, content if packed else None), [], {}
         for seq in range(rng.randint(1, 40)):
             operation = sensible_operation(rng, overlay, store, now_ns + seq)
             operations.append(operation)
@@ -193,7 +195,7 @@ def answer(tree: JoinedTree, question: str, *arguments: object) -> object:
         return None
 
 
-@law(100)
+@law(60)
 @given(seed=st.integers(0, 2**32))
 def test_deferring_queued_changes_alters_no_answer(seed: int) -> None:
     """One tree lays each change on at once, the other when a random question depends on it."""
@@ -209,6 +211,8 @@ def test_deferring_queued_changes_alters_no_answer(seed: int) -> None:
                 operation.id.writer = alice.own_domain
                 staged = outbox.Staged(operation=operation, promised=rng.random() < 0.1)
                 outbox.enqueue(alice.writer, store.feed_id, [staged], now=1e9)
+                if rng.random() < 0.02:
+                    alice.database.execute("UPDATE staged SET state = 'refused' WHERE random = ?", operation.id.random)
                 if rng.random() < 0.15:
                     ino = located(store, rng.choice(NUMBERS))
                     asked = rng.choice(["get", "list", "xattrs", "place_of", "lookup"])

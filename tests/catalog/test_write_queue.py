@@ -623,7 +623,7 @@ def test_changes_that_drain_during_a_lookup_are_shown(
     tree, take = away.bob.reader.tree, QueuedStore.take_deferred
     folder = tree.resolve(b"/media/new")
 
-    def drain_first(store: QueuedStore, inos: list[int]) -> list[int]:
+    def drain_first(store: QueuedStore, inos: list[int]) -> object:
         monkeypatch.setattr(QueuedStore, "take_deferred", take)
         away.deliver(limit=2)
         away.federation.sync()

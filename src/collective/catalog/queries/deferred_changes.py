@@ -7,40 +7,52 @@ all that this one depends on, applied in the queue's order (tested with random c
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
+from heapq import heappop, heappush
 
 from collective.wire import feed_pb2
 
 _ANCESTRY = 0  # no inode; it orders moves between folders, since each checks that no folder comes below itself
+_INODES_PER_PAGE = 64  # their numbers are dense: 7 bytes each, where a dict takes 110
 
 
 class DeferredChanges:
-    """Of one DataStore: 20 bytes for a change and 100 for an inode."""
+    """Of one DataStore, in 20 bytes each."""
 
     def __init__(self) -> None:
-        self.last: dict[int, int] = {}  # by inode that was not asked for since, the index of its last change
-        self._numbers = array("q")  # in the queue, by index; 0: taken
+        self.count = 0  # that are not taken
+        self._last: dict[int, array[int]] = {}  # pages with the index of each inode's last change; 0: none
+        self._numbers = array("q", [0])  # in the queue, by index; 0: taken
         self._earlier = array("I")  # the indices of the changes that each depends on, one run after the other
-        self._starts = array("I", [0])  # of those runs
+        self._ends = array("I", [0])  # of those runs
 
     def add(self, number: int, operation: feed_pb2.TreeOperation) -> None:
         """Append a change that names every inode that it changes."""
         for inode in inodes_of(operation):
-            if inode in self.last:
-                self._earlier.append(self.last[inode])
-            self.last[inode] = len(self._numbers)
+            page, slot = divmod(inode, _INODES_PER_PAGE)
+            last = self._last.get(page) or self._last.setdefault(page, array("I", [0] * _INODES_PER_PAGE))
+            self._earlier.append(last[slot])
+            last[slot] = len(self._numbers)
         self._numbers.append(number)
-        self._starts.append(len(self._earlier))
+        self._ends.append(len(self._earlier))
+        self.count += 1
 
-    def take(self, inodes: Iterable[int]) -> list[int]:
+    def take(self, inodes: Iterable[int]) -> Sequence[int]:
         """The numbers of the changes that these inodes depend on, in order. Each is returned once."""
-        taken, waiting = [], [self.last.pop(inode) for inode in inodes if inode in self.last]
-        while waiting:
-            if number := self._numbers[index := waiting.pop()]:
+        places = (divmod(inode, _INODES_PER_PAGE) for inode in inodes)
+        taken, heap = array("q"), sorted(-self._last[page][slot] for page, slot in places if page in self._last)
+        while heap:  # the latest first
+            if number := self._numbers[index := -heappop(heap)]:
                 taken.append(number)
                 self._numbers[index] = 0
-                waiting += self._earlier[self._starts[index] : self._starts[index + 1]]
-        return sorted(taken)
+                for earlier in self._earlier[self._ends[index - 1] : self._ends[index]]:
+                    heappush(heap, -earlier)
+        self.count -= len(taken)
+        return taken[::-1]
+
+    def remaining(self) -> Sequence[int]:
+        """The numbers of the changes that are not taken, in order."""
+        return array("q", filter(None, self._numbers))
 
 
 def inodes_of(operation: feed_pb2.TreeOperation) -> set[int]:

@@ -15,7 +15,15 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from typing import TYPE_CHECKING, TypeGuard, TypeVar
 
-from collective.catalog.models import DataStore, Inline, Node, VersionReference, folder_entries, leading_folder
+from collective.catalog.models import (
+    DataStore,
+    Inline,
+    Node,
+    VersionReference,
+    content_in,
+    folder_entries,
+    leading_folder,
+)
 from collective.catalog.queries.committed_tree import CommittedTree, check_readable
 from collective.catalog.queries.queued_store import ROWS_PER_LOOK, QueuedStore
 from collective.catalog.tree.namespace import NUMBER_BITS, NUMBER_MASK, ROOT_INO, located
@@ -341,12 +349,12 @@ class JoinedTree:
             self._rows[part] = b"".join(_ROW.pack(*row) for row in page.items())
             start += len(page) * _ROW.size
 
-    def _queued_content(self, number: int) -> Inline | None:
-        raw = self._reader.database.value("SELECT operation FROM staged WHERE number = ?", number)
-        if raw is None:
+    def _queued_content(self, number: int) -> Inline | VersionReference | None:
+        row = self._reader.database.row("SELECT feed_id, operation FROM staged WHERE number = ?", number)
+        if row is None:
             return None
-        operation = submit_pb2.StagedOperation.FromString(raw).operation
-        return Inline(operation.create.content.inline or operation.set_content.content.inline)
+        operation = submit_pb2.StagedOperation.FromString(row[1]).operation
+        return content_in(row[0], (operation.create if operation.HasField("create") else operation.set_content).content)
 
 
 def _is_shown(store: DataStore | None) -> TypeGuard[DataStore]:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import stat
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING
 
@@ -50,27 +50,30 @@ class QueuedStore:
             self._deferred.add(number, staged.operation)
             self._has_skipped = True
             return
-        if self._deferred.last and state == "refused":  # it may be shown in any folder
-            self.lay_on_rows(self._deferred.take([*self._deferred.last]))
-        elif self._deferred.last:
+        if self._deferred.count and state == "refused":  # it may be shown in any folder
+            self.lay_on_rows(self._deferred.remaining())
+            self._deferred = DeferredChanges()
+        elif self._deferred.count:
             self.lay_on_rows(self._deferred.take(inodes_of(staged.operation)))
             if place and (standing := self._state.target(*place)):
                 self.lay_on_rows(self._deferred.take([standing]))
         self._lay_on(number, staged, since_ms * 1_000_000, refused=state == "refused")
 
-    def take_deferred(self, inos: Iterable[int]) -> list[int]:
+    def take_deferred(self, inos: Iterable[int]) -> Sequence[int]:
         """The rows that the caller has to lay on before the overlay shows these inodes of the joined tree."""
-        if not self._deferred.last:
+        if not self._deferred.count:
             return []
         return self._deferred.take(ino & NUMBER_MASK for ino in inos if ino >> NUMBER_BITS == self._store.inode_prefix)
 
-    def lay_on_rows(self, numbers: list[int]) -> None:
+    def lay_on_rows(self, numbers: Sequence[int]) -> None:
         """Apply deferred rows, except those that have left the queue."""
         for start in range(0, len(numbers), ROWS_PER_LOOK):
-            rows = self._reader.database.rows(_ROWS, json.dumps(numbers[start : start + ROWS_PER_LOOK]))
+            rows = self._reader.database.rows(_ROWS, json.dumps([*numbers[start : start + ROWS_PER_LOOK]]))
             for number, raw, since_ms in sorted(rows):
                 self._lay_on(number, submit_pb2.StagedOperation.FromString(raw), since_ms * 1_000_000, refused=False)
             self._overlay.pack()
+        if not self._deferred.count:
+            self._deferred = DeferredChanges()  # frees its arrays
 
     def _lay_on(self, number: int, staged: submit_pb2.StagedOperation, time_ns: int, *, refused: bool) -> None:
         """Apply a queued change to the overlay. Under a taken name it gets the name that the owner will give it; an

@@ -39,12 +39,12 @@ from collective.wire import feed_pb2
 class Overlay:
     """`base` with changes on top. Its `get`, `lookup`, `list`, `content`, `xattrs` raise as the base's do.
 
-    With `read_inline`, inline contents are not kept in memory: it reads the one of an operation, by its seq, and
+    With `read_content`, contents are not kept in memory: it reads the one of an operation, by its seq, and
     returns None once that is settled. The caller then also calls `pack` after each batch of operations.
     """
 
-    def __init__(self, base: Base, read_inline: Callable[[int], Inline | None] | None = None) -> None:
-        self._read_inline = read_inline
+    def __init__(self, base: Base, read_content: Callable[[int], Contents | None] | None = None) -> None:
+        self._read_content = read_content
         self.base = base  # it may be replaced by a later state of it
         self.nodes: dict[int, NodeOverride] = {}
         self.names: dict[int, Names] = {}
@@ -82,10 +82,10 @@ class Overlay:
         reason = apply_operation(state, operation, time_ns)
         if not reason:
             self._touched.add(seq, state.touched)
-            for override in state.touched if self._read_inline else ():
+            for override in state.touched if self._read_content else ():
                 if isinstance(override, NodeOverride):
                     self._unpacked.add(override)
-                    if isinstance(override.content, Inline) and override.content.data:
+                    if isinstance(override.content, Contents) and override.content != Inline(b""):
                         override.content = seq
         return reason
 
@@ -270,10 +270,8 @@ class Overlay:
     def content(self, node: Node) -> Contents:
         override = self.nodes.get(node.ino)
         content = override.content if override is not None else None
-        if isinstance(content, bytes):
-            return content_in(node.store_id or b"", feed_pb2.Content.FromString(content))
         if isinstance(content, int):
-            content = self._read_inline(content) if self._read_inline else None
+            content = self._read_content(content) if self._read_content else None
         if content is not None:
             return content
         kept = self.kept.get(node.ino)
@@ -431,7 +429,7 @@ class StoreState:
 
     def add_name(self, parent: int, name: bytes, number: int) -> None:
         override = self._name(parent, name)
-        override.child = self._prefix | number
+        override.child = self._shared_ino(number)
         self._overlay.places[override.child] = override
 
     def drop_name(self, parent: int, name: bytes) -> None:
@@ -440,6 +438,11 @@ class StoreState:
             del self._overlay.places[override.child]
         override.child = 0
 
+    def _shared_ino(self, number: int) -> int:
+        """The integer that the inode's override has already: another takes 32 bytes for each name."""
+        override = self._overlay.nodes.get(ino := self._prefix | number)
+        return override.ino if override else ino
+
     def _name(self, parent: int, name: bytes) -> NameOverride:
         ino = self._prefix | parent
         names = self._overlay.names.get(ino)
@@ -447,7 +450,7 @@ class StoreState:
             names = self._overlay.names[ino] = Names()
         override = names.by_name.get(name)
         if override is None:
-            override = NameOverride(parent=ino, name=name)
+            override = NameOverride(parent=self._shared_ino(parent), name=name)
             names.add(override)
         self._touch(override)
         return override

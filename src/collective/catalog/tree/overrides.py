@@ -23,10 +23,10 @@ class Override:
 
 @dataclass(slots=True, eq=False)
 class NodeOverride(Override):
-    """`content` None: the base's; a number: inline in the operation of that seq; bytes: a serialised `Content`."""
+    """`content` None: the base's; a number: in the operation of that seq."""
 
     ino: int = 0
-    content: Contents | int | bytes | None = None
+    content: Contents | int | None = None
     _node: Node | bytes | None = None
 
     @property
@@ -39,11 +39,9 @@ class NodeOverride(Override):
         self._node = node
 
     def pack(self) -> None:
-        """Hold node and content as bytes, in less than half the memory."""
+        """Hold the node as bytes, in less than half the memory."""
         if isinstance(self._node, Node):
             self._node = marshal.dumps(tuple(self._node))
-        if isinstance(self.content, VersionReference):
-            self.content = self.content.to_content().SerializeToString()
 
 
 @dataclass(slots=True, eq=False)
