@@ -614,23 +614,25 @@ def test_a_deferred_move_sees_the_moves_before_it(away: Away, long_queues: None)
     assert away.bob.reader.tree.find(b"/media/a") is None
 
 
+@pytest.mark.parametrize("step", ["take_deferred", "_lay_on"])
 def test_changes_that_drain_during_a_lookup_are_shown(
-    away: Away, long_queues: None, monkeypatch: pytest.MonkeyPatch
+    away: Away, long_queues: None, monkeypatch: pytest.MonkeyPatch, step: str
 ) -> None:
     """The folder is in the overlay, and the create of its file leaves the queue before it is laid on."""
     away.put(b"/media/new/a", b"his")
     away.ask(control_pb2.MovePath(source=b"/media/new/a", destination=b"/media/new/b"))
-    tree, take = away.bob.reader.tree, QueuedStore.take_deferred
+    tree, original = away.bob.reader.tree, getattr(QueuedStore, step)
     folder = tree.resolve(b"/media/new")
 
-    def drain_first(store: QueuedStore, inos: list[int]) -> object:
-        monkeypatch.setattr(QueuedStore, "take_deferred", take)
+    def drain_first(*arguments: object, **options: object) -> object:
+        monkeypatch.setattr(QueuedStore, step, original)
         away.deliver(limit=2)
         away.federation.sync()
-        return take(store, inos)
+        return original(*arguments, **options)
 
     tree.forget()
-    monkeypatch.setattr(QueuedStore, "take_deferred", drain_first)
+    tree.resolve(b"/media")
+    monkeypatch.setattr(QueuedStore, step, drain_first)
     assert tree.lookup(folder.ino, b"b").size_bytes == 3
 
 

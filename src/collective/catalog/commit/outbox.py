@@ -34,7 +34,7 @@ from collective.core.sizes import MIB, by_size
 from collective.wire import feed_pb2, submit_pb2
 
 Staged = submit_pb2.StagedOperation
-MAX_QUEUED_PER_STORE = 1_000_000  # each takes 250 to 1,000 bytes of memory in a process that reads the tree
+MAX_QUEUED_PER_STORE = 1_000_000  # each takes 250 to 1,000 bytes of memory in a process that looks at its file
 PENDING_LOOKAHEAD = 10_000  # changes past the listed ones whose renames `pending` follows: 0.3 s
 REFUSED_PER_PAGE = 256  # that one round of the sender compares with the tree: a few milliseconds
 WAITING, DONE, REFUSED = "waiting", "done", "refused"

@@ -277,7 +277,7 @@ class JoinedTree:
             for store, rows in work:
                 if self._reader.counters().staged != self._seen:  # else old overrides hide what has drained since
                     self._settle_gone_rows()
-                store.lay_on_rows(rows)
+                store.lay_on_rows(rows, self._settle_gone_rows)
         except BaseException:
             self.forget()  # the rows are taken
             raise
