@@ -45,9 +45,11 @@ def test_what_grown_memory_keeps_is_collected(monkeypatch: pytest.MonkeyPatch, n
     watch.close()
 
 
-@pytest.mark.parametrize("blocks", [1, 10**9])
-def test_garbage_is_collected_at_rest(monkeypatch: pytest.MonkeyPatch, no_collector: None, blocks: int) -> None:
-    """After some growth. A process with very many objects examines the new ones alone."""
+@pytest.mark.parametrize(("blocks", "growth"), [(1, 5 * MIB), (10**9, 5 * MIB), (1, -5 * MIB)])
+def test_garbage_is_collected_at_rest(
+    monkeypatch: pytest.MonkeyPatch, no_collector: None, blocks: int, growth: int
+) -> None:
+    """After it grew or shrank. A process with very many objects examines the new ones alone."""
     size = 100 * MIB
     monkeypatch.setattr(GrowthWatch, "_resident_bytes", lambda watch: size)
     monkeypatch.setattr("sys.getallocatedblocks", lambda: blocks)
@@ -56,7 +58,7 @@ def test_garbage_is_collected_at_rest(monkeypatch: pytest.MonkeyPatch, no_collec
     old, new = weakref.ref(in_use.pop()), weakref.ref(Failure())
     watch.rest()
     assert new() is not None
-    size += 5 * MIB
+    size += growth
     watch.rest()
     assert new() is None
     assert (old() is None) == (blocks == 1)

@@ -17,7 +17,7 @@ import sys
 from collective.core.sizes import MIB
 
 GROWTH_BYTES = 256 * MIB
-FREED_BYTES = 4 * MIB  # so much more than after the last time is worth a look
+FREED_BYTES = 4 * MIB  # so much more or less than after the last time is worth a look
 MANY_BLOCKS = 800_000  # of Python's allocator; with more, examining all objects at rest holds the loop too long
 _PAGE_BYTES = os.sysconf("SC_PAGE_SIZE")
 
@@ -42,8 +42,7 @@ class GrowthWatch:
     def rest(self) -> None:
         """Collect and give free memory back, if there may be some: some milliseconds, 40 after a large transfer."""
         resident = self._resident_bytes()
-        self._at_rest = min(self._at_rest, resident)
-        if self._trim is not None and resident - self._at_rest > FREED_BYTES:
+        if self._trim is not None and abs(resident - self._at_rest) > FREED_BYTES:
             gc.collect(2 if sys.getallocatedblocks() < MANY_BLOCKS else 0)
             self._trim(0)
             self._at_rest = self._resident_bytes()
