@@ -72,10 +72,11 @@ async def fill_queue(alice: Home, bob: Home, files: int) -> None:
             outbox.enqueue(his.writer, store_id, batch, now=time.time())
 
 
-def drain(alice: Home, bob: Home) -> None:
+def drain(alice: Home, bob: Home, mount: Path) -> None:
     alice.start()
     with HomeOnDisk(bob.path).reading() as reader:
         wait_for(lambda: not reader.database.has("SELECT 1 FROM staged LIMIT 1"), "an empty queue", 3600)
+    (mount / "hers/copy/0/1.jpg").read_bytes()
 
 
 def measure(federation: Federation, folder: Path, quota: Quota, files: int) -> None:
@@ -104,7 +105,7 @@ def measure(federation: Federation, folder: Path, quota: Quota, files: int) -> N
         "get, a queued file": lambda: bob.ok("get", "/hers/copy/0/file", folder / "got", timeout=600),
         "ls, above all queued folders": lambda: bob.ok("ls", "/hers/copy", timeout=600),
         "put again": lambda: bob.ok("put", file, "/hers/copy/0/again", timeout=600),
-        "drain": lambda: drain(alice, bob),
+        "drain": lambda: drain(alice, bob, mount),
         "idle": lambda: time.sleep(SETTLE_SECONDS),
     }
     for name, step in steps.items():
