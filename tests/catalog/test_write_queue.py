@@ -603,6 +603,17 @@ def test_only_the_changes_that_a_path_depends_on_are_laid_on(away: Away, long_qu
     assert len(away.bob.reader.tree._overlay) == 4  # both folders, and the files of one
 
 
+def test_a_mount_leaves_no_changes_for_later(away: Away, long_queues: None) -> None:
+    """Films would pause while a listing loads them."""
+    tree = joined_tree.JoinedTree(away.bob.reader)
+    away.put(b"/media/a/1", b"")
+    tree.load_eagerly()
+    assert len(tree._overlay) == 2
+    away.put(b"/media/b/1", b"")
+    tree.get(tree.root().ino)
+    assert len(tree._overlay) == 4
+
+
 def test_a_deferred_move_sees_the_moves_before_it(away: Away, long_queues: None) -> None:
     """The two name no common inode, but without the first the second would put a folder below itself."""
     put(away.alice, b"/media/a/b/c/d/file", b"")

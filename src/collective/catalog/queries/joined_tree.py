@@ -60,6 +60,7 @@ class JoinedTree:
 
     def __init__(self, reader: Reader, up_to: float = math.inf) -> None:
         self._up_to = up_to
+        self._is_eager = False
         self._reader = reader
         self._committed: tuple[int, CommittedTree] | None = None  # with the counter `joined`
         self._lock = threading.RLock()  # of the overlay, and all that follows
@@ -70,6 +71,12 @@ class JoinedTree:
         self._rows = bytearray()  # a `_ROW` for each that was read, in order
         self._has_remains = False  # whether the overlay may show effects of changes that were refused or discarded
         self._queued: tuple[int, int, frozenset[int]] = (-1, -1, frozenset())  # `joined`, `staged`, what `_look` found
+
+    def load_eagerly(self) -> None:
+        """Lay on all queued changes now, and later ones at the next call: for an event loop that must not stall."""
+        self._is_eager = True
+        self.forget()
+        self._look()
 
     def forget(self) -> None:
         """Read everything anew at the next call."""
@@ -107,6 +114,9 @@ class JoinedTree:
             before, queued = queued, frozenset(store.inode_prefix for store in stores if _is_shown(store))
             if before - queued:
                 self.free_drained()
+            if queued and self._is_eager:
+                with self._lock:
+                    self._queued_over(self._committed_at(counters.joined), ROOT_INO)
             self._queued = counters.joined, counters.staged, queued
         return self._committed_at(counters.joined), queued
 
@@ -322,7 +332,7 @@ class JoinedTree:
                 if feed_id not in self._stores:
                     self._stores[feed_id] = QueuedStore(self._reader, self._overlay, store)
                 if (queued := self._stores[feed_id]) is not None:
-                    queued.add(number, raw, since_ms, state, defer=self.holds_long_queue)
+                    queued.add(number, raw, since_ms, state, defer=self.holds_long_queue and not self._is_eager)
             self._overlay.pack()
         self._seen = counters.staged
 

@@ -191,6 +191,7 @@ def _shown(
     side: ReadSide, settings: MountSettings, clock: Clock, stack: AsyncExitStack
 ) -> tuple[Names, Preparation | None]:
     """The library as it is, or one folder out of several homes'. Raises: Refused (nothing of that can be read here)."""
+    side.reader.tree.load_eagerly()
     if not settings.merged:
         return side.reader.tree, None
     tree = MergedTree(side.reader, [MergedPath(*path) for path in settings.merged], clock)
