@@ -31,6 +31,7 @@ def status_service(catalog: Catalog) -> StatusService:
             all=list,
             starting_log="",
             start_error=lambda: ("", ""),
+            start_problems={},
         ),
     )
     return StatusService(
