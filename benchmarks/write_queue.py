@@ -66,7 +66,7 @@ async def fill_queue(alice: Home, bob: Home, files: int) -> None:
     with catalog_of(alice) as hers, catalog_of(bob) as his:
         store_id = hers.reader.tree.datastore_at(b"/hers")[0].feed_id
         operations = copied(files, iter(inode_numbers.lease_numbers(hers.writer, store_id, his.own_domain, 2 * files)))
-        while batch := [outbox.Staged(operation=one) for one in islice(operations, 20_000)]:
+        while batch := [outbox.Change(operation=one) for one in islice(operations, 20_000)]:
             for one in batch:
                 one.operation.MergeFrom(Operation(id=operation_id(his.own_domain), time_nanoseconds=time.time_ns()))
             outbox.enqueue(his.writer, store_id, batch, now=time.time())

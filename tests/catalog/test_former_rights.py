@@ -290,10 +290,10 @@ class Bob:
         """The errno of the first refusal, 0 when all of it is done."""
         self.federation.sync()
         plan = plan_path(self.catalog.writer, operation_id(BOB), change, f"client@{BOB}")
-        assert plan.staged
+        assert plan.changes
         now = self.federation.clock.wall()
         outcomes, _ = commit_operations(
-            self.alice.writer, self.store, plan.staged, actor_domain=BOB, now=now, compare_and_set=False
+            self.alice.writer, self.store, plan.changes, actor_domain=BOB, now=now, compare_and_set=False
         )
         return next((outcome.errno for outcome in outcomes if outcome.outcome != submit_pb2.APPLIED), 0)
 

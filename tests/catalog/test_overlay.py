@@ -209,7 +209,7 @@ def test_deferring_queued_changes_alters_no_answer(seed: int) -> None:
             for time_ns in range(1, 120):
                 operation = sensible_operation(rng, eager, store, time_ns)
                 operation.id.writer = alice.own_domain
-                staged = outbox.Staged(operation=operation, promised=rng.random() < 0.1)
+                staged = outbox.Change(operation=operation, promised=rng.random() < 0.1)
                 outbox.enqueue(alice.writer, store.feed_id, [staged], now=1e9)
                 if rng.random() < 0.02:
                     alice.database.execute("UPDATE staged SET state = 'refused' WHERE random = ?", operation.id.random)

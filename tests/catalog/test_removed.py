@@ -249,7 +249,7 @@ def test_a_removal_that_waits_for_the_owner_is_not_called_lost(federation: TestF
     federation.sync()
     path = b"/photos/2026/summer/one.jpg"
     plan = plan_path(bob.writer, operation_id(), control_pb2.RemovePath(path=path), "coord@bob.media.collective")
-    outbox.enqueue(bob.writer, alice.reader.datastores()[0].feed_id, plan.staged, now=federation.clock.wall())
+    outbox.enqueue(bob.writer, alice.reader.datastores()[0].feed_id, plan.changes, now=federation.clock.wall())
     with pytest.raises(Conflict, match="has not received that yet"):
         plan_path(bob.writer, operation_id(), control_pb2.RestoreRemoved(path=path), "coord@bob.media.collective")
     with pytest.raises(Conflict, match="has not received that yet"):
@@ -415,6 +415,6 @@ def test_queued_changes_do_not_alter_the_past(federation: TestFederation, alice:
     one, two, bad = (b"/photos/2026/summer/%s.jpg" % name for name in (b"one", b"two", b"bad"))
     for request in (control_pb2.CopyPath(source=bad, destination=one), control_pb2.RemovePath(path=two)):
         plan = plan_path(alice.writer, operation_id(alice.own_domain), request, "")
-        outbox.enqueue(alice.writer, plan.store.feed_id, plan.staged, now=federation.clock.wall())
+        outbox.enqueue(alice.writer, plan.store.feed_id, plan.changes, now=federation.clock.wall())
     assert past.content(past.resolve(one)) == Inline(b"one")
     assert past.content(past.resolve(two)) == Inline(b"two")

@@ -61,7 +61,7 @@ class Away:
     def ask(self, change: object) -> list[int]:
         """bob asks by path; what was planned is queued."""
         plan = plan_path(self.bob.writer, operation_id(BOB), change, ACTOR)  # type: ignore[arg-type]
-        return outbox.enqueue(self.bob.writer, plan.store.feed_id, plan.staged, now=self.now())
+        return outbox.enqueue(self.bob.writer, plan.store.feed_id, plan.changes, now=self.now())
 
     def put(self, path: bytes, data: bytes) -> list[int]:
         standing = self.bob.reader.tree.find(path)
@@ -80,7 +80,7 @@ class Away:
         outcomes, _ = commit_operations(
             self.alice.writer,
             self.store.feed_id,
-            [row.staged for row in batch],
+            [row.change for row in batch],
             actor_domain=BOB,
             now=self.now(),
             compare_and_set=False,
@@ -159,9 +159,9 @@ def test_an_answer_that_got_lost_does_no_harm(away: Away) -> None:
     assert outbox.queued_batch(away.bob.writer, away.store.feed_id) == []
     assert outbox.send_again(away.bob.writer, away.store.feed_id) == 1
     assert away.deliver() == ["APPLIED"]
-    assert outbox.enqueue(away.bob.writer, away.store.feed_id, [row.staged], now=away.now()) == numbers
+    assert outbox.enqueue(away.bob.writer, away.store.feed_id, [row.change], now=away.now()) == numbers
     away.federation.sync()
-    assert outbox.enqueue(away.bob.writer, away.store.feed_id, [row.staged], now=away.now()) == [0]
+    assert outbox.enqueue(away.bob.writer, away.store.feed_id, [row.change], now=away.now()) == [0]
     assert away.read(b"/media/file") == b"1"
 
 
@@ -257,7 +257,7 @@ def test_a_staged_version_is_held_here(away: Away) -> None:
     with pytest.raises(NotFound):
         away.alice.reader.layout(store, b"v" * 16)
     (row,) = outbox.queued_batch(away.bob.writer, store)
-    assert (list(row.staged.pages), list(row.staged.key_pages)) == ([b"page"], [b"keys"])
+    assert (list(row.change.pages), list(row.change.key_pages)) == ([b"page"], [b"keys"])
     away.deliver()
     away.federation.sync()
     assert away.alice.reader.holders(store, b"v" * 16) == away.bob.reader.holders(store, b"v" * 16) == [BOB]
@@ -308,7 +308,7 @@ def test_versions_and_restore(away: Away) -> None:
     ]
     away.federation.sync()
     plan = plan_path(away.bob.writer, operation_id(BOB), control_pb2.RestoreVersion(path=b"/media/d/notes"), ACTOR)
-    outbox.enqueue(away.bob.writer, plan.store.feed_id, plan.staged, now=away.now())
+    outbox.enqueue(away.bob.writer, plan.store.feed_id, plan.changes, now=away.now())
     assert away.read(b"/media/d/notes") == b"22"
     assert set(away.deliver()) == {"APPLIED"}
     assert away.read(b"/media/d/notes", alice.reader) == b"22"

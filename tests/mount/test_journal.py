@@ -132,7 +132,7 @@ async def test_every_kind_of_record_comes_back(place: Place) -> None:
     assert isinstance(flush, FlushRecord)
     assert (flush.upto, flush.place, flush.create_seq) == (3, 2, 1)
     assert (flush.keep_start, flush.keep_end, flush.last) == (8, 16, False)
-    assert flush.staged.pages == [b"page"]
+    assert flush.change.pages == [b"page"]
     assert filled == FillRecord(seqs[6], INO, 3, 1, 81)
     assert isinstance(first, WriteRecord)
     assert (first.ino, first.offset, first.time_ns, first.store_id) == (INO + 1, 20, 82, STORE)

@@ -126,7 +126,7 @@ async def test_the_golden_journal_is_taken_up(tmp_path: Path, form: int) -> None
     assert isinstance(write, WriteRecord)
     assert journal.read(write.seq, 0, write.size_bytes) == BLOB
     assert isinstance(flush, FlushRecord)
-    assert flush.staged == FLUSH.staged
+    assert flush.change == FLUSH.change
     if form == 1:
         assert since == []
     else:

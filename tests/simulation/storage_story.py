@@ -126,11 +126,11 @@ class StorageStory(Story):
             )
             plan = plan_path(life.catalog.writer, operation_id(home.domain), put, f"client@{home.domain}")
             try:
-                reply = await life.writing.submit.submit(plan.store.feed_id, plan.staged, compare_and_set=False)
+                reply = await life.writing.submit.submit(plan.store.feed_id, plan.changes, compare_and_set=False)
             except Conflict:
                 continue
             kept = (submit_pb2.APPLIED, submit_pb2.CONFLICT, submit_pb2.STAGED)
-            if plan.staged and all(outcome.outcome in kept for outcome in reply.outcomes):
+            if plan.changes and all(outcome.outcome in kept for outcome in reply.outcomes):
                 self.stored[layout.version_id] = Stored(home, tuple(chunks))
             return
 

@@ -237,10 +237,10 @@ class Story:
             except CollectiveError as error:
                 self.mishaps.log(f"{home.label} cannot plan {path!r}: {error.message}")
                 continue
-            if plan.store.owner == home.domain or not plan.staged:
+            if plan.store.owner == home.domain or not plan.changes:
                 continue
             compare_and_set = self.random.random() < 0.3
-            life.spawn(self._submit(life, plan.store.feed_id, plan.staged, seen, compare_and_set), "submit", told=True)
+            life.spawn(self._submit(life, plan.store.feed_id, plan.changes, seen, compare_and_set), "submit", told=True)
             self.street.run(0)
             if home.life is not life:
                 return

@@ -243,12 +243,12 @@ def commit_path(catalog: Catalog, id_: feed_pb2.OperationId, request: PathChange
         if done is not None:
             return done
         plan = plan_path(writer, id_, request, actor)
-        if not plan.staged:
+        if not plan.changes:
             return catalog.reader.heads()[plan.store.feed_id]
         outcomes, position = commit_operations(
             writer,
             plan.store.feed_id,
-            plan.staged,
+            plan.changes,
             actor_domain=catalog.own_domain,
             now=writer.clock.wall(),
             compare_and_set=True,

@@ -90,10 +90,10 @@ def test_a_large_plan_keeps_few_operations_in_memory(turns: Turns, monkeypatch: 
     monkeypatch.setattr(spool, "PAGE_ITEMS", 100)
     remove = control_pb2.RemovePath(path=b"/media/many", recursive=True)
     plan = plan_path(turns.member.catalog.writer, operation_id(), remove, "")
-    first = plan.staged[0]
-    assert len({one.operation.id.random for one in plan.staged}) > FILES
-    assert plan.staged[0] == first
-    assert plan.staged[0] is not first
+    first = plan.changes[0]
+    assert len({one.operation.id.random for one in plan.changes}) > FILES
+    assert plan.changes[0] == first
+    assert plan.changes[0] is not first
 
 
 async def test_a_removal_that_was_interrupted_is_simply_done_again(turns: Turns) -> None:

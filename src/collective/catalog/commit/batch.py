@@ -68,7 +68,7 @@ MAX_ENTRY_CHANGES = 1000  # of an entry's 1,024 operations …
 MAX_ENTRY_CHANGE_BYTES = 900 * KIB  # … and of its 1 MiB
 MAX_REPAIRS = 4  # content, then folder, then name: no change needs more
 
-Staged = submit_pb2.StagedOperation
+Change = submit_pb2.StagedOperation
 Outcome = submit_pb2.OperationOutcome
 
 
@@ -82,7 +82,7 @@ def writer_and_owner(
 def commit_operations(
     writer: FeedWriter,
     store_id: bytes,
-    staged: Sequence[Staged],
+    changes: Sequence[Change],
     *,
     actor_domain: str,
     now: float,
@@ -105,12 +105,12 @@ def commit_operations(
         writer.check_verified(store_id)
         if actor_domain != store.owner:
             writer.check_rights_verified()
-        return Batch(writer, store, actor_domain, now, compare_and_set, choose_members, reserved).commit(staged)
+        return Batch(writer, store, actor_domain, now, compare_and_set, choose_members, reserved).commit(changes)
 
 
 def within_rights(
-    writer: FeedWriter, store: DataStore, staged: Sequence[Staged], domain: str, now: float
-) -> list[Staged]:
+    writer: FeedWriter, store: DataStore, changes: Sequence[Change], domain: str, now: float
+) -> list[Change]:
     """Those changes to an own DataStore that another member has WRITE for, as the tree stands; all others will be
     refused."""
     rights = WritersRights(writer.reader, View(writer.reader, store), domain, now)
@@ -119,7 +119,7 @@ def within_rights(
     def is_own(number: int) -> bool:
         return any(number in block for block in numbers)
 
-    return [one for one in staged if rights.may_write_there(one.operation, is_own)]
+    return [one for one in changes if rights.may_write_there(one.operation, is_own)]
 
 
 def committed_at(writer: FeedWriter, id_: feed_pb2.OperationId) -> feed_pb2.Position | None:
@@ -161,18 +161,18 @@ class Batch:
         self._rules = StoreRules(writer, self._view, domain, now)
         self._numbers = leased_to(writer, store.store_number, domain)
         self._new_leases: list[feed_pb2.NumberLease] = []
-        self._taken: dict[bytes, Staged] = {}  # by id, as they go into the feed
+        self._taken: dict[bytes, Change] = {}  # by id, as they go into the feed
         self._layouts: dict[bytes, feed_pb2.Layout] = {}  # by version: in an entry, or of a change taken
         self._released: set[bytes] = set()
         self._not_created: dict[int, str] = {}  # inode of a refused create -> the reason
 
-    def commit(self, staged: Sequence[Staged]) -> tuple[list[Outcome], feed_pb2.Position | None]:
+    def commit(self, changes: Sequence[Change]) -> tuple[list[Outcome], feed_pb2.Position | None]:
         """As `commit_operations`, inside a change. To be called once."""
         query = "SELECT random FROM operations WHERE writer = ? AND random"
-        absorbed = {id_ for (id_,) in self._rows_in(query, self._domain, [one.operation.id.random for one in staged])}
-        self._read_versions([version for one in staged if (version := content_of(one.operation).version_id)])
+        absorbed = {id_ for (id_,) in self._rows_in(query, self._domain, [one.operation.id.random for one in changes])}
+        self._read_versions([version for one in changes if (version := content_of(one.operation).version_id)])
         outcomes, position = [], None
-        for one in staged:
+        for one in changes:
             operation, id_ = one.operation, one.operation.id
             if id_.writer != self._domain or len(id_.random) != ID_BYTES:
                 outcome = _refused("a change carries the id of another writer", errno.EACCES)
@@ -208,10 +208,10 @@ class Batch:
 
     # ------------------------------------------------------------ one change
 
-    def _take(self, staged: Staged) -> Outcome:
+    def _take(self, submitted: Change) -> Outcome:
         """Judge a new change and, when it can be applied, take it up."""
-        change = Staged()
-        change.CopyFrom(staged)
+        change = Change()
+        change.CopyFrom(submitted)
         operation = change.operation
         if self._domain != self._store.owner and not operation.actor:
             operation.actor = f"coord@{self._domain}"  # quotas and history go by it
@@ -241,15 +241,15 @@ class Batch:
         if attempt and (refusal := self.not_allowed(operation)):  # where it goes now
             return _refused(refusal, errno.EACCES)
         # the number as its writer sent it: a content that became a file beside another has one of the owner's
-        if refusal := self.not_numbered(staged.operation):
+        if refusal := self.not_numbered(submitted.operation):
             return _refused(refusal, errno.EACCES)
         if (unwanted := self._accept(change)) is not None:
             return _refused(*unwanted)
         if kept is not None:
             self._resolver.record(operation.id, kept)
-        return self._done(staged.operation, (kept.name, kept.reason) if kept else None)
+        return self._done(submitted.operation, (kept.name, kept.reason) if kept else None)
 
-    def _accept(self, change: Staged) -> Refusal | None:
+    def _accept(self, change: Change) -> Refusal | None:
         """Take up a change that is allowed and fits, unless its version or the DataStore's limits forbid it."""
         content = content_of(change.operation)
         if not content.version_id:
@@ -299,42 +299,42 @@ class Batch:
         self._new_leases.append(lease)
         return True
 
-    def place_version(self, staged: Staged, content: feed_pb2.Content) -> str:
+    def place_version(self, change: Change, content: feed_pb2.Content) -> str:
         """Name the members that shall hold a new version in its layout, or drop the layout of a version that is there.
         Returns "", or why the change cannot have that content."""
-        known, layout = self._layouts.get(content.version_id), staged.layout
-        if known is not None and self._may_refer(known, staged):
-            staged.ClearField("layout")
+        known, layout = self._layouts.get(content.version_id), change.layout
+        if known is not None and self._may_refer(known, change):
+            change.ClearField("layout")
             return "" if known.size_bytes == content.size_bytes else "the version has another size"
-        if not staged.HasField("layout"):
+        if not change.HasField("layout"):
             return "its layout is missing"
         if known is not None:
             return "another content has that version id"
         if (layout.version_id, layout.size_bytes) != (content.version_id, content.size_bytes):
             return "the layout is that of another content"
-        if len(layout.pages) != len(staged.pages) or len(layout.key_pages) != len(staged.key_pages):
+        if len(layout.pages) != len(change.pages) or len(layout.key_pages) != len(change.key_pages):
             return "the layout's pages are missing"
         try:
             check_layout(layout)
         except Refused as error:
             return error.message
         encrypted = VersionLayout(layout.size_bytes, layout.chunk_size_bytes).encrypted_bytes
-        earlier = self._earlier(staged, encrypted) if staged.operation.HasField("set_content") else NO_MEMBERS
+        earlier = self._earlier(change, encrypted) if change.operation.HasField("set_content") else NO_MEMBERS
         members = self._choose_members(self._store, layout.version_id, encrypted, self._domain, earlier=earlier)
         layout.members[:] = list(dict.fromkeys([self._domain, *members]))
         return ""
 
-    def _earlier(self, staged: Staged, encrypted_bytes: int) -> Mapping[str, int]:
+    def _earlier(self, change: Change, encrypted_bytes: int) -> Mapping[str, int]:
         """The members that are to hold what a file has now, and the bytes of its next content that each lacks: all
         `encrypted_bytes` where nothing of the file has arrived, perhaps for want of room."""
-        layout, version_id = staged.layout, self._view.existing(staged.operation.set_content.inode).version_id or b""
+        layout, version_id = change.layout, self._view.existing(change.operation.set_content.inode).version_id or b""
         if version_id and version_id not in self._layouts:
             self._read_versions([version_id])
         if (now := self._layouts.get(version_id)) is None:
             return NO_MEMBERS
         reader, names = self._writer.reader, {*layout.pages} & {*now.pages}  # of a large file that was edited, most
         replaced = [reader.page(name) for name in now.pages if name not in names]
-        others = [page for name, page in zip(layout.pages, staged.pages, strict=True) if name not in names]
+        others = [page for name, page in zip(layout.pages, change.pages, strict=True) if name not in names]
         new_bytes = bytes_beyond(others, [page for page in replaced if page is not None])
         version = self._store.feed_id, now.version_id
         holders = reader.holders(*version)
@@ -343,16 +343,16 @@ class Batch:
             for domain in reader.placed_members(*version) or now.members
         }
 
-    def _may_refer(self, known: feed_pb2.Layout, staged: Staged) -> bool:
+    def _may_refer(self, known: feed_pb2.Layout, change: Change) -> bool:
         """Whether a change may name a version that is there: its writer made or sees it, and sends no other by that id.
 
         The version's copies stay where they are.
         """
-        given = staged.layout
+        given = change.layout
         same = (known.size_bytes, known.pages, known.key_pages) == (given.size_bytes, given.pages, given.key_pages)
-        if staged.HasField("layout") and not same:
+        if change.HasField("layout") and not same:
             return False
-        return self._domain in known.members[:1] or self._rights.may_read(staged.operation.actor)
+        return self._domain in known.members[:1] or self._rights.may_read(change.operation.actor)
 
     # ------------------------------------------------------------ the entries
 
@@ -375,9 +375,9 @@ class Batch:
         return position
 
 
-def bytes_in_entry(staged: Staged) -> int:
+def bytes_in_entry(change: Change) -> int:
     """What a change takes of an entry."""
-    return staged.operation.ByteSize() + staged.layout.ByteSize()
+    return change.operation.ByteSize() + change.layout.ByteSize()
 
 
 def _refused(reason: str, number: int) -> Outcome:

@@ -33,7 +33,7 @@ from collective.core.errors import Full, NotFound, Refused
 from collective.core.sizes import MIB, by_size
 from collective.wire import feed_pb2, submit_pb2
 
-Staged = submit_pb2.StagedOperation
+Change = submit_pb2.StagedOperation
 MAX_QUEUED_PER_STORE = 1_000_000  # each takes 250 to 1,000 bytes of memory in a process that looks at its file
 PENDING_LOOKAHEAD = 10_000  # changes past the listed ones whose renames `pending` follows: 0.3 s
 REFUSED_PER_PAGE = 256  # that one round of the sender compares with the tree: a few milliseconds
@@ -53,7 +53,7 @@ class QueuedRow:
     """One change as it is sent; `number` is its name here."""
 
     number: int
-    staged: Staged
+    change: Change
 
 
 @dataclass(frozen=True)
@@ -70,7 +70,7 @@ class Pending:
     since_milliseconds: int
 
 
-def enqueue(writer: FeedWriter, store_id: bytes, staged: Sequence[Staged], *, now: float) -> list[int]:
+def enqueue(writer: FeedWriter, store_id: bytes, changes: Sequence[Change], *, now: float) -> list[int]:
     """Keep changes for the owner, in order; their numbers here. Queueing the same id again is the same row.
 
     A change that is in the feed here already is not queued again: its number is 0. `now` in seconds since 1970.
@@ -79,17 +79,17 @@ def enqueue(writer: FeedWriter, store_id: bytes, staged: Sequence[Staged], *, no
     with writer.database.change() as connection:
         store = writer.reader.store(store_id)
         (count,) = connection.execute(_QUEUED_AT_MOST).fetchone()
-        if count + len(staged) > MAX_QUEUED_PER_STORE:
+        if count + len(changes) > MAX_QUEUED_PER_STORE:
             (count,) = connection.execute("SELECT count(*) FROM staged WHERE feed_id = ?", (store_id,)).fetchone()
-        if count + len(staged) > MAX_QUEUED_PER_STORE:
+        if count + len(changes) > MAX_QUEUED_PER_STORE:
             raise Full(f"{count} changes wait for {store.owner} already", "see what is pending: collective pending")
-        return _add_rows(writer, store_id, staged, now)
+        return _add_rows(writer, store_id, changes, now)
 
 
 def enqueue_committed(
     writer: FeedWriter,
     store_id: bytes,
-    staged: Sequence[Staged],
+    changes: Sequence[Change],
     outcomes: Sequence[submit_pb2.OperationOutcome],
     *,
     now: float,
@@ -98,23 +98,23 @@ def enqueue_committed(
 
     Until that entry arrives, only these rows keep the chunks on this home's nodes.
     """
-    for one, outcome in zip(staged, outcomes, strict=True):
+    for one, outcome in zip(changes, outcomes, strict=True):
         one.promised = outcome.outcome == submit_pb2.APPLIED
     with writer.database.change():
-        note_outcomes(writer, enqueue(writer, store_id, staged, now=now), outcomes)
+        note_outcomes(writer, enqueue(writer, store_id, changes, now=now), outcomes)
 
 
-def keep_refused(writer: FeedWriter, store_id: bytes, refused: Sequence[tuple[Staged, str]], *, now: float) -> None:
+def keep_refused(writer: FeedWriter, store_id: bytes, refused: Sequence[tuple[Change, str]], *, now: float) -> None:
     """Keep changes that will not be committed, and why. May be repeated. `now` in seconds since 1970."""
     outcomes = [submit_pb2.OperationOutcome(outcome=submit_pb2.REFUSED, reason=reason) for _, reason in refused]
     with writer.database.change():
-        note_outcomes(writer, _add_rows(writer, store_id, [staged for staged, _ in refused], now), outcomes)
+        note_outcomes(writer, _add_rows(writer, store_id, [change for change, _ in refused], now), outcomes)
 
 
-def _add_rows(writer: FeedWriter, store_id: bytes, staged: Sequence[Staged], now: float) -> list[int]:
+def _add_rows(writer: FeedWriter, store_id: bytes, changes: Sequence[Change], now: float) -> list[int]:
     """As `enqueue`, without a limit; inside a change."""
     connection, numbers, added = writer.database.connection(), [], []
-    for one in staged:
+    for one in changes:
         key = one.operation.id.writer, one.operation.id.random
         if key[0] != writer.own_domain or len(key[1]) != ID_BYTES:
             raise Refused("a change without an id of this home cannot be queued")
@@ -122,7 +122,7 @@ def _add_rows(writer: FeedWriter, store_id: bytes, staged: Sequence[Staged], now
             numbers.append(known[0][0])
             continue
         layout = one.layout if one.HasField("layout") else None
-        raw = Staged(operation=one.operation, promised=one.promised, layout=layout).SerializeToString()
+        raw = Change(operation=one.operation, promised=one.promised, layout=layout).SerializeToString()
         size = len(raw) + sum(map(len, one.pages)) + sum(map(len, one.key_pages))
         cursor = connection.execute(
             "INSERT INTO staged (feed_id, writer, random, state, since_ms, size_bytes, version_id, operation)"
@@ -136,10 +136,10 @@ def _add_rows(writer: FeedWriter, store_id: bytes, staged: Sequence[Staged], now
     return numbers
 
 
-def keep_pages(writer: FeedWriter, staged: Iterable[Staged]) -> None:
+def keep_pages(writer: FeedWriter, changes: Iterable[Change]) -> None:
     """Store the pages that changes bring with their layouts, under the names that these give them."""
     pages: dict[bytes, bytes] = {}
-    for one in staged:
+    for one in changes:
         if one.HasField("layout"):
             pages.update(zip([*one.layout.pages, *one.layout.key_pages], [*one.pages, *one.key_pages], strict=True))
     put_pages(writer, pages)
@@ -184,8 +184,8 @@ def queued_batch(writer: FeedWriter, store_id: bytes, limit: int = 256, max_byte
         limit,
     )
     fitting = next(by_size(rows, itemgetter(1), max_bytes), [])
-    batch = [QueuedRow(number, Staged.FromString(raw)) for number, _, raw in fitting]
-    versions = [row.staged for row in batch if row.staged.HasField("layout")]
+    batch = [QueuedRow(number, Change.FromString(raw)) for number, _, raw in fitting]
+    versions = [row.change for row in batch if row.change.HasField("layout")]
     names = [name for one in versions for name in (*one.layout.pages, *one.layout.key_pages)]
     pages = writer.reader.pages(names)
     if missing := [name for name in names if name not in pages]:
@@ -210,7 +210,7 @@ def note_outcomes(writer: FeedWriter, numbers: Sequence[int], outcomes: Sequence
             if row is None:
                 continue
             if outcome.outcome in (submit_pb2.REFUSED, submit_pb2.MISSED):
-                kind = Staged.FromString(row[1]).operation.WhichOneof("change")
+                kind = Change.FromString(row[1]).operation.WhichOneof("change")
                 connection.execute(statement, (REFUSED, outcome.reason, kind in _KEEPS_CONTENT, number))
             elif outcome.outcome in (submit_pb2.APPLIED, submit_pb2.CONFLICT):
                 if store_of(row[0]).readable:
@@ -245,7 +245,7 @@ def pending(writer: FeedWriter, limit: int = 1000) -> list[Pending]:
     listed = []
     for number, feed_id, state, reason, since, raw in sorted(waiting + refused):
         store = writer.reader.store(feed_id)
-        operation = Staged.FromString(raw).operation
+        operation = Change.FromString(raw).operation
         path = changed_path(tree, store, operation)
         listed.append(Pending(number, feed_id, store.owner, path, change_word(operation), state, reason, since))
     return listed
@@ -307,7 +307,7 @@ def next_refused_page(writer: FeedWriter, store: DataStore, after: int) -> int:
 
 
 def _is_of_a_gone_file(writer: FeedWriter, store: DataStore, raw: bytes) -> bool:
-    operation = Staged.FromString(raw).operation
+    operation = Change.FromString(raw).operation
     try:
         writer.reader.tree.get(located(store, getattr(operation, str(operation.WhichOneof("change"))).inode))
     except NotFound:

@@ -40,13 +40,13 @@ class RefusedCreates:
         self._read_up_to = min(self._read_up_to, number - 1)
 
     def dependents(
-        self, database: Database, store_id: bytes, staged: Sequence[submit_pb2.StagedOperation]
+        self, database: Database, store_id: bytes, changes: Sequence[submit_pb2.StagedOperation]
     ) -> dict[int, submit_pb2.OperationOutcome]:
-        """By index, the outcomes of the changes that need a refused create, directly or through one of `staged`."""
+        """By index, the outcomes of the changes that need a refused create, directly or through one of `changes`."""
         self._update(database, store_id)
         outcomes = {}
-        created: dict[int, str | None] = {}  # by `staged`: why that is refused, if it is
-        for index, one in enumerate(staged if self._rows else ()):
+        created: dict[int, str | None] = {}  # by `changes`: why that is refused, if it is
+        for index, one in enumerate(changes if self._rows else ()):
             needed = needed_inode(one.operation)
             cause = created[needed] if needed in created else self._reason(database, needed)
             if cause is not None:

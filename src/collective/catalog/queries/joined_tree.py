@@ -65,12 +65,12 @@ class JoinedTree:
         self._committed: tuple[int, CommittedTree] | None = None  # with the counter `joined`
         self._lock = threading.RLock()  # of the overlay, and all that follows
         self._overlay = Overlay(self)  # empty, and replaced before it is asked
-        self._seen = -1  # the counter `staged` at the last look
+        self._seen = -1  # the counter `queue` at the last look
         self._checked: Counters | None = None  # when the overlay was last compared with the tree
         self._stores: dict[bytes, QueuedStore | None] = {}  # those with rows; None: not shown
         self._rows = bytearray()  # a `_ROW` for each that was read, in order
         self._has_remains = False  # whether the overlay may show effects of changes that were refused or discarded
-        self._queued: tuple[int, int, frozenset[int]] = (-1, -1, frozenset())  # `joined`, `staged`, what `_look` found
+        self._queued: tuple[int, int, frozenset[int]] = (-1, -1, frozenset())  # `joined`, `queue`, what `_look` found
 
     def load_eagerly(self) -> None:
         """Lay on all queued changes now, and later ones at the next call: for an event loop that must not stall."""
@@ -108,8 +108,8 @@ class JoinedTree:
     def _look(self) -> tuple[CommittedTree, frozenset[int]]:
         """The tree as it is, and the inode prefixes of the DataStores that show queued changes."""
         counters = self._reader.counters()
-        joined, staged, queued = self._queued
-        if counters.staged != staged or counters.joined != joined:
+        joined, counter, queued = self._queued
+        if counters.queue != counter or counters.joined != joined:
             stores = map(self._reader.stores_at(counters.joined).get, self._reader.database.column(_QUEUED_STORES))
             before, queued = queued, frozenset(store.inode_prefix for store in stores if _is_shown(store))
             if before - queued:
@@ -117,7 +117,7 @@ class JoinedTree:
             if queued and self._is_eager:
                 with self._lock:
                     self._queued_over(self._committed_at(counters.joined), ROOT_INO)
-            self._queued = counters.joined, counters.staged, queued
+            self._queued = counters.joined, counters.queue, queued
         return self._committed_at(counters.joined), queued
 
     def _ask(self, ino: int, question: Callable[[CommittedTree | Overlay], _Answer]) -> _Answer:
@@ -175,10 +175,10 @@ class JoinedTree:
 
     def get_many(self, inos: Sequence[int]) -> dict[int, Node]:
         """Those of these inodes that are there and readable, with few questions."""
-        committed, staged = self._look()
-        found = committed.get_many([ino for ino in inos if ino >> NUMBER_BITS not in staged])
-        for ino in inos if staged else ():
-            if ino >> NUMBER_BITS in staged:
+        committed, queued = self._look()
+        found = committed.get_many([ino for ino in inos if ino >> NUMBER_BITS not in queued])
+        for ino in inos if queued else ():
+            if ino >> NUMBER_BITS in queued:
                 with suppress(NotFound, Refused):
                     found[ino] = self.get(ino)
         return found
@@ -271,7 +271,7 @@ class JoinedTree:
         """The overlay, up to date for this inode and the names in it; under the lock."""
         self._overlay.base = committed
         counters = self._reader.counters()
-        if counters.staged != self._seen:
+        if counters.queue != self._seen:
             self._look_at_queued(committed, counters)
         if counters != self._checked and self._is_outdated(counters):
             self._rows.clear()
@@ -285,7 +285,7 @@ class JoinedTree:
         work = [(store, rows) for store in self._stores.values() if store and (rows := store.take_deferred(inos))]
         try:
             for store, rows in work:
-                if self._reader.counters().staged != self._seen:  # else old overrides hide what has drained since
+                if self._reader.counters().queue != self._seen:  # else old overrides hide what has drained since
                     self._settle_gone_rows()
                 store.lay_on_rows(rows, self._settle_gone_rows)
         except BaseException:
@@ -334,7 +334,7 @@ class JoinedTree:
                 if (queued := self._stores[feed_id]) is not None:
                     queued.add(number, raw, since_ms, state, defer=self.holds_long_queue and not self._is_eager)
             self._overlay.pack()
-        self._seen = counters.staged
+        self._seen = counters.queue
 
     def _last_read(self) -> int:
         return _ROW.unpack_from(self._rows, -_ROW.size)[0] if self._rows else 0

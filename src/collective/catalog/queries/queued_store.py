@@ -44,20 +44,20 @@ class QueuedStore:
 
     def add(self, number: int, raw: bytes, since_ms: int, state: str, *, defer: bool) -> None:
         """Take the next row of the queue. With `defer` it is left for `take_deferred`, where that is possible."""
-        staged = submit_pb2.StagedOperation.FromString(raw)
-        place = _unchecked_place(staged)
+        change = submit_pb2.StagedOperation.FromString(raw)
+        place = _unchecked_place(change)
         if defer and state == "waiting" and place is None:
-            self._deferred.add(number, staged.operation)
+            self._deferred.add(number, change.operation)
             self._has_skipped = True
             return
         if self._deferred.count and state == "refused":  # it may be shown in any folder
             self.lay_on_rows(self._deferred.remaining())
             self._deferred = DeferredChanges()
         elif self._deferred.count:
-            self.lay_on_rows(self._deferred.take(inodes_of(staged.operation)))
+            self.lay_on_rows(self._deferred.take(inodes_of(change.operation)))
             if place and (standing := self._state.target(*place)):
                 self.lay_on_rows(self._deferred.take([standing]))
-        self._lay_on(number, staged, since_ms * 10**6, refused=state == "refused")
+        self._lay_on(number, change, since_ms * 10**6, refused=state == "refused")
 
     def take_deferred(self, inos: Iterable[int]) -> Sequence[int]:
         """The rows that the caller has to lay on before the overlay shows these inodes of the joined tree."""
@@ -83,11 +83,11 @@ class QueuedStore:
         if not self._deferred.count:
             self._deferred = DeferredChanges()  # frees its arrays
 
-    def _lay_on(self, number: int, staged: submit_pb2.StagedOperation, time_ns: int, *, refused: bool) -> None:
+    def _lay_on(self, number: int, change: submit_pb2.StagedOperation, time_ns: int, *, refused: bool) -> None:
         """Apply a queued change to the overlay. Under a taken name it gets the name that the owner will give it; an
         impossible change is skipped."""
-        operation = staged.operation
-        apply = self._overlay.apply_promised if staged.promised and not refused else self._overlay.apply
+        operation = change.operation
+        apply = self._overlay.apply_promised if change.promised and not refused else self._overlay.apply
         if not apply(number, self._store, operation, time_ns):
             return
         if refused and operation.HasField("set_content"):
@@ -146,11 +146,11 @@ class QueuedStore:
         return set(self._reader.database.column(query, self._reader.own_domain, self._store.store_number))
 
 
-def _unchecked_place(staged: submit_pb2.StagedOperation) -> tuple[int, bytes] | None:
+def _unchecked_place(change: submit_pb2.StagedOperation) -> tuple[int, bytes] | None:
     """The folder and name at which a change removes or moves whichever inode stands there."""
-    operation = staged.operation
+    operation = change.operation
     match operation.WhichOneof("change"):
-        case "create" | "link" as kind if staged.promised:
+        case "create" | "link" as kind if change.promised:
             return getattr(operation, kind).parent, getattr(operation, kind).name
         case "unlink" if not operation.unlink.inode:
             return operation.unlink.parent, operation.unlink.name

@@ -44,7 +44,7 @@ class Counters(NamedTuple):
 
     changes: int
     joined: int
-    staged: int
+    queue: int
 
 
 class Reader:
@@ -460,10 +460,10 @@ class Reader:
         try:
             return self.committed_layout(store_id, version_id)
         except NotFound:
-            staged = self._queued_layout(store_id, version_id)
-            if staged is None:
+            change = self._queued_layout(store_id, version_id)
+            if change is None:
                 raise
-            return staged
+            return change
 
     def committed_layouts(
         self, store_id: bytes, version_ids: Sequence[bytes], placed_on: str = ""

@@ -106,9 +106,9 @@ def _replay_store(writer: FeedWriter, entry: ParsedEntry, public: feed_pb2.Store
         lacking = feed_pb2.StorePublic(layouts=layouts.values(), placements=placements)
         writer.append_store(store.feed_id, lacking, leases=leases)
     for domain, group in groupby(operations, lambda operation: operation.id.writer):
-        staged = [submit_pb2.StagedOperation(operation=operation) for operation in group]
-        outcomes, _ = _Again(writer, _without_quotas(store), domain, now, False, writer_and_owner).commit(staged)
-        for one, outcome in zip(staged, outcomes, strict=True):
+        changes = [submit_pb2.StagedOperation(operation=operation) for operation in group]
+        outcomes, _ = _Again(writer, _without_quotas(store), domain, now, False, writer_and_owner).commit(changes)
+        for one, outcome in zip(changes, outcomes, strict=True):
             if outcome.outcome not in (submit_pb2.APPLIED, submit_pb2.CONFLICT):
                 _report_refused(writer, store, one.operation, outcome.reason)
     return True
@@ -135,7 +135,7 @@ class _Again(Batch):
     def not_numbered(self, operation: feed_pb2.TreeOperation) -> str:
         return ""
 
-    def place_version(self, staged: submit_pb2.StagedOperation, content: feed_pb2.Content) -> str:
+    def place_version(self, change: submit_pb2.StagedOperation, content: feed_pb2.Content) -> str:
         return ""  # the layouts of the entry came back with it
 
 

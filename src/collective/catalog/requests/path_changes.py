@@ -31,7 +31,7 @@ def plan_remove(plan: Planner, names: list[bytes], request: control_pb2.RemovePa
     parent, standing = plan.existing(request.path, names)
     if standing.is_directory and not request.recursive and plan.tree.list(standing.ino, b"", 1):
         raise Conflict(f"{shown} is not empty", "remove it with rm -r")
-    found = Spool(plan.staged.folder, [(parent, names[-1], standing.number)])
+    found = Spool(plan.changes.folder, [(parent, names[-1], standing.number)])
     folders = [standing] if standing.is_directory else []
     kept = KeptFiles(plan.writer.reader, plan.store, plan.now) if plan.store.limits.append_only else None
     while folders:
@@ -44,7 +44,7 @@ def plan_remove(plan: Planner, names: list[bytes], request: control_pb2.RemovePa
             yield
     for parent, name, number in reversed(found):  # what lies in a folder goes before it
         plan.unlink(feed_pb2.Unlink(parent=parent, name=name, inode=number))
-        if len(plan.staged) % PAGE_NAMES == 0:
+        if len(plan.changes) % PAGE_NAMES == 0:
             yield
 
 

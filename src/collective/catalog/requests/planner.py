@@ -37,7 +37,7 @@ class Plan:
     """Changes of one DataStore, in order. Empty when everything that was asked for exists already."""
 
     store: DataStore
-    staged: Sequence[submit_pb2.StagedOperation] = ()
+    changes: Sequence[submit_pb2.StagedOperation] = ()
 
 
 def shown_path(path: bytes, owner: str = "") -> str:
@@ -78,7 +78,7 @@ class Planner:
         self._actor = actor
         self.now = now
         self._time_ns = int(now * 1e9)
-        self.staged: Spool[submit_pb2.StagedOperation] = Spool(writer.database.path.parent)
+        self.changes: Spool[submit_pb2.StagedOperation] = Spool(writer.database.path.parent)
         self.made: PackedMap[tuple[int, bytes]] = PackedMap()  # what this plan creates, by directory and name
         self._directories: dict[tuple[bytes, ...], int] = {(): ROOT_NUMBER}
         self._numbers = range(0)  # taken and not used yet
@@ -88,18 +88,18 @@ class Planner:
         """The collected operations. The last one, which was asked for, carries the request's id."""
         if self._numbers:
             add_numbers(self.writer, self.store.feed_id, self._numbers)
-        if self.staged:
-            self.staged[-1].operation.id.random = self._random
-        return Plan(self.store, self.staged)
+        if self.changes:
+            self.changes[-1].operation.id.random = self._random
+        return Plan(self.store, self.changes)
 
     def add(self, **change: object) -> submit_pb2.StagedOperation:
         """One more operation."""
-        place = len(self.staged).to_bytes(8, "big")
+        place = len(self.changes).to_bytes(8, "big")
         operation = feed_pb2.TreeOperation(actor=self._actor, **change)  # type: ignore[arg-type]
         operation.id.random = blake3(self._random + place + operation.SerializeToString()).digest(16)
         operation.id.writer, operation.time_nanoseconds = self.writer.own_domain, self._time_ns
-        self.staged.append(staged := submit_pb2.StagedOperation(operation=operation))
-        return staged
+        self.changes.append(submitted := submit_pb2.StagedOperation(operation=operation))
+        return submitted
 
     def number(self) -> int:
         """An inode number that is not in use. Raises: Unreachable when only the owner has more."""

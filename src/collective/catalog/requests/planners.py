@@ -48,6 +48,6 @@ def planning(
         if (steps := _PLANNERS[type(change)](plan, names, change)) is None:
             return plan.plan()
     for _ in steps:
-        plan.staged.spill()
+        plan.changes.spill()
         yield
     return plan.plan()

@@ -89,9 +89,9 @@ def _create(plan: Planner, parent: int, name: bytes, kind: int, request: control
 def _add_layout(plan: Planner, request: control_pb2.PutFile) -> None:
     """To the operation that was planned last: it brings the content. Without a layout the version is there already."""
     if request.HasField("layout"):
-        plan.staged[-1].layout.CopyFrom(request.layout)
-        plan.staged[-1].pages.extend(request.pages)
-        plan.staged[-1].key_pages.extend(request.key_pages)
+        plan.changes[-1].layout.CopyFrom(request.layout)
+        plan.changes[-1].pages.extend(request.pages)
+        plan.changes[-1].key_pages.extend(request.key_pages)
 
 
 def _set_attributes(plan: Planner, standing: Node, request: control_pb2.PutFile) -> None:

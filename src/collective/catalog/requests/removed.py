@@ -181,12 +181,12 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
         starts = _stood_at(plan, request, names)
     except NotFound:
         yield from bring_names_alone(plan, names, to_names, request.destination)
-        if plan.staged:
+        if plan.changes:
             return
         raise
     place: list[bytes] | None = None
     for start in starts:  # the newest of which something is missing
-        removals: Spool[_Removal] = Spool(plan.staged.folder)
+        removals: Spool[_Removal] = Spool(plan.changes.folder)
         for some in _removals(writer, plan.store, start):
             removals.extend(some)
             yield
@@ -204,13 +204,13 @@ def plan_restore_removed(plan: Planner, names: list[bytes], request: control_pb2
                 continue
             place = to_names if then.is_directory else plan.file_place(request.destination, to_names, names[-1])
             yield from _bring_tree(plan, past, then, place, made, brought)
-        if plan.staged:
+        if plan.changes:
             going = first.change, max(removal.change for removal in removals)
             elsewhere, since_ns = bool(request.destination), first.at_ns - PAUSE_NS
             yield from bring_second_names(plan, going, brought, made, since_ns=since_ns, elsewhere=elsewhere)
             return
     yield from bring_names_alone(plan, names, to_names, request.destination)
-    if plan.staged:
+    if plan.changes:
         return
     if place is None:
         check_removal_sent(writer, plan.store, starts[0], request.path, request.owner)

@@ -91,7 +91,7 @@ def plan_restore(plan: Planner, names: list[bytes], request: control_pb2.Restore
     if not names:
         raise Conflict(f"{shown_path(request.destination or request.path)} is a DataStore, not a file")
     parent = plan.restored_directory(names[:-1])
-    standing = plan.child(parent, names[-1]) if not plan.staged else None
+    standing = plan.child(parent, names[-1]) if not plan.changes else None
     if standing is None:
         kept = last_attributes(plan.writer.reader, plan.store, inode)
         mode = stat.S_IFREG | stat.S_IMODE(kept.mode)

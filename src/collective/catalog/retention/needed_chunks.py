@@ -198,9 +198,9 @@ class _Search:
         ):
             for number, store_id, raw in rows:
                 after = number
-                staged = submit_pb2.StagedOperation.FromString(raw)
-                self._keep(store_id, staged.layout)
-                for content in (staged.operation.create.content, staged.operation.set_content.content):
+                change = submit_pb2.StagedOperation.FromString(raw)
+                self._keep(store_id, change.layout)
+                for content in (change.operation.create.content, change.operation.set_content.content):
                     if content.version_id:
                         self.named.add(content.version_id)
             yield

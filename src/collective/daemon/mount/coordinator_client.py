@@ -374,11 +374,11 @@ def _portions(
 ) -> Iterator[Sequence[submit_pb2.StagedOperation]]:
     """The operations in order, in portions that a call can carry. Raises: Refused for one that no call can."""
     begin = size = 0
-    for index, staged in enumerate(operations):
-        more = staged.ByteSize()
+    for index, change in enumerate(operations):
+        more = change.ByteSize()
         if more > OPERATION_BYTES:
             raise Refused(
-                f"a file of {len(staged.pages)} pages of chunks is too large to be written through a mount",
+                f"a file of {len(change.pages)} pages of chunks is too large to be written through a mount",
                 "store it with `collective put`",
             )
         if index > begin and size + more > PORTION_BYTES:

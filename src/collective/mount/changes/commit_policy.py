@@ -143,8 +143,8 @@ class Commits:
             return None
         operation, of_directory = planned
         await self._write_back.before(store.feed_id, operation, of_directory=of_directory)
-        staged = submit_pb2.StagedOperation(operation=operation)
-        (outcome,) = await self._committer.submit(store.feed_id, [staged], compare_and_set=True)
+        change = submit_pb2.StagedOperation(operation=operation)
+        (outcome,) = await self._committer.submit(store.feed_id, [change], compare_and_set=True)
         if outcome.outcome in (submit_pb2.MISSED, submit_pb2.REFUSED):
             raise OSError(outcome.errno or errno.EACCES, outcome.reason or os.strerror(outcome.errno))
         if store.owner != self._own_domain:

@@ -252,7 +252,7 @@ def _change(record: Record) -> tuple[object, ...]:
         case BaseRecord():
             return "base", record._replace(upto=0).encode()
         case FlushRecord():
-            return "flush", record.staged.operation.id.random
+            return "flush", record.change.operation.id.random
         case FillRecord():
             return "fill", record.ino, record.mtime_ns
 

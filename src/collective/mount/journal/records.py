@@ -139,7 +139,7 @@ class FlushRecord(NamedTuple):
     seq: int
     ino: int
     store_id: bytes
-    staged: submit_pb2.StagedOperation
+    change: submit_pb2.StagedOperation
     upto: int
     place: int
     create_seq: int = 0
@@ -151,7 +151,7 @@ class FlushRecord(NamedTuple):
         head = _FLUSH.pack(
             self.ino, self.upto, self.place, self.create_seq, self.keep_start, self.keep_end, self.last, self.store_id
         )
-        return head + self.staged.SerializeToString()
+        return head + self.change.SerializeToString()
 
 
 class FillRecord(NamedTuple):
@@ -287,8 +287,8 @@ def _decode(header: Header, payload: bytes, segment: int, position: int) -> Reco
             )
         case Kind.FLUSH:
             ino, upto, place, create_seq, keep_start, keep_end, last, store_id = _FLUSH.unpack_from(payload)
-            staged = submit_pb2.StagedOperation.FromString(payload[_FLUSH.size :])
-            return FlushRecord(seq, ino, store_id, staged, upto, place, create_seq, keep_start, keep_end, last)
+            change = submit_pb2.StagedOperation.FromString(payload[_FLUSH.size :])
+            return FlushRecord(seq, ino, store_id, change, upto, place, create_seq, keep_start, keep_end, last)
         case Kind.FILL:
             return FillRecord(seq, *_FILL.unpack(payload))
         case Kind.BOOT | Kind.BLOB | Kind.SETTLED:

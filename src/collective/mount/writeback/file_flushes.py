@@ -252,7 +252,7 @@ class Contents:
             return False
         queue = self._queue_of(file.store_id)
         create = queue.create_of(file.ino & NUMBER_MASK)
-        if create is None or create.staged is None or create.mtime_ns not in (None, file.mtime_ns):
+        if create is None or create.change is None or create.mtime_ns not in (None, file.mtime_ns):
             return False
         create_seq, *earlier_fills = create.seqs
         try:
@@ -265,7 +265,7 @@ class Contents:
             self._journal.settle(earlier_fills)
             file.thaw()
         frozen = file.freeze(growing=False, provisional=False)
-        fill_create(create.staged.operation.create, data, file.mtime_ns)
+        fill_create(create.change.operation.create, data, file.mtime_ns)
         create.seqs = [create_seq, seq]
         self.expect_answer(Flush(file, queue, create, create_seq, growing=False, last=True, frozen=frozen))
         return True
@@ -284,7 +284,7 @@ class Contents:
                 await self._uploads.close()
 
     def _start(self, flush: Flush) -> None:
-        if self._tasks is None or flush.item.staged is not None:
+        if self._tasks is None or flush.item.change is not None:
             return  # `run` does it; or nothing is to be uploaded
         way = self._store(flush)
         try:
@@ -320,14 +320,14 @@ class Contents:
         assert frozen is not None
         pause = 0.0
         cause = None
-        while flush.item.staged is None:
+        while flush.item.change is None:
             earlier, cause = cause, None
             try:
-                staged = await self._uploads.operation_for(frozen, is_stored=flush.is_stored)
+                change = await self._uploads.operation_for(frozen, is_stored=flush.is_stored)
                 if flush.turn is not None and not pause:
                     await is_set_within(flush.turn, CLOSE_SECONDS)
                 flush.check_not_cancelled()
-                self._ready(flush, staged)
+                self._ready(flush, change)
             except CollectiveError as error:
                 flush.check_not_cancelled()
                 cause = cause_of(frozen.store_id, error, frozen.size_bytes)
@@ -368,17 +368,17 @@ class Contents:
             self.problems[ino] = error
         flush.queue.wake()
 
-    def _ready(self, flush: Flush, staged: submit_pb2.StagedOperation) -> None:
+    def _ready(self, flush: Flush, change: submit_pb2.StagedOperation) -> None:
         """The operation is complete: journal it, then give it to the queue. Raises: Full, Unreachable (disk)."""
         frozen = flush.frozen
         assert frozen is not None
-        staged.operation.set_content.provisional = frozen.provisional
+        change.operation.set_content.provisional = frozen.provisional
         seq = self._journal.hold_flush(
             FlushRecord(
                 0,
                 frozen.ino,
                 frozen.store_id,
-                staged,
+                change,
                 frozen.upto,
                 flush.place,
                 0,
@@ -387,7 +387,7 @@ class Contents:
                 not frozen.provisional,
             )
         )
-        flush.item.staged, flush.item.seqs = staged, [seq]
+        flush.item.change, flush.item.seqs = change, [seq]
         self.expect_answer(flush)
         flush.let_go()
 

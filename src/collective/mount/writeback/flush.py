@@ -44,7 +44,7 @@ class Flush:
     @property
     def is_awaited(self) -> bool:
         """Whether the content is still to be uploaded."""
-        return self.item.staged is None and not self.dropped
+        return self.item.change is None and not self.dropped
 
     @property
     def is_final(self) -> bool:
@@ -54,13 +54,13 @@ class Flush:
     @property
     def is_in_create(self) -> bool:
         """Whether the file's create takes it along."""
-        return self.item.staged is not None and self.item.staged.operation.HasField("create")
+        return self.item.change is not None and self.item.change.operation.HasField("create")
 
     @property
     def content(self) -> feed_pb2.Content:
         """Once it is uploaded."""
-        assert self.item.staged is not None
-        return content_of(self.item.staged.operation)
+        assert self.item.change is not None
+        return content_of(self.item.change.operation)
 
     def covers(self, file: DirtyFile) -> bool:
         """Whether it alone sends all changes of the file, before whatever is queued next."""

@@ -53,12 +53,12 @@ def take_up(
     places: dict[int, int] = {}
     for flush in flushes:
         queue, file = queue_of(flush.store_id), files.get(flush.ino)
-        item = Queued([flush.seq, flush.create_seq] if flush.create_seq else [flush.seq], flush.staged)
+        item = Queued([flush.seq, flush.create_seq] if flush.create_seq else [flush.seq], flush.change)
         if file is not None and file.frozen is not None and flush is newest[flush.ino]:
             places[flush.ino] = flush.place
             resumed = Flush(file, queue, item, flush.place, growing=False, last=flush.last, frozen=file.frozen)
             contents.expect_answer(resumed)
-        steps.append((flush.place, 1, partial(queue.add, item, keys_of(flush.staged.operation, of_directory=False))))
+        steps.append((flush.place, 1, partial(queue.add, item, keys_of(flush.change.operation, of_directory=False))))
     for file in files.values():
         dirty.add(file)
         # a file is closed now; where it was closed before a rename, the content came before the rename
@@ -118,9 +118,9 @@ def _filled(journal: Journal, operations: dict[int, OperationRecord], changes: C
         if create is None or data is None:
             journal.settle([record.seq])
             continue
-        staged = submit_pb2.StagedOperation(operation=create.operation)
-        fill_create(staged.operation.create, data, record.mtime_ns)
-        yield FlushRecord(record.seq, record.ino, create.store_id, staged, record.upto, create.seq, create.seq)
+        change = submit_pb2.StagedOperation(operation=create.operation)
+        fill_create(change.operation.create, data, record.mtime_ns)
+        yield FlushRecord(record.seq, record.ino, create.store_id, change, record.upto, create.seq, create.seq)
 
 
 def _data_of_fill(journal: Journal, record: FillRecord, store_id: bytes, changes: Changes) -> bytes | None:
@@ -170,5 +170,5 @@ def _restore_files(journal: Journal, newest: Mapping[int, FlushRecord], changes:
 def _is_in_base(flush: FlushRecord, base: BaseRecord) -> bool:
     """Whether the flush brings nothing new. One that ends at the same write may: the file's last chunk, for example."""
     if flush.upto == base.upto:
-        return content_of(flush.staged.operation).version_id == base.content.version_id
+        return content_of(flush.change.operation).version_id == base.content.version_id
     return flush.upto < base.upto

@@ -59,12 +59,12 @@ FOR_GOOD = (Refused, Corrupt, Conflict)  # of a call: about what is in it, and m
 
 @dataclass(eq=False, slots=True)
 class Queued:
-    """One operation. `seqs` are the journal's records that are settled with it; without `staged` (dropped meanwhile, or
+    """One operation. `seqs` are the journal's records that are settled with it; without `change` (dropped meanwhile, or
     nothing was left to send) it passes through unsent. Of a file's create, `mtime_ns` is the time that later changes
     gave the file."""
 
     seqs: list[int]
-    staged: submit_pb2.StagedOperation | None
+    change: submit_pb2.StagedOperation | None
     mtime_ns: int | None = None
     takes_content: bool = False  # a create that no batch has: the file's content may go with it
     ticket: int = 0
@@ -118,7 +118,7 @@ class StoreQueue:
     def unsent(self) -> Iterator[tuple[feed_pb2.TreeOperation, CollectiveError | None]]:
         """Each operation that is not answered, with what keeps it from being sent, if anything does."""
         yield from self.left
-        yield from ((item.staged.operation, self.failure) for item in self._items.values() if item.staged is not None)
+        yield from ((item.change.operation, self.failure) for item in self._items.values() if item.change is not None)
 
     # ------------------------------------------------------------ in
 
@@ -154,9 +154,9 @@ class StoreQueue:
         self._look()
 
     def make_ready(self, item: Queued, other: Queued | None = None) -> None:
-        """`item.staged` is what it shall be. It goes when nothing holds the `other` either."""
+        """`item.change` is what it shall be. It goes when nothing holds the `other` either."""
         self.schedule.make_ready(item.ticket, other.ticket if other is not None else 0)
-        if item.staged is not None and item.staged.layout.size_bytes >= LARGE_BYTES:
+        if item.change is not None and item.change.layout.size_bytes >= LARGE_BYTES:
             self._hurry.set()
         self._look()
 
@@ -167,8 +167,8 @@ class StoreQueue:
 
     def holds_only_attributes(self, item: Queued) -> bool:
         """Whether it holds all that was added after it, and none of that changes a name or a content."""
-        later = (self._items[ticket].staged for ticket in range(item.ticket + 1, self.schedule.last + 1))
-        changes = (staged and staged.operation.WhichOneof("change") for staged in later)
+        later = (self._items[ticket].change for ticket in range(item.ticket + 1, self.schedule.last + 1))
+        changes = (change and change.operation.WhichOneof("change") for change in later)
         return self.schedule.holds(item.ticket) and all(one in ("set_attributes", "set_xattr") for one in changes)
 
     def _look(self) -> None:
@@ -274,14 +274,14 @@ class StoreQueue:
         while len(batch) < BATCH_OPERATIONS and size < BATCH_BYTES and (taken := self.schedule.take(1)):
             item = self._items[taken[0]]
             batch.append(item)
-            if item.staged is not None:
-                size += item.staged.ByteSize()
+            if item.change is not None:
+                size += item.change.ByteSize()
                 item.takes_content = False
         return batch
 
     async def _send(self, batch: list[Queued]) -> None:
         """Until each operation of the batch is answered."""
-        sent = [item for item in batch if item.staged is not None]
+        sent = [item for item in batch if item.change is not None]
         answers = [answered async for answered in in_halves(sent, self._submit)]
         # no `await` until all is settled: a crash finds all of a batch settled, or nothing
         for part, answer in answers:
@@ -300,7 +300,7 @@ class StoreQueue:
 
     async def _submit(self, items: Sequence[Queued]) -> Sequence[submit_pb2.OperationOutcome] | CollectiveError:
         """An outcome each, or why they are not taken like this; whatever else fails is tried again."""
-        operations = [item.staged for item in items if item.staged is not None]
+        operations = [item.change for item in items if item.change is not None]
         pause = Backoff(FIRST_PAUSE_SECONDS, LAST_PAUSE_SECONDS)
         while True:
             try:
@@ -319,17 +319,17 @@ class StoreQueue:
 
     def leave(self, item: Queued, error: CollectiveError) -> None:
         """No home takes it."""
-        assert item.staged is not None
-        change = item.staged.operation.WhichOneof("change")
+        assert item.change is not None
+        change = item.change.operation.WhichOneof("change")
         self._observer.error("replay.left", change=change, reason=error.message)
-        self.left.append((item.staged.operation, error))
+        self.left.append((item.change.operation, error))
 
     def _note_outcome(self, item: Queued, outcome: submit_pb2.OperationOutcome) -> None:
-        assert item.staged is not None
-        self.creates.pop(item.staged.operation.create.inode, None)
+        assert item.change is not None
+        self.creates.pop(item.change.operation.create.inode, None)
         if outcome.outcome in SURPRISES:
             item.is_surprise = True
-            name, change = submit_pb2.Outcome.Name(outcome.outcome), item.staged.operation.WhichOneof("change")
+            name, change = submit_pb2.Outcome.Name(outcome.outcome), item.change.operation.WhichOneof("change")
             self._observer.warning("replay.not_as_asked", outcome=name, change=change, reason=outcome.reason)
 
     def wake(self) -> None:

@@ -173,27 +173,27 @@ class Uploads:
     async def operation_for(self, frozen: Frozen, *, is_stored: bool) -> submit_pb2.StagedOperation:
         """Return when a node has the content; `is_stored`: it is the same as its base. Raises: CollectiveError."""
         if is_stored:
-            return self._staged(frozen, frozen.base.to_content())
+            return self._change(frozen, frozen.base.to_content())
         read = self._small_reads.submit if frozen.size_bytes <= SMALL_BYTES else self._journal.read_many
         async with next(gate for most_bytes, gate in self._gates.items() if frozen.size_bytes <= most_bytes):
             plain = FrozenBytes(frozen, read, self._open_source, self._pace)
             if frozen.size_bytes <= INLINE_LIMIT_BYTES:
                 data = bytearray(frozen.size_bytes)
                 await plain.read(0, memoryview(data))
-                return self._staged(frozen, feed_pb2.Content(size_bytes=len(data), inline=bytes(data)))
+                return self._change(frozen, feed_pb2.Content(size_bytes=len(data), inline=bytes(data)))
             encrypted = await self._committer.upload(
                 PlainContent(frozen.store_id, frozen.size_bytes, plain.read, frozen.changed(), frozen.previous)
             )
-        staged = self._staged(frozen, encrypted.content)
-        staged.layout.CopyFrom(encrypted.layout)
-        staged.pages.extend(encrypted.pages)
-        staged.key_pages.extend(encrypted.key_pages)
-        return staged
+        change = self._change(frozen, encrypted.content)
+        change.layout.CopyFrom(encrypted.layout)
+        change.pages.extend(encrypted.pages)
+        change.key_pages.extend(encrypted.key_pages)
+        return change
 
     async def _read_together(self, contents: list[Parts]) -> None:
         await self._journal.read_many([part for parts in contents for part in parts])
 
-    def _staged(self, frozen: Frozen, content: feed_pb2.Content) -> submit_pb2.StagedOperation:
+    def _change(self, frozen: Frozen, content: feed_pb2.Content) -> submit_pb2.StagedOperation:
         operation = self._author.operation(frozen.time_ns)
         change = operation.set_content
         change.inode = frozen.ino & NUMBER_MASK

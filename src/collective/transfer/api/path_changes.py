@@ -103,7 +103,7 @@ class PathChangeService:
             return reply
         if request.HasField("check_removal"):
             planned = await self._plan(request, actor)
-            return control_pb2.CommitReply(store_id=store.feed_id, changes=len(planned.staged))
+            return control_pb2.CommitReply(store_id=store.feed_id, changes=len(planned.changes))
         if request.WhichOneof("change") in ("restore_version", "restore_removed"):
             await self._await_entries(store)
         await self.numbers.fill(store)
@@ -176,9 +176,9 @@ class PathChangeService:
         plan = await self._plan(request, actor)
         is_unsettled = outbox.has_work(self.catalog.writer, plan.store.feed_id, refused=True)
         reply = _reply(request, plan.store)
-        reply.changes = len(plan.staged)
+        reply.changes = len(plan.changes)
         await self._ask(plan, _parts(plan), reply)
-        if not plan.staged:  # all that was asked is there already
+        if not plan.changes:  # all that was asked is there already
             reply.position.CopyFrom(self.catalog.reader.heads()[plan.store.feed_id])
         if is_unsettled:
             _judge_found(request, plan, reply)
@@ -196,18 +196,18 @@ class PathChangeService:
         async with self.gates.setdefault(store.feed_id, asyncio.Lock()):
             is_unsettled = outbox.has_work(self.catalog.writer, store.feed_id, refused=True)
             plan = await self._plan(request, actor)
-            reply.changes = len(plan.staged)
+            reply.changes = len(plan.changes)
             left = _parts(plan)
             if request.WhichOneof("change") not in ("put_file", "put_many"):
                 with contextlib.suppress(Unreachable):
                     await self._ask(plan, left, reply)
-            staged = [await self.submit.enqueue(store, plan.staged[part]) for part in left]
-        answers = [await changes.reply() for changes in staged]
+            queued = [await self.submit.enqueue(store, plan.changes[part]) for part in left]
+        answers = [await changes.reply() for changes in queued]
         try:
             for answer in answers:
                 self._judge(answer, reply)
         except CollectiveError:
-            await self.catalog.change(outbox.discard, [number for changes in staged for number in changes.numbers])
+            await self.catalog.change(outbox.discard, [number for changes in queued for number in changes.numbers])
             raise
         if is_unsettled:
             _judge_found(request, plan, reply)
@@ -216,7 +216,7 @@ class PathChangeService:
     async def _ask(self, plan: Plan, left: deque[slice], reply: control_pb2.CommitReply) -> None:
         """Have the parts done in order, and remove each from `left`. Raises: Unreachable, and as `_judge`."""
         while left:
-            answer = await self.submit.submit(plan.store.feed_id, plan.staged[left[0]], compare_and_set=True)
+            answer = await self.submit.submit(plan.store.feed_id, plan.changes[left[0]], compare_and_set=True)
             self._judge(answer, reply)
             left.popleft()
 
@@ -337,14 +337,14 @@ def _reply(
 
 def _parts(plan: Plan) -> deque[slice]:
     """The plan in portions of one call and entry each, between which other changes are committed."""
-    return deque(slice(at, at + OPERATIONS_AT_ONCE) for at in range(0, len(plan.staged), OPERATIONS_AT_ONCE))
+    return deque(slice(at, at + OPERATIONS_AT_ONCE) for at in range(0, len(plan.changes), OPERATIONS_AT_ONCE))
 
 
 def _judge_found(request: control_pb2.CommitRequest, plan: Plan, reply: control_pb2.CommitReply) -> None:
     """Say `staged` when some of the files to be put were there already as asked, while changes of this home wait or
     were refused: they may be in no entry, and `put --move` must not delete the only other copy."""
     files = [request.put_file] if request.HasField("put_file") else request.put_many.files
-    operations = [one.operation for one in plan.staged] if files else []
+    operations = [one.operation for one in plan.changes] if files else []
     brought = sum(one.WhichOneof("change") in ("create", "set_content", "link") for one in operations)
     if not reply.staged and brought < sum(not stat.S_ISDIR(file.mode) for file in files):
         reply.staged = True

@@ -50,7 +50,7 @@ from collective.transfer.writes.validation import (
 )
 from collective.wire import feed_pb2, submit_pb2
 
-Staged = submit_pb2.StagedOperation
+Change = submit_pb2.StagedOperation
 Reply = submit_pb2.SubmitReply
 OPERATIONS_PER_COMMIT = 512  # of batches that waited together; more would make the first wait for the last
 FOR_GOOD = (Refused, NotFound, Conflict, ValueError, TypeError, LookupError, ArithmeticError, AssertionError)
@@ -64,7 +64,7 @@ more)."""
 class _Batch:
     """One caller's operations that fit into one entry; `done` gets their outcomes and the entry's position."""
 
-    operations: Sequence[Staged]
+    operations: Sequence[Change]
     actor_domain: str
     compare_and_set: bool
     done: asyncio.Future[Reply]
@@ -98,7 +98,7 @@ class CommitService:
     async def submit(
         self,
         store_id: bytes,
-        operations: Sequence[Staged],
+        operations: Sequence[Change],
         *,
         compare_and_set: bool,
         session: int | None = None,
@@ -134,10 +134,10 @@ class CommitService:
         return with_refusals(reply, malformed)
 
     @asynccontextmanager
-    async def _with_chunks(self, store_id: bytes, operations: Sequence[Staged]) -> AsyncIterator[list[bytes]]:
+    async def _with_chunks(self, store_id: bytes, operations: Sequence[Change]) -> AsyncIterator[list[bytes]]:
         """Check that this home has all chunks of the contents, as the entry will state, and prevent their deletion.
         Raises: Conflict."""
-        chunks = chunks_of_pages(page for staged in operations for page in staged.pages)
+        chunks = chunks_of_pages(page for change in operations for page in change.pages)
         chunk_ids = [id_ for id_, _ in chunks]
         async with self.guard.needing(chunk_ids):
             try:
@@ -150,18 +150,18 @@ class CommitService:
                 raise Conflict(f"{chunks_are} not on this home's nodes any more", SEND_AGAIN)
             yield chunk_ids
 
-    async def _keep_refused(self, store_id: bytes, operations: Sequence[Staged], reply: Reply) -> None:
+    async def _keep_refused(self, store_id: bytes, operations: Sequence[Change], reply: Reply) -> None:
         """Keep refused changes readable and listed: the programs that made them had got a success."""
         refused = [
-            (staged, outcome.reason)
-            for staged, outcome in zip(operations, reply.outcomes, strict=True)
+            (change, outcome.reason)
+            for change, outcome in zip(operations, reply.outcomes, strict=True)
             if outcome.outcome == submit_pb2.REFUSED
         ]
         if refused:
             await self.catalog.change(outbox.keep_refused, store_id, refused, now=self.catalog.clock.wall())
 
     async def enqueue(
-        self, store: DataStore, operations: Sequence[Staged], *, session: int | None = None
+        self, store: DataStore, operations: Sequence[Change], *, session: int | None = None
     ) -> QueuedChanges:
         """Keep changes that cannot be committed now: they are durable and visible here when this returns.
 
@@ -176,7 +176,7 @@ class CommitService:
 
     @asynccontextmanager
     async def _changing(
-        self, session: int | None, store_id: bytes, operations: Sequence[Staged], *, compare_and_set: bool
+        self, session: int | None, store_id: bytes, operations: Sequence[Change], *, compare_and_set: bool
     ) -> AsyncIterator[None]:
         """Prevent that other sessions change the same directories from memory."""
         directories = touched_directories(store_id, operations)
@@ -204,33 +204,33 @@ class CommitService:
             reply = await self._commit(store.feed_id, sound, member, compare_and_set=request.exact)
         return with_refusals(reply, malformed)
 
-    async def _commit_own(self, store: DataStore, operations: Sequence[Staged], compare_and_set: bool) -> Reply:
+    async def _commit_own(self, store: DataStore, operations: Sequence[Change], compare_and_set: bool) -> Reply:
         """Commit what was queued while the own DataStore was unverified."""
         if compare_and_set:  # `submit` holds the directories
             return await self._commit(store.feed_id, operations, self.catalog.own_domain, compare_and_set=True)
         async with self._changing(None, store.feed_id, operations, compare_and_set=False):
             return await self._commit(store.feed_id, operations, self.catalog.own_domain, compare_and_set=False)
 
-    def _sort_out(self, operations: Sequence[Staged], writer: str) -> tuple[list[Staged], Malformed]:
+    def _sort_out(self, operations: Sequence[Change], writer: str) -> tuple[list[Change], Malformed]:
         """The well-formed operations, and by index the outcomes of the others."""
         if len(operations) > OPERATIONS_PER_SUBMIT:
             raise Refused(f"{len(operations)} operations in one call", f"send up to {OPERATIONS_PER_SUBMIT}")
-        sound: list[Staged] = []
+        sound: list[Change] = []
         outcomes: Malformed = {}
-        for index, staged in enumerate(operations):
+        for index, change in enumerate(operations):
             try:
-                verify_operation(staged, writer)
+                verify_operation(change, writer)
             except CollectiveError as error:
                 self.catalog.observer.warning("submit.malformed", writer=writer, reason=error.message)
                 outcomes[index] = refusal(error)
             else:
-                sound.append(staged)
+                sound.append(change)
         return sound, outcomes
 
     # ------------------------------------------------------------ committing
 
     async def _commit(
-        self, store_id: bytes, operations: Sequence[Staged], actor_domain: str, *, compare_and_set: bool
+        self, store_id: bytes, operations: Sequence[Change], actor_domain: str, *, compare_and_set: bool
     ) -> Reply:
         """Commit to the own feed, with other waiting changes; returns the outcomes and the last entry's position."""
         waiting = self._waiting.get(store_id)
@@ -284,7 +284,7 @@ class CommitService:
         """Commit one batch. A change that can never be committed is isolated and refused; the caller of a
         compare-and-set batch gets the error instead, as every caller gets those that may pass."""
 
-        async def write(operations: Sequence[Staged]) -> Reply | CollectiveError:
+        async def write(operations: Sequence[Change]) -> Reply | CollectiveError:
             try:
                 return await self._write_entry(store_id, operations, batch)
             except FOR_GOOD as error:
@@ -305,7 +305,7 @@ class CommitService:
             if not batch.done.done():
                 batch.done.set_exception(error)
 
-    async def _write_entry(self, store_id: bytes, operations: Sequence[Staged], like: _Batch) -> Reply:
+    async def _write_entry(self, store_id: bytes, operations: Sequence[Change], like: _Batch) -> Reply:
         """Commit all of it in one transaction, or nothing. Raises what the catalogue raises."""
 
         def commit() -> tuple[list[submit_pb2.OperationOutcome], feed_pb2.Position | None]:
@@ -343,14 +343,14 @@ class CommitService:
 
     def _answer(self, store_id: bytes, batch: _Batch, reply: Reply) -> None:
         """Log conflicts and refusals, and give the reply to the batch's caller."""
-        for staged, outcome in zip(batch.operations, reply.outcomes, strict=True):
+        for change, outcome in zip(batch.operations, reply.outcomes, strict=True):
             if outcome.outcome in (submit_pb2.CONFLICT, submit_pb2.REFUSED):
                 self._log.warning(
                     "submit.conflict" if outcome.outcome == submit_pb2.CONFLICT else "submit.refused",
                     store=store_id.hex()[:12],
                     writer=batch.actor_domain,
-                    operation=staged.operation.id.random.hex(),
-                    change=staged.operation.WhichOneof("change"),
+                    operation=change.operation.id.random.hex(),
+                    change=change.operation.WhichOneof("change"),
                     reason=outcome.reason,
                 )
         if not batch.done.done():

@@ -169,28 +169,28 @@ class _Splitting:
         self._find_layouts(old, {node.version_id for _, _, node in found if node.version_id is not None})
         contents: dict[bytes | None, bytes] = {}
         for parent, name, node in found:
-            plan.staged.spill()
+            plan.changes.spill()
             if node.number in numbers:  # one more name of a file
                 plan.link(numbers[node.number], numbers[parent.number], name)
                 continue
-            content, layout, place = None, None, len(plan.staged)
+            content, layout, place = None, None, len(plan.changes)
             if node.version_id in contents:
                 content = feed_pb2.Content.FromString(contents[node.version_id])
             elif node.version_id is not None:
                 content, layout = self._version(new, node)
                 contents[node.version_id] = content.SerializeToString()
             numbers[node.number] = copy_node(plan, node, numbers[parent.number], name, content)
-            creation = plan.staged[place].operation  # quotas, and who needs DELETE, go by its writer and actor
+            creation = plan.changes[place].operation  # quotas, and who needs DELETE, go by its writer and actor
             creation.id.writer, creation.actor = self._authors(old, node)
             if layout is not None:
-                plan.staged[place].layout.CopyFrom(layout)
+                plan.changes[place].layout.CopyFrom(layout)
         for node in [folder, *(node for _, _, node in found if node.is_directory)]:
             same = feed_pb2.SetAttributes(
                 inode=numbers[node.number], mode=node.mode, uid=node.uid, gid=node.gid, mtime_nanoseconds=node.mtime_ns
             )
             plan.add(set_attributes=same)
         put_pages(self._writer, self._key_pages)
-        self._append(new, plan.plan().staged)
+        self._append(new, plan.plan().changes)
         copy_pins(self._writer, old, new, numbers)
 
     def _authors(self, old: DataStore, node: Node) -> tuple[str, str]:
@@ -206,13 +206,13 @@ class _Splitting:
         plan = self._plan(old)
         for parent, name, node in reversed(found):  # what lies in a folder goes before it
             plan.add(unlink=feed_pb2.Unlink(parent=parent.number, name=name, inode=node.number))
-            plan.staged.spill()
+            plan.changes.spill()
         above = self._writer.reader.tree.get(place[0])
         plan.add(unlink=feed_pb2.Unlink(parent=above.number, name=place[1], inode=folder.number))
-        self._append(old, plan.plan().staged)
+        self._append(old, plan.plan().changes)
 
-    def _append(self, store: DataStore, staged: Sequence[submit_pb2.StagedOperation]) -> None:
-        for piece in pieces(staged):
+    def _append(self, store: DataStore, changes: Sequence[submit_pb2.StagedOperation]) -> None:
+        for piece in pieces(changes):
             layouts = [one.layout for one in piece if one.HasField("layout")]
             self._writer.append_store(
                 store.feed_id, feed_pb2.StorePublic(layouts=layouts), operations=[one.operation for one in piece]

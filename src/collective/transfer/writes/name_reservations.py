@@ -107,12 +107,12 @@ class NameReservations:
     def committing(self, store_id: bytes, operations: Sequence[submit_pb2.StagedOperation]) -> Iterator[ReservedNames]:
         """The reservations that operations of one commit have to respect. Their own are over when it succeeds; until it
         ends no name that they make is reserved."""
-        places = {place for staged in operations if (place := new_name(staged.operation)) is not None}
+        places = {place for change in operations if (place := new_name(change.operation)) is not None}
         names = {(store_id, place) for place in places}
         self._committing |= names
         try:
             yield {place: holder for place in places if (holder := self._holders.get((store_id, place))) is not None}
-            for staged in operations if self._reservations else ():
-                self.end(staged.operation.id.writer, staged.operation.id.random)
+            for change in operations if self._reservations else ():
+                self.end(change.operation.id.writer, change.operation.id.random)
         finally:
             self._committing -= names

@@ -38,13 +38,13 @@ from collective.transfer.peers.client import PeerCalls
 from collective.transfer.writes.validation import Malformed, refusal, short_ids, with_refusals
 from collective.wire import feed_pb2, submit_pb2
 
-Staged = submit_pb2.StagedOperation
+Change = submit_pb2.StagedOperation
 Reply = submit_pb2.SubmitReply
 Outcome = submit_pb2.OperationOutcome
 Answer = tuple[Outcome, feed_pb2.Position | None]
 """What the owner said of one operation, and the last entry of the call that carried it."""
-Done = tuple[Staged, Outcome]  # in the owner's feed
-CommitOwn = Callable[[DataStore, Sequence[Staged], bool], Awaitable[Reply]]
+Done = tuple[Change, Outcome]  # in the owner's feed
+CommitOwn = Callable[[DataStore, Sequence[Change], bool], Awaitable[Reply]]
 OPERATIONS_PER_CALL = 256
 CALL_TIMEOUT_SECONDS = 15.0
 COMPARE_AND_SET_SECONDS = 10.0  # for what is queued before a compare-and-set change
@@ -150,9 +150,9 @@ class OutboxSender:
 
     # ------------------------------------------------------------ handing in
 
-    async def enqueue(self, store: DataStore, operations: Sequence[Staged], malformed: Malformed) -> QueuedChanges:
+    async def enqueue(self, store: DataStore, operations: Sequence[Change], malformed: Malformed) -> QueuedChanges:
         """Queue operations: they are durable and visible here when this returns."""
-        queue, ids = self._queues[store.feed_id], [staged.operation.id.random for staged in operations]
+        queue, ids = self._queues[store.feed_id], [change.operation.id.random for change in operations]
         futures = {id_: asyncio.get_running_loop().create_future() for id_ in ids}
         queue.waiters.update(futures)
         queued = QueuedChanges(self, store, queue, ids, futures, malformed)
@@ -169,22 +169,22 @@ class OutboxSender:
         return queued
 
     async def send_compare_and_set(
-        self, store: DataStore, operations: Sequence[Staged], *, shown: bool = False
+        self, store: DataStore, operations: Sequence[Change], *, shown: bool = False
     ) -> Reply:
         """Send operations to the owner directly, after the queued ones. With `shown` the caller shows those without
         chunks itself, and this returns before the database does. Raises: Unreachable (away), and what the owner
         raises."""
         async with self._behind_the_queue(store):
-            if any(staged.pages or staged.key_pages for staged in operations):
+            if any(change.pages or change.key_pages for change in operations):
                 # the entry will state that the writer holds the version, with its pages
                 await self.catalog.change(outbox.keep_pages, operations)
             reply = await self._send(store, operations, compare_and_set=True)
         done = [
-            (staged, outcome)
-            for staged, outcome in zip(operations, reply.outcomes, strict=True)
+            (change, outcome)
+            for change, outcome in zip(operations, reply.outcomes, strict=True)
             if outcome.outcome in (submit_pb2.APPLIED, submit_pb2.CONFLICT)
         ]
-        if done and shown and not any(staged.layout.version_id for staged, _ in done):
+        if done and shown and not any(change.layout.version_id for change, _ in done):
             self._noting.start(self._note_later(store, done, reply.position))
         elif done:
             await self._note_done(store, done, reply.position)
@@ -272,17 +272,17 @@ class OutboxSender:
             return True
 
     async def send_independent(
-        self, store_id: bytes, operations: Sequence[Staged], send: Callable[[Sequence[Staged]], Awaitable[Reply]]
+        self, store_id: bytes, operations: Sequence[Change], send: Callable[[Sequence[Change]], Awaitable[Reply]]
     ) -> Reply:
         """Refuse the operations that depend on a refused create, and `send` the others; one outcome each."""
         refused = self._queues[store_id].refused_creates.dependents(self.catalog.database, store_id, operations)
-        others = [staged for index, staged in enumerate(operations) if index not in refused]
+        others = [change for index, change in enumerate(operations) if index not in refused]
         return with_refusals(await send(others) if others else Reply(), refused)
 
     async def _send_rows(self, store: DataStore, rows: Sequence[QueuedRow]) -> Reply | CollectiveError:
         send = partial(self._send, store, compare_and_set=False)
         try:
-            return await self.send_independent(store.feed_id, [row.staged for row in rows], send)
+            return await self.send_independent(store.feed_id, [row.change for row in rows], send)
         except (Unreachable, Full, Misconfigured):
             raise  # the owner is away, or cannot write just now
         except Refused as error:
@@ -293,7 +293,7 @@ class OutboxSender:
         except CollectiveError as error:
             return error
 
-    async def _send(self, store: DataStore, operations: Sequence[Staged], *, compare_and_set: bool) -> Reply:
+    async def _send(self, store: DataStore, operations: Sequence[Change], *, compare_and_set: bool) -> Reply:
         queue = self._queues[store.feed_id]
         try:
             if store.owner != self.catalog.own_domain:
@@ -319,16 +319,16 @@ class OutboxSender:
         queue.refused_creates.read_again_from(rows[0].number)
         position = reply.position if reply.position.seq else None
         for row, outcome in zip(rows, reply.outcomes, strict=True):
-            staged = row.staged
+            change = row.change
             if outcome.outcome != submit_pb2.APPLIED:
                 self._log.warning(
                     "forward.conflict" if outcome.outcome == submit_pb2.CONFLICT else "forward.refused",
                     owner=store.owner,
-                    operation=staged.operation.id.random.hex(),
-                    change=staged.operation.WhichOneof("change"),
+                    operation=change.operation.id.random.hex(),
+                    change=change.operation.WhichOneof("change"),
                     reason=outcome.reason,
                 )
-            waiter = queue.waiters.pop(staged.operation.id.random, None)
+            waiter = queue.waiters.pop(change.operation.id.random, None)
             if waiter is not None and not waiter.done():
                 waiter.set_result((outcome, position))
 

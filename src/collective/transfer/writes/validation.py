@@ -28,9 +28,9 @@ ID_BYTES = 16
 Malformed = dict[int, submit_pb2.OperationOutcome]  # by the operations' places in their request
 
 
-def verify_operation(staged: submit_pb2.StagedOperation, writer: str) -> None:
+def verify_operation(change: submit_pb2.StagedOperation, writer: str) -> None:
     """The operation is whole, and its writer is the member that hands it in. Raises: Refused, Corrupt."""
-    operation = staged.operation
+    operation = change.operation
     if operation.id.writer != writer or len(operation.id.random) != ID_BYTES:
         raise Refused(f"an operation of {operation.id.writer or 'no member'} is handed in by {writer}")
     if operation.actor and parse_address(operation.actor).domain != writer:
@@ -39,25 +39,25 @@ def verify_operation(staged: submit_pb2.StagedOperation, writer: str) -> None:
         raise Refused("the operation carries no change this version knows", "use the same version on both sides")
     content = content_of(operation)
     if content.version_id:
-        if staged.HasField("layout"):  # else a version that is there already, by reference
-            _verify_layout(content, staged)
-    elif staged.HasField("layout"):
+        if change.HasField("layout"):  # else a version that is there already, by reference
+            _verify_layout(content, change)
+    elif change.HasField("layout"):
         raise Corrupt("a layout came without a content that names it")
     elif content.size_bytes != len(content.inline) or len(content.inline) > INLINE_LIMIT_BYTES:
         raise Corrupt(f"an inline content of {len(content.inline)} bytes says it has {content.size_bytes}")
 
 
-def _verify_layout(content: feed_pb2.Content, staged: submit_pb2.StagedOperation) -> None:
-    layout = staged.layout
+def _verify_layout(content: feed_pb2.Content, change: submit_pb2.StagedOperation) -> None:
+    layout = change.layout
     if content.inline or (content.version_id, content.size_bytes) != (layout.version_id, layout.size_bytes):
         raise Corrupt("the content names another version than the layout beside it")
     if list(content.key_pages) != list(layout.key_pages):
         raise Corrupt("the content names other encrypted pages than the layout beside it")
-    if list(map(page_name, staged.pages)) != list(layout.pages):
+    if list(map(page_name, change.pages)) != list(layout.pages):
         raise Corrupt("the pages sent are not the ones the layout names")
-    if list(map(page_name, staged.key_pages)) != list(layout.key_pages):
+    if list(map(page_name, change.key_pages)) != list(layout.key_pages):
         raise Corrupt("the encrypted pages sent are not the ones the layout names")
-    sizes = [chunk.size_bytes for page in staged.pages for chunk in decode_page(page)]
+    sizes = [chunk.size_bytes for page in change.pages for chunk in decode_page(page)]
     if not 0 < layout.chunk_size_bytes <= MAX_CHUNK_SIZE_BYTES:
         raise Corrupt(f"chunks of {layout.chunk_size_bytes} bytes are none")
     shape = VersionLayout(layout.size_bytes, layout.chunk_size_bytes)
@@ -70,7 +70,7 @@ def _verify_layout(content: feed_pb2.Content, staged: submit_pb2.StagedOperation
 
 def short_ids(operations: Iterable[submit_pb2.StagedOperation]) -> str:
     """By which a change is found in the logs of all homes that it passes."""
-    return " ".join(staged.operation.id.random[:4].hex() for staged in operations)
+    return " ".join(change.operation.id.random[:4].hex() for change in operations)
 
 
 def refusal(error: CollectiveError) -> submit_pb2.OperationOutcome:
@@ -94,8 +94,8 @@ def touched_directories(store_id: bytes, operations: Iterable[submit_pb2.StagedO
     """Every directory whose names an operation changes, those it removes or replaces included: they must be empty; and
     every file whose content it changes."""
     numbers: set[int] = set()
-    for staged in operations:
-        operation = staged.operation
+    for submitted in operations:
+        operation = submitted.operation
         change = operation.WhichOneof("change")
         if change == "create":
             numbers.add(operation.create.parent)
@@ -114,7 +114,7 @@ def touched_directories(store_id: bytes, operations: Iterable[submit_pb2.StagedO
 def ordering_directories(store_id: bytes, operations: Iterable[submit_pb2.StagedOperation]) -> set[Directory]:
     """The directory whose lease puts moves of directories into others in order (docs/protocol/leases.md), if an
     operation may be one. Mounts take it themselves; all others need it as well."""
-    renames = [staged.operation.rename for staged in operations if staged.operation.HasField("rename")]
+    renames = [change.operation.rename for change in operations if change.operation.HasField("rename")]
     return {(store_id, ROOT_NUMBER)} if any(one.from_parent != one.to_parent for one in renames) else set()
 
 
@@ -123,7 +123,7 @@ def made_directories(
 ) -> Iterator[tuple[Directory, Directory]]:
     """(parent, what is made) of each directory that is created, and of each file that comes without its content: its
     maker is about to write it."""
-    for staged in operations:
-        create = staged.operation.create
+    for change in operations:
+        create = change.operation.create
         if stat.S_ISDIR(create.mode) or (stat.S_ISREG(create.mode) and not create.HasField("content")):
             yield (store_id, create.parent), (store_id, create.inode)
