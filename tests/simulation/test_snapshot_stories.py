@@ -35,6 +35,12 @@ ROUNDS_TO_SETTLE = 20
 NAMES = ("alice", "bob", "carol", "dave", "erin")  # alice owns the DataStore, bob hosts it
 
 
+@pytest.fixture(autouse=True)
+def one_copy_suffices(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Stories neither copy nor lose snapshots."""
+    monkeypatch.setattr(offers, "SNAPSHOT_COPIES", 1)
+
+
 def domain_of(name: str) -> str:
     return f"{name}.{FEDERATION}"
 

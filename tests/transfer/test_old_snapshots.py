@@ -43,9 +43,11 @@ class Homes(SnapshotTaker):
         self.federation.sync()
 
     def snapshot(self, store: bytes, *members: str) -> int:
-        """Placed on `members`, and held by the first of them; its base."""
+        """Placed on `members`, and held by alice and the first of them; its base."""
         base = create.fold(self.alice.writer, store)
-        create.point_to(self.alice.writer, store, base, a_layout(members=members), a_layout(members=members))
+        layouts = a_layout(members=members), a_layout(members=members)
+        create.point_to(self.alice.writer, store, base, *layouts)
+        holdings.hold(self.alice.writer, store, [layout.version_id for layout in layouts])
         self.bob.writer.member_responses.heads[ALICE, store] = base.seq
         return base.seq
 
@@ -67,11 +69,11 @@ def homes(tmp_path: Path) -> Iterator[Homes]:
 async def test_a_host_gets_read_after_its_snapshot_was_released(homes: Homes) -> None:
     """It dropped no entries since, as when a follower is away."""
     store = homes.create(b"/media")
-    homes.snapshot(store, ALICE)
+    homes.snapshot(store, BOB, ALICE)
     homes.federation.sync()
     await homes.tick(0)
-    homes.snapshot(store, ALICE)
-    homes.snapshot(store, ALICE)
+    homes.snapshot(store, BOB, ALICE)
+    homes.snapshot(store, BOB, ALICE)
     homes.bob.writer.member_responses.heads.clear()
     homes.grant(b"/media")
     await homes.tick(0)
@@ -83,7 +85,7 @@ async def test_a_host_that_lost_read_does_not_ask_for_the_tree(homes: Homes) -> 
     store = homes.create(b"/media")
     homes.grant(b"/media")
     revoke(homes.alice.writer, b"/media", [], "bob@media.collective", now=0)
-    homes.snapshot(store, ALICE)
+    homes.snapshot(store, BOB, ALICE)
     homes.federation.sync()
     await homes.tick(0)
     assert homes.bob.reader.feed(store).dropped_seq == 0
@@ -91,9 +93,9 @@ async def test_a_host_that_lost_read_does_not_ask_for_the_tree(homes: Homes) -> 
 
 async def test_a_snapshot_that_cannot_be_fetched_holds_up_no_other(homes: Homes) -> None:
     first, second = homes.create(b"/first"), homes.create(b"/second")
-    homes.snapshot(first, ALICE)
+    homes.snapshot(first, BOB, ALICE)
     homes.alice.database.execute("DELETE FROM snapshot_blocks")
-    base = homes.snapshot(second, ALICE)
+    base = homes.snapshot(second, BOB, ALICE)
     homes.federation.sync()
     with pytest.raises(NotFound):
         await homes.tick(0)
@@ -103,7 +105,7 @@ async def test_a_snapshot_that_cannot_be_fetched_holds_up_no_other(homes: Homes)
 async def test_a_host_offers_the_snapshot_that_outlives_the_owner(homes: Homes) -> None:
     """The newest had not left the owner's home when that was lost."""
     store = homes.create(b"/media")
-    homes.snapshot(store, BOB)
+    homes.snapshot(store, BOB, ALICE)
     homes.federation.sync()
     await homes.tick(0)
     copied = offers.offer_for(homes.bob.writer, store, None)
@@ -113,11 +115,23 @@ async def test_a_host_offers_the_snapshot_that_outlives_the_owner(homes: Homes) 
     assert offers.offer_for(homes.bob.writer, store, None, entries_wanted=True) == copied
 
 
-def test_entries_stay_until_the_second_copy_of_a_snapshot_is_made(homes: Homes) -> None:
-    """Also in a DataStore with one copy."""
-    homes.snapshot(homes.create(b"/media"), ALICE, BOB)
+@pytest.mark.parametrize("placed", [(ALICE, BOB), (ALICE,)])
+def test_entries_stay_until_the_second_copy_of_a_snapshot_is_made(homes: Homes, placed: tuple[str, ...]) -> None:
+    """Also in a DataStore with one copy, and while no host has room."""
+    homes.snapshot(homes.create(b"/media"), *placed)
     homes.federation.sync()
     assert offers.droppable(homes.bob.writer, 0) == []
+
+
+def test_a_host_far_behind_is_offered_only_a_snapshot_with_a_copy(
+    homes: Homes, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(offers, "WORTH_ENTRIES", 1)
+    store = homes.create(b"/media")
+    homes.snapshot(store, ALICE)
+    assert not offers.offer_for(homes.alice.writer, store, None)
+    homes.snapshot(store, BOB, ALICE)
+    assert offers.offer_for(homes.alice.writer, store, None)
 
 
 def restore_alice(homes: Homes, database: dict[str, bytes]) -> None:
@@ -181,11 +195,11 @@ async def test_blocks_of_a_superseded_snapshot_do_not_stand_for_another_at_its_s
     store = homes.create(b"/media")
     old = save_alice(homes)
     put(homes.alice, b"/media/returned")
-    base = homes.snapshot(store, ALICE)
+    base = homes.snapshot(store, BOB, ALICE)
     homes.federation.sync()
     await homes._fetch(*offers.droppable(homes.bob.writer, 0), ALICE, encrypted=False)
     restore_alice(homes, old)
-    assert homes.snapshot(store, ALICE) == base
+    assert homes.snapshot(store, BOB, ALICE) == base
     homes.federation.sync()
     await homes.tick(0)
     his, hers = (list(blocks_here(home.database, store, base, encrypted=False)) for home in (homes.bob, homes.alice))
@@ -197,7 +211,7 @@ async def test_an_owner_whose_snapshot_is_lost_is_told_so_and_can_go_on(homes: H
     store = homes.create(b"/media")
     homes.create(b"/other")
     homes.grant(b"/media")
-    homes.snapshot(store, ALICE)
+    homes.snapshot(store, BOB, ALICE)
     homes.federation.sync()
     await homes.tick(0)
     alice = homes.catalog = homes.alice = homes.federation.restart("alice", {})
@@ -219,10 +233,11 @@ async def test_an_unknown_snapshot_of_an_own_feed_stops_signing(homes: Homes) ->
     homes.grant(b"/media")
     old = save_alice(homes)
     put(homes.alice, b"/media/more")
-    homes.snapshot(store, ALICE)
+    homes.snapshot(store, BOB, ALICE)
     homes.federation.sync()
     await homes.tick(0)
-    (homes.federation.folder("alice") / "heads" / store.hex()).unlink()
+    for feed in (store, homes.alice.writer.own_member_feed()):
+        (homes.federation.folder("alice") / "heads" / feed.hex()).unlink()
     alice = homes.catalog = homes.federation.restart("alice", old)
     homes.alice = homes.bob  # the snapshot is fetched from his database
     assert not alice.writer.unverified_feeds()
@@ -249,17 +264,20 @@ async def test_a_home_can_offer_the_snapshot_that_it_just_started_from(homes: Ho
 
 @pytest.mark.parametrize("outcome", ["copied", "lost"])
 def test_the_only_snapshot_at_another_home_stays_usable(homes: Homes, outcome: str) -> None:
-    """bob has no room for the newest. One that is lost can get no copy, and holds nothing up."""
+    """bob has no room for the newest. One that is lost can get no copy, and is replaced when he has room."""
     store, writer = homes.create(b"/media"), homes.alice.writer
     homes.snapshot(store, BOB, ALICE)
     older = holdings.snapshot_versions(writer)
     homes.snapshot(store, ALICE)
     homes.federation.sync()
     assert not create.due_for_snapshot(writer, 1)
-    assert not offers.droppable(homes.bob.writer, 0)
+    assert all(offer.public.version_id in older for offer in offers.droppable(homes.bob.writer, 0))
     newest = holdings.snapshot_versions(writer) - older
     if outcome == "lost":
         holdings.lose(writer, [(store, version) for version in newest])
+        assert not create.due_for_snapshot(writer, 1)
+        key = homes.bob.reader.own_member_record().wrapping_key
+        homes.bob.writer.publish(feed_pb2.Card(wrapping_key=key, pledge_bytes=1000, free_bytes=1000))
     else:
         placements = [feed_pb2.Placement(version_id=version, members=[ALICE, BOB]) for version in newest]
         writer.append_store(store, feed_pb2.StorePublic(placements=placements))

@@ -11,7 +11,9 @@ from blake3 import blake3
 
 from collective.catalog.database.connection import open_for_reading
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.snapshots.offers import awaits_copy
+from collective.catalog.hosted import offered_by
+from collective.catalog.queries.reader import Reader
+from collective.catalog.snapshots.offers import snapshot_hosts
 from collective.catalog.snapshots.truncate import SWEPT_PER_SLICE
 from collective.catalog.state import stores as applying
 from collective.catalog.state.snapshot_blocks import FORMAT, PUBLIC_TABLES, TREE_TABLES, blocks_of, keep_blocks
@@ -35,7 +37,23 @@ def due_for_snapshot(writer: FeedWriter, every: int) -> list[bytes]:
         writer.own_domain,
         every,
     )
-    return [feed for (feed,) in rows if not writer.is_unverified(feed) and not awaits_copy(writer, feed)]
+    return [feed for (feed,) in rows if not writer.is_unverified(feed) and not _awaits_copy(writer.reader, feed)]
+
+
+def _awaits_copy(reader: Reader, store_id: bytes) -> bool:
+    """Whether other homes hold the older snapshot alone, which a further one would release. If the newest is lost it
+    gets no copy: then the next waits only until a host has room."""
+    if [bool(hosts) for hosts in snapshot_hosts(reader, store_id).values()] != [True, False]:
+        return False
+    (newest,) = reader.database.rows(
+        "SELECT s.public_version, s.sealed_version FROM snapshots s JOIN feeds f ON f.id = s.feed"
+        " WHERE f.feed_id = ? ORDER BY s.base_seq DESC LIMIT 1",
+        store_id,
+    )
+    if all(reader.holders(store_id, version) for version in newest):
+        return True
+    members, size_bytes = reader.active_members(), sum(reader.layout(store_id, one).size_bytes for one in newest)
+    return all(offered_by(reader, members[host]) < size_bytes for host in members.keys() & reader.store(store_id).hosts)
 
 
 def fold(writer: FeedWriter, store_id: bytes) -> feed_pb2.Position:

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 from collective.catalog.entries.entry import ParsedEntry, parse_entry, parse_store_public
 from collective.catalog.feeds.contacts import never_connected
 from collective.catalog.feeds.writer import FeedWriter
+from collective.catalog.queries.reader import Reader
 from collective.catalog.snapshots.load import can_start_from
 from collective.catalog.state.epochs import meeting_seq
 from collective.catalog.state.stores import SNAPSHOT_COPIES
@@ -38,41 +39,47 @@ def offer_for(
 ) -> bytes | None:
     """The entry to send to a member with that head instead of entries, None when entries will do.
 
-    `entries_wanted`: only when the entries they lack are dropped here.
+    `entries_wanted`: only when the entries they lack are dropped here. The same holds for a snapshot without a copy:
+    a member that starts from it cannot give the feed back to its owner.
     """
     rows = writer.database.rows(
-        "SELECT f.dropped_seq, s.base_seq, e.entry, f.owner, s.public_version, s.sealed_version FROM feeds f"
+        "SELECT f.dropped_seq, s.base_seq, e.entry, s.public_version, s.sealed_version FROM feeds f"
         " JOIN snapshots s ON s.feed = f.id JOIN entries e ON e.feed = s.feed AND e.seq = s.seq"
         " WHERE f.feed_id = ? AND s.base_seq >= f.dropped_seq ORDER BY s.base_seq DESC",
         feed_id,
     )
     if not rows:
         return None
-    dropped, base, entry, *_ = next((row for row in rows if _is_available(writer, feed_id, *row[3:])), rows[0])
+    hosts = snapshot_hosts(writer.reader, feed_id)
+    whole = [row for row in rows if all(writer.reader.holders(feed_id, version) for version in row[3:])] or rows
+    dropped, base, entry, *_ = next((row for row in whole if hosts.get(row[1])), whole[0])
     start = meeting_seq(writer.reader, feed_id, theirs)
-    if start >= base or (start >= dropped and (entries_wanted or base - start < WORTH_ENTRIES)):
+    if start >= base or (start >= dropped and (entries_wanted or not hosts.get(base) or base - start < WORTH_ENTRIES)):
         return None
     return entry
 
 
-def _is_available(writer: FeedWriter, store_id: bytes, owner: str, *versions: bytes) -> bool:
-    """Whether this home holds each version, or another than the owner's, which may be lost."""
-    uncertain = {owner} - {writer.own_domain}
-    return all(set(writer.reader.holders(store_id, version)) - uncertain for version in versions)
-
-
-def awaits_copy(writer: FeedWriter, store_id: bytes) -> bool:
-    """Whether the owner alone holds the newest snapshot, and another home the one before: an owner that loses its disk
-    needs that one, and the entries after it."""
-    owner = writer.database.value("SELECT owner FROM feeds WHERE feed_id = ?", store_id)
-    rows = writer.database.rows(
-        "SELECT s.public_version, s.sealed_version FROM snapshots s JOIN feeds f ON f.id = s.feed"
+def snapshot_hosts(reader: Reader, store_id: bytes) -> dict[int, set[str]]:
+    """By base, oldest first: the members besides the owner that hold a snapshot, in the version that fewer hold."""
+    rows = reader.database.rows(
+        "SELECT s.base_seq, f.owner, s.public_version, s.sealed_version FROM snapshots s JOIN feeds f ON f.id = s.feed"
         " WHERE f.feed_id = ? ORDER BY s.base_seq",
         store_id,
     )
-    holders = [[writer.reader.holders(store_id, version) for version in row] for row in rows]
-    is_copied = [all({*part} - {owner} for part in parts) for parts in holders]
-    return is_copied == [True, False] and all(holders[-1])
+    return {
+        base: min(({*reader.holders(store_id, version)} - {owner} for version in versions), key=len)
+        for base, owner, *versions in rows
+    }
+
+
+def base_hosts(reader: Reader, store_id: bytes) -> set[str] | None:
+    """The members besides the owner that hold a snapshot for the entries dropped here; None while none are dropped."""
+    feed = reader.feed(store_id)
+    if feed is None or not feed.dropped_seq:
+        return None
+    return {
+        one for base, hosts in snapshot_hosts(reader, store_id).items() if base >= feed.dropped_seq for one in hosts
+    }
 
 
 def offer_in(writer: FeedWriter, raw: bytes) -> Offer | None:
@@ -138,16 +145,14 @@ def droppable(writer: FeedWriter, now: float) -> list[Offer]:
         offer = _stored(raw, owner, base)
         if offer is None or (opened and not is_readable(writer, offer, now)):
             continue  # a former reader could not rebuild its tree in a rollback
-        if _is_held(writer, offer) and _all_past(writer, offer, now) and not awaits_copy(writer, store_id):
+        if _is_held(writer, offer) and _all_past(writer, offer, now):
             found[store_id] = offer
     return list(found.values())
 
 
 def _is_held(writer: FeedWriter, offer: Offer) -> bool:
-    members = writer.reader.active_members().keys()
-    placed = members & writer.reader.placed_members(offer.store_id, offer.public.version_id)
-    least = min(len(placed), SNAPSHOT_COPIES)  # no other home may have storage
-    target = min(max(writer.reader.store(offer.store_id).replicas, least, 1), len(members))
+    wanted = max(writer.reader.store(offer.store_id).replicas, SNAPSHOT_COPIES)
+    target = min(wanted, len(writer.reader.active_members()))
     return all(
         len(writer.reader.holders(offer.store_id, layout.version_id)) >= target
         for layout in (offer.public, offer.encrypted)
