@@ -13,12 +13,13 @@ from typing import Any
 
 import click
 import pytest
-from support.catalogs import TestFederation, operation_id, put_versions
+from support.catalogs import TestFederation, a_layout, operation_id, put, put_versions
 from support.memory import tmp_path as tmp_path
 from support.reports import status_service
 
 from collective.catalog import Catalog, datastores, holdings, proofs
 from collective.catalog.commit import outbox
+from collective.catalog.snapshots import create, truncate
 from collective.cli.main import collective
 from collective.cli.printing import say
 from collective.cli.report_text import _complete, finding_lines, pledge_lines, safety_lines
@@ -71,6 +72,47 @@ def test_a_datastore_survives_as_many_homes_as_its_rarest_file_has_copies(federa
     safety = assessed(alice, store_id, ())
     assert (safety.survives, safety.files_by_copies) == ("any 2 homes except its owner's", {3: 3})
     assert assessed(alice, store_id, [BOB]).survives == "any one home except its owner's"
+
+
+def test_the_owners_home_may_be_lost_only_while_others_have_all_that_recovers_it(federation: TestFederation) -> None:
+    """The copies of the files are there all the time."""
+    alice, bob, _ = federation.catalogs.values()
+    store_id, service = backup(alice), status_service(alice)
+    alice.writer.publish(feed_pb2.KeyBackup(words_key=bytes(32), encrypted=bytes(99), keys_hash=bytes(32)))
+
+    def survives() -> str:
+        report: Any = service.document([], {})
+        return str(report["datastores"][0]["survives"])
+
+    def bob_confirms(*versions: bytes) -> str:
+        federation.sync()
+        holdings.hold(bob.writer, store_id, versions)
+        federation.sync()
+        heads = [feed_pb2.FeedHead(feed_id=feed, head=head) for feed, head in bob.reader.heads().items()]
+        alice.writer.member_responses.note_heads(BOB, heads)
+        return survives()
+
+    assert bob_confirms(*put_versions(alice, store_id, 1, [ALICE, BOB])) == "any one home"
+    put(alice, b"/backups/small")
+    assert survives() == "any one home except its owner's (no other home has confirmed its latest changes)"
+    assert bob_confirms() == "any one home"
+
+    datastores.grant(alice.writer, b"/backups", [feed_pb2.READ], "bob@media.collective")
+    assert "latest grants" in survives()
+
+    base, layouts = create.fold(alice.writer, store_id), [a_layout(members=[ALICE, BOB]) for _ in range(2)]
+    create.point_to(alice.writer, store_id, base, *layouts)
+    assert bob_confirms() == "any one home"
+    truncate.drop_entries(alice.writer, store_id, base.seq)
+    assert "snapshot" in survives()
+    assert bob_confirms(*(layout.version_id for layout in layouts)) == "any one home"
+
+    federation.clock.advance(60)
+    alice.writer.publish(feed_pb2.RecoveryNotice(member_domain=BOB, wall_milliseconds=int(alice.clock.wall() * 1000)))
+    assert survives() == ""
+    federation.clock.advance(60)
+    put(alice, b"/backups/more")
+    assert bob_confirms() == "any one home"
 
 
 def test_no_loss_is_said_to_be_survived_while_own_copies_are_being_checked(federation: TestFederation) -> None:

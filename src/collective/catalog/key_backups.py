@@ -48,7 +48,7 @@ def not_handed_over(reader: Reader, owner: str, successor: str) -> int:
 
 def homes_with_backup(writer: FeedWriter, before: Mapping[str, int]) -> dict[str, int]:
     """The other members whose homes reported that they have this home's feed up to its latest key backup, each with
-    that backup's seq. `before`: an earlier result, which counts for those that were silent since the start."""
+    the seq it reported. `before`: an earlier result, which counts for those that were silent since the start."""
     row = writer.database.row(
         "SELECT b.seq, m.feed_id FROM key_backups b JOIN members m USING (domain) WHERE b.domain = ?", writer.own_domain
     )
@@ -57,4 +57,4 @@ def homes_with_backup(writer: FeedWriter, before: Mapping[str, int]) -> dict[str
     seq, feed_id = row
     others = [domain for domain in writer.reader.active_members() if domain != writer.own_domain]
     heads = writer.member_responses.heads
-    return {domain: seq for domain in others if heads.get((domain, feed_id), before.get(domain, 0)) >= seq}
+    return {one: head for one in others if (head := heads.get((one, feed_id), before.get(one, 0))) >= seq}

@@ -12,17 +12,20 @@ from collective.catalog import Catalog, DataStore, Reader
 from collective.catalog.key_backups import key_backup
 from collective.catalog.proofs import failed_members
 from collective.catalog.queries.copy_totals import copy_totals
+from collective.catalog.snapshots.offers import base_hosts
 from collective.chunks.backend import refuses_only_changes
 from collective.core.errors import CollectiveError
 from collective.core.sizes import format_count, format_span, parse_duration
 from collective.health.finding import Finding
 from collective.health.history import HealthHistory
+from collective.health.key_safety import reported_lost
 from collective.transfer.feeds.gossip_view import PeerState
 from collective.transfer.nodes.absent_nodes import nodes_on_record
 from collective.transfer.nodes.directory import NodeRecord
 from collective.wire import feed_pb2
 
 BACKUP_WITHIN = "backup_within"  # in a DataStore's metadata: how old its newest whole backup may be
+_KEYS = "keys"
 
 
 @dataclass(frozen=True)
@@ -86,10 +89,10 @@ class StoreSafety:
     files_by_copies: Mapping[int, int]  # without the copies at members that were silent for long
     copies_by_member: Mapping[str, int]  # versions, old ones included
     backup_at: float | None  # seconds since 1970; None: no backup
-    owner_returns: bool  # the owner's keys are backed up at other homes
+    recovery_copies: Mapping[str, int]  # at other homes than the owner's, of each thing that its recovery needs
     unreadable_at_most: int  # `unreadable_now`, and files that may lie on a silent node or failing store alone
     silent_nodes: Mapping[str, Sequence[str]]  # as `Reach` has them, of the members that are `away`
-    counts_on_silent_nodes: bool  # of those members, or of this home
+    counts_on_doubtful_disks: bool  # of such nodes, also this home's, or of a home that is reported lost
 
     @property
     def path(self) -> str:
@@ -111,10 +114,15 @@ class StoreSafety:
         if least <= 1:
             few = self.files_by_copies.get(0, 0) + self.files_by_copies.get(1, 0)
             return f"no home ({_files_have(few)} no second copy)"
-        if self.counts_on_silent_nodes:
+        if self.counts_on_doubtful_disks:
             return ""
-        homes = "any one home" if least == 2 else f"any {least - 1} homes"
-        return homes if self.owner_returns else f"{homes} except its owner's"
+        rarest, copies = min(self.recovery_copies.items(), key=lambda item: item[1])
+        count = min(least - 1, copies or least)
+        homes = "any one home" if count == 1 else f"any {count} homes"
+        if copies:
+            return homes
+        reason = "" if rarest == _KEYS else f" (no other home has confirmed its {rarest})"  # keys have a note
+        return f"{homes} except its owner's{reason}"
 
     @property
     def backup_within_seconds(self) -> float | None:
@@ -143,7 +151,7 @@ def assess(catalog: Catalog, store: DataStore, reach: Reach | None, history: Hea
         unreadable = counts.versions_with_fewer(1, reach.perhaps) if below_now else 0
         at_most = counts.versions_with_fewer(1, reach.surely - reach.failing) if below_now or reach.failing else 0
     heard_lately = members - set(history.long_silent())
-    is_own = store.owner == reader.own_domain
+    lost = held.keys() & heard_lately & set(reported_lost(reader, catalog.clock.wall()))
     silent_nodes = {domain: reach.silent_nodes[domain] for domain in away if reach and domain in reach.silent_nodes}
     return StoreSafety(
         store=store,
@@ -156,11 +164,28 @@ def assess(catalog: Catalog, store: DataStore, reach: Reach | None, history: Hea
         files_by_copies=counts.files_by_copies(heard_lately),
         copies_by_member=held,
         backup_at=counts.newest_complete(store.replicas, heard_lately) if holds_backups else None,
-        owner_returns=bool(history.key_backups) if is_own else key_backup(reader, store.owner) is not None,
+        recovery_copies=_recovery_copies(reader, store, history, heard_lately - {store.owner}),
         unreadable_at_most=at_most,
         silent_nodes=silent_nodes,
-        counts_on_silent_nodes=bool(silent_nodes) or reader.own_domain in away,
+        counts_on_doubtful_disks=bool(silent_nodes or lost) or reader.own_domain in away,
     )
+
+
+def _recovery_copies(reader: Reader, store: DataStore, history: HealthHistory, others: Set[str]) -> dict[str, int]:
+    """How many of the `others` have each thing. Only the owner's home knows who has its keys and grants."""
+    homes: dict[str, Iterable[str] | None] = {
+        _KEYS: others if key_backup(reader, store.owner) else (),
+        "snapshot": base_hosts(reader, store.feed_id),
+        "latest changes": [
+            reader.own_domain,
+            *reader.holders_of_entry(store.feed_id, reader.head(store.feed_id).position()),
+        ],
+    }
+    if store.owner == reader.own_domain:
+        granted = reader.database.value("SELECT max(seq) FROM grants WHERE owner = ?", store.owner) or 0
+        homes[_KEYS] = history.key_backups
+        homes["owner's latest grants"] = [domain for domain, seq in history.key_backups.items() if seq >= granted]
+    return {what: len(others & set(domains)) for what, domains in homes.items() if domains is not None}
 
 
 def copies_under_way(catalog: Catalog, stores: Iterable[DataStore]) -> tuple[Counter[str], Counter[str]]:
