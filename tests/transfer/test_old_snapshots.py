@@ -275,8 +275,11 @@ def test_the_only_snapshot_at_another_home_stays_usable(homes: Homes, outcome: s
     newest = holdings.snapshot_versions(writer) - older
     if outcome == "lost":
         holdings.lose(writer, [(store, version) for version in newest])
-        assert not create.due_for_snapshot(writer, 1)
         key = homes.bob.reader.own_member_record().wrapping_key
+        for pledge_bytes, free_bytes in ((0, 1000), (1000, 0)):
+            homes.bob.writer.publish(feed_pb2.Card(wrapping_key=key, pledge_bytes=pledge_bytes, free_bytes=free_bytes))
+            homes.federation.sync()
+            assert not create.due_for_snapshot(writer, 1)
         homes.bob.writer.publish(feed_pb2.Card(wrapping_key=key, pledge_bytes=1000, free_bytes=1000))
     else:
         placements = [feed_pb2.Placement(version_id=version, members=[ALICE, BOB]) for version in newest]

@@ -52,8 +52,13 @@ def _awaits_copy(reader: Reader, store_id: bytes) -> bool:
     )
     if all(reader.holders(store_id, version) for version in newest):
         return True
-    members, size_bytes = reader.active_members(), sum(reader.layout(store_id, one).size_bytes for one in newest)
-    return all(offered_by(reader, members[host]) < size_bytes for host in members.keys() & reader.store(store_id).hosts)
+    hosts, size_bytes = reader.store(store_id).hosts, sum(reader.layout(store_id, one).size_bytes for one in newest)
+    return not any(
+        # the free bytes in a member record follow a lowered pledge only after a while
+        member.record and min(member.record.pledge_bytes, offered_by(reader, member)) >= size_bytes
+        for domain, member in reader.active_members().items()
+        if domain in hosts
+    )
 
 
 def fold(writer: FeedWriter, store_id: bytes) -> feed_pb2.Position:
