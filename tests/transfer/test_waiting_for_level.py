@@ -10,6 +10,7 @@ from support.catalogs import FEDERATION, TestFederation, a_layout
 
 from collective.catalog import datastores, holdings
 from collective.catalog.proofs import place_anew
+from collective.catalog.snapshots import create, truncate
 from collective.transfer.writes.upload_service import UploadService
 from collective.wire import control_pb2, feed_pb2
 
@@ -158,4 +159,23 @@ async def test_a_copy_on_a_dead_disk_is_no_second_copy(tmp_path: Path) -> None:
     reply = await service.await_level(request)
     assert (reply.level, reply.holders) == ("local", [ALICE])
     assert f"the copy at {BOB} cannot be read" in reply.reason
+    federation.close()
+
+
+async def test_level_two_needs_a_copy_of_the_snapshot_of_a_truncated_feed(tmp_path: Path) -> None:
+    federation = TestFederation(tmp_path)
+    alice, bob = federation.add("alice"), federation.add("bob")
+    unused = cast(Any, None)
+    service = UploadService(alice, unused, unused, unused, set())
+    store_id = datastores.create_datastore(alice.writer, b"/backups", feed_pb2.BACKUP, 2, {}).feed_id
+    base, layouts = create.fold(alice.writer, store_id), [a_layout(members=[ALICE, BOB]) for _ in range(2)]
+    create.point_to(alice.writer, store_id, base, *layouts)
+    federation.sync()
+    truncate.drop_entries(alice.writer, store_id, base.seq)
+    request = control_pb2.AwaitLevelRequest(store_id=store_id, level="two", timeout_milliseconds=9, unless_away=True)
+    reply = await service.await_level(request)
+    assert (reply.level, "snapshot" in reply.reason) == ("local", True)
+    holdings.hold(bob.writer, store_id, [layout.version_id for layout in layouts])
+    federation.sync()
+    assert (await service.await_level(request)).level == "two"
     federation.close()

@@ -92,7 +92,7 @@ class StoreSafety:
     recovery_copies: Mapping[str, int]  # at other homes than the owner's, of each thing that its recovery needs
     unreadable_at_most: int  # `unreadable_now`, and files that may lie on a silent node or failing store alone
     silent_nodes: Mapping[str, Sequence[str]]  # as `Reach` has them, of the members that are `away`
-    counts_on_doubtful_disks: bool  # of such nodes, also this home's, or of a home that is reported lost
+    counts_on_suspect_disks: bool  # of such nodes, also this home's, or of a home that is reported lost
 
     @property
     def path(self) -> str:
@@ -114,7 +114,7 @@ class StoreSafety:
         if least <= 1:
             few = self.files_by_copies.get(0, 0) + self.files_by_copies.get(1, 0)
             return f"no home ({_files_have(few)} no second copy)"
-        if self.counts_on_doubtful_disks:
+        if self.counts_on_suspect_disks:
             return ""
         rarest, copies = min(self.recovery_copies.items(), key=lambda item: item[1])
         count = min(least - 1, copies or least)
@@ -167,7 +167,7 @@ def assess(catalog: Catalog, store: DataStore, reach: Reach | None, history: Hea
         recovery_copies=_recovery_copies(reader, store, history, heard_lately - {store.owner}),
         unreadable_at_most=at_most,
         silent_nodes=silent_nodes,
-        counts_on_doubtful_disks=bool(silent_nodes or lost) or reader.own_domain in away,
+        counts_on_suspect_disks=bool(silent_nodes or lost) or reader.own_domain in away,
     )
 
 
