@@ -659,3 +659,17 @@ async def test_a_drained_queue_is_freed(away: Away, long_queues: None, process: 
     else:
         tree_of(away.bob)
     assert overlay() is None
+
+
+def test_a_saved_file_does_not_have_all_refused_changes_laid_on_again(away: Away, long_queues: None) -> None:
+    for name in (b"a", b"b", b"c"):
+        numbers = away.put(b"/media/" + name, b"refused")
+        outbox.note_outcomes(away.bob.writer, numbers, [submit_pb2.OperationOutcome(outcome=submit_pb2.REFUSED)])
+    tree = joined_tree.JoinedTree(away.bob.reader)
+    away.put(b"/media/new", b"his")
+    tree.resolve(b"/media/new")
+    overlay = tree._overlay
+    away.deliver()
+    away.federation.sync()
+    tree.resolve(b"/media/new")
+    assert tree._overlay is overlay
