@@ -637,8 +637,9 @@ def test_changes_that_drain_during_a_lookup_are_shown(
 
     def drain_first(*arguments: object, **options: object) -> object:
         monkeypatch.setattr(QueuedStore, step, original)
-        away.deliver(limit=2)
-        away.federation.sync()
+        with ThreadPoolExecutor(1) as writer:
+            writer.submit(away.deliver, limit=2).result()
+            writer.submit(away.federation.sync).result()
         return original(*arguments, **options)
 
     tree.forget()
@@ -673,3 +674,28 @@ def test_a_saved_file_does_not_have_all_refused_changes_laid_on_again(away: Away
     away.federation.sync()
     tree.resolve(b"/media/new")
     assert tree._overlay is overlay
+
+
+def test_deferred_changes_are_laid_on_once_after_an_earlier_one_has_drained(away: Away, long_queues: None) -> None:
+    put(away.alice, b"/media/other/file", b"")
+    away.federation.sync()
+    away.put(b"/media/first", b"")
+    away.put(b"/media/other/drains", b"")
+    away.put(b"/media/hers/a", b"old")
+    with closing(Reader.open(away.bob.database.path, BOB)) as mount:
+        mount.tree.resolve(b"/media/hers")
+        away.ask(control_pb2.MovePath(source=b"/media/hers/a", destination=b"/media/other/a"))
+        mount.tree.resolve(b"/media")
+        away.deliver(limit=2)
+        away.federation.sync()
+        assert away.read(b"/media/other/a", mount) == b"old"
+
+
+def test_a_read_transaction_leaves_no_old_answer_behind(away: Away) -> None:
+    count = "SELECT count(*) FROM staged"
+    with closing(Reader.open(away.bob.database.path, BOB)) as mount:
+        with mount.database.read_transaction():
+            assert mount.database.value(count) == 0
+            away.put(b"/media/new", b"")
+            assert mount.database.value(count) == 0
+        assert mount.database.value(count) == 1

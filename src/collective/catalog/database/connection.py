@@ -58,6 +58,7 @@ class Database:
         self.lock = threading.RLock()  # held by every change; for what must be read and changed without another between
         self._writing = open_for_writing(path) if writable else None
         self._writer_thread: int | None = None
+        self._read_transactions: list[None] = []  # one item for each that is open, in any thread
         self._sync_failed = False
 
     def check(self) -> None:
@@ -127,6 +128,18 @@ class Database:
                 yield cursor
         except sqlite3.Error as error:
             raise self._error(error) from error
+
+    @contextmanager
+    def read_transaction(self) -> Iterator[None]:
+        """This thread's queries see one state of the database while the block lasts. Raises as `rows`."""
+        self._read_transactions.append(None)
+        try:
+            self.rows("SAVEPOINT reading")  # unlike BEGIN it works inside a change
+            yield
+        finally:
+            with contextlib.suppress(CollectiveError):  # a failed query may have ended it
+                self.rows("RELEASE reading")
+            self._read_transactions.pop()
 
     def _error(self, error: sqlite3.Error) -> CollectiveError:
         self._sync_failed = self._sync_failed or _code(error) in FAILED_SYNCS

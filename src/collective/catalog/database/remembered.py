@@ -47,7 +47,7 @@ class RememberingDatabase(Database):
 
     def memo(self) -> dict[Any, Any]:
         index = self._index
-        if index is None:
+        if index is None or self._read_transactions:  # their answers may be older than the index
             return {}
         state = index.header()  # before SQLite is asked: an answer may only be newer than its state
         seen, answers = self._answers

@@ -271,12 +271,14 @@ class JoinedTree:
         """The overlay, up to date for this inode and the names in it; under the lock."""
         self._overlay.base = committed
         counters = self._reader.counters()
-        if counters.queue != self._seen:
-            self._look_at_queued(committed, counters)
-        if counters != self._checked and self._is_outdated(counters):
-            self._rows.clear()
-            self._look_at_queued(committed, counters)
-        self._checked = counters
+        if counters.queue != self._seen or counters != self._checked:
+            with self._reader.database.read_transaction():
+                if counters.queue != self._seen:
+                    self._look_at_queued(committed, counters)
+                if self._is_outdated(counters):
+                    self._rows.clear()
+                    self._look_at_queued(committed, counters)
+            self._checked = counters
         self._lay_on_deferred([ino])
         return self._overlay
 
@@ -285,9 +287,10 @@ class JoinedTree:
         work = [(store, rows) for store in self._stores.values() if store and (rows := store.take_deferred(inos))]
         try:
             for store, rows in work:
-                if self._reader.counters().queue != self._seen:  # else old overrides hide what has drained since
-                    self._settle_gone_rows()
-                store.lay_on_rows(rows, self._settle_gone_rows)
+                with self._reader.database.read_transaction():
+                    if self._reader.counters().queue != self._seen:  # else old overrides hide what has drained since
+                        self._settle_gone_rows()
+                    store.lay_on_rows(rows)
         except BaseException:
             self.forget()  # the rows are taken
             raise

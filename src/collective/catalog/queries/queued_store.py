@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import json
 import stat
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING
 
@@ -68,20 +68,13 @@ class QueuedStore:
             return []
         return self._deferred.take(ino & NUMBER_MASK for ino in inos if ino >> NUMBER_BITS == self._store.inode_prefix)
 
-    def lay_on_rows(self, numbers: Sequence[int], settle_gone_rows: Callable[[], None] | None = None) -> None:
-        """Apply deferred rows, except those that have left the queue. With `settle_gone_rows`, a page that began to
-        drain meanwhile is undone and applied again: its changes may have met their own results."""
-        database = self._reader.database
+    def lay_on_rows(self, numbers: Sequence[int]) -> None:
+        """Apply deferred rows, except those that have left the queue. Call it in a read transaction: a change that
+        drains meanwhile would meet its own result."""
         for start in range(0, len(numbers), ROWS_PER_LOOK):
-            page = [*numbers[start : start + ROWS_PER_LOOK]]
-            while rows := sorted(database.rows(_ROWS, json.dumps(page))):
-                for number, raw, since_ms in rows:
-                    self._lay_on(number, submit_pb2.StagedOperation.FromString(raw), since_ms * 10**6, refused=False)
-                if settle_gone_rows is None or database.has("SELECT 1 FROM staged WHERE number = ?", page[0]):
-                    break
-                settle_gone_rows()
-                self._overlay.settle(page)
-                page = [number for number, _, _ in rows]
+            rows = self._reader.database.rows(_ROWS, json.dumps([*numbers[start : start + ROWS_PER_LOOK]]))
+            for number, raw, since_ms in sorted(rows):
+                self._lay_on(number, submit_pb2.StagedOperation.FromString(raw), since_ms * 10**6, refused=False)
             self._overlay.pack()
         if not self._deferred.count:
             self._deferred = DeferredChanges()  # frees its arrays
