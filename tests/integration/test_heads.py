@@ -190,3 +190,17 @@ def test_a_node_stops_while_its_disk_hangs(node: SeparateNode) -> None:
     with pipe.open("w"):
         node.process.terminate()
         assert node.process.wait(15) == 1
+
+
+@pytest.mark.long
+def test_heads_reach_the_storage_disk_without_its_node(federation: Federation) -> None:
+    alice = federation.found()
+    alice.ok("datastore", "create", "/media")
+    (alice.path / "storage").mkdir()
+    alice.start()
+    in_home, on_disk = alice.path / "heads", alice.path / "storage" / "heads"
+    wait_for(lambda: read_heads(on_disk) == read_heads(in_home), "the disk to have all heads")
+    before = read_heads(on_disk)
+    os.kill(alice.node_pid(), signal.SIGSTOP)
+    alice.ok("mkdir", "/media/new")
+    wait_for(lambda: before != read_heads(on_disk) == read_heads(in_home), "the disk to have the new head", 10)

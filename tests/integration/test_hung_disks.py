@@ -53,6 +53,13 @@ def test_a_coordinator_takes_changes_and_stops(federation: Federation, tmp_path:
         with frozen(disk):
             for name in ("one", "two", "three"):
                 alice.ok("mkdir", f"/media/{name}", timeout=10)
+            (tmp_path / "film").write_bytes(os.urandom(100_000))
+            threads = Path(f"/proc/{alice.node_pid()}/task")
+            with subprocess.Popen(alice.command("put", tmp_path / "film", "/media/film")) as put:
+                try:
+                    wait_for(lambda: any(") D " in one.read_text() for one in threads.glob("*/stat")), "a hung write")
+                finally:
+                    put.kill()
             alice.coordinator.send_signal(signal.SIGTERM)
             with HomeFolder(alice.path).locked(8):
                 assert "process.stop_forced" in (alice.path / "coordinator.log").read_text()

@@ -195,7 +195,7 @@ def open_context(
     dial = Dialer(home_keys.coordinator, trust, paths, clock)
     nodes = NodeDirectory(dial, observer)
     nodes.awaited = catalog.reader.own_member_record().nodes
-    heads.attach(nodes, runs_node=node_disk is not None)
+    heads.attach(nodes, f"{CARRIED_NODE}@{own_domain}" if node_disk else "")
     book = PeerDirectory(catalog.reader, without_indirect(home.saved_peers()), home.save_peers)
     paths.known, paths.is_current = book.kinds, book.is_current
     paths.blocked = PathBlocks(home.path, clock).kinds

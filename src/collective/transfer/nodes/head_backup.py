@@ -1,6 +1,6 @@
 """Keeps the signed heads of own feeds on the storage nodes too: they survive the loss of the coordinator's machine.
 
-`keep` sends a head to every connected node, then syncs it in the home's folder, then waits briefly for those nodes:
+`keep` sends a head to every connected node, then syncs it in the local folders, then waits briefly for those nodes:
 their round trip runs beside the local syncs. A node that is away or slow delays nothing; it gets the heads that it
 lacks by `compare`, every few seconds and before a coordinator serves. When a node has a newer head than the database,
 the feed is unverified. What this promises: docs/protocol/feeds.md.
@@ -18,6 +18,7 @@ from google.protobuf.message import DecodeError
 from collective.catalog import FolderHeadKeeper, Write
 from collective.catalog.feeds import rollback_check
 from collective.catalog.feeds.writer import FeedWriter
+from collective.core.disk_threads import DiskThreads
 from collective.core.errors import CollectiveError
 from collective.core.observe import Observer
 from collective.core.tasks import run_all
@@ -37,20 +38,22 @@ class NodeHeads(FolderHeadKeeper):
         self._observer = observer
         self._nodes: NodeDirectory | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
-        self._keep_here = super().keep
-        self._in_home = FolderHeadKeeper(folders[:1])
+        self._disk_node = ""
+        self._disk_thread = DiskThreads(1)
+        self._disk_write: concurrent.futures.Future[None] | None = None  # the last that was submitted
+        self._unwritten: dict[bytes, feed_pb2.Position] = {}
 
-    def attach(self, nodes: NodeDirectory, *, runs_node: bool) -> None:
-        """From now on tell the connected nodes, on the running loop. A process that `runs_node` leaves the heads on
-        the storage disk to that node: a disk that sleeps or hangs would hold up every change."""
+    def attach(self, nodes: NodeDirectory, disk_node: str) -> None:
+        """From now on tell the connected nodes, on the running loop. `disk_node` is the address of the node that this
+        process runs, or "": its disk is written directly, also while that node is down."""
         self._nodes, self._loop = nodes, asyncio.get_running_loop()
-        if runs_node:
-            self._keep_here = self._in_home.keep
+        self._disk_node = disk_node if self._on_disk else ""
 
     def keep(self, feed_id: bytes, position: feed_pb2.Position) -> None:
         """Called on the catalogue's writer thread. Raises: because of the folders, never of a node."""
         known = self._nodes.all() if self._nodes is not None else []
-        connected = [node for node in known if node.connection is not None and not node.connection.is_closed]
+        separate = [node for node in known if str(node.address) != self._disk_node]
+        connected = [node for node in separate if node.connection is not None and not node.connection.is_closed]
         if not connected or self._loop is None or self._loop.is_closed():
             self._keep_here(feed_id, position)
             return
@@ -64,6 +67,24 @@ class NodeHeads(FolderHeadKeeper):
             except (concurrent.futures.TimeoutError, concurrent.futures.CancelledError):
                 sending.cancel()
                 self._observer.warning("heads.node_late", seconds=WAIT_SECONDS)
+
+    def _keep_here(self, feed_id: bytes, position: feed_pb2.Position) -> None:
+        """A storage disk that sleeps or hangs delays one change, and gets the newest heads when it answers."""
+        if not self._disk_node:
+            super().keep(feed_id, position)
+            return
+        self._unwritten[feed_id] = position
+        write = self._disk_write
+        is_late = write is not None and not write.done()
+        if write is None or write.running() or write.done():  # else it has yet to begin, and takes this head too
+            write = self._disk_write = self._disk_thread.submit(self._write_to_disk)
+        FolderHeadKeeper([self._own]).keep(feed_id, position)
+        concurrent.futures.wait([write], 0 if is_late else CALL_SECONDS)
+
+    def _write_to_disk(self) -> None:
+        """What fails here is left to `compare_heads`, which reports it."""
+        while self._unwritten and self._is_mounted():
+            FolderHeadKeeper(self._on_disk).keep(*self._unwritten.popitem())
 
     async def _send(self, node: NodeRecord, request: lane_pb2.KeepHeadRequest) -> None:
         assert self._nodes is not None
