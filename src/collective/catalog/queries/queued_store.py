@@ -41,15 +41,15 @@ class QueuedStore:
         self._checked_seq = reader.head(store.feed_id).seq
         self._has_skipped = False  # or deferred a file that has to be shown if it is refused
         self._deferred = DeferredChanges()
-        self._refused_surplus = 0  # refused rows less the others
+        self._refused_minus_others = 0  # of the rows added so far
 
     def add(self, number: int, raw: bytes, since_ms: int, state: str, *, defer: bool) -> None:
         """Take the next row of the queue. With `defer` it is left for `take_deferred`, where that is possible."""
         change = submit_pb2.StagedOperation.FromString(raw)
         place = _unchecked_place(change)
-        # One deferred row has all refused ones laid on anew (`is_outdated`), so it pays only for more than those.
-        self._refused_surplus += 1 if state == "refused" else -1
-        if defer and state == "waiting" and place is None and self._refused_surplus < 0:
+        # A deferred row makes `is_outdated` reload all refused rows, so defer only while the others outnumber them.
+        self._refused_minus_others += 1 if state == "refused" else -1
+        if defer and state == "waiting" and place is None and self._refused_minus_others < 0:
             self._deferred.add(number, change.operation)
             self._has_skipped = True
             return

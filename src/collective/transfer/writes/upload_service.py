@@ -84,10 +84,10 @@ class UploadService:
             counter = self.catalog.reader.change_counter()
             if not request.version_id and not request.position.seq:
                 request.position.CopyFrom(self._last_entry(request.store_id))
-            diskless, unreadable = self._members_with_only_silent_nodes(), set[str]()
+            silent, unreadable = self._members_with_only_silent_nodes(), set[str]()
             if request.version_id:
                 stated = self.catalog.reader.holders(request.store_id, request.version_id)
-                holders, unreadable = [one for one in stated if one not in diskless], diskless.intersection(stated)
+                holders, unreadable = [one for one in stated if one not in silent], silent.intersection(stated)
             elif request.position.seq:
                 holders = self._holders_of_entry(request.store_id, request.position)
             else:
@@ -105,7 +105,7 @@ class UploadService:
             if level == LEVEL_TWO or request.level != LEVEL_TWO or left <= 0:
                 reply = control_pb2.AwaitLevelReply(level=level, holders=holders, reason=reason)
                 if level == LEVEL_TWO and request.more_versions:
-                    safe = self.catalog.reader.held_by_two(request.store_id, request.more_versions, diskless)
+                    safe = self.catalog.reader.held_by_two(request.store_id, request.more_versions, silent)
                     reply.more_reached = sum(1 for _ in takewhile(safe.__contains__, request.more_versions))
                 return reply
             with self.copy_waiters:
