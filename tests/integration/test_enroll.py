@@ -171,11 +171,12 @@ async def test_a_client_searches_for_a_coordinator_that_moved(alice: Home, tmp_p
     ((domain, endpoints),) = laptop.saved_peers().items()
     announced = AsyncMock(return_value=[endpoint.grpc for endpoint in endpoints])
     monkeypatch.setattr(CoordinatorSearch, "_announced", announced)
-    monkeypatch.setattr(ServiceRecords, "places", AsyncMock(return_value=[]))
-    for searches in (0, 1):
+    monkeypatch.setattr(ServiceRecords, "places", lookup := AsyncMock(return_value=[]))
+    for dns, searches, lookups in ("true", 0, 0), ("true", 1, 1), ("false", 2, 1):
+        monkeypatch.setenv("DNS_DISCOVERY_ENABLED", dns)
         async with open_remote_control(laptop, "laptop", SystemClock()) as calls:
             assert "node-01" in (await calls.call(control_pb2.StatusRequest(), control_pb2.StatusReply)).json
-        assert announced.call_count == searches
+        assert (announced.call_count, lookup.call_count) == (searches, lookups)
         laptop.save_peers({domain: [feed_pb2.Endpoint(grpc=f"127.0.0.1:{free_ports(1)[0]}")]})
 
 

@@ -13,6 +13,7 @@ from functools import partial
 from cryptography.hazmat.primitives.hashes import SHA256
 
 from collective.core.clock import Clock
+from collective.core.errors import Misconfigured
 from collective.daemon.certificates import renew_if_ended
 from collective.daemon.coordinator_calls import CoordinatorCalls, over_network
 from collective.daemon.home import Home
@@ -57,7 +58,10 @@ class CoordinatorSearch:
         return await self._search(places)
 
     async def _search(self, last_places: Sequence[str]) -> Sequence[str]:
-        found = [*last_places, *await self._announced(), *await ServiceRecords().places(self.domain)]
+        found = [*last_places, *await self._announced()]
+        with contextlib.suppress(Misconfigured):
+            if Home(self.home.path).config().network.dns:
+                found += await ServiceRecords().places(self.domain)
         return list(dict.fromkeys(found))
 
     async def _announced(self) -> list[str]:
