@@ -27,6 +27,7 @@ from collective.core.sizes import parse_size
 from collective.daemon.home_folder import CARRIED_NODE, HomeFolder, storage_place
 from collective.daemon.node import NodeSettings, run_node
 from collective.daemon.runtime import (
+    CHILD_STOP_SECONDS,
     LogObserver,
     SystemClock,
     die_with_parent,
@@ -125,7 +126,11 @@ def node(
             # a coordinator of an earlier release that is still running does not pass them
             figures = json.loads(limits) if limits else current_home(config_file).config().performance.limits
             settings = replace(
-                given, name=name or CARRIED_NODE, lane=lane or NODE_DATA_ADDRESS, limits=NodeLimits(*figures)
+                given,
+                name=name or CARRIED_NODE,
+                lane=lane or NODE_DATA_ADDRESS,
+                limits=NodeLimits(*figures),
+                stop_seconds=CHILD_STOP_SECONDS,
             )
         else:
             settings = _with_configuration(given, home, config_file, has_path=bool(storage_path))

@@ -15,12 +15,11 @@ from collective.core.full_seconds import up_to
 from collective.core.observe import Observer
 from collective.core.processes import continue_line, is_suspended
 from collective.daemon.log_files import cut_log, last_error, open_log_file
-from collective.daemon.runtime import PROGRAM
+from collective.daemon.runtime import CHILD_STOP_SECONDS, PROGRAM
 from collective.transfer.writes.lease_service import LeaseService
 
 STEADY_SECONDS = 10.0  # a child that ran this long failed for a new reason: the pause begins anew
 QUICK_RESTARTS, SLOW_RESTART_SECONDS = 15, 30.0  # a disk may be missing for weeks, and a start is expensive
-STOP_SECONDS = 10.0
 RECOVERY_SECONDS = 5.0  # a recovery process has begun by then, or will not
 LOOK_SECONDS = 4.0  # between two looks at the journals of mounts that were never connected …
 OPEN_LOOK_SECONDS = 0.05  # … and at all of them while a user may wait for what is in one
@@ -146,7 +145,7 @@ async def stop_process(process: asyncio.subprocess.Process) -> None:
         else:
             process.terminate()
     try:
-        async with asyncio.timeout(STOP_SECONDS):
+        async with asyncio.timeout(CHILD_STOP_SECONDS + 1):
             await process.wait()
     except TimeoutError:
         with contextlib.suppress(ProcessLookupError):

@@ -24,7 +24,7 @@ from collective.daemon.event_loop_monitor import LoopWatch
 from collective.daemon.home_folder import HomeFolder, bucket_of
 from collective.daemon.node_registration import Places, Registration, fixed_places
 from collective.daemon.own_disks import note_disk, note_limits, note_owner, noted_disk, refuse_other_owner
-from collective.daemon.runtime import exit_within, ready
+from collective.daemon.runtime import STOP_SECONDS, exit_within, ready
 from collective.identity import Credentials, TrustStore
 from collective.identity.trust import certified_key_hash
 from collective.net.data.dial import PATIENT_SECONDS, Dialer
@@ -41,7 +41,6 @@ SCRUB_CHUNKS = 128  # … of so many chunks at most
 SCRUB_BYTES_PER_SECOND = 8e6  # 20 TB in a month
 SCRUB_ROUND_SECONDS = 30 * 86400.0  # of running: the date may be wrong at any start
 SCRUB_NOTED_SECONDS = 3600.0  # so much is checked again after a crash
-STOP_SECONDS = 9.0  # less than a coordinator or Docker waits before it kills the process
 RESERVE_FRACTION = 50  # one part in this many of the disk stays free, for the file system's own good
 RESERVE_LIMIT_BYTES = 5_000_000_000
 
@@ -57,6 +56,7 @@ class NodeSettings:
     storage_bytes: int
     labels: dict[str, str] = field(default_factory=dict)
     limits: NodeLimits = field(default_factory=NodeLimits)
+    stop_seconds: float = STOP_SECONDS
 
 
 async def run_node(
@@ -76,7 +76,7 @@ async def run_node(
     async def limit_stop() -> None:
         await stop.wait()
         if not bucket_of(settings.storage_path)[0]:  # calls to an object store have timeouts
-            exit_within(STOP_SECONDS, observer)
+            exit_within(settings.stop_seconds, observer)
 
     stopping = asyncio.create_task(limit_stop())
     opening = asyncio.create_task(_open_store(home, settings, credentials, clock))

@@ -25,7 +25,7 @@ from collective.daemon.home import Home
 from collective.daemon.home_folder import CARRIED_NODE, HomeFolder
 from collective.daemon.mdns import is_wanted
 from collective.daemon.own_addresses import watch_addresses
-from collective.daemon.runtime import exit_within, ready
+from collective.daemon.runtime import STOP_SECONDS, exit_within, ready
 from collective.daemon.service_manager import unit_start_line
 from collective.health.access_document import access_document
 from collective.net.data.guests import GuestService
@@ -38,7 +38,6 @@ from collective.wire import feed_pb2, lane_pb2
 
 NODE_START_SECONDS = 20.0
 STOP_GRACE_SECONDS = 2.0
-STOP_SECONDS = 20.0  # after the mounts have handed in; half of it may go to the node
 HOME_CHECK_SECONDS = 4.0
 
 Job = Coroutine[object, object, None]  # runs for as long as the coordinator
