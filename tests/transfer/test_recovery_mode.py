@@ -16,8 +16,11 @@ from support.writing import FOLDER, World, WritingMember
 from collective.catalog import Catalog, datastores, maintenance, rights
 from collective.catalog.commit import inode_numbers, outbox
 from collective.catalog.commit.batch import commit_operations
+from collective.catalog.recovery.late_answers import note_late_answer
 from collective.catalog.recovery.new_epochs import open_epochs
+from collective.catalog.recovery.return_entries import superseded_entries
 from collective.core.errors import Misconfigured, Unreachable
+from collective.transfer.writes.commit_service import MOST_DEFERRED_CALLS
 from collective.transfer.writes.reservation_service import ReservationService
 from collective.wire import feed_pb2, submit_pb2
 
@@ -301,3 +304,32 @@ async def test_a_change_waits_until_a_returned_revocation_is_signed_again(writer
         commit()
     maintenance.maintain(writer, writer.clock.wall())
     assert commit()[0][0].outcome == submit_pb2.REFUSED
+
+
+@pytest.mark.parametrize("confirms", [True, False])
+async def test_a_change_does_not_overtake_the_entries_that_its_writer_returns(writers: World, confirms: bool) -> None:
+    """alice went on without bob, who alone knows the folder of his file. A home that never confirms waits a while."""
+    federation = writers.federation
+    yesterday = federation.saved_database("alice")
+    owner, bob = federation.catalogs["alice"], writers.add("bob")
+    media = owner.reader.datastores()[0].feed_id
+    folder = await bob.make(media, b"folder", mode=FOLDER)
+    commit_operations(owner.writer, media, [folder], actor_domain=bob.domain, now=0.0, compare_and_set=False)
+    federation.pull(owner, bob.catalog)
+    file = await bob.make(media, b"file", parent=folder.operation.create.inode)
+    assert open_epochs(federation.restart("alice", yesterday, "bob", "carol").writer)
+    alice = writers.add("alice")
+    send = partial(alice.submit.receive, bob.domain, submit_pb2.SubmitRequest(store_id=media, operations=[file]))
+    for _ in range(1 if confirms else MOST_DEFERRED_CALLS - 1):
+        with pytest.raises(Misconfigured, match="being returned"):
+            await send()
+    federation.pull(alice.catalog, bob.catalog)
+    for entry in superseded_entries(bob.catalog.writer)[0].entries:
+        alice.catalog.receiver.take_returned(entry)
+    if confirms:
+        note_late_answer(alice.catalog.writer, bob.domain)
+    with pytest.raises(Misconfigured, match="being returned"):
+        await send()
+    maintenance.maintain_feeds(alice.catalog.writer, 0.0)
+    assert words(await send()) == ["APPLIED"]
+    assert alice.names(b"/media/folder") == [b"file"]

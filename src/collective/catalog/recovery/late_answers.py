@@ -28,6 +28,12 @@ def unanswered(writer: FeedWriter) -> list[str]:
     return [domain for (domain,) in rows if domain not in silent]
 
 
+def awaits_entries(writer: FeedWriter, domain: str, feed_id: bytes) -> bool:
+    """Whether a member may know changes of an own feed that are still to be returned or signed again."""
+    returned = "SELECT 1 FROM abandoned WHERE feed_id = ? AND NOT replayed LIMIT 1"
+    return domain in unanswered(writer) or writer.database.has(returned, feed_id)
+
+
 def note_late_answer(writer: FeedWriter, domain: str) -> None:
     """The member no longer has entries that this home lacks."""
     writer.database.execute("DELETE FROM unanswered WHERE domain = ?", domain)
