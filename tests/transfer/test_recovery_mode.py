@@ -333,3 +333,15 @@ async def test_a_change_does_not_overtake_the_entries_that_its_writer_returns(wr
     maintenance.maintain_feeds(alice.catalog.writer, 0.0)
     assert words(await send()) == ["APPLIED"]
     assert alice.names(b"/media/folder") == [b"file"]
+
+
+async def test_a_restored_writer_hands_out_no_number_twice(writers: World) -> None:
+    """A mount's journal may still have changes of the first file."""
+    yesterday = writers.federation.saved_database("bob")
+    bob = writers.add("bob")
+    media = bob.catalog.reader.datastores()[0].feed_id
+    first = await bob.numbers.take(media, 1)
+    await bob.close()
+    writers.federation.restart("bob", yesterday)
+    writers.add("alice")
+    assert await writers.add("bob").numbers.take(media, 1) != first

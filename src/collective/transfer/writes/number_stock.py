@@ -36,6 +36,7 @@ class NumberStock:
     own_address: FederatedAddress
     reachable: Callable[[str], int]
     _not_before: dict[bytes, float] = field(default_factory=dict)
+    _in_use: set[bytes] = field(default_factory=set)  # DataStores, since the start
     _pause: Backoff = field(default_factory=lambda: Backoff(PAUSE_SECONDS))
 
     async def tick(self) -> None:
@@ -52,6 +53,7 @@ class NumberStock:
 
     async def fill(self, store: DataStore) -> None:
         """See to it that a command finds numbers, if that is possible now."""
+        await self._note_use(store)
         if self._runs_low(store, COMMAND_COUNT):
             await self._try_fetch(store)
 
@@ -59,6 +61,7 @@ class NumberStock:
         """Up to `count` numbers, at least one, that no other mount gets. Raises: Unreachable, Refused,
         NotFound."""
         store = self.catalog.reader.store(store_id)
+        await self._note_use(store)
         wanted = max(1, min(count, LENT_AT_MOST))
         taken = await self.catalog.change(inode_numbers.take_numbers, store_id, wanted)
         if taken is None:
@@ -91,6 +94,16 @@ class NumberStock:
         ).allowed
 
     # ------------------------------------------------------------ inside
+
+    async def _note_use(self, store: DataStore) -> None:
+        """Advance the member feed, whose head reveals a restored database. Changes for another owner advance no own
+        feed, so such a database would hand out their numbers again."""
+        if store.owner == self.own_address.domain or store.feed_id in self._in_use:
+            return
+        writer = self.catalog.writer
+        if writer.reader.own_member_record().ByteSize() and not writer.own_feed_is_unverified():
+            await self.catalog.write(lambda: writer.publish(writer.reader.own_member_record()))
+            self._in_use.add(store.feed_id)
 
     def _runs_low(self, store: DataStore, count: int) -> bool:
         """Whether fewer are in stock, and the owner can be asked for more."""
