@@ -249,17 +249,19 @@ _HELD_BY_OTHERS = (
 )
 _TO_FETCH = (
     f"FROM {_LOST_HERE} CROSS JOIN datastores d ON d.feed_id = v.feed_id CROSS JOIN feeds f ON f.feed_id = v.feed_id"
-    f" WHERE (v.writer = ?1 OR d.owner = ?1 AND NOT ({LIVE} AND EXISTS ({_HELD_BY_OTHERS} AND c.domain = v.writer)))"
+    f" WHERE (v.writer = ?1 OR d.owner = ?1 AND NOT ({LIVE} AND EXISTS ({_HELD_BY_OTHERS} AND c.domain = v.writer)"
+    " AND v.writer NOT IN (SELECT value FROM json_each(?2))))"
 )
 
 
-def versions_lost(writer: FeedWriter, left_out: int = 0) -> list[tuple[bytes, bytes]]:
+def versions_lost(writer: FeedWriter, left_out: int = 0, away: Set[str] = frozenset()) -> list[tuple[bytes, bytes]]:
     """(store, version) that are to be here, are not whole, and are wanted from other holders; first those that one has.
-    They are what this home wrote, and in its own DataStores what the writer does not send: lost or unnamed there.
-    `LOST_PER_QUERY` at most, without the first `left_out`. Not for event loops."""
+    They are what this home wrote, and in its own DataStores what the writer does not send: lost or unnamed there, or
+    the writer is `away`. `LOST_PER_QUERY` at most, without the first `left_out`. Not for event loops."""
     return writer.database.rows(
-        f"SELECT v.feed_id, v.version_id {_TO_FETCH} ORDER BY NOT EXISTS ({_HELD_BY_OTHERS}), v.seq LIMIT ?2 OFFSET ?3",
+        f"SELECT v.feed_id, v.version_id {_TO_FETCH} ORDER BY NOT EXISTS ({_HELD_BY_OTHERS}), v.seq LIMIT ?3 OFFSET ?4",
         writer.own_domain,
+        json.dumps(sorted(away)),
         LOST_PER_QUERY,
         left_out,
     )
@@ -269,12 +271,12 @@ def count_lost(writer: FeedWriter, examples: int) -> tuple[int, int, list[tuple[
     """Of all `versions_lost`: how many another home holds, how many others are a file's present content, and examples
     of those. Not for event loops."""
     database, own = writer.database, writer.own_domain
-    ((lost, held),) = database.rows(f"SELECT count(*), total(EXISTS ({_HELD_BY_OTHERS})) {_TO_FETCH}", own)
+    ((lost, held),) = database.rows(f"SELECT count(*), total(EXISTS ({_HELD_BY_OTHERS})) {_TO_FETCH}", own, "[]")
     query = (
         f"SELECT count(*) OVER (), v.feed_id, v.version_id {_TO_FETCH} AND NOT EXISTS ({_HELD_BY_OTHERS}) AND EXISTS"
-        " (SELECT 1 FROM inodes i WHERE i.version_id = v.version_id AND i.store = f.tree) ORDER BY v.seq LIMIT ?2"
+        " (SELECT 1 FROM inodes i WHERE i.version_id = v.version_id AND i.store = f.tree) ORDER BY v.seq LIMIT ?3"
     )
-    rows = database.rows(query, own, examples) if lost > held else []
+    rows = database.rows(query, own, "[]", examples) if lost > held else []
     return int(held), rows[0][0] if rows else 0, [row[1:] for row in rows]
 
 

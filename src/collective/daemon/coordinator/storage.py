@@ -56,7 +56,7 @@ class Storage:
         self.holder_connections = ConnectionPool(context.dial, clock, context.paths)
         present = context.book.present
         elsewhere = Elsewhere(catalog, provider, self.holder_connections, context.dial, present)
-        self.chunk_repair = ChunkRepair(catalog, nodes, tickets, elsewhere, context.guard, present)
+        self.chunk_repair = ChunkRepair(catalog, nodes, tickets, elsewhere, context.guard, present, context.book.away)
         nodes.on_restart = self.chunk_repair.compare_soon
         self.copies = ReplicaSender(
             catalog,

@@ -20,6 +20,15 @@ def lacks_storage(reader: Reader, domain: str) -> bool:
     return bool(record.ByteSize()) and not record.nodes
 
 
+def members_with_only_silent_nodes(reader: Reader) -> set[str]:
+    """Other members whose disks may be dead, while they still state their copies."""
+    return {
+        domain
+        for domain, member in reader.active_members().items()
+        if member.record and {node.silent for node in member.record.nodes} == {True}
+    } - {reader.own_domain}
+
+
 def unregistered_nodes(reader: Reader, nodes: NodeDirectory) -> set[str]:
     """The addresses of nodes on the member record that have not registered since the coordinator started."""
     return nodes_on_record(reader) - {str(node.address) for node in nodes.all()}

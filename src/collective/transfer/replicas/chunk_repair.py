@@ -31,7 +31,7 @@ from collective.core.backoff import Backoff
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError, Corrupt, Full, Misconfigured, NotFound, Refused
 from collective.transfer.content.fetch_window import fetch_each
-from collective.transfer.nodes.absent_nodes import absent_nodes
+from collective.transfer.nodes.absent_nodes import absent_nodes, members_with_only_silent_nodes
 from collective.transfer.nodes.chunk_guard import ChunkGuard
 from collective.transfer.nodes.chunk_lists import Chunks, chunks_of_pages, distinct, list_chunks, unlisted_chunks
 from collective.transfer.nodes.directory import NodeDirectory
@@ -92,6 +92,7 @@ class ChunkRepair:
     elsewhere: Elsewhere
     guard: ChunkGuard = field(default_factory=ChunkGuard)
     present: Set[str] = frozenset()  # members that answer now
+    away: Set[str] = frozenset()  # members known not to answer
     reasons: dict[Version, str] = field(default_factory=lambda: BoundedMap(KEPT_FAILURES))  # why each failed last
     received_bytes: int = 0  # by `fetch`
     _turns: WeakValueDictionary[bytes, asyncio.Lock] = field(default_factory=WeakValueDictionary)  # by first chunk
@@ -104,7 +105,7 @@ class ChunkRepair:
     _rest: Backoff = field(default_factory=Backoff)  # between two passes
     _pause: Backoff = field(default_factory=lambda: Backoff(1.0, 60.0))  # between two attempts at the same version
     _samples: deque[Version] = field(default_factory=deque)  # that are due
-    _none_lost_at: int = -1  # the catalogue's change counter
+    _none_lost_at: object = None  # the catalogue's change counter, and who was away
     _comparison: _Comparison = field(default_factory=_Comparison)
 
     async def tick(self, now: float) -> None:
@@ -144,19 +145,20 @@ class ChunkRepair:
 
     async def _repair_some(self, now: float) -> None:
         """Go on in the pass over the lost versions; after it, retry its samples until the next pass is due."""
-        counter, current = self.catalog.reader.change_counter(), self._pass
-        if counter == self._none_lost_at:
+        state, current = (self.catalog.reader.change_counter(), frozenset(self.away)), self._pass
+        if state == self._none_lost_at:
             return
         if current.is_listed and not current.waiting:
             if not await self._is_pass_due(now):
                 return
             self._pass = current = _Pass()
         if not current.waiting:
-            lost = await asyncio.to_thread(holdings.versions_lost, self.catalog.writer, current.failures)
+            away = members_with_only_silent_nodes(self.catalog.reader).union(self.away)
+            lost = await asyncio.to_thread(holdings.versions_lost, self.catalog.writer, current.failures, away)
             current.waiting.extend(lost)
             current.is_listed = len(lost) < holdings.LOST_PER_QUERY
             if not lost and not current.failures:
-                self._none_lost_at = counter
+                self._none_lost_at = state
                 self.reasons.clear()
         await self._make_some_whole(current)
         self._rest.begin(now, min(LONGEST_REST_SECONDS, current.failures * REST_PER_FAILURE_SECONDS))

@@ -21,7 +21,7 @@ from collective.core.address import member_identity
 from collective.core.errors import Refused
 from collective.core.layout import CHACHA20_POLY1305, INLINE_LIMIT_BYTES, VersionLayout
 from collective.core.pacing import Waiters
-from collective.transfer.nodes.absent_nodes import lacks_storage
+from collective.transfer.nodes.absent_nodes import lacks_storage, members_with_only_silent_nodes
 from collective.transfer.nodes.directory import NodeDirectory
 from collective.transfer.nodes.ticket_issuer import TicketIssuer
 from collective.wire import control_pb2, feed_pb2
@@ -84,7 +84,7 @@ class UploadService:
             counter = self.catalog.reader.change_counter()
             if not request.version_id and not request.position.seq:
                 request.position.CopyFrom(self._last_entry(request.store_id))
-            silent, unreadable = self._members_with_only_silent_nodes(), set[str]()
+            silent, unreadable = members_with_only_silent_nodes(self.catalog.reader), set[str]()
             if request.version_id:
                 stated = self.catalog.reader.holders(request.store_id, request.version_id)
                 holders, unreadable = [one for one in stated if one not in silent], silent.intersection(stated)
@@ -110,14 +110,6 @@ class UploadService:
                 return reply
             with self.copy_waiters:
                 await self.catalog.notifier.wait_past(counter, min(left, LOOK_SECONDS))
-
-    def _members_with_only_silent_nodes(self) -> set[str]:
-        """Other members whose disks may be dead, while they still state their copies."""
-        return {
-            domain
-            for domain, member in self.catalog.reader.active_members().items()
-            if member.record and {node.silent for node in member.record.nodes} == {True}
-        } - {self.catalog.own_domain}
 
     def _expected(self, request: control_pb2.AwaitLevelRequest) -> Set[str]:
         """The other members that are to hold the version or entry. A version of an own DataStore is about to be placed
