@@ -897,3 +897,22 @@ async def test_a_copy_that_takes_weeks_keeps_its_first_chunks(
     monkeypatch.setattr(Node, "push", AsyncMock(side_effect=push))
     await world.rounds(world.maker(), 8)
     assert (len(sent), len(there), len(copies_to_send(alice))) == (days, days, 0)
+
+
+@pytest.mark.parametrize("files", [1, 3])
+async def test_what_a_host_refuses_for_a_minute_goes_to_another(world: World, files: int) -> None:
+    """bob's member record still offers room. When carol refuses too, the copies do not go back and forth."""
+    store_id, alice, maker = store_of(world), world.federation.catalogs["alice"], world.maker()
+    version, *_ = put_versions(alice, store_id, files, [ALICE, BOB])
+    world.federation.sync()
+    world.pledge_bytes = 0
+    retry = PlacementRetry(alice, lambda *wanted: [ALICE, BOB, CAROL], refusing=maker.refusing)
+    for host in (BOB, CAROL, CAROL, CAROL):
+        await world.rounds(maker, 1)
+        await retry.tick(world.federation.clock.monotonic())
+        assert alice.reader.placed_members(store_id, version) == [ALICE, host]
+        world.federation.sync()
+        world.federation.clock.advance(sender.REFUSING_SECONDS)
+    world.pledge_bytes = 1 << 30
+    await world.rounds(maker, 1)
+    assert (copies_to_send(alice), maker.refusing()) == ([], {BOB})

@@ -202,6 +202,7 @@ class CoordinatorServices:
             lambda: context.history.gone_lately(after_seconds),
             storage.overflow.leaving,
             context.book.away,
+            storage.copies.refusing,
         )
         return Maintenance(context, storage.relay.policy, placement)
 

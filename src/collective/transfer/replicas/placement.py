@@ -144,9 +144,11 @@ class PlacementRetry:
     restless: Callable[[], Set[str]] = frozenset  # members that were gone lately: of copies too many theirs go first
     leaving: Container[bytes] = ()  # versions that are on one member more until they left this home
     silent: Set[str] = frozenset()  # members that gossip counts as dead now
+    refusing: Callable[[], Set[str]] = frozenset  # members that take no copies, whatever their records say
     _left: deque[bytes] = field(default_factory=deque)  # DataStores still to be gone through
     _after: bytes = b""  # the version reached in the first of them
     _full: Set[str] = frozenset()  # members that take nothing now
+    _stalled: Set[str] = frozenset()  # silent or refusing
     _looked: float = -LOOK_SECONDS  # when the last search began
     _pause: Backoff = field(default_factory=lambda: Backoff(LOOK_SECONDS))
     _futile_seconds: float = 0.0  # spent in the last search on versions that stayed where they were
@@ -157,7 +159,8 @@ class PlacementRetry:
     async def tick(self, now: float) -> bool:
         """One portion, `now` in monotonic seconds; whether anything was placed."""
         gone, self._full = frozenset(self.gone()), members_without_room(self.catalog.reader)
-        defined = self.catalog.reader.counters().joined, gone, self._full, frozenset(self.silent)
+        self._stalled = frozenset(self.silent | self.refusing())
+        defined = self.catalog.reader.counters().joined, gone, self._full, self._stalled
         if not self._left:
             rest = 0.0 if self._has_placed else min(PAUSE_FACTOR * self._futile_seconds, SURPLUS_SECONDS)
             self._pause.begin(self._looked, rest)
@@ -188,10 +191,10 @@ class PlacementRetry:
         return False
 
     def _replaceable(self, store_id: bytes) -> Set[str]:
-        """The silent members, if another host may stand in. Else all that they lack would be looked at each minute."""
+        """The stalled members, if another host may stand in. Else all that they lack would be read each minute."""
         store = self.catalog.reader.store(store_id)
         hosts = set(store.hosts)
-        return self.silent if len(hosts) >= store.replicas and hosts - self.silent - self._full else frozenset()
+        return self._stalled if len(hosts) >= store.replicas and hosts - self._stalled - self._full else frozenset()
 
     def _place(self, store_id: bytes, short: Sequence[tuple[bytes, int, list[str]]]) -> bool:
         if self.catalog.writer.is_unverified(store_id):
@@ -200,7 +203,7 @@ class PlacementRetry:
         placements, in_step, is_compared = [], self.in_step(), self.own_is_compared()
         gone, restless, own = self.gone(), self.restless(), self.catalog.own_domain
         here = copy_totals(self.catalog.reader, "domain", domain=own, store_id=store_id).get(own, CopyTotals())
-        may_come, silent = FETCHED_AT_MOST - here.missing, frozenset(self.silent)
+        may_come, stalled = FETCHED_AT_MOST - here.missing, self._stalled
         snapshots = snapshot_versions(self.catalog.writer)
         for version_id, size_bytes, standing in short:
             replicas = max(store.replicas, SNAPSHOT_COPIES) if version_id in snapshots else store.replicas
@@ -208,7 +211,7 @@ class PlacementRetry:
             if author not in standing and author != self.catalog.own_domain:  # whose copies may have left this home
                 author = standing[0] if standing else ""
             idle = missed_members(self.catalog.writer, (store_id, version_id))
-            if full := (self._full | silent) & {*standing}:
+            if full := (self._full | stalled) & {*standing}:
                 idle |= full - {*self.catalog.reader.holders(store_id, version_id)}
             idle -= {author, self.catalog.own_domain}  # its writer and this home stay, whatever they have
             there = [one for one in standing if one not in gone and one not in idle]
@@ -220,14 +223,14 @@ class PlacementRetry:
                 steady = sorted(sorted(there, key=restless.__contains__), key=writer.__ne__)  # its writer first
                 members = [*members_to_keep(self.catalog.writer, version, steady, replicas, in_step), *away]
             elif standing:
-                more = replace(store, replicas=replicas + len(away) + len(idle) + (own not in standing))
+                more = replace(store, replicas=replicas + len(away) + len(idle | stalled) + (own not in standing))
                 chosen = [one for one in self.choose(more, version_id, size_bytes, author) if one not in gone]
                 if own not in standing:
                     chosen.sort(key=own.__eq__)  # what left this home goes from one of the others to the next
                 wanted = max(len(there), replicas) + len(away)
                 kept = [one for one in standing if one not in idle]
                 able = [one for one in chosen if one not in idle]
-                answering = [one for one in able if one not in silent]  # no silent member replaces another
+                answering = [one for one in able if one not in stalled]  # no stalled member replaces another
                 members = list(dict.fromkeys([*kept, *answering, *standing, *able]))[:wanted]
             else:  # all that it left this home for were removed: repair looks for what remains of it
                 members = [own] if own in self.catalog.reader.partial_holders(store_id, version_id) else []

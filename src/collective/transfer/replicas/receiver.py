@@ -247,8 +247,8 @@ class ReplicaReceiver:
             layout, is_placed = known.get(id_, (feed_pb2.Layout(), False))
             if not layout.version_id or sender not in (store.owner, *layout.members[:1]):
                 # one answer: a member that did not write it learns nothing of what is there
-                hint = "it will be offered again"
-                found[id_] = NotFound(f"no version of {sender} with that id has arrived here yet", hint)
+                reason = f"no version of {sender} with that id has arrived here yet (if that lasts, see `status` there)"
+                found[id_] = NotFound(reason, "it will be offered again")
             else:
                 found[id_] = layout if is_placed else Refused(f"that version is not placed on {own}")
         return found

@@ -25,7 +25,7 @@ from collective.catalog.retention import release
 from collective.catalog.retention.surplus_copies import Version
 from collective.core.backoff import Backoff
 from collective.core.bounded_map import BoundedMap
-from collective.core.errors import CollectiveError, Corrupt, NotFound, Refused, Unreachable
+from collective.core.errors import CollectiveError, Corrupt, Full, NotFound, Refused, Unreachable
 from collective.core.layout import bytes_beyond
 from collective.core.pacing import TokenBucket
 from collective.core.sizes import MIB, by_size
@@ -60,6 +60,7 @@ LAST_PAUSE_SECONDS = 60.0  # and as much more for each round of refused versions
 LONGEST_PAUSE_SECONDS = 3600.0  # … up to this: a full host may refuse a whole library for weeks
 RETRIES_IN_A_ROW = 3  # rounds of what is offered again; then the list has a turn, however much is due
 LOGGED_REFUSALS = 10
+REFUSING_SECONDS = 60.0  # of nothing but refused offers; then other hosts stand in for the member
 WITHDRAW_SECONDS = 30.0  # between two entries that take unwanted versions off a member
 RELAY_SECONDS = 600.0  # until a node that did not reach a member tries again itself
 LIST_SECONDS = 600.0  # after which a list is begun anew: what was passed over may be readable here by then
@@ -153,6 +154,7 @@ class ReplicaSender:
     _asked_about: dict[str, set[int]] = field(default_factory=dict)  # by member: numbers of versions that are lost
     _listed_at: dict[int, float] = field(default_factory=lambda: BoundedMap(INTERRUPTED_COPIES))
     """By the number of a single copy: when its first attempt began, or its chunks were last listed (monotonic)."""
+    _refused_at: dict[str, tuple[float, float]] = field(default_factory=dict)  # by member: first and last, monotonic
     _pushing: int = 0  # chunks are on their way on so many connections
 
     async def tick(self, now: float) -> None:
@@ -164,6 +166,16 @@ class ReplicaSender:
             progress = self._progress.setdefault(key, _Progress(small=key[1]))
             if key not in self._busy and progress.silence.is_over(now, key[0] in self.present):
                 self._busy[key] = asyncio.get_running_loop().create_task(self._work(key, progress), name="copies")
+
+    def refusing(self) -> set[str]:
+        """Members that take no copies. One whose database's disk is full cannot say so in its member record."""
+        now = self.catalog.clock.monotonic()
+        return {
+            member
+            for member, (first, last) in self._refused_at.items()
+            if last - first >= REFUSING_SECONDS and now - last < LONGEST_PAUSE_SECONDS
+            if not self.sent[member].unfinished
+        }
 
     async def close(self) -> None:
         """Stop what is under way; it goes on where it was at the next start."""
@@ -402,7 +414,19 @@ class ReplicaSender:
                 for copy in others
             ],
         )
-        return await self.coordinators.call(member, OFFER_COPY, request, CALL_TIMEOUT_SECONDS)
+        try:
+            offer = await self.coordinators.call(member, OFFER_COPY, request, CALL_TIMEOUT_SECONDS)
+        except (Full, NotFound):
+            self._note_answer(member, is_refusal=True)
+            raise
+        self._note_answer(member, is_refusal=len(_refused(copies, offer.answers)) == len(copies))
+        return offer
+
+    def _note_answer(self, member: str, *, is_refusal: bool) -> None:
+        now = self.catalog.clock.monotonic()
+        first, _ = self._refused_at.pop(member, (now, now))
+        if is_refusal:
+            self._refused_at[member] = first, now
 
     async def _transfer(
         self,
