@@ -85,6 +85,9 @@ class Node:
             raise Full("the storage is full")
         return self
 
+    async def all_for_writing(self, key: bytes, needed_bytes: int) -> list[Node]:
+        return [await self.for_writing(key, needed_bytes)]
+
     def has_room(self, node: Node, needed_bytes: int) -> bool:
         return needed_bytes <= self.free_bytes
 

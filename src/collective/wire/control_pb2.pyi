@@ -504,10 +504,13 @@ class OfferCopyRequest(_message.Message):
     SEALED_BYTES_FIELD_NUMBER: _builtins.int
     HEAD_FIELD_NUMBER: _builtins.int
     OTHERS_FIELD_NUMBER: _builtins.int
+    SEVERAL_NODES_FIELD_NUMBER: _builtins.int
     store_id: _builtins.bytes
     version_id: _builtins.bytes
     layout_hash: _builtins.bytes
     sealed_bytes: _builtins.int
+    several_nodes: _builtins.bool
+    """the sender can spread this one version over `other_nodes`"""
     @_builtins.property
     def head(self) -> _feed_pb2.Position:
         """of the store feed, at which the version stands"""
@@ -525,10 +528,11 @@ class OfferCopyRequest(_message.Message):
         sealed_bytes: _builtins.int = ...,
         head: _feed_pb2.Position | None = ...,
         others: _abc.Iterable[Global___OfferedCopy] | None = ...,
+        several_nodes: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["head", b"head"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["head", b"head", "layout_hash", b"layout_hash", "others", b"others", "sealed_bytes", b"sealed_bytes", "store_id", b"store_id", "version_id", b"version_id"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["head", b"head", "layout_hash", b"layout_hash", "others", b"others", "sealed_bytes", b"sealed_bytes", "several_nodes", b"several_nodes", "store_id", b"store_id", "version_id", b"version_id"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -567,6 +571,7 @@ class OfferCopyReply(_message.Message):
     SIGNED_TICKET_FIELD_NUMBER: _builtins.int
     NODE_FIELD_NUMBER: _builtins.int
     ANSWERS_FIELD_NUMBER: _builtins.int
+    OTHER_NODES_FIELD_NUMBER: _builtins.int
     already_held: _builtins.bool
     """all that was offered"""
     signed_ticket: _builtins.bytes
@@ -577,6 +582,10 @@ class OfferCopyReply(_message.Message):
     def answers(self) -> _containers.RepeatedCompositeFieldContainer[Global___CopyAnswer]:
         """when others were offered: to each in order, the first too"""
 
+    @_builtins.property
+    def other_nodes(self) -> _containers.RepeatedCompositeFieldContainer[Global___NodeLocation]:
+        """may have chunks of it, and take those that `node` has no room for"""
+
     def __init__(
         self,
         *,
@@ -584,10 +593,11 @@ class OfferCopyReply(_message.Message):
         signed_ticket: _builtins.bytes = ...,
         node: Global___NodeLocation | None = ...,
         answers: _abc.Iterable[Global___CopyAnswer] | None = ...,
+        other_nodes: _abc.Iterable[Global___NodeLocation] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["node", b"node"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["already_held", b"already_held", "answers", b"answers", "node", b"node", "signed_ticket", b"signed_ticket"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["already_held", b"already_held", "answers", b"answers", "node", b"node", "other_nodes", b"other_nodes", "signed_ticket", b"signed_ticket"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -33,7 +33,7 @@ from collective.wire import control_pb2, feed_pb2
 
 COPIES_PER_CALL = 256  # offered or completed together; one entry states them
 TO_SHOW_AT_MOST = COMING_AT_MOST = 4096  # versions
-LARGE_BYTES = 2 * MAX_ENCRYPTED_CHUNK_BYTES  # a larger copy goes on at the node that has a part of it
+LARGE_BYTES = 2 * MAX_ENCRYPTED_CHUNK_BYTES  # a larger copy needs no room for the part that has arrived
 ENTRY_SECONDS = 2.0  # an offer often overtakes the entry that it is about: gossip brings that within milliseconds
 
 
@@ -88,8 +88,9 @@ class ReplicaReceiver:
         if len(offered) > 1:
             reply.answers.extend(answers)
         if any(not answer.already_held and not answer.refused for answer in answers):
-            if len(offered) == 1 and wanted_bytes > LARGE_BYTES:
-                node = await self._node_for_large(request.store_id, request.version_id, wanted_bytes)
+            if len(offered) == 1 and (request.several_nodes or wanted_bytes > LARGE_BYTES):
+                node, *others = await self._nodes_for_large(request)
+                reply.other_nodes.extend(other.location() for other in others)
             else:
                 node = await self.nodes.for_writing(request.version_id, wanted_bytes)
             reply.node.CopyFrom(node.location())
@@ -97,22 +98,25 @@ class ReplicaReceiver:
             reply.signed_ticket, _ = self.tickets.upload(sender, request.store_id, wanted_bytes, everything=everything)
         return reply
 
-    async def _node_for_large(self, store_id: bytes, version_id: bytes, size_bytes: int) -> NodeRecord:
+    async def _nodes_for_large(self, request: control_pb2.OfferCopyRequest) -> list[NodeRecord]:
         """What has arrived of a copy, or is left of a broken one, needs no room again. The chunks of one that was never
         complete are not known here: it goes on while there is any room. Raises: Full, Unreachable."""
+        store_id, version_id, size_bytes = request.store_id, request.version_id, request.sealed_bytes
         names = list(self.catalog.reader.layout(store_id, version_id).pages)
         pages = self.catalog.reader.pages(names)
         chunks = chunks_of_pages(pages.values()) if pages.keys() >= {*names} else []
         there = await self.nodes.holding(store_id, chunks)
-        for node in self.nodes.all():
-            kept_bytes = sum(size for id_, size in chunks if there.get(id_) is node)
-            if has_begun(self.catalog.writer, version_id, node.location().address):
-                kept_bytes = size_bytes
-            if kept_bytes and self.nodes.has_room(node, max(MAX_ENCRYPTED_CHUNK_BYTES, size_bytes - kept_bytes)):
-                return node
-        node = await self.nodes.for_writing(version_id, size_bytes)
-        await self.catalog.change(note_begun, version_id, node.location().address)
-        return node
+        begun = [one for one in self.nodes.all() if has_begun(self.catalog.writer, version_id, one.location().address)]
+        kept_bytes = size_bytes if begun else sum(size for id_, size in chunks if id_ in there)
+        needed_bytes = min(size_bytes, max(MAX_ENCRYPTED_CHUNK_BYTES, size_bytes - kept_bytes))
+        if request.several_nodes:
+            nodes = await self.nodes.all_for_writing(version_id, needed_bytes)
+        else:
+            nodes = [one for one in begun or there.values() if self.nodes.has_room(one, needed_bytes)][:1]
+            nodes = nodes or [await self.nodes.for_writing(version_id, size_bytes)]
+        if nodes[0] not in begun:
+            await self.catalog.change(note_begun, version_id, nodes[0].location().address)
+        return nodes
 
     async def _await_entry(self, store_id: bytes, head: feed_pb2.Position) -> None:
         """Give the store feed a moment to arrive as far as the sender had it."""

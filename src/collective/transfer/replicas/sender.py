@@ -14,7 +14,7 @@ import heapq
 import math
 from collections import defaultdict
 from collections.abc import AsyncIterator, Callable, Iterable, Iterator, Sequence, Set
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from dataclasses import dataclass, field
 from functools import partial
 from itertools import groupby
@@ -376,10 +376,12 @@ class ReplicaSender:
             copy for copy, answer in zip(offered, answers, strict=True) if not (answer.refused or answer.already_held)
         ]
         if taken:
-            offer.node.CopyFrom(self.coordinators.located(member, offer.node))
             try:
-                with tunnel_to(self.coordinators, member, offer.node.address) as place:
-                    offer.node.lane_addresses.append(place)
+                with ExitStack() as tunnels:
+                    for node in (offer.node, *offer.other_nodes):
+                        node.CopyFrom(self.coordinators.located(member, node))
+                        place = tunnels.enter_context(tunnel_to(self.coordinators, member, node.address))
+                        node.lane_addresses.append(place)
                     completed = await self._transfer(member, progress, holding, taken, offer)
             except Unreachable:
                 raise
@@ -407,6 +409,7 @@ class ReplicaSender:
             layout_hash=first.layout_hash,
             sealed_bytes=first.lacking_bytes,
             head=self.catalog.reader.heads()[store_id],
+            several_nodes=not others and sum(size for _, size in first.chunks) > SMALL_BYTES,
             others=[
                 control_pb2.OfferedCopy(
                     version_id=copy.missing.version_id, layout_hash=copy.layout_hash, sealed_bytes=copy.lacking_bytes
@@ -470,9 +473,34 @@ class ReplicaSender:
         copies: Sequence[_Copy],
         offer: control_pb2.OfferCopyReply,
     ) -> AsyncIterator[int]:
-        """Each of our nodes sends what it has; yields how many bytes are there, each time more are."""
+        """Fill the member's nodes one after the other; yields how many bytes are there, each time more are."""
+        wanted = dict(_chunks_of(copies))
+        for other in offer.other_nodes:
+            there = control_pb2.OfferCopyReply(node=other, signed_ticket=offer.signed_ticket)
+            yield sum(map(wanted.pop, await self.elsewhere.arrived(there, [*wanted.items()])))
+        while True:
+            try:
+                async for size_bytes in self._push_to_node(progress, holding, copies, offer, wanted):
+                    yield size_bytes
+                return
+            except Full:
+                if not offer.other_nodes:
+                    raise
+            for id_ in await self.elsewhere.arrived(offer, [*wanted.items()]):
+                del wanted[id_]
+            offer.node.CopyFrom(offer.other_nodes.pop(0))
+
+    async def _push_to_node(
+        self,
+        progress: _Progress,
+        holding: dict[bytes, NodeRecord],
+        copies: Sequence[_Copy],
+        offer: control_pb2.OfferCopyReply,
+        wanted: dict[bytes, int],
+    ) -> AsyncIterator[int]:
+        """Each of our nodes sends what it has of `wanted` (sizes by id); yields as `_push`."""
         for node in self.nodes.all():
-            left, has_asked = {id_: size for id_, size in _chunks_of(copies) if holding.get(id_) is node}, False
+            left, has_asked = {id_: size for id_, size in wanted.items() if holding.get(id_) is node}, False
             while left:
                 sent, some_were_there = await self._push_some(progress, node, left, offer)
                 yield sum(map(left.pop, sent))
@@ -481,7 +509,7 @@ class ReplicaSender:
                     has_asked = True
                     yield sum(map(left.pop, await self.elsewhere.arrived(offer, [*left.items()])))
         for copy in copies:
-            if others := [chunk for chunk in copy.chunks if chunk[0] not in holding]:
+            if others := [chunk for chunk in copy.chunks if chunk[0] in wanted and chunk[0] not in holding]:
                 version = copy.missing.store_id, copy.missing.version_id
                 async for size_bytes in self.elsewhere.send(version, copy.pages, others, offer, self.rate()):
                     yield size_bytes
