@@ -171,3 +171,25 @@ async def test_many_refusals_are_logged_once(media: DataStore, alice: WritingMem
     for name in (b"a", b"b", b"c"):
         assert await submit(bob, media, await bob.make(media.feed_id, name)) == ["REFUSED"]
     assert len(bob.events.named("forward.refused")) == len(alice.events.named("submit.refused")) == 1
+
+
+@pytest.mark.parametrize("writer", ["alice", "bob"])
+async def test_refused_changes_are_retried_in_order(
+    members: World, media: DataStore, alice: WritingMember, writer: str
+) -> None:
+    """A file saved under a temporary name. The first retry comes too early."""
+    member = members.members[writer]
+    put(alice.catalog, b"/media/large", b"0123456789")
+    file = await member.make(media.feed_id, b".text", b"1")
+    inode = file.operation.create.inode
+    move = feed_pb2.Rename(inode=inode, from_parent=1, from_name=b".text", to_parent=1, to_name=b"text")
+    await submit(member, media, file, write(member, file, b"2"), member.change(rename=move))
+    for has_room in (False, True):
+        assert read(member, b"/media/.text") == b"2"
+        if has_room:
+            remove(alice, b"/media/large")
+        assert outbox.retry_refused(member.catalog.writer) == 3
+        assert read(member, b"/media/text") == b"2"
+        await submit(member, media, await member.make(media.feed_id, b"behind %d" % has_room))
+    assert read(alice, b"/media/text") == b"2"
+    assert outbox.retry_refused(member.catalog.writer) == 0

@@ -100,8 +100,9 @@ def restore(address: str, seq: int, destination: str) -> None:
 @click.option("--all", "every", is_flag=True, help="With --discard: all refused changes.")
 @click.argument("more", nargs=-1, metavar="")
 @click.option("--dry-run", is_flag=True, help="With --discard: only list what would be forgotten.")
+@click.option("--retry", is_flag=True, help="Send all refused changes again, also removals, once the cause has ended.")
 @json_option
-def pending(discarded: tuple[str, ...], every: bool, more: tuple[str, ...], dry_run: bool) -> None:
+def pending(discarded: tuple[str, ...], every: bool, more: tuple[str, ...], dry_run: bool, retry: bool) -> None:
     """List changes that were made here and are not in the library yet.
 
     They wait in a mount, or until the owner of their DataStore can be reached, or that owner refused them.
@@ -112,6 +113,12 @@ def pending(discarded: tuple[str, ...], every: bool, more: tuple[str, ...], dry_
     if bool(discarded) != bool(numbers or every) or (numbers and every):
         raise click.UsageError("write --discard with the numbers that `collective pending` lists, or --discard --all")
     home = current_folder()
+    if retry:
+        if discarded or dry_run:
+            raise click.UsageError("--retry stands alone; `collective pending` lists what it would send")
+        count = call(home, control_pb2.RetryPendingRequest(), control_pb2.RetryPendingReply).retried
+        print_result({"retried": count}, [f"Queued {count} again; `collective pending` lists what is left."])
+        return
     unsent_journals = read_unsent(home.mounts)
     if every and (left := [str(number) for journal in unsent_journals for number in sorted(discardable(journal))]):
         note(

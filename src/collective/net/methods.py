@@ -209,6 +209,7 @@ RPC: Mapping[str, Method] = {
     "Control/ListFilesAt": Method(LOOKING, learns="names as they were"),
     "Control/ListPending": Method(LOOKING, learns="changes that their owners have not taken"),
     "Control/DiscardPending": Method(OWNER, changes="those that were refused: they are given up"),
+    "Control/RetryPending": Method(OWNER, changes="those that were refused: they are sent again"),
     "Control/Bundle": Method(OWNER, "holding the root key", "", "an entry", "who is a member"),
     "Control/CreateInvite": Method(OWNER, learns="the code", changes="invites"),
     "Control/CreateToken": Method(OWNER, learns="the code", changes="machines of this home"),

@@ -7,7 +7,7 @@ DataStores are written to in the same way: the owner cannot commit just now.
 
     waiting   not sent, or sent and not answered
     done      the owner has it in its feed; the entry is on its way here
-    refused   the owner will not do it; stays, readable and listed, until a user discards it (a removal, a move or
+    refused   the owner will not do it; stays, readable and listed, until retried or discarded (a removal, a move or
               attributes that were refused are listed until the file is gone, and what the owner has is shown again)
 
 What this home, as the owner, refuses of its own mounts' changes is kept here as refused too: the program that made it
@@ -313,6 +313,23 @@ def _is_of_a_gone_file(writer: FeedWriter, store: DataStore, raw: bytes) -> bool
     except NotFound:
         return True
     return False
+
+
+def retry_refused(writer: FeedWriter) -> int:
+    """Queue all refused changes again, in their order among the others; how many there were.
+
+    They and all later rows get new numbers, since readers of the queue read each number once.
+    """
+    database = writer.database
+    with database.change():
+        ((count, first),) = database.rows("SELECT count(*), min(number) FROM staged WHERE state = ?", REFUSED)
+        if count:
+            shift = database.value("SELECT seq + 1 - ? FROM sqlite_sequence WHERE name = 'staged'", first)
+            move = "UPDATE staged SET number = number + ?, state = ?, reason = '', shown = 1 WHERE number >= ?"
+            database.execute(move, shift, WAITING, first)
+            database.execute("UPDATE sqlite_sequence SET seq = seq + ? WHERE name = 'staged'", shift)
+            _note_queued(writer)
+        return int(count)
 
 
 def discard(writer: FeedWriter, numbers: Iterable[int]) -> int:

@@ -279,6 +279,11 @@ class PathChangeService:
     ) -> control_pb2.DiscardPendingReply:
         return control_pb2.DiscardPendingReply(discarded=await self.catalog.change(outbox.discard, request.numbers))
 
+    async def retry_pending(
+        self, caller: Caller, request: control_pb2.RetryPendingRequest
+    ) -> control_pb2.RetryPendingReply:
+        return control_pb2.RetryPendingReply(retried=await self.catalog.change(outbox.retry_refused))
+
     # ------------------------------------------------------------ inside
 
     def _owner(self, owner: str) -> str:

@@ -5,7 +5,7 @@ a call, stores the owner's answer, and goes on; what is queued later queues behi
 home, until the entries that carry them have arrived by the feed.
 
     waiting --sent, APPLIED or CONFLICT--> done --its entry applied here--> gone
-       |--sent, REFUSED--> refused, kept and listed until discarded
+       |--sent, REFUSED--> refused, kept and listed until retried or discarded
        +--owner away--> waiting, tried again within 5 s and as soon as the owner is reachable again
 
 A change that is done and whose entry has not arrived when the owner is reachable again is sent once more: the owner's
