@@ -223,7 +223,11 @@ def versions_stated_here(
 ) -> list[tuple[bytes, bytes]]:
     """(store, version) that this home says it holds whole, in order, past one of them. `with_lost`: also those of
     `versions_lost`."""
-    stated = f"({STATED_HERE} OR v.writer = ?1)" if with_lost else STATED_HERE
+    stated_as_owner = (
+        "EXISTS (SELECT 1 FROM datastores d CROSS JOIN stated_copies s USING (feed_id) WHERE d.feed_id = v.feed_id"
+        " AND d.owner = ?1 AND s.domain = ?1 AND s.version_id = v.version_id)"
+    )
+    stated = f"({STATED_HERE} OR v.writer = ?1 OR {stated_as_owner})" if with_lost else STATED_HERE
     return writer.database.rows(
         "SELECT v.feed_id, v.version_id FROM versions v WHERE (v.feed_id, v.version_id) > (?2, ?3) AND NOT v.released"
         f" AND {stated} AND {_KEPT_HERE} ORDER BY v.feed_id, v.version_id LIMIT ?4",
