@@ -332,16 +332,21 @@ class NodeService:
         present = await ask_present(connection, handle, sized, 30)
         missing = [chunk for chunk in sized if chunk[0] not in present]
         large, small = asyncio.Semaphore(at_once), asyncio.Semaphore(SMALL_PUSHES_AT_ONCE)
+        full: list[Full] = []  # raised when the writes under way have ended: the next node would get their chunks too
 
         async def send(chunks: Sequence[tuple[bytes, int]]) -> int:
             size_bytes = sum(size for _, size in chunks)
             async with small if size_bytes <= SMALL_PUSH_BYTES else large:
+                if full:
+                    return 0
                 async with self.limits.reading:
                     encrypted = await asyncio.to_thread(self._read_whole, chunks)
                 for id_, size in chunks:
                     await self._limit_cache(id_, size)
                 try:
                     await write_chunks(connection, handle, chunks, encrypted, PUSH_CHUNK_TIMEOUT_SECONDS)
+                except Full as error:
+                    full.append(error.bare())
                 except Corrupt:  # only the recipient verifies them
                     for id_, _ in chunks:
                         with suppress(CollectiveError):
@@ -350,6 +355,8 @@ class NodeService:
                 return size_bytes
 
         sizes = await run_all(map(send, bundles(missing, connection.answers(WRITE_MANY.number))))
+        if full:
+            raise full.pop()
         return lane_pb2.PushReply(pushed_bytes=sum(sizes), already_there=len(chunk_ids) - len(missing))
 
     def _read_whole(self, chunks: Sequence[tuple[bytes, int]]) -> Buffer:
