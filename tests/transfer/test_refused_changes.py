@@ -193,3 +193,19 @@ async def test_refused_changes_are_retried_in_order(
         await submit(member, media, await member.make(media.feed_id, b"behind %d" % has_room))
     assert read(alice, b"/media/text") == b"2"
     assert outbox.retry_refused(member.catalog.writer) == 0
+
+
+@pytest.mark.parametrize("writer", ["alice", "bob"])
+@pytest.mark.parametrize("together", [True, False])
+async def test_a_file_without_its_content_replaces_no_other(
+    members: World, media: DataStore, alice: WritingMember, writer: str, together: bool
+) -> None:
+    member = members.members[writer]
+    old, new = await member.make(media.feed_id, b"text", b"old"), await member.make(media.feed_id, b".text")
+    await submit(member, media, old, new)
+    move = feed_pb2.Rename(from_parent=1, from_name=b".text", to_parent=1, to_name=b"text")
+    move.inode, move.replaced_inode = new.operation.create.inode, old.operation.create.inode
+    edit, rename = write(member, new, b"more than the quota"), member.change(rename=move)
+    for batch in [[edit, rename]] if together else [[edit], [rename]]:
+        assert set(await submit(member, media, *batch)) == {"REFUSED"}
+    assert (read(alice, b"/media/text"), read(member, b"/media/.text")) == (b"old", b"more than the quota")

@@ -29,7 +29,7 @@ from collective.catalog.commit.preconditions import (
     find_reservation,
     numbers_of,
 )
-from collective.catalog.commit.refused_creates import needed_inode, refused_with_create
+from collective.catalog.commit.refused_creates import needed_inode, refused_with_create, replacing_inode
 from collective.catalog.commit.store_rules import Refusal, StoreRules
 from collective.catalog.entries.entry import operation_hash
 from collective.catalog.feeds.writer import FeedWriter
@@ -165,6 +165,7 @@ class Batch:
         self._layouts: dict[bytes, feed_pb2.Layout] = {}  # by version: in an entry, or of a change taken
         self._released: set[bytes] = set()
         self._not_created: dict[int, str] = {}  # inode of a refused create -> the reason
+        self._not_written: dict[int, str] = {}  # the same of a refused content
 
     def commit(self, changes: Sequence[Change]) -> tuple[list[Outcome], feed_pb2.Position | None]:
         """As `commit_operations`, inside a change. To be called once."""
@@ -182,8 +183,12 @@ class Batch:
                 outcome = self._done(operation, None)
             elif id_.random in absorbed and (position := committed_at(self._writer, id_)) is not None:
                 outcome = self._done(operation, self._resolver.recorded(id_))
+            elif (cause := self._not_written.get(replacing_inode(operation))) is not None:
+                outcome = refused_with_create(cause)
             else:
                 outcome = self._take(one)
+            if outcome.outcome == submit_pb2.REFUSED and operation.set_content.inode:
+                self._not_written[operation.set_content.inode] = outcome.reason
             if outcome.outcome == submit_pb2.REFUSED and operation.create.inode:
                 self._not_created[operation.create.inode] = outcome.reason
             outcomes.append(outcome)

@@ -1,6 +1,9 @@
 """Changes to a file or folder whose create was refused are refused with it, and so stay with it at their writer.
 
 The owner does not know that inode: it would keep a content without its name, and a file without its folder.
+
+Likewise a file whose content was refused replaces no other by a rename. That is how editors and rsync save, and the
+owner would have an empty file in place of the old one.
 """
 
 from __future__ import annotations
@@ -22,6 +25,11 @@ def needed_inode(operation: feed_pb2.TreeOperation) -> int:
     return place[0] if place is not None else operation.set_content.inode
 
 
+def replacing_inode(operation: feed_pb2.TreeOperation) -> int:
+    """The file that a rename puts in the place of another; else 0."""
+    return operation.rename.inode if operation.rename.replaced_inode else 0
+
+
 def refused_with_create(cause: str) -> submit_pb2.OperationOutcome:
     """The outcome of a change whose needed create was refused because of `cause`."""
     reason = _NOT_CREATED + cause.removeprefix(_NOT_CREATED)
@@ -29,10 +37,10 @@ def refused_with_create(cause: str) -> submit_pb2.OperationOutcome:
 
 
 class RefusedCreates:
-    """An index by inode of the refused creates in one DataStore's write queue. Each row is read once."""
+    """An index by inode of the refused creates and contents in one DataStore's queue. Each row is read once."""
 
     def __init__(self) -> None:
-        self._rows: dict[int, int] = {}  # inode -> number of the row, which may have been deleted since
+        self._rows: dict[int, int] = {}  # inode, of a content ~inode -> number of the row, which may be deleted
         self._read_up_to = 0
 
     def read_again_from(self, number: int) -> None:
@@ -49,6 +57,8 @@ class RefusedCreates:
         for index, one in enumerate(changes if self._rows else ()):
             needed = needed_inode(one.operation)
             cause = created[needed] if needed in created else self._reason(database, needed)
+            if cause is None:
+                cause = self._reason(database, ~replacing_inode(one.operation))
             if cause is not None:
                 outcomes[index] = refused_with_create(cause)
             if one.operation.create.inode:
@@ -68,6 +78,7 @@ class RefusedCreates:
             self._rows.clear()
         while rows := database.rows(query, store_id, self._read_up_to, ROWS_PER_READ):
             for number, raw in rows:
-                if inode := submit_pb2.StagedOperation.FromString(raw).operation.create.inode:
-                    self._rows[inode] = number
+                operation = submit_pb2.StagedOperation.FromString(raw).operation
+                if operation.create.inode or operation.set_content.inode:
+                    self._rows[operation.create.inode or ~operation.set_content.inode] = number
                 self._read_up_to = number
