@@ -343,3 +343,14 @@ def test_only_a_file_of_which_nothing_is_known_is_blank() -> None:
         for name, value in known.items():
             setattr(file, name, value)
         assert not file.is_blank
+
+
+def test_an_emptied_file_is_uploaded_without_its_earlier_version() -> None:
+    """A restored database may not know that version."""
+    library = Library()
+    file = DirtyFile(INO, STORE, library.base(bytes(9000)), 9000, 9000, 0)
+    library.truncate(file, 0)
+    library.write(file, 0, b"x" * 6000)
+    frozen = file.freeze(growing=False, provisional=False)
+    assert frozen is not None
+    assert (frozen.previous, frozen.changed()) == (None, [(0, 6000)])

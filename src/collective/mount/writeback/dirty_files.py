@@ -63,8 +63,8 @@ class Frozen(NamedTuple):
 
     @property
     def previous(self) -> VersionReference | None:
-        """The version from which unchanged chunks can be taken."""
-        return self.base if isinstance(self.base, VersionReference) else None
+        """The version from which unchanged chunks can be taken; none of an emptied file, whose base may be gone."""
+        return self.base if self.base_limit and isinstance(self.base, VersionReference) else None
 
     def changed(self) -> list[tuple[int, int]]:
         """Outside of these ranges the bytes are those of `previous`, or zeros when there is none or it ends before."""
