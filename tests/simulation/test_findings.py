@@ -20,8 +20,10 @@ from support.seeds import seeds
 
 from collective.catalog import datastores, maintenance
 from collective.catalog.recovery import return_entries
+from collective.core.address import member_identity
+from collective.gossip import anti_entropy
 from collective.wire import submit_pb2
-from collective.wire.feed_pb2 import Position
+from collective.wire.feed_pb2 import READ, Position
 from collective.wire.gossip_pb2 import GossipMessage, SignedGossip
 
 SEEDS = seeds(1, 4)
@@ -258,3 +260,20 @@ def test_a_fork_that_only_a_removed_member_saw_need_not_be_noticed(
         checkers._check_forks()
     checkers.removed = erin
     checkers._check_forks()
+
+
+def test_feeds_arrive_whose_definitions_are_in_a_later_digest(street: Street, monkeypatch: pytest.MonkeyPatch) -> None:
+    """While one digest's feeds are pulled, the others' are passed over."""
+    monkeypatch.setattr(anti_entropy, "MAX_DIGEST_HEADS", 2)
+    street.network.loss = 0.0
+    bob, carol = named(street, "bob"), named(street, "carol")
+    for home in street.homes.values():
+        if home is not bob:
+            home.end()
+    made = set()
+    for number in range(20):
+        made.add(datastores.create_datastore(bob.catalog.writer, b"/%d" % number, 0, 1, {}).feed_id)
+        datastores.grant(bob.catalog.writer, b"/%d" % number, [READ], member_identity(carol.domain))
+    street.run(120)
+    carol.start()
+    street.run_until(lambda: "" if made <= carol.catalog.reader.heads().keys() else "carol lacks feeds", 30)

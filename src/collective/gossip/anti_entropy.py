@@ -210,6 +210,14 @@ class AntiEntropy:
 
     # ------------------------------------------------------------ pulling
 
+    def with_other_digests(self, missing: list[bytes], known: Mapping[bytes, Place]) -> list[bytes]:
+        """Add what is missing by a peer's other digests. Only the first of them starts a pull, and its feeds may be
+        defined in a feed of a later one."""
+        if not missing or len(known) <= MAX_DIGEST_HEADS:
+            return missing
+        own = {feed: head.place for feed, head in self.heads.items()}
+        return sorted({*missing, *(feed for feed, place in known.items() if place > own.get(feed, NOWHERE))})
+
     def begin_pull(self, peer: str, feeds: Collection[bytes], now: float) -> list[bytes]:
         """Which of the feeds to pull from this peer now; the others are on their way from another peer, and the peer
         waits for that, but not for ever.

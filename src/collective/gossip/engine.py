@@ -399,7 +399,8 @@ class Engine:
             peer.known[sent.feed_id] = head_of(sent).place
         peer.compared = True
         difference = self.entropy.compare(peer.domain, digest, complete)
-        self._pull(peer.domain, [feed for feed in difference.missing_here if not self._is_handed(feed)], now)
+        missing = self.entropy.with_other_digests(difference.missing_here, peer.known)
+        self._pull(peer.domain, [feed for feed in missing if not self._is_handed(feed)], now)
         newer, older = self.statements.differing(digest.stamps, complete and not digest.from_feed.strip(b"\0"))
         for domain in sorted({*newer, *digest.wanted}):
             if (statement := self.statements.get(domain)) is not None:
