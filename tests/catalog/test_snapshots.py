@@ -47,7 +47,7 @@ def change(catalog: Catalog, rng: random.Random) -> None:
 def point(alice: Catalog, store: bytes) -> int:
     """Fold the store as it is and point to it; the base's seq. The versions' bytes play no part here."""
     base = fold(alice.writer, store)
-    layouts = [a_layout() for _ in range(2)]
+    layouts = [a_layout(members=[alice.own_domain]) for _ in range(2)]
     point_to(alice.writer, store, base, *layouts)
     return base.seq
 

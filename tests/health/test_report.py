@@ -30,7 +30,14 @@ from collective.health import Finding
 from collective.health.component_findings import slow_findings
 from collective.health.finding import exit_code, summary
 from collective.health.history import DAY_SECONDS, HealthHistory
-from collective.health.store_safety import BACKUP_WITHIN, StoreSafety, assess, backup_findings, object_store_fails
+from collective.health.store_safety import (
+    BACKUP_WITHIN,
+    StoreSafety,
+    assess,
+    backup_findings,
+    copy_findings,
+    object_store_fails,
+)
 from collective.transfer.feeds.gossip_view import PeerState
 from collective.transfer.nodes.directory import NodeRecord
 from collective.transfer.peers.answer_times import PathTimes
@@ -99,6 +106,11 @@ def test_the_owners_home_may_be_lost_only_while_others_have_all_that_recovers_it
 
     datastores.grant(alice.writer, b"/backups", [feed_pb2.READ], "bob@media.collective")
     assert "latest grants" in survives()
+    (grant,) = alice.reader.grants_of(ALICE)
+    for change in (feed_pb2.GrantWithdrawal(grant_id=grant.id), feed_pb2.Revocation(public_key_hash=bytes(32))):
+        assert bob_confirms() == "any one home"
+        alice.writer.publish(change)
+        assert "revocations" in survives()
 
     base, layouts = create.fold(alice.writer, store_id), [a_layout(members=[ALICE, BOB]) for _ in range(2)]
     create.point_to(alice.writer, store_id, base, *layouts)
@@ -107,12 +119,28 @@ def test_the_owners_home_may_be_lost_only_while_others_have_all_that_recovers_it
     assert "snapshot" in survives()
     assert bob_confirms(*(layout.version_id for layout in layouts)) == "any one home"
 
-    federation.clock.advance(60)
-    alice.writer.publish(feed_pb2.RecoveryNotice(member_domain=BOB, wall_milliseconds=int(alice.clock.wall() * 1000)))
-    assert survives() == ""
-    federation.clock.advance(60)
-    put(alice, b"/backups/more")
-    assert bob_confirms() == "any one home"
+    for clock_error_seconds in (-3600, 3600):
+        wall_milliseconds = int((alice.clock.wall() + clock_error_seconds) * 1000)
+        alice.writer.publish(feed_pb2.RecoveryNotice(member_domain=BOB, wall_milliseconds=wall_milliseconds))
+        assert survives() == ""
+        put(alice, b"/backups/%d" % clock_error_seconds)
+        assert bob_confirms() == "any one home"
+
+
+def test_a_snapshot_without_a_copy_is_no_file_and_matters_once_the_log_is_truncated(federation: TestFederation) -> None:
+    alice = federation.catalogs["alice"]
+    store_id = backup(alice)
+
+    def warnings(homes: int) -> list[str]:
+        return [one.kind for one in copy_findings(assessed(alice, store_id, []), {}, homes, set())]
+
+    base = create.fold(alice.writer, store_id)
+    create.point_to(alice.writer, store_id, base, a_layout(members=[ALICE]), a_layout(members=[ALICE]))
+    assert not warnings(homes=3)
+    assert not holdings.held_here(alice.writer)
+    truncate.drop_entries(alice.writer, store_id, base.seq)
+    assert warnings(homes=3) == ["snapshot-missing"]
+    assert not warnings(homes=1)
 
 
 def test_no_loss_is_said_to_be_survived_while_own_copies_are_being_checked(federation: TestFederation) -> None:

@@ -68,6 +68,23 @@ def test_a_new_member_starts_from_a_snapshot(federation: Federation, tmp_path: P
     wait_for(lambda: "after" in carol.run("ls", "/media").out.split(), "carol to follow on")
 
 
+def test_a_friend_can_join_after_the_only_snapshot_was_lost(federation: Federation) -> None:
+    alice = federation.found("alice")
+    fold_often(alice)
+    alice.start()
+    alice.ok("datastore", "create", "/media")
+    alice.ok("datastore", "grant", "/media", "read", "*@*.collective")
+    for number in range(10):
+        alice.ok("mkdir", f"/media/{number}")
+    wait_for(lambda: told(alice, "snapshot.dropped"), "alice to drop entries")
+    alice.stop()
+    shutil.rmtree(alice.path / "storage" / "chunks")
+    alice.start()
+    bob = federation.join("bob")
+    bob.start()
+    wait_for(lambda: bob.run("ls", "/media/9").code == 0, "bob to list it", 80)
+
+
 def folded_before_a_friend_joined(federation: Federation, tmp_path: Path, storage: str) -> tuple[Home, Home]:
     """alice's DataStore has one copy, and neither she nor bob has its first entries."""
     alice = federation.found("alice")

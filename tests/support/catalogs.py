@@ -418,12 +418,10 @@ def check_copies(catalog: Catalog) -> None:
 def check_counts(catalog: Catalog, store_id: bytes) -> None:
     """What is counted by what changed is what the tables say, read one by one."""
     rows = catalog.database.rows
-    ((feed, tree),) = rows("SELECT id, tree FROM feeds WHERE feed_id = ?", store_id)
+    ((tree,),) = rows("SELECT tree FROM feeds WHERE feed_id = ?", store_id)
     inodes = rows("SELECT version_id, mode, size_bytes, ctime_ns FROM inodes WHERE store = ?", tree)
     files = [(version, size, changed) for version, mode, size, changed in inodes if stat.S_ISREG(mode)]  # type: ignore[arg-type]
     earlier = {version for (version,) in rows("SELECT version_id FROM history WHERE store = ?", tree)}
-    for pair in rows("SELECT public_version, sealed_version FROM snapshots WHERE feed = ?", feed):
-        earlier |= set(pair)
     earlier -= {
         version for (version,) in rows("SELECT version_id FROM versions WHERE feed_id = ? AND released", store_id)
     }

@@ -6,6 +6,7 @@ import os
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import AsyncMock
 
 import pytest
 from support.catalogs import put
@@ -67,7 +68,7 @@ def maker(members: World, media: DataStore, tmp_path: Path) -> Maker:
         return {id_ for id_, _ in chunks}
 
     unused: Any = None
-    nodes: Any = SimpleNamespace(holding=holding)
+    nodes: Any = SimpleNamespace(holding=holding, for_writing=AsyncMock())
     made = Maker(
         alice.catalog,
         nodes,

@@ -16,8 +16,8 @@ from collective.catalog.recovery.new_epochs import open_epoch
 from collective.catalog.rights import revoke
 from collective.catalog.snapshots import create, offers, truncate
 from collective.catalog.state.snapshot_blocks import blocks_here, keep_blocks
-from collective.core.errors import Conflict, NotFound
-from collective.transfer.feeds.snapshots import Snapshots, SnapshotTaker
+from collective.core.errors import Conflict, NotFound, Unreachable
+from collective.transfer.feeds.snapshots import SnapshotMaker, Snapshots, SnapshotTaker
 from collective.wire import feed_pb2
 
 ALICE, BOB = "alice.media.collective", "bob.media.collective"
@@ -264,7 +264,7 @@ async def test_a_home_can_offer_the_snapshot_that_it_just_started_from(homes: Ho
 
 @pytest.mark.parametrize("outcome", ["copied", "lost"])
 def test_the_only_snapshot_at_another_home_stays_usable(homes: Homes, outcome: str) -> None:
-    """bob has no room for the newest. One that is lost can get no copy, and is replaced when he has room."""
+    """bob has no room for the newest. One that is lost can get no copy, and is released in place of the older."""
     store, writer = homes.create(b"/media"), homes.alice.writer
     homes.snapshot(store, BOB, ALICE)
     older = holdings.snapshot_versions(writer)
@@ -275,15 +275,37 @@ def test_the_only_snapshot_at_another_home_stays_usable(homes: Homes, outcome: s
     newest = holdings.snapshot_versions(writer) - older
     if outcome == "lost":
         holdings.lose(writer, [(store, version) for version in newest])
-        key = homes.bob.reader.own_member_record().wrapping_key
-        for pledge_bytes, free_bytes in ((0, 1000), (1000, 0)):
-            homes.bob.writer.publish(feed_pb2.Card(wrapping_key=key, pledge_bytes=pledge_bytes, free_bytes=free_bytes))
-            homes.federation.sync()
-            assert not create.due_for_snapshot(writer, 1)
-        homes.bob.writer.publish(feed_pb2.Card(wrapping_key=key, pledge_bytes=1000, free_bytes=1000))
     else:
         placements = [feed_pb2.Placement(version_id=version, members=[ALICE, BOB]) for version in newest]
         writer.append_store(store, feed_pb2.StorePublic(placements=placements))
         holdings.hold(homes.bob.writer, store, newest)
     homes.federation.sync()
     assert create.due_for_snapshot(writer, 1) == [store]
+    homes.snapshot(store, ALICE)
+    homes.federation.sync()
+    stays, goes = (older, newest) if outcome == "lost" else (newest, older)
+    assert stays < holdings.snapshot_versions(homes.bob.writer)
+    assert set(homes.bob.database.column("SELECT version_id FROM versions WHERE released")) == goes
+
+
+def test_a_lost_snapshot_is_replaced_at_once(homes: Homes) -> None:
+    """Not at a removed member, whose copies never count: it would make one after the other."""
+    store, writer = homes.create(b"/media"), homes.alice.writer
+    homes.snapshot(store, ALICE)
+    lost = min(holdings.snapshot_versions(writer))
+    holdings.lose(writer, [(store, lost)])
+    assert create.due_for_snapshot(writer, 1000) == [store]
+    create.point_to(writer, store, create.fold(writer, store), a_layout(members=[ALICE]), a_layout(members=[ALICE]))
+    assert lost not in holdings.snapshot_versions(writer)
+    assert not create.due_for_snapshot(writer, 1000)
+    writer.database.execute("UPDATE members SET removed = 1 WHERE domain = ?", ALICE)
+    assert not create.due_for_snapshot(writer, 1000)
+
+
+async def test_a_home_without_a_node_does_not_read_its_tree_for_a_snapshot(homes: Homes) -> None:
+    homes.create(b"/media")
+    nodes = Mock(for_writing=Mock(side_effect=Unreachable("no node")))
+    tickets = Mock(upload=Mock(return_value=(b"", b"")))
+    with pytest.raises(Unreachable):
+        await SnapshotMaker(homes.alice, nodes, tickets, Mock(), Mock(), Mock(), homes.folder, 1).tick(0)
+    assert not homes.alice.database.has("SELECT 1 FROM snapshot_blocks")

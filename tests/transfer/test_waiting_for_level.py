@@ -178,4 +178,9 @@ async def test_level_two_needs_a_copy_of_the_snapshot_of_a_truncated_feed(tmp_pa
     holdings.hold(bob.writer, store_id, [layout.version_id for layout in layouts])
     federation.sync()
     assert (await service.await_level(request)).level == "two"
+    record = bob.reader.own_member_record()
+    record.nodes.add(address=f"node-01@{BOB}", silent=True)
+    bob.writer.publish(record)
+    federation.sync()
+    assert (await service.await_level(request)).level == "local"
     federation.close()

@@ -11,7 +11,7 @@ import stat
 import threading
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Mapping
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from functools import cache
 from itertools import chain
 from typing import NamedTuple
@@ -61,15 +61,10 @@ _ALL_HELD = (
     " WHERE p.feed_id = ?1 GROUP BY p.version_id"
 )
 # … and when some are, without reading the list of missing copies
-_SOME_HELD = (
+_IN_PART = (
     f"{_HELD} CROSS JOIN versions v ON v.feed_id = p.feed_id AND v.version_id = p.version_id"
     " LEFT JOIN missing_copies m ON m.domain = p.domain AND m.feed_id = p.feed_id AND m.seq = v.seq"
-    " AND m.version_id = p.version_id WHERE p.feed_id = ?1 AND {which} GROUP BY p.version_id"
-)
-_IN_PART = _SOME_HELD.format(which="p.version_id >= ?3 AND p.version_id <= ?4")
-_OF_SNAPSHOTS = _SOME_HELD.format(
-    which="p.version_id IN (SELECT public_version FROM snapshots s JOIN feeds f ON f.id = s.feed WHERE f.feed_id = ?1"
-    " UNION ALL SELECT sealed_version FROM snapshots s JOIN feeds f ON f.id = s.feed WHERE f.feed_id = ?1)"
+    " AND m.version_id = p.version_id WHERE p.feed_id = ?1 AND p.version_id BETWEEN ?3 AND ?4 GROUP BY p.version_id"
 )
 # these by part and `Spread` in a tree (?2), with what `Copies` has of them. A released version can stay in the history
 # for a while. LIMIT keeps SQLite from counting a version's files three times. Without `tree` the files of all trees are
@@ -97,7 +92,7 @@ _IN_ROW = " AND number >= ?2 AND number < ?3"
 
 class Spread(NamedTuple):
     """The domains of the members that hold a version, and of those that are to and do not. `is_live`: a file has it, or
-    had it and can have it again, or it is a snapshot."""
+    had it and can have it again."""
 
     holders: frozenset[str]
     lacking: frozenset[str]
@@ -133,6 +128,11 @@ class StoreCounts:
             for spread, group in self.copies.items()
             if spread.is_live and len(spread.holders & asked) < copies
         )
+
+    def placed_on(self, member: str) -> StoreCounts:
+        """With only those `copies` that a member holds or lacks."""
+        placed = {spread: group for spread, group in self.copies.items() if member in spread.holders | spread.lacking}
+        return replace(self, copies=placed)
 
     def files_by_copies(self, members: Iterable[str]) -> dict[int, int]:
         """Copies at these members -> how many files have so many."""
@@ -213,7 +213,7 @@ class FileCounts:
             removed = frozenset(self._database.column("SELECT domain FROM members WHERE removed"))
             if known.counts is None or known.removed != removed:
                 known.removed = removed
-                known.counts = self._sum(store_id, known)
+                known.counts = self._sum(known)
             self._known[store_id] = known
             return known.counts
 
@@ -293,19 +293,14 @@ class FileCounts:
         for number, files, size_bytes, newest in rows:
             known.inodes[number] = files, int(size_bytes), newest
 
-    def _sum(self, store_id: bytes, known: _Known) -> StoreCounts:
-        snapshots: list[_Group] = []  # no tree has them: they move to the live versions
-        query = _VERSIONS.format(held=_OF_SNAPSHOTS, tree=_OF_TREE, newest="NULL")
-        for _, holders, lacking, is_live, versions, size_bytes, *_ in self._database.rows(query, store_id, known.tree):
-            snapshots.append((_spread(holders, lacking, is_live), -versions, -size_bytes, 0, None))
-            snapshots.append((_spread(holders, lacking, is_live=True), versions, size_bytes, 0, None))
+    def _sum(self, known: _Known) -> StoreCounts:
         copies: defaultdict[Spread, Copies] = defaultdict(Copies)
 
         @cache
         def group_of(spread: Spread) -> Copies:
             return copies[Spread(spread.holders - known.removed, spread.lacking - known.removed, spread.is_live)]
 
-        for spread, versions, size_bytes, files, newest in chain(snapshots, *known.versions.values()):
+        for spread, versions, size_bytes, files, newest in chain.from_iterable(known.versions.values()):
             group = group_of(spread)
             group.versions += versions
             group.lacking_bytes += size_bytes
@@ -315,7 +310,7 @@ class FileCounts:
         return StoreCounts(
             files=sum(count for count, _, _ in known.inodes.values()),
             size_bytes=sum(size_bytes for _, size_bytes, _ in known.inodes.values()),
-            copies={spread: group for spread, group in copies.items() if group.versions > 0},
+            copies=dict(copies),
             newest_small_ns=_newest(changed for _, _, changed in known.inodes.values()),
         )
 

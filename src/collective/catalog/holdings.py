@@ -462,7 +462,7 @@ def holds_copies(writer: FeedWriter, store_id: bytes, domain: str) -> bool:
 
 def held_here(writer: FeedWriter, ignored: Set[str] = frozenset()) -> list[HeldHere]:
     """What this home holds, by DataStore, as its readers count it; of a DataStore it cannot read all not released.
-    Copies at the `ignored` members are no other copies."""
+    Without snapshots. Copies at the `ignored` members are no other copies."""
     rows = writer.database.rows(
         "SELECT v.feed_id, count(*), sum(v.size_bytes), sum(alone), sum(alone * v.size_bytes) FROM (SELECT c.feed_id,"
         " c.version_id, NOT EXISTS (SELECT 1 FROM copies o JOIN members m ON m.domain = o.domain AND NOT m.removed"
@@ -470,7 +470,7 @@ def held_here(writer: FeedWriter, ignored: Set[str] = frozenset()) -> list[HeldH
         " AND o.domain NOT IN (SELECT value FROM json_each(?2))) AS alone"
         " FROM copies c WHERE c.domain = ?1 AND c.held AND NOT c.released) c"
         " CROSS JOIN versions v USING (feed_id, version_id) CROSS JOIN feeds f USING (feed_id)"
-        f" WHERE f.opened_seq = 0 OR {LIVE} GROUP BY v.feed_id",
+        f" WHERE (f.opened_seq = 0 OR {LIVE}) AND v.version_id NOT IN ({_SNAPSHOT_VERSIONS}) GROUP BY v.feed_id",
         writer.own_domain,
         json.dumps(sorted(ignored)),
     )

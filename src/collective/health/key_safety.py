@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterator
 
-from collective.catalog.entries.entry import parse_entry
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.key_backups import Notice, key_backup, not_handed_over, recovery_notices
 from collective.catalog.queries.reader import Reader
+from collective.catalog.state.members import NOTICE_STAMP
 from collective.core.address import member_identity
 from collective.core.sizes import format_count
 from collective.health.finding import Finding
@@ -119,14 +119,11 @@ def other_homes_notes(reader: Reader, now: float) -> Iterator[Finding]:
 
 def reported_lost(reader: Reader, now: float) -> Iterator[str]:
     """Members that signed nothing since a friend made a code to recover them: what they stated is of the lost disks."""
-    query = (
-        "SELECT e.entry FROM members m JOIN feeds f USING (feed_id) JOIN entries e ON e.feed = f.id AND e.seq = f.seq"
-        " WHERE m.domain = ?"
-    )
-    for notice in (one.notice for one in _recent(reader, now) if not one.notice.refused):
-        last = reader.database.value(query, notice.member_domain)
-        if last and parse_entry(last).header.wall_milliseconds < notice.wall_milliseconds:
-            yield notice.member_domain
+    query = "SELECT 1 FROM members JOIN feeds USING (feed_id) JOIN meta ON key = ? WHERE domain = ? AND lamport < value"
+    for one in _recent(reader, now):
+        member = one.notice.member_domain
+        if not one.notice.refused and reader.database.has(query, NOTICE_STAMP.format(one.asked, member), member):
+            yield member
 
 
 def _recent(reader: Reader, now: float) -> Iterator[Notice]:

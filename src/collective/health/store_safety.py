@@ -12,7 +12,8 @@ from collective.catalog import Catalog, DataStore, Reader
 from collective.catalog.key_backups import key_backup
 from collective.catalog.proofs import failed_members
 from collective.catalog.queries.copy_totals import copy_totals
-from collective.catalog.snapshots.offers import base_hosts
+from collective.catalog.snapshots.kept import hosted_copies
+from collective.catalog.state.members import RIGHTS_SEQ
 from collective.chunks.backend import refuses_only_changes
 from collective.core.errors import CollectiveError
 from collective.core.sizes import format_count, format_span, parse_duration
@@ -25,7 +26,7 @@ from collective.transfer.nodes.directory import NodeRecord
 from collective.wire import feed_pb2
 
 BACKUP_WITHIN = "backup_within"  # in a DataStore's metadata: how old its newest whole backup may be
-_KEYS = "keys"
+_KEYS, _SNAPSHOT = "keys", "snapshot"
 
 
 @dataclass(frozen=True)
@@ -173,19 +174,17 @@ def assess(catalog: Catalog, store: DataStore, reach: Reach | None, history: Hea
 
 def _recovery_copies(reader: Reader, store: DataStore, history: HealthHistory, others: Set[str]) -> dict[str, int]:
     """How many of the `others` have each thing. Only the owner's home knows who has its keys and grants."""
-    homes: dict[str, Iterable[str] | None] = {
-        _KEYS: others if key_backup(reader, store.owner) else (),
-        "snapshot": base_hosts(reader, store.feed_id),
-        "latest changes": [
-            reader.own_domain,
-            *reader.holders_of_entry(store.feed_id, reader.head(store.feed_id).position()),
-        ],
+    up_to_date = reader.holders_of_entry(store.feed_id, reader.head(store.feed_id).position())
+    copies = {
+        _KEYS: len(others) if key_backup(reader, store.owner) else 0,
+        _SNAPSHOT: hosted_copies(reader, store.feed_id, others),
+        "latest changes": len(others & {reader.own_domain, *up_to_date}),
     }
     if store.owner == reader.own_domain:
-        granted = reader.database.value("SELECT max(seq) FROM grants WHERE owner = ?", store.owner) or 0
-        homes[_KEYS] = history.key_backups
-        homes["owner's latest grants"] = [domain for domain, seq in history.key_backups.items() if seq >= granted]
-    return {what: len(others & set(domains)) for what, domains in homes.items() if domains is not None}
+        heads = [seq for domain, seq in history.key_backups.items() if domain in others]
+        changed = reader.database.meta(RIGHTS_SEQ) or 0
+        copies |= {_KEYS: len(heads), "owner's latest grants and revocations": sum(seq >= changed for seq in heads)}
+    return {what: count for what, count in copies.items() if count is not None}
 
 
 def copies_under_way(catalog: Catalog, stores: Iterable[DataStore]) -> tuple[Counter[str], Counter[str]]:
@@ -229,6 +228,9 @@ def copy_findings(
             "copies-missing",
             path,
         )
+    elif min(store.replicas, homes) > 1 and not safety.away and safety.recovery_copies.get(_SNAPSHOT) == 0:
+        what = f"{path}: no other home holds its snapshot, which a recovery of this home needs"
+        yield Finding("warning", what, "add a member with room if this stays", "snapshot-missing", path)
     waited_for = {domain: f"each storage node of {domain}" for domain in safety.silent_nodes}
     waited_for[store.owner] = "each storage node of this home"
     silent = [waited_for.get(domain, domain) for domain in safety.away]

@@ -220,7 +220,7 @@ def give_up(writer: FeedWriter, store: DataStore, going: Iterable[Ended]) -> Giv
 
 
 def _is_named(writer: FeedWriter, store: DataStore, version: bytes, forgotten: dict[int, int]) -> bool:
-    """Whether a file, an earlier content that stays or one of the newest snapshots names a version."""
+    """Whether a file, an earlier content that stays or a kept snapshot names a version."""
     if writer.database.has(
         "SELECT 1 FROM inodes WHERE version_id = ?1 AND store = ?2 UNION ALL SELECT 1 FROM snapshots s JOIN feeds f"
         " ON f.id = s.feed WHERE f.feed_id = ?3 AND ?1 IN (s.public_version, s.sealed_version) LIMIT 1",

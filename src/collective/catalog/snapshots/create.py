@@ -11,11 +11,8 @@ from blake3 import blake3
 
 from collective.catalog.database.connection import open_for_reading
 from collective.catalog.feeds.writer import FeedWriter
-from collective.catalog.hosted import offered_by
-from collective.catalog.queries.reader import Reader
-from collective.catalog.snapshots.offers import snapshot_hosts
+from collective.catalog.snapshots.kept import Snapshot, kept_snapshots
 from collective.catalog.snapshots.truncate import SWEPT_PER_SLICE
-from collective.catalog.state import stores as applying
 from collective.catalog.state.snapshot_blocks import FORMAT, PUBLIC_TABLES, TREE_TABLES, blocks_of, keep_blocks
 from collective.core.errors import NotFound
 from collective.wire import feed_pb2
@@ -29,36 +26,22 @@ def public_snapshot_key(feed_id: bytes) -> bytes:
 
 
 def due_for_snapshot(writer: FeedWriter, every: int) -> list[bytes]:
-    """Own stores with `every` entries since their last snapshot's base, whose tree is all here, and whose older
-    snapshot may be released."""
+    """Own stores whose tree is all here, and whose newest snapshot is lost or lies `every` entries back."""
     rows = writer.database.rows(
-        "SELECT f.feed_id FROM feeds f WHERE f.kind = 'store' AND f.owner = ? AND f.opened_seq = f.seq AND NOT f.forked"
-        " AND f.seq - coalesce((SELECT max(s.base_seq) FROM snapshots s WHERE s.feed = f.id), 0) >= ?",
+        "SELECT f.feed_id, f.seq FROM feeds f JOIN members m ON m.domain = f.owner AND NOT m.removed"
+        " WHERE f.kind = 'store' AND f.owner = ? AND f.opened_seq = f.seq AND NOT f.forked",
         writer.own_domain,
-        every,
     )
-    return [feed for (feed,) in rows if not writer.is_unverified(feed) and not _awaits_copy(writer.reader, feed)]
+    due = (feed for feed, seq in rows if _is_due(kept_snapshots(writer.reader, feed), seq, every))
+    return [feed for feed in due if not writer.is_unverified(feed)]
 
 
-def _awaits_copy(reader: Reader, store_id: bytes) -> bool:
-    """Whether other homes hold the older snapshot alone, which a further one would release. If the newest is lost it
-    gets no copy: then the next waits only until a host has room."""
-    if [bool(hosts) for hosts in snapshot_hosts(reader, store_id).values()] != [True, False]:
-        return False
-    (newest,) = reader.database.rows(
-        "SELECT s.public_version, s.sealed_version FROM snapshots s JOIN feeds f ON f.id = s.feed"
-        " WHERE f.feed_id = ? ORDER BY s.base_seq DESC LIMIT 1",
-        store_id,
-    )
-    if all(reader.holders(store_id, version) for version in newest):
-        return True
-    hosts, size_bytes = reader.store(store_id).hosts, sum(reader.layout(store_id, one).size_bytes for one in newest)
-    return not any(
-        # the free bytes in a member record follow a lowered pledge only after a while
-        member.record and min(member.record.pledge_bytes, offered_by(reader, member)) >= size_bytes
-        for domain, member in reader.active_members().items()
-        if domain in hosts
-    )
+def _is_due(kept: list[Snapshot], head_seq: int, every: int) -> bool:
+    if not kept:
+        return head_seq >= every
+    older, newest = kept[0], kept[-1]
+    awaits_copy = older.is_hosted and not newest.is_hosted  # a further one would release it before it is copied
+    return not newest.copies or (head_seq - newest.base_seq >= every and not awaits_copy)
 
 
 def fold(writer: FeedWriter, store_id: bytes) -> feed_pb2.Position:
@@ -98,20 +81,16 @@ def _delete_unused_blocks(writer: FeedWriter, store_id: bytes) -> None:
 def point_to(
     writer: FeedWriter, store_id: bytes, base: feed_pb2.Position, public: feed_pb2.Layout, encrypted: feed_pb2.Layout
 ) -> None:
-    """Append the entry that lays both versions out; those of the snapshot that falls out of the newest are released."""
+    """Append the entry that lays both versions out. Of the earlier snapshots the best stays, unless it is lost."""
     pointer = feed_pb2.SnapshotPointer(base=base, public_version=public.version_id, sealed_version=encrypted.version_id)
-    with writer.database.change() as connection:
-        stay = applying.SNAPSHOTS_KEPT - 1
-        gone = connection.execute(
-            "SELECT s.public_version, s.sealed_version FROM snapshots s JOIN feeds f ON f.id = s.feed"
-            " WHERE f.feed_id = ? ORDER BY s.base_seq DESC LIMIT -1 OFFSET ?",
-            (store_id, stay),
-        ).fetchall()
+    with writer.database.change():
+        earlier = sorted(kept_snapshots(writer.reader, store_id), key=Snapshot.rank)
+        gone = [one for one in earlier if one is not earlier[-1] or not one.copies]
         writer.append_store(
             store_id,
             feed_pb2.StorePublic(
                 layouts=[public, encrypted],
-                releases=[feed_pb2.Release(version_id=version) for versions in gone for version in versions],
+                releases=[feed_pb2.Release(version_id=version) for one in gone for version in one.holders],
                 snapshots=[pointer],
             ),
         )

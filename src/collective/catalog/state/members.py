@@ -27,6 +27,10 @@ from collective.core.errors import CollectiveError, Corrupt, Refused
 from collective.identity import ComponentKind, check_member_domain, read_identity
 from collective.wire import feed_pb2
 
+RIGHTS_SEQ = "rights_seq"  # in `meta`: of this home's latest grant or revocation
+NOTICE_STAMP = "recovery_notice {} {}"  # in `meta`, by writer and member: the Lamport stamp of its entry
+_SET_META = "INSERT OR REPLACE INTO meta VALUES (?, ?)"
+
 
 def apply_root_operation(
     connection: sqlite3.Connection,
@@ -137,8 +141,10 @@ def apply_member_operation(
 
     `header` is its entry's, `own` this home's domain. Raises: Refused, Corrupt (nothing it says can be used).
     """
-    seq = header.seq
-    match operation.WhichOneof("change"):
+    seq, kind = header.seq, operation.WhichOneof("change")
+    if domain == own and kind in ("grant", "grant_withdrawal", "revocation"):
+        connection.execute(_SET_META, (RIGHTS_SEQ, seq))
+    match kind:
         case "signing_key":
             _check_signing_certificate(operation.signing_key.certificate, domain)
             connection.execute(
@@ -180,6 +186,7 @@ def apply_member_operation(
             notice = operation.recovery_notice
             row = (domain, validate_domain(notice.member_domain), notice.SerializeToString())
             connection.execute("INSERT OR REPLACE INTO recovery_notices VALUES (?, ?, ?)", row)
+            connection.execute(_SET_META, (NOTICE_STAMP.format(domain, notice.member_domain), header.lamport))
         case _:
             return LATER_VERSION
     return ""

@@ -18,7 +18,7 @@ from collective.core.errors import Refused
 from collective.wire import feed_pb2
 
 APPLIED_BEFORE = "applied before"
-SNAPSHOTS_KEPT = 2  # the one before the newest is held by more members than the newest
+SNAPSHOTS_KEPT = 2  # the newest, and one to recover from until that is copied
 SNAPSHOT_COPIES = 2  # at least: without its snapshot a feed cannot be recovered
 MOST_LEAP = 1 << 32  # more entries than any federation writes; so no member drives the clock to its end
 NUMBER_GAP = 1 << 24  # far above what one lost tail can have given out; 65,536 such gaps fit
@@ -72,6 +72,10 @@ def apply_store_public(connection: sqlite3.Connection, store_id: bytes, public: 
             "SELECT 1 FROM versions WHERE feed_id = ? AND version_id = ?", (store_id, placement.version_id)
         ).fetchone():
             _place(connection, store_id, {placement.version_id: placement.members}, replace=True)
+    for release in public.releases:
+        connection.execute(
+            "UPDATE versions SET released = 1 WHERE feed_id = ? AND version_id = ?", (store_id, release.version_id)
+        )
     for pointer in public.snapshots:
         if 0 < pointer.base.seq < seq:
             connection.execute(
@@ -81,13 +85,10 @@ def apply_store_public(connection: sqlite3.Connection, store_id: bytes, public: 
             connection.execute(
                 "DELETE FROM snapshots WHERE feed = (SELECT id FROM feeds WHERE feed_id = :f) AND base_seq NOT IN"
                 " (SELECT s.base_seq FROM snapshots s JOIN feeds f ON f.id = s.feed WHERE f.feed_id = :f"
-                " ORDER BY s.base_seq DESC LIMIT :kept)",
+                " AND NOT EXISTS (SELECT 1 FROM versions WHERE feed_id = :f AND version_id = s.public_version"
+                " AND released) ORDER BY s.base_seq DESC LIMIT :kept)",
                 {"f": store_id, "kept": SNAPSHOTS_KEPT},
             )
-    for release in public.releases:
-        connection.execute(
-            "UPDATE versions SET released = 1 WHERE feed_id = ? AND version_id = ?", (store_id, release.version_id)
-        )
 
 
 def _is_usable(layout: feed_pb2.Layout) -> bool:

@@ -108,6 +108,7 @@ class SnapshotMaker:
         store_key = self.catalog.reader.store_key(store.key_name)
         if store_key is None:
             raise NotFound("the DataStore's key is missing here")
+        await self.nodes.for_writing(store_id, 0)  # without a node the whole tree would be read in vain
         base = await asyncio.to_thread(create.fold, self.catalog.writer, store_id)
         public_key = public_snapshot_key(store_id)
         public = await self._upload(store_id, base.seq, public_key, public_key, encrypted=False)

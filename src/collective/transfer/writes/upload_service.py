@@ -16,7 +16,7 @@ from collective.catalog import Catalog, DataStore
 from collective.catalog.commit import outbox
 from collective.catalog.hosted import offered_by
 from collective.catalog.proofs import failed_members
-from collective.catalog.snapshots.offers import base_hosts
+from collective.catalog.snapshots.kept import hosted_copies
 from collective.core.address import member_identity
 from collective.core.errors import Refused
 from collective.core.layout import CHACHA20_POLY1305, INLINE_LIMIT_BYTES, VersionLayout
@@ -99,7 +99,8 @@ class UploadService:
                 left, reason = 0.0, "no other home that is to hold it answers"
             if reason and unreadable:
                 reason = f"the copy at {min(unreadable)} cannot be read: its storage nodes do not answer"
-            if level == LEVEL_TWO and base_hosts(self.catalog.reader, request.store_id) == set():
+            readable = self.catalog.reader.active_members().keys() - silent
+            if level == LEVEL_TWO and hosted_copies(self.catalog.reader, request.store_id, readable) == 0:
                 level, reason = LEVEL_LOCAL, "no second member holds the DataStore's snapshot, which a recovery needs"
                 left = 0.0 if request.unless_away else left  # perhaps no host has room
             if level == LEVEL_TWO or request.level != LEVEL_TWO or left <= 0:

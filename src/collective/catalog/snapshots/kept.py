@@ -1,0 +1,57 @@
+"""The snapshots that a feed keeps, and who holds them."""
+
+from __future__ import annotations
+
+from collections.abc import Set
+from dataclasses import dataclass
+
+from collective.catalog.queries.reader import Reader
+
+
+@dataclass(frozen=True)
+class Snapshot:
+    """`entry`: the one that points to it, None once it is dropped. `holders`: by the id of each of its two versions."""
+
+    owner: str
+    base_seq: int
+    entry: bytes | None
+    holders: dict[bytes, set[str]]
+
+    @property
+    def copies(self) -> int:
+        """Of the version that has fewer; 0: it is lost."""
+        return min(map(len, self.holders.values()))
+
+    @property
+    def is_hosted(self) -> bool:
+        """Whether it outlasts the owner's home."""
+        return all(holders - {self.owner} for holders in self.holders.values())
+
+    def rank(self) -> tuple[bool, bool, int]:
+        """The highest is the best to recover from."""
+        return self.is_hosted, self.copies > 0, self.base_seq
+
+
+def kept_snapshots(reader: Reader, store_id: bytes, least_base_seq: int = 0) -> list[Snapshot]:
+    """Oldest first."""
+    rows = reader.database.rows(
+        "SELECT f.owner, s.base_seq, e.entry, s.public_version, s.sealed_version FROM snapshots s"
+        " JOIN feeds f ON f.id = s.feed LEFT JOIN entries e ON e.feed = s.feed AND e.seq = s.seq"
+        " WHERE f.feed_id = ? AND s.base_seq >= ? ORDER BY s.base_seq",
+        store_id,
+        least_base_seq,
+    )
+    return [
+        Snapshot(owner, base_seq, entry, {version: set(reader.holders(store_id, version)) for version in versions})
+        for owner, base_seq, entry, *versions in rows
+    ]
+
+
+def hosted_copies(reader: Reader, store_id: bytes, members: Set[str]) -> int | None:
+    """How many copies these members, without the owner, have of a snapshot for the entries that are dropped here. None
+    while none are dropped: a recovery needs no snapshot."""
+    feed = reader.feed(store_id)
+    if feed is None or not feed.dropped_seq:
+        return None
+    hosts, usable = members - {feed.owner}, kept_snapshots(reader, store_id, feed.dropped_seq)
+    return max((min(len(hosts & holders) for holders in one.holders.values()) for one in usable), default=0)
