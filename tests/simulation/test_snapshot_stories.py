@@ -1,8 +1,8 @@
 """Seeded stories of snapshots, log truncation and restored databases: all members converge, and no file is lost that
 one of them still had.
 
-Catalogues, pulls, recovery and the followers' side of snapshots are real. Calls are direct, and the chunks of snapshots
-are never lost.
+Catalogues, pulls, recovery and the followers' side of snapshots are real. Calls are direct. The host copies snapshots
+while it has room, and the owner may lose one before that.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ import pytest
 from simulation.chance import seeded
 from support.catalogs import FEDERATION, TestFederation, a_layout, put, state_of, tree_of
 
-from collective.catalog import Catalog, Offer, datastores, maintenance
+from collective.catalog import Catalog, Offer, datastores, holdings, maintenance
 from collective.catalog.entries.entry import decrypt_part, parse_entry
 from collective.catalog.retention.conditions import deletion_waits_for
 from collective.catalog.rights import revoke
@@ -33,12 +33,6 @@ from collective.wire import control_pb2, feed_pb2
 STEPS = 100
 ROUNDS_TO_SETTLE = 20
 NAMES = ("alice", "bob", "carol", "dave", "erin")  # alice owns the DataStore, bob hosts it
-
-
-@pytest.fixture(autouse=True)
-def one_copy_suffices(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Stories neither copy nor lose snapshots."""
-    monkeypatch.setattr(offers, "SNAPSHOT_COPIES", 1)
 
 
 def domain_of(name: str) -> str:
@@ -65,6 +59,7 @@ class Home(SnapshotTaker):
         maintenance.maintain(self.catalog.writer, self.catalog.clock.wall())
         list(maintenance.open_waiting(self.catalog.writer))
         self._publish_lost_record()
+        self._copy_snapshots()
         await self.sender.tick(self.story.now)
         await self.tick(self.catalog.clock.wall())
 
@@ -74,6 +69,20 @@ class Home(SnapshotTaker):
             "SELECT 1 FROM cards WHERE domain = ?", writer.own_domain
         ):
             writer.publish(feed_pb2.Card(wrapping_key=writer.own.wrapping_key.public_key().public_bytes_raw()))
+
+    def _copy_snapshots(self) -> None:
+        """State what is lost, and at the host what it could copy."""
+        story, writer = self.story, self.catalog.writer
+        if writer.unverified_feeds():
+            return
+        versions = holdings.snapshot_versions(writer)
+        if self.catalog is story.alice:
+            holdings.lose(writer, [(story.store, version) for version in versions - story.blocks.keys()])
+        elif writer.own_domain == domain_of("bob") and story.has_room and "bob" not in story.absent:
+            for version in sorted(versions & story.blocks.keys()):
+                if holdings.is_missing_here(writer, (story.store, version)):
+                    holdings.hold(writer, story.store, [version])
+                    story.copied.add(version)
 
     def _reach(self, domain: str) -> Home:
         if {domain, self.catalog.own_domain} & set(map(domain_of, self.story.absent)):
@@ -102,6 +111,8 @@ class Story:
         self.absent: set[str] = set()
         self.backups: dict[str, list[dict[str, bytes]]] = {name: [{}] for name in NAMES}
         self.blocks: dict[bytes, list[bytes]] = {}  # of snapshots, by version
+        self.copied: set[bytes] = set()  # those of these versions that reached the host
+        self.has_room = True  # the host
         self.keys: dict[bytes, bytes] = {}  # all that the DataStore ever had, by name
         self.files: set[bytes] = set()  # the contents that must survive
         self.store = datastores.create_datastore(self.alice.writer, b"/media", 0, 1, {}).feed_id
@@ -114,6 +125,7 @@ class Story:
     async def run(self) -> None:
         weights = {self.write: 8, self.pull: 10, self.work: 8, self.meet: 4, self.snapshot: 4, self.grant: 3}
         weights |= {self.revoke: 2, self.join: 1, self.leave_or_return: 4, self.back_up: 3, self.restore: 3}
+        weights |= {self.fill_or_free: 1, self.lose_snapshot: 2}
         varied = [weight * self.random.choice((1, 1, 4)) for weight in weights.values()]
         for step in self.random.choices(list(weights), varied, k=STEPS):
             name = self.random.choice(["alice", "alice", *self.homes])
@@ -155,11 +167,25 @@ class Story:
     async def snapshot(self, _: str) -> None:
         if not self.alice.writer.unverified_feeds() and create.due_for_snapshot(self.alice.writer, 2):
             base = create.fold(self.alice.writer, self.store)
-            layouts = [a_layout(members=[domain_of("alice")]) for _ in range(2)]
+            layouts = [a_layout(members=[domain_of("alice"), domain_of("bob")]) for _ in range(2)]
             for encrypted, layout in zip((False, True), layouts, strict=True):
                 blocks = blocks_here(self.alice.database, self.store, base.seq, encrypted=encrypted)
                 self.blocks[layout.version_id] = list(blocks)
+            was_recoverable = self._host_has_snapshot()
             create.point_to(self.alice.writer, self.store, base, *layouts)
+            assert self._host_has_snapshot() or not was_recoverable, "the host's only snapshot is released"
+
+    def _host_has_snapshot(self) -> bool:
+        """As far as the owner knows."""
+        versions = holdings.snapshot_versions(self.alice.writer)
+        return any(domain_of("bob") in self.alice.reader.holders(self.store, version) for version in versions)
+
+    async def fill_or_free(self, _: str) -> None:
+        self.has_room = not self.has_room
+
+    async def lose_snapshot(self, _: str) -> None:
+        """The owner's disk loses those that have no copy. No home may depend on one."""
+        self.blocks = {version: blocks for version, blocks in self.blocks.items() if version in self.copied}
 
     async def grant(self, name: str) -> None:
         if name != "alice" and not self.alice.writer.unverified_feeds():
@@ -210,7 +236,7 @@ class Story:
             if key := self.keys.get(entry.header.key_name):
                 plain.append(decrypt_part(entry, key))
         for version in catalog.database.column("SELECT sealed_version FROM snapshots"):
-            plain += self.blocks[version]
+            plain += self.blocks.get(version, [])
         return {content for content in self.files if any(content in part for part in plain)}
 
     def check(self) -> None:
@@ -255,7 +281,8 @@ async def play(story: Story, steps: str) -> None:
 
 
 async def test_recovery_ends_although_a_former_reader_offers_a_snapshot(story: Story) -> None:
-    await play(story, "grant carol, write, snapshot, meet, meet, revoke carol, meet, restore")
+    await play(story, "grant carol, write, snapshot, meet, meet, meet, revoke carol, meet, restore")
+    assert story.homes["carol"].catalog.reader.feed(story.store).dropped_seq
 
 
 async def test_the_late_answer_of_a_former_reader_counts(story: Story) -> None:
@@ -265,3 +292,8 @@ async def test_the_late_answer_of_a_former_reader_counts(story: Story) -> None:
 async def test_recovery_ends_although_a_member_has_a_feed_whose_admission_was_rolled_back(story: Story) -> None:
     """The admission is signed anew only after the recovery."""
     await play(story, "join, leave_or_return dave, restore, meet, meet, meet, leave_or_return dave, restore")
+
+
+async def test_the_hosts_snapshot_outlasts_the_replacement_of_a_lost_one(story: Story) -> None:
+    truncated = "write, snapshot, meet, meet, meet"
+    await play(story, f"{truncated}, fill_or_free, write, snapshot, lose_snapshot, work, snapshot, meet, restore")
