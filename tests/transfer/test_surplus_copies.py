@@ -958,3 +958,16 @@ async def test_a_removal_warns_of_files_whose_other_copies_are_not_confirmed(wor
     request = control_pb2.RemoveMemberRequest(member=BOB)
     assert "lost" not in str(await removal.remove_member(Mock(), request))
     assert "3 of your files may be lost" in str(await removal.remove_member(Mock(), request))
+
+
+async def test_a_removal_lists_only_the_files_that_depend_on_the_member(world: World) -> None:
+    """One has left for bob, and its chunks are still here. The others are here alone, and are being checked."""
+    world.ask_for(1)
+    placements = [feed_pb2.Placement(version_id=version, members=[ALICE]) for version in world.versions[1:]]
+    world.alice.writer.append_store(world.store, feed_pb2.StorePublic(placements=placements))
+    overflow.leave(world.alice.writer, (world.store, world.versions[0]), [BOB])
+    removal = RemovalService(world.alice, Mock(domain_of=str), Mock(), Mock(), AsyncMock(return_value={ALICE}))
+    reply = await removal.remove_member(Mock(), control_pb2.RemoveMemberRequest(member=BOB))
+    (line,) = (line for line in reply.means if "lost" in line)
+    assert "1 of your files" in line
+    assert "surplus copy" in line

@@ -124,9 +124,10 @@ class RemovalService:
             elif store.owner == domain:
                 yield f"{path}: nothing changes in it any more; what others hold of it stays with them"
             elif store.owner == self.catalog.own_domain:
-                counts = self.catalog.file_counts.of(store.feed_id)
+                counts = self.catalog.file_counts.of(store.feed_id).placed_on(domain)
                 if alone := counts.versions_with_fewer(1, others):
-                    yield f"{path}: {alone} of your files lie nowhere else and are lost; fetch them first"
+                    lost = "they are lost unless a home still has a surplus copy"  # statements do not tell
+                    yield f"{path}: {alone} of your files have no other holder: fetch them first, or {lost}"
                 if unsure := counts.versions_with_fewer(1, others - unconfirmed) - alone:
                     yield f"{path}: {unsure} of your files may be lost: no home that stays can confirm a copy now"
         yield "its rights, machines and open invites end everywhere within seconds"
