@@ -31,6 +31,7 @@ from memory_library import MemorySource, until
 from replay_world import SETTINGS, submitted
 from support.catalogs import FEDERATION, TestFederation
 from support.memory import tmp_path as tmp_path
+from support.seeds import seeds
 
 from collective.catalog import DataStore, Reader, datastores
 from collective.catalog.commit.batch import commit_operations
@@ -1464,3 +1465,93 @@ async def test_a_listing_has_files_that_are_saved_or_renamed_before_it_reaches_t
     while entries := mount.files.readdir(handle, 3 + len(rest)):
         rest += [name for _, name, _ in entries]
     assert rest == [b"b", b"c", b"c~", b"e", b"y"]
+
+
+async def change_a_file(mount: Mount, random: Random) -> None:
+    """One call of a program on a few names, or one save."""
+    files, parent = mount.files, top(mount)
+    name, other = random.sample([b"a", b"b", b"c", b"d"], 2)
+    data = random.randbytes(random.choice([0, 10, 5000]))
+    try:
+        match random.choice(["create", "create", "rename", "rename", "unlink", "link", "cut", os.O_TRUNC, os.O_APPEND]):
+            case "create":
+                await create(mount, parent, name, data)
+            case "rename":
+                await files.rename((parent, name), (parent, other), 0)
+            case "unlink":
+                await files.unlink(parent, name)
+            case "link":
+                await files.link(files.lookup(parent, name).ino, parent, other)
+            case "cut":
+                await files.set_attributes(files.lookup(parent, name).ino, AttributeChange(size_bytes=len(data)))
+            case flag:
+                opened = await files.open(files.lookup(parent, name).ino, os.O_WRONLY | flag)
+                await files.write(opened.handle, 0, data)
+                if random.random() < 0.3:
+                    await files.fsync(opened.handle)
+                files.flush(opened.handle)
+                files.release(opened.handle)
+    except NotFound:
+        pass
+    except OSError as error:
+        if error.errno not in (errno.ENOENT, errno.EEXIST, errno.ESTALE):
+            raise
+    for _ in range(random.randrange(4)):
+        await asyncio.sleep(0)
+
+
+async def shown(mount: Mount) -> dict[bytes, bytes]:
+    return {name: await read_all(mount, node.ino) for name, node in mount.writing.view.list(top(mount))}
+
+
+@pytest.mark.parametrize("seed", seeds(1, 16))
+async def test_a_mount_shows_the_same_after_a_crash_that_lost_an_answer(home: Home, seed: int) -> None:
+    mount, random, restarted = await home.mount(), Random(seed), asyncio.Event()
+    committed, submit = asyncio.Event(), mount.committer.submit
+
+    async def unanswered(*arguments: object, **options: bool) -> Sequence[submit_pb2.OperationOutcome]:
+        outcomes = await submit(*arguments, **options)
+        committed.set()
+        await restarted.wait()
+        return outcomes
+
+    for _ in range(10):
+        await change_a_file(mount, random)
+    await mount.settled()
+    mount.committer.submit = unanswered
+    await create(mount, top(mount), b"first")
+    for _ in range(2):
+        for _ in range(random.randrange(30)):
+            await change_a_file(mount, random)
+        await committed.wait()
+    expected = await shown(mount)
+    shutil.copytree(home.folder / "journals-1", home.folder / "journals-2")
+    try:
+        successor = await home.mount()
+        with patch.object(successor.committer, "submit", AsyncMock(side_effect=Unreachable("away"))):
+            assert await shown(successor) == expected
+        await successor.settled()
+        assert stored(home, successor) == expected
+    finally:
+        restarted.set()
+
+
+@pytest.mark.parametrize("seed", seeds(1, 8, [20]))
+async def test_programs_in_one_mount_make_no_conflicts(home: Home, seed: int) -> None:
+    mount, random = await home.mount(), Random(seed)
+
+    async def wait_a_little(*_: object, **__: object) -> None:
+        for _ in range(random.choice([0, 0, 1, 10])):
+            await asyncio.sleep(0)
+
+    async def program() -> None:
+        for _ in range(random.randrange(20)):
+            await change_a_file(mount, random)
+
+    mount.writing.write_back.throttle = mount.writing.journal.room = wait_a_little
+    for _ in range(6):
+        async with held_uploads(mount):
+            await asyncio.gather(*(program() for _ in range(4)))
+        expected = await shown(mount)
+        await mount.settled()
+        assert stored(home, mount) == expected

@@ -88,9 +88,12 @@ class Writer:
         self.changes = TreeChanges(
             view, commits, leases, numbers, author, self.files, self.write_back, self._rules, wall_ns
         )
-        for record in self.write_back.recover():
-            with suppress(NotFound, Refused):  # an unknown or unreadable DataStore: the change waits, and is not shown
-                view.overlay.apply(record.seq, view.store(record.store_id), record.operation, wall_ns())
+        recovered = self.write_back.recover()
+        with library.database.read_transaction():  # the last batch of a dead mount may be committed at any moment
+            for record in recovered:
+                if not library.has_change(record.operation.id):
+                    with suppress(NotFound, Refused):  # an unknown or unreadable DataStore: the change waits, unseen
+                        view.overlay.apply(record.seq, view.store(record.store_id), record.operation, wall_ns())
         journal.recovered = ()  # else they take memory for as long as the mount runs
         self.to_claim, self.give_up = self.write_back.to_claim, leases.give_up
         self.waiting_bytes, self.base_versions = dirty.need.taken_bytes, dirty.base_versions

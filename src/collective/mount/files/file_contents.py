@@ -196,8 +196,15 @@ class FileContents:
 
     def _begin(self, node: Node) -> DirtyFile:
         """The file, about to be changed: no `await` may come before that, since only a change keeps it in the table,
-        or takes it out again."""
-        file = self._dirty.get(node.ino)
+        or takes it out again. Raises: OSError (ESTALE: it was removed while the call waited, and is not open)."""
+        file, is_open = self._dirty.get(node.ino), node.ino in self.open_inodes
+        if file is None or not is_open:
+            try:
+                node = self._view.get(node.ino)
+            except NotFound:
+                if not is_open:
+                    raise OSError(errno.ESTALE, "the file was removed") from None
+                node = node.without_name()
         if file is None:
             assert node.store_id is not None, "a file lies in a DataStore"
             base = self._base(node)

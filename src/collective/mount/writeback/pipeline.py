@@ -140,8 +140,8 @@ class WriteBack:
         await self._group.__aexit__(kind, error, trace)
 
     def recover(self) -> Sequence[OperationRecord]:
-        """Take up what earlier mounts left; once, before anything is changed. Returns the operations that the library
-        does not show yet, in order, for the view; the dirty table is filled. Raises: Full, Unreachable (the disk)."""
+        """Take up what earlier mounts left; once, before anything is changed. Returns the operations that were not
+        answered, in order, for the view; the dirty table is filled. Raises: Full, Unreachable (the disk)."""
         return take_up(self.journal, self.dirty, self._contents, self._queue)
 
     # ------------------------------------------------------------ changes
