@@ -172,3 +172,11 @@ def test_a_slow_disk_is_left_to_threads_for_a_while() -> None:
         assert times(9) == (False, SLEEPS + 1)
     assert [times(2) for _ in range(64)] == [(False, 1)] * 64
     assert times(2) == (True, 2)
+
+
+def test_a_file_in_the_place_of_a_subfolder_is_named(tmp_path: Path) -> None:
+    (tmp_path / "chunks").mkdir()
+    (tmp_path / "chunks" / "ab").touch()
+    with pytest.raises(Misconfigured) as caught:
+        ChunkStore.open(tmp_path, capacity_bytes=1)
+    assert f"move {tmp_path}/chunks/ab away" in caught.value.hint

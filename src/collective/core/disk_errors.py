@@ -55,6 +55,8 @@ def disk_error(error: OSError, what: str) -> CollectiveError:
     if known is None:
         return Misconfigured(f"{what}: {error.strerror or error}", "look at the disk and at `dmesg`").local()
     kind, cause, hint = known
+    if error.errno == errno.EEXIST and error.filename:
+        hint = f"move {os.fsdecode(error.filename2 or error.filename)} away, or {hint}"
     return kind(f"{cause}: {what}", hint).local()
 
 
