@@ -19,7 +19,7 @@ from support.catalogs import (
     tree_of,
 )
 
-from collective.catalog import Catalog, datastores, holdings
+from collective.catalog import Catalog, adopted_datastores, datastores, holdings
 from collective.catalog.adopted_datastores import adopt_datastore, adoptable_from, release_replaced
 from collective.catalog.datastores import definition_of
 from collective.catalog.deleted_datastores import delete_datastore
@@ -331,3 +331,17 @@ def test_a_copy_that_was_given_up_serves_the_adopter(world: World) -> None:
     assert not world.carol.database.value("SELECT total(released) FROM versions")
     for catalog in (world.bob, world.carol):
         assert catalog.reader.partial_holders(new.feed_id, world.films[0]) == [BOB, CAROL]
+
+
+@pytest.mark.parametrize("part_bytes", [1, adopted_datastores.MAX_PART_BYTES])
+def test_hard_links_stay_one_file(world: World, monkeypatch: pytest.MonkeyPatch, part_bytes: int) -> None:
+    monkeypatch.setattr(adopted_datastores, "MAX_PART_BYTES", part_bytes)
+    file, top = map(world.alice.reader.tree.find, (b"/media/films/list", b"/media"))
+    links = [feed_pb2.Link(inode=file.number, parent=top.number, name=name) for name in (b"a", b"b")]
+    operations = [feed_pb2.TreeOperation(id=operation_id(), link=link) for link in links]
+    world.alice.writer.append_store(world.old.feed_id, operations=operations)
+    world.federation.sync()
+    world.remove_alice()
+    new = world.adopt(world.bob)
+    nodes = map(world.carol.reader.tree.find, (b"/media/a", b"/media/b", b"/media/films/list"))
+    assert {(node.store_id, node.number, node.link_count) for node in nodes} == {(new.feed_id, file.number, 3)}

@@ -65,6 +65,21 @@ def test_a_release_and_today_in_one_federation(
         reads(alice, "/of-alice/film", FILM + b"alice", tmp_path / "back")
 
 
+@pytest.mark.long
+def test_a_release_that_is_reached_only_by_grpc_is_read_from(federation: Federation, tmp_path: Path) -> None:
+    """Its data port and its node's port are published where nothing listens."""
+    earlier = prefix(RELEASES[1], tmp_path / "release")
+    alice = federation.found(prefix=earlier, address="127.0.0.2", data_host="127.0.0.3", node_host="127.0.0.1")
+    bob = federation.join("bob")
+    alice.start()
+    bob.start()
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    alice.ok("datastore", "grant", "/media", "read", "bob@media.collective")
+    (tmp_path / "film").write_bytes(FILM)
+    alice.ok("put", tmp_path / "film", "/media/film")
+    reads(bob, "/media/film", FILM, tmp_path / "back")
+
+
 @pytest.mark.byhand
 @pytest.mark.timeout(600)
 def test_a_release_beside_homes_that_renew_their_authorities(federation: Federation, tmp_path: Path) -> None:

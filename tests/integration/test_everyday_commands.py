@@ -1,0 +1,86 @@
+"""Commands and options that the other tests of real homes do not use."""
+
+from __future__ import annotations
+
+import os
+import subprocess
+from pathlib import Path
+
+import pytest
+from support.homes import Federation, Home, is_shown, wait_for
+from support.poor_machine import check_mounting
+
+pytestmark = pytest.mark.long
+
+BOB = "bob@media.collective"
+FILM = bytes(range(250)) * 1200
+
+
+@pytest.fixture
+def homes(federation: Federation, tmp_path: Path) -> tuple[Home, Home]:
+    """bob may read and write in alice's /media, which has the only copy of `film`."""
+    alice, bob = federation.found(), federation.join("bob")
+    alice.start()
+    bob.start()
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    alice.ok("datastore", "grant", "/media", "read,write", BOB)
+    (tmp_path / "film").write_bytes(FILM)
+    alice.ok("put", tmp_path / "film", "/media/film")
+    wait_for(lambda: bob.run("ls", "/media/film").code == 0, "bob to see the film")
+    return alice, bob
+
+
+def test_an_owner_streams_copies_and_converts_a_folder(homes: tuple[Home, Home], tmp_path: Path) -> None:
+    alice, bob = homes
+    assert subprocess.check_output(bob.command("get", "/media/film", "-")) == FILM
+    (folder := tmp_path / "album").mkdir()
+    for name in ("one", "two"):
+        os.link(tmp_path / "film", folder / name)
+    for tag, mode, target in (b"old", 0o644, "one"), (b"new", 0o600, "two"):
+        os.setxattr(folder / "one", "user.tag", tag)
+        (folder / "one").chmod(mode)
+        (folder / "link").unlink(missing_ok=True)
+        (folder / "link").symlink_to(target)
+        alice.ok("put", folder, "/media/")
+    alice.ok("cp", "/media/album/one", "/media/album/copy")
+    alice.ok("datastore", "create", "/media/album", "--from-folder")
+    alice.ok("get", "/media/album", back := tmp_path / "back")
+    assert (back / "one").samefile(back / "two")
+    assert os.readlink(back / "link") == "two"
+    for file in (back / "one", back / "copy"):
+        assert (file.read_bytes(), os.getxattr(file, "user.tag"), file.stat().st_mode & 0o777) == (FILM, b"new", 0o600)
+    wait_for(lambda: "film" in alice.run("ls", "--at", "1s", "/media").out, "the film to be a second old")
+    assert "there was no /media" in alice.run("ls", "--at", "2001-01-01", "/media").err
+
+
+def test_a_friend_pins_and_meets_a_quota(homes: tuple[Home, Home], tmp_path: Path) -> None:
+    alice, bob = homes
+    bob.ok("pin", "/media")
+    wait_for(lambda: "1 file, 300 kB, all here" in bob.ok("pin").out, "the pinned film")
+    alice.ok("datastore", "set", "/media", "--quota-for", BOB, "100KB")
+    wait_for(lambda: "quota" in bob.ok("datastore", "show", "/media").out, "bob to know the quota")
+    assert "100 kB are left" in bob.run("put", tmp_path / "film", "/media/bobs").err
+    alice.ok("datastore", "set", "/media", "--quota-for", BOB, "none")
+    wait_for(lambda: bob.run("put", tmp_path / "film", "/media/bobs").code == 0, "the quota to end")
+
+
+def test_a_friend_mounts_while_the_owner_is_away(homes: tuple[Home, Home], tmp_path: Path) -> None:
+    check_mounting()
+    alice, bob = homes
+    library, merged = tmp_path / "library", tmp_path / "merged"
+    for point, options in (library, ()), (merged, ("--merged", "/media")):
+        point.mkdir()
+        bob.ok("mount", point, *options)
+    assert f"{merged}: " in bob.run("doctor").out
+    bob.ok("mkdir", "/media/new")
+    alice.stop()
+    with pytest.raises(PermissionError):
+        (library / "media/film").unlink()
+    os.setxattr(tmp_path / "film", "user.tag", b"queued")
+    assert "has not taken it yet" in bob.run("put", "--move", tmp_path / "film", "/media/new/").err
+    assert (tmp_path / "film").exists()
+    wait_for(lambda: is_shown(merged / "new/film"), "the queued file in the merged mount")
+    assert [(one.read_bytes(), os.getxattr(one, "user.tag")) for one in (merged / "new").iterdir()] == [
+        (FILM, b"queued")
+    ]
+    assert "not arrived at alice@" in bob.run("federation", "leave").out
