@@ -16,11 +16,10 @@ from support.writing import FOLDER, World, WritingMember
 from collective.catalog import Catalog, datastores, maintenance, rights
 from collective.catalog.commit import inode_numbers, outbox
 from collective.catalog.commit.batch import commit_operations
-from collective.catalog.recovery.late_answers import note_late_answer
+from collective.catalog.recovery.late_answers import MOST_DEFERRED_CALLS, note_late_answer
 from collective.catalog.recovery.new_epochs import open_epochs
 from collective.catalog.recovery.return_entries import superseded_entries
 from collective.core.errors import Misconfigured, Unreachable
-from collective.transfer.writes.commit_service import MOST_DEFERRED_CALLS
 from collective.transfer.writes.reservation_service import ReservationService
 from collective.wire import feed_pb2, submit_pb2
 
@@ -320,6 +319,7 @@ async def test_a_change_does_not_overtake_the_entries_that_its_writer_returns(wr
     assert open_epochs(federation.restart("alice", yesterday, "bob", "carol").writer)
     alice = writers.add("alice")
     send = partial(alice.submit.receive, bob.domain, submit_pb2.SubmitRequest(store_id=media, operations=[file]))
+    await alice.submit.receive(bob.domain, submit_pb2.SubmitRequest(store_id=media, exact=True))  # a user waits for it
     for _ in range(1 if confirms else MOST_DEFERRED_CALLS - 1):
         with pytest.raises(Misconfigured, match="being returned"):
             await send()
@@ -333,6 +333,8 @@ async def test_a_change_does_not_overtake_the_entries_that_its_writer_returns(wr
     maintenance.maintain_feeds(alice.catalog.writer, 0.0)
     assert words(await send()) == ["APPLIED"]
     assert alice.names(b"/media/folder") == [b"file"]
+    await alice.close()
+    assert words(await writers.add("alice").submit.receive(*send.args)) == ["APPLIED"], "not again after each start"
 
 
 async def test_a_restored_writer_hands_out_no_number_twice(writers: World) -> None:

@@ -13,10 +13,14 @@ from collective.catalog.feeds.contacts import never_connected
 from collective.catalog.feeds.writer import FeedWriter
 from collective.wire import feed_pb2
 
+MOST_DEFERRED_CALLS = 60  # five minutes of retries: a home of 0.1.0 never says that it has returned all entries
+
 
 def note_unanswered(writer: FeedWriter, domains: Iterable[str]) -> None:
     """Record the members without whose answers an epoch is opened. Inside a change."""
-    writer.database.execute_many("INSERT OR IGNORE INTO unanswered VALUES (?)", [(domain,) for domain in domains])
+    for domain in domains:
+        writer.database.execute("INSERT OR IGNORE INTO unanswered VALUES (?)", domain)
+        writer.database.set_meta(f"deferrals {domain}", MOST_DEFERRED_CALLS)
 
 
 def unanswered(writer: FeedWriter) -> list[str]:
@@ -28,10 +32,17 @@ def unanswered(writer: FeedWriter) -> list[str]:
     return [domain for (domain,) in rows if domain not in silent]
 
 
-def awaits_entries(writer: FeedWriter, domain: str, feed_id: bytes) -> bool:
-    """Whether a member may know changes of an own feed that are still to be returned or signed again."""
-    returned = "SELECT 1 FROM abandoned WHERE feed_id = ? AND NOT replayed LIMIT 1"
-    return domain in unanswered(writer) or writer.database.has(returned, feed_id)
+def deferrals_left(writer: FeedWriter, domain: str) -> int:
+    """How many more calls of a member may be deferred."""
+    return writer.database.meta(f"deferrals {domain}") or 0
+
+
+def defer_call(writer: FeedWriter, domain: str) -> bool:
+    """Whether a member's changes have to wait for entries that are still to be returned or signed again; counts it."""
+    returned = "SELECT 1 FROM abandoned JOIN feeds USING (feed_id) WHERE owner = ? AND NOT replayed LIMIT 1"
+    waits = domain in unanswered(writer) or writer.database.has(returned, writer.own_domain)
+    writer.database.set_meta(f"deferrals {domain}", max(0, deferrals_left(writer, domain) - 1) if waits else 0)
+    return waits
 
 
 def note_late_answer(writer: FeedWriter, domain: str) -> None:

@@ -14,7 +14,7 @@ home are kept where `collective pending` lists them: the mount reported success 
 from __future__ import annotations
 
 import asyncio
-from collections import Counter, deque
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
@@ -24,7 +24,7 @@ from itertools import islice
 from collective.catalog import Catalog, ChooseMembers, DataStore
 from collective.catalog.commit import outbox
 from collective.catalog.commit.batch import commit_operations, within_rights
-from collective.catalog.recovery.late_answers import awaits_entries
+from collective.catalog.recovery.late_answers import defer_call, deferrals_left
 from collective.catalog.retention.unneeded_chunks import deleted_among
 from collective.core.errors import CollectiveError, Conflict, Misconfigured, NotFound, Refused, Unreachable
 from collective.core.halving import in_halves
@@ -54,7 +54,6 @@ from collective.wire import feed_pb2, submit_pb2
 Change = submit_pb2.StagedOperation
 Reply = submit_pb2.SubmitReply
 OPERATIONS_PER_COMMIT = 512  # of batches that waited together; more would make the first wait for the last
-MOST_DEFERRED_CALLS = 60  # five minutes of retries: a home of 0.1.0 never says that it has returned all entries
 FOR_GOOD = (Refused, NotFound, Conflict, ValueError, TypeError, LookupError, ArithmeticError, AssertionError)
 """Errors that are about a change itself, and will be met again. Others (a full disk, recovery mode) may pass."""
 Present = Callable[[bytes, Sequence[tuple[bytes, int]]], Awaitable[Container[bytes]]]
@@ -84,7 +83,6 @@ class CommitService:
     present: Present
     guard: ChunkGuard = field(default_factory=ChunkGuard)
     _waiting: dict[bytes, deque[_Batch]] = field(default_factory=dict)
-    _deferred: Counter[str] = field(default_factory=Counter)  # calls, by member
     _tasks: Tasks = field(default_factory=Tasks)
 
     def __post_init__(self) -> None:
@@ -197,9 +195,8 @@ class CommitService:
         """
         self.catalog.writer.check_verified(request.store_id)  # first: its definition may be among what was lost
         self.catalog.writer.check_rights_verified()
-        may_defer = self._deferred[member] < MOST_DEFERRED_CALLS
-        if may_defer and awaits_entries(self.catalog.writer, member, request.store_id):  # the changes may build on them
-            self._deferred[member] += 1
+        may_defer = not request.exact and deferrals_left(self.catalog.writer, member)
+        if may_defer and await self.catalog.change(defer_call, member):
             raise Misconfigured("changes that the owner's database lost are being returned to it", "try again shortly")
         store = self.catalog.reader.store(request.store_id)
         if store.owner != self.catalog.own_domain:
