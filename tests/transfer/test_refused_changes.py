@@ -209,3 +209,8 @@ async def test_a_file_without_its_content_replaces_no_other(
     for batch in [[edit, rename]] if together else [[edit], [rename]]:
         assert set(await submit(member, media, *batch)) == {"REFUSED"}
     assert (read(alice, b"/media/text"), read(member, b"/media/.text")) == (b"old", b"more than the quota")
+    queue = member.catalog.writer
+    assert outbox.retry_refused(queue) == 2
+    await submit(member, media, await member.make(media.feed_id, b"behind"))
+    assert outbox.discard(queue, [outbox.pending(queue)[0].number]) == 1
+    assert outbox.retry_refused(queue) == 0, "nor when that content was discarded"

@@ -29,7 +29,7 @@ from collective.catalog.commit.preconditions import (
     find_reservation,
     numbers_of,
 )
-from collective.catalog.commit.refused_creates import needed_inode, refused_with_create, replacing_inode
+from collective.catalog.commit.refused_creates import NOT_WRITTEN, needed_inode, refused_with_create, replacing_inode
 from collective.catalog.commit.store_rules import Refusal, StoreRules
 from collective.catalog.entries.entry import operation_hash
 from collective.catalog.feeds.writer import FeedWriter
@@ -184,7 +184,7 @@ class Batch:
             elif id_.random in absorbed and (position := committed_at(self._writer, id_)) is not None:
                 outcome = self._done(operation, self._resolver.recorded(id_))
             elif (cause := self._not_written.get(replacing_inode(operation))) is not None:
-                outcome = refused_with_create(cause)
+                outcome = refused_with_create(cause, NOT_WRITTEN)
             else:
                 outcome = self._take(one)
             if outcome.outcome == submit_pb2.REFUSED and operation.set_content.inode:

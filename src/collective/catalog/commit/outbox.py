@@ -23,6 +23,7 @@ from operator import itemgetter
 from typing import Protocol
 
 from collective.catalog.commit.preconditions import changed_inode, named_places
+from collective.catalog.commit.refused_creates import NOT_WRITTEN
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import put_pages
 from collective.catalog.models import DataStore
@@ -318,10 +319,19 @@ def _is_of_a_gone_file(writer: FeedWriter, store: DataStore, raw: bytes) -> bool
 def retry_refused(writer: FeedWriter) -> int:
     """Queue all refused changes again, in their order among the others; how many there were.
 
-    They and all later rows get new numbers, since readers of the queue read each number once.
+    They and all later rows get new numbers, since readers of the queue read each number once. A rename whose
+    refused content was discarded is dropped: it would replace a file by an empty one.
     """
     database = writer.database
-    with database.change():
+    with database.change() as connection:
+        written, emptied = set(), []
+        query = "SELECT number, feed_id, reason, operation FROM staged WHERE state = ? ORDER BY number"
+        for number, store_id, reason, raw in connection.execute(query, (REFUSED,)):
+            operation = Change.FromString(raw).operation
+            written.add((store_id, operation.set_content.inode))
+            if reason.startswith(NOT_WRITTEN) and (store_id, operation.rename.inode) not in written:
+                emptied.append(number)
+        discard(writer, emptied)
         ((count, first),) = database.rows("SELECT count(*), min(number) FROM staged WHERE state = ?", REFUSED)
         if count:
             shift = database.value("SELECT seq + 1 - ? FROM sqlite_sequence WHERE name = 'staged'", first)

@@ -17,6 +17,7 @@ from collective.wire import feed_pb2, submit_pb2
 
 ROWS_PER_READ = 1024  # 4 MiB of inline contents
 _NOT_CREATED = "its file or folder could not be created: "
+NOT_WRITTEN = "the new content was refused: "
 
 
 def needed_inode(operation: feed_pb2.TreeOperation) -> int:
@@ -30,9 +31,9 @@ def replacing_inode(operation: feed_pb2.TreeOperation) -> int:
     return operation.rename.inode if operation.rename.replaced_inode else 0
 
 
-def refused_with_create(cause: str) -> submit_pb2.OperationOutcome:
-    """The outcome of a change whose needed create was refused because of `cause`."""
-    reason = _NOT_CREATED + cause.removeprefix(_NOT_CREATED)
+def refused_with_create(cause: str, prefix: str = _NOT_CREATED) -> submit_pb2.OperationOutcome:
+    """The outcome of a change whose needed create, or content (`NOT_WRITTEN`), was refused because of `cause`."""
+    reason = prefix + cause.removeprefix(_NOT_CREATED)
     return submit_pb2.OperationOutcome(outcome=submit_pb2.REFUSED, reason=reason, errno=errno.EPERM)
 
 
@@ -57,10 +58,10 @@ class RefusedCreates:
         for index, one in enumerate(changes if self._rows else ()):
             needed = needed_inode(one.operation)
             cause = created[needed] if needed in created else self._reason(database, needed)
-            if cause is None:
-                cause = self._reason(database, ~replacing_inode(one.operation))
             if cause is not None:
                 outcomes[index] = refused_with_create(cause)
+            elif (cause := self._reason(database, ~replacing_inode(one.operation))) is not None:
+                outcomes[index] = refused_with_create(cause, NOT_WRITTEN)
             if one.operation.create.inode:
                 created[one.operation.create.inode] = cause
         return outcomes
