@@ -919,3 +919,25 @@ async def test_what_a_host_refuses_for_a_minute_goes_to_another(world: World, fi
     world.pledge_bytes = 1 << 30
     await world.rounds(maker, 1)
     assert (copies_to_send(alice), maker.refusing()) == ([], {BOB})
+
+
+async def test_a_host_that_refuses_a_film_stands_in_for_a_silent_one(world: World) -> None:
+    store_id, alice = store_of(world), world.federation.catalogs["alice"]
+    (photo,) = put_versions(alice, store_id, 1, [ALICE, CAROL])
+    retry = PlacementRetry(alice, lambda *wanted: [ALICE, CAROL, BOB], silent={CAROL}, refusing=lambda: {BOB})
+    for now in (0.0, 3600.0):
+        await retry.tick(now)
+        assert alice.reader.placed_members(store_id, photo) == [ALICE, BOB]
+
+
+async def test_a_copy_that_fits_stays_on_one_node(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Also when it is resumed, and another node ranks first by then."""
+    store_id, film = a_film(world, [ALICE, BOB])
+    world.federation.sync()
+    layout, nodes = world.services[BOB].catalog.reader.layout(store_id, film), [world.nodes[BOB], Node("other", world)]
+    monkeypatch.setattr(Node, "all_for_writing", AsyncMock(side_effect=[nodes, nodes[::-1]]))
+    request = control_pb2.OfferCopyRequest(store_id=store_id, version_id=film, layout_hash=layout.layout_hash)
+    request.sealed_bytes, request.several_nodes = layout.size_bytes, True
+    for others in (0, 1):
+        offer = await world.services[BOB].offer(ALICE, request)
+        assert (offer.node.address, len(offer.other_nodes)) == (BOB, others)

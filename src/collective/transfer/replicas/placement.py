@@ -194,7 +194,7 @@ class PlacementRetry:
         """The stalled members, if another host may stand in. Else all that they lack would be read each minute."""
         store = self.catalog.reader.store(store_id)
         hosts = set(store.hosts)
-        return self._stalled if len(hosts) >= store.replicas and hosts - self._stalled - self._full else frozenset()
+        return self._stalled if len(hosts) >= store.replicas and hosts - self.silent - self._full else frozenset()
 
     def _place(self, store_id: bytes, short: Sequence[tuple[bytes, int, list[str]]]) -> bool:
         if self.catalog.writer.is_unverified(store_id):
@@ -230,8 +230,10 @@ class PlacementRetry:
                 wanted = max(len(there), replicas) + len(away)
                 kept = [one for one in standing if one not in idle]
                 able = [one for one in chosen if one not in idle]
-                answering = [one for one in able if one not in stalled]  # no stalled member replaces another
-                members = list(dict.fromkeys([*kept, *answering, *standing, *able]))[:wanted]
+                answering = [one for one in able if one not in stalled]
+                # a refusing member may have refused only one large file: it replaces a silent or full one, no other
+                others = sorted([*standing, *able], key=lambda one: one in self.silent or one in self._full)
+                members = list(dict.fromkeys([*kept, *answering, *others]))[:wanted]
             else:  # all that it left this home for were removed: repair looks for what remains of it
                 members = [own] if own in self.catalog.reader.partial_holders(store_id, version_id) else []
             if own in members and own not in standing:

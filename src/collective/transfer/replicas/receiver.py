@@ -102,15 +102,18 @@ class ReplicaReceiver:
         """What has arrived of a copy, or is left of a broken one, needs no room again. The chunks of one that was never
         complete are not known here: it goes on while there is any room. Raises: Full, Unreachable."""
         store_id, version_id, size_bytes = request.store_id, request.version_id, request.sealed_bytes
-        names = list(self.catalog.reader.layout(store_id, version_id).pages)
-        pages = self.catalog.reader.pages(names)
-        chunks = chunks_of_pages(pages.values()) if pages.keys() >= {*names} else []
+        layout = self.catalog.reader.layout(store_id, version_id)
+        pages = self.catalog.reader.pages(list(layout.pages))
+        chunks = chunks_of_pages(pages.values()) if pages.keys() >= {*layout.pages} else []
         there = await self.nodes.holding(store_id, chunks)
         begun = [one for one in self.nodes.all() if has_begun(self.catalog.writer, version_id, one.location().address)]
         kept_bytes = size_bytes if begun else sum(size for id_, size in chunks if id_ in there)
         needed_bytes = min(size_bytes, max(MAX_ENCRYPTED_CHUNK_BYTES, size_bytes - kept_bytes))
         if request.several_nodes:
             nodes = await self.nodes.all_for_writing(version_id, needed_bytes)
+            nodes.sort(key=lambda one: one not in begun)  # a spread copy is lost with any of its disks
+            if needed_bytes >= layout.size_bytes and self.nodes.has_room(nodes[0], needed_bytes):
+                del nodes[1:]  # the sender would connect to each, and find nothing
         else:
             nodes = [one for one in begun or there.values() if self.nodes.has_room(one, needed_bytes)][:1]
             nodes = nodes or [await self.nodes.for_writing(version_id, size_bytes)]
