@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import errno
 import os
+import subprocess
 import time
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -123,3 +125,38 @@ def test_a_folder_is_shared_by_itself_and_not_sent_again(federation: Federation,
     bob.ok("get", "/media/kids/Ponyo.mkv", tmp_path / "got")
     assert (tmp_path / "got").read_bytes() == FILM
     assert bob.run("ls", "/media/other.mkv").code == 1
+
+
+def test_a_film_whose_beginning_is_cached_plays_from_the_home_that_is_on(
+    federation: Federation, tmp_path: Path
+) -> None:
+    """A library scan leaves the beginnings of all films in the cache."""
+    alice, bob, carol = homes = [federation.found("alice"), federation.join("bob"), federation.join("carol")]
+    for home in homes:
+        home.start()
+    federation.connected()
+    film, films = FILM * 4, tmp_path / "films"
+    for home in (alice, bob):
+        home.ok("datastore", "create", "/media", "--replicas", "1", "--yes")
+        home.ok("datastore", "grant", "/media", "read", EVERYBODY)
+        put(home, tmp_path / f"{home.name}-films", {"Up.mkv": film})
+        address = f"/media/Up.mkv@{home.name}.media.collective"
+        wait_for(lambda address=address: carol.run("ls", address).code == 0, "the film")
+    films.mkdir()
+
+    def play(size_bytes: int) -> None:
+        carol.ok("mount", "--merged", "/media", films, "--cache-dir", tmp_path / "cache")
+        assert (
+            subprocess.check_output(["head", "-c", str(size_bytes), films / "Up.mkv"], timeout=20) == film[:size_bytes]
+        )
+        cached = partial((tmp_path / "cache").rglob, "*")
+        wait_for(
+            lambda: sum(one.stat().st_blocks for one in cached() if one.is_file()) * 512 >= size_bytes, "the cache"
+        )
+        carol.ok("umount", films)
+
+    bob.kill()
+    play(60_000)
+    bob.start()
+    alice.kill()
+    play(len(film))

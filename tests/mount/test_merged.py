@@ -19,7 +19,6 @@ from collective.catalog import Catalog, VersionReference, datastores, maintenanc
 from collective.catalog.rights import revoke
 from collective.catalog.state.stores import note_joined
 from collective.core.errors import NotFound, Refused, Unreachable
-from collective.core.layout import VersionLayout
 from collective.mount.files.traversal import BY_NAME, by_name, in_tree
 from collective.mount.merged.listing import Listed, merge_listings, name_key
 from collective.mount.merged.nearest import NearestVersion
@@ -316,29 +315,8 @@ def test_datastores_inside_others_and_folders_in_them_are_joined(homes: Homes) -
         homes.names()
 
 
-class Film:
-    """A film at a home that may be off."""
-
-    layout = VersionLayout(5000, 8 << 20)
-    at_hand_bytes = 0
-    ahead_bytes = 1 << 30
-    distant_home = None
-    first_ahead_bytes = 0
-
-    def __init__(self, *, is_off: bool) -> None:
-        self._is_off = is_off
-
-    async def fill(self, chunk_index: int, first_segment: int, segment_count: int, out: memoryview) -> None:
-        if self._is_off:
-            raise Unreachable("it is off")
-        assert len(out) == 5000
-
-    def read_short(self, chunk_index: int, first_segment: int, out: memoryview) -> None:
-        return None
-
-
 async def test_a_film_plays_from_the_home_that_answers(homes: Homes, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Chosen when it is opened; opened again it stays there, unless that home is off."""
+    """bob's is partly cached. Opened again it stays there, unless that home is off."""
     monkeypatch.setattr("collective.mount.merged.nearest.SURE_SECONDS", 0.0)
     for catalog in (homes.alice, homes.bob):
         put_film(catalog, b"/media/Up.mkv", [catalog.own_domain])
@@ -348,10 +326,11 @@ async def test_a_film_plays_from_the_home_that_answers(homes: Homes, monkeypatch
     def owner_of(reference: VersionReference) -> str:
         return homes.carol.reader.store(reference.store_id).owner.split(".")[0]
 
-    async def open_source(reference: VersionReference) -> Film:
-        return Film(is_off=owner_of(reference) in off)
+    async def probe(reference: VersionReference) -> None:
+        if owner_of(reference) in off:
+            raise Unreachable("it is off")
 
-    nearest = NearestVersion(homes.tree, open_source, lambda reference: False)
+    nearest = NearestVersion(homes.tree, probe, lambda _: False, lambda reference: owner_of(reference) == "bob")
     film = homes.tree.lookup(homes.tree.root().ino, b"Up.mkv")
 
     async def played_from() -> str:
@@ -360,7 +339,7 @@ async def test_a_film_plays_from_the_home_that_answers(homes: Homes, monkeypatch
         assert isinstance(content, VersionReference)
         return owner_of(content)
 
-    for now_off, expected in (("alice", "bob"), ("", "bob"), ("bob", "alice"), ("", "alice")):
+    for now_off, expected in (("", "bob"), ("alice", "bob"), ("bob", "alice"), ("", "alice")):
         off.clear()
         off.add(now_off)
         assert await played_from() == expected

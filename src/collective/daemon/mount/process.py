@@ -201,7 +201,7 @@ def _shown(
     def lies_here(reference: VersionReference) -> bool:
         return bool(side.reader.held_layouts(reference.store_id, [reference.version_id]))
 
-    choose = NearestVersion(tree, side.open, lies_here).choose
+    choose = NearestVersion(tree, side.fetcher.probe, lies_here, side.fetcher.has_cached).choose
     return tree, Preparation(tree.prepare, choose, tree.list_names, tree.opened, tree.closed, tree.lists_quickly)
 
 

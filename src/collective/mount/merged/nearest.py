@@ -1,22 +1,20 @@
-"""Chooses the home that a file is read from, where several have it: the one whose first bytes are here first.
+"""Chooses the home that a file is read from, where several have it: the one that answers first.
 
 It is chosen when a program opens the file, and stays until the last one has closed it: two homes' files of one name and
 size may still differ, and are never mixed. Some players open a film anew for every read. So the same home goes on for a
-while, unless it does not answer.
+while, unless it does not answer. So does the home whose file is partly in the disk cache.
 """
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
 
 from collective.catalog import VersionReference
 from collective.core.bounded_map import BoundedMap
 from collective.core.errors import CollectiveError
-from collective.core.layout import SEGMENT_BYTES
-from collective.mount.library_interface import OpenSource
 from collective.mount.merged.tree import MOST_CHOSEN, MergedTree
 from collective.net.racing import first_to_succeed
 
@@ -27,14 +25,20 @@ HEAD_START_SECONDS = 1.0  # of the home that was chosen before
 
 
 class NearestVersion:
-    """`lies_here` tells whether a content lies on this home's own nodes."""
+    """`lies_here` tells whether a content lies on this home's own nodes, `is_cached` whether the disk cache has a part
+    of it. `probe` raises a CollectiveError if it cannot be played now."""
 
     def __init__(
-        self, tree: MergedTree, open_source: OpenSource, lies_here: Callable[[VersionReference], bool]
+        self,
+        tree: MergedTree,
+        probe: Callable[[VersionReference], Awaitable[None]],
+        lies_here: Callable[[VersionReference], bool],
+        is_cached: Callable[[VersionReference], bool],
     ) -> None:
         self._tree = tree
-        self._open_source = open_source
+        self._probe = probe
         self._lies_here = lies_here
+        self._is_cached = is_cached
         self._choosing: dict[int, asyncio.Task[None]] = {}
         self._opened = BoundedMap[int, float](MOST_CHOSEN)  # when a home was chosen for a file, monotonic
 
@@ -58,6 +62,9 @@ class NearestVersion:
                 if before is not None:
                     self._choose_now(ino, before, now)
                     return
+                before = next((one for one, reference in versions.items() if self._is_cached(reference)), None)
+                if before is not None:
+                    self._tree.choose(ino, before)  # also if no home answers
             elif unused_seconds < SURE_SECONDS:
                 return
             in_order = sorted(versions, key=lambda one: one != before)
@@ -71,8 +78,5 @@ class NearestVersion:
         self._opened[ino] = now
 
     async def _try(self, ino: int, reference: VersionReference) -> int:
-        """Returns the inode number when the first bytes are here. Raises: CollectiveError."""
-        source = await self._open_source(reference)
-        wanted = bytearray(min(SEGMENT_BYTES, source.layout.chunk_size(0)))
-        await source.fill(0, 0, 1, memoryview(wanted))
+        await self._probe(reference)
         return ino

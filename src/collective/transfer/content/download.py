@@ -47,6 +47,7 @@ from collective.transfer.content.version_pages import KnownChunk, VersionPages
 from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.wire import control_pb2
 
+PROBED_SHARE = 0.9  # of a file's length: before the cached end of a film
 MOST_ASKING = 256  # requests for tickets: a holder that is slower than the first falls behind
 CHECK_SECONDS = 2.0  # a process that is done waits so long for a holder to look at its disk
 BACK_OFF_SECONDS = 10.0  # a holder that failed or stalled is asked last for so long
@@ -148,6 +149,10 @@ class Fetcher:
         if for_bytes and not is_cached:
             await source.prepare()
         return source
+
+    async def probe(self, reference: VersionReference) -> None:
+        """Check that a version can be played now. Raises: as `open` and `VersionSource.fill`."""
+        await (await self.open(reference)).probe()
 
     def open_at_once(self, reference: VersionReference) -> VersionSource | None:
         """As `open`, without waiting, where the ticket was fetched ahead; else None, and `open` tells why."""
@@ -385,6 +390,17 @@ class VersionSource:
             except Unreachable:  # the disk cache may have them after all, and was only slow
                 if await self._cached.fill(chunk, first_segment + first, part, is_last=True) != 0:
                     raise
+
+    async def probe(self) -> None:
+        """Read a segment that is cached only if the file was played that far; a scan caches both ends. The segment is
+        not cached, and this source caches nothing afterwards. Raises: as `fill`."""
+        index, offset = divmod(int(self.layout.size_bytes * PROBED_SHARE), self.layout.chunk_size_bytes)
+        first = offset // SEGMENT_BYTES
+        out = memoryview(bytearray(min(SEGMENT_BYTES, self.layout.chunk_size(index) - first * SEGMENT_BYTES)))
+        await self.chunks(index // CHUNKS_PER_PAGE)
+        chunk, cached, self._cached = self._pages.chunk(index), self._cached, None
+        if chunk is not None and (cached is None or await cached.fill(chunk, first, out)):
+            await self._from_holders(chunk, first, out)
 
     async def _from_holders(self, chunk: KnownChunk, first: int, out: memoryview) -> None:
         waiting, read = self._holders.all(), partial(self._read, chunk, first, len(out))
