@@ -347,3 +347,18 @@ async def test_a_restored_writer_hands_out_no_number_twice(writers: World) -> No
     writers.federation.restart("bob", yesterday)
     writers.add("alice")
     assert await writers.add("bob").numbers.take(media, 1) != first
+
+
+async def test_a_writer_restored_from_a_nightly_backup_skips_the_numbers_in_use(writers: World) -> None:
+    """It has signed nothing since the backup, so the restore is not detected."""
+    last_night = writers.federation.saved_database("bob")
+    bob, alice = writers.add("bob"), writers.add("alice")
+    media = bob.catalog.reader.datastores()[0].feed_id
+    bob.numbers._in_use.add(media)  # as if it ran on since the backup
+    for name in (b"before", b"after"):
+        request = submit_pb2.SubmitRequest(store_id=media, operations=[await bob.make(media, name)])
+        assert words(await alice.submit.receive(bob.domain, request)) == ["APPLIED"]
+        await bob.close()
+        writers.federation.restart("bob", last_night)
+        bob = writers.add("bob")
+        writers.federation.exchange("alice", "bob")

@@ -51,16 +51,18 @@ def lease_numbers(writer: FeedWriter, store_id: bytes, domain: str, count: int) 
 
 def _check_use(writer: FeedWriter, store: int, domain: str) -> None:
     blocks = leased_to(writer, store, domain)[-MAX_UNUSED_BLOCKS:]
-    if len(blocks) < MAX_UNUSED_BLOCKS:
-        return
-    for block in reversed(blocks):
-        for query in (
-            "SELECT 1 FROM inodes WHERE store = ? AND number BETWEEN ? AND ? LIMIT 1",
-            "SELECT 1 FROM gone WHERE store = ? AND inode BETWEEN ? AND ? LIMIT 1",
-        ):
-            if writer.database.has(query, store, block.start, block.stop - 1):
-                return
-    raise Full(f"{domain} has leased {MAX_UNUSED_BLOCKS} blocks of inode numbers and used none of them")
+    if len(blocks) == MAX_UNUSED_BLOCKS and all(_unused(writer, store, block) == block for block in blocks):
+        raise Full(f"{domain} has leased {MAX_UNUSED_BLOCKS} blocks of inode numbers and used none of them")
+
+
+def _unused(writer: FeedWriter, store: int, numbers: range) -> range:
+    """Those past the last one that a present or removed inode has."""
+    query = (
+        "SELECT max(last) FROM (SELECT max(number) AS last FROM inodes WHERE store = ?1 AND number BETWEEN ?2 AND ?3"
+        " UNION ALL SELECT max(inode) FROM gone WHERE store = ?1 AND inode BETWEEN ?2 AND ?3)"
+    )
+    last = writer.database.value(query, store, numbers.start, numbers.stop - 1)
+    return numbers if last is None else range(last + 1, numbers.stop)
 
 
 def leased_to(writer: FeedWriter, store: int, domain: str) -> list[range]:
@@ -98,8 +100,10 @@ def take_numbers(writer: FeedWriter, store_id: bytes, count: int) -> range | Non
     with writer.database.change() as connection:
         query = "SELECT first, first + count FROM number_stock WHERE feed_id = ? ORDER BY first LIMIT 1"
         if (row := writer.database.row(query, store_id)) is not None:
-            held = range(*row)
-            connection.execute("DELETE FROM number_stock WHERE feed_id = ? AND first = ?", (store_id, held.start))
+            connection.execute("DELETE FROM number_stock WHERE feed_id = ? AND first = ?", (store_id, row[0]))
+            # a restored database has numbers in stock that were used after its backup
+            if not (held := _unused(writer, writer.reader.store(store_id).store_number, range(*row))):
+                return take_numbers(writer, store_id, count)
         elif writer.reader.store(store_id).owner != writer.own_domain:
             return None
         elif writer.is_unverified(store_id):
