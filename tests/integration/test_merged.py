@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
+import signal
 import subprocess
 import time
 from collections.abc import Callable
@@ -160,3 +161,70 @@ def test_a_film_whose_beginning_is_cached_plays_from_the_home_that_is_on(
     bob.start()
     alice.kill()
     play(len(film))
+
+
+def two_homes_with(federation: Federation, tmp_path: Path, files: dict[str, bytes]) -> tuple[Home, Home]:
+    alice, bob = homes = federation.found("alice"), federation.join("bob")
+    for home in homes:
+        home.start()
+        home.ok("datastore", "create", "/media", "--replicas", "1", "--yes")
+        home.ok("datastore", "grant", "/media", "read", EVERYBODY)
+        put(home, tmp_path / f"{home.name}-films", files)
+    federation.connected()
+    (tmp_path / "films").mkdir()
+    return alice, bob
+
+
+def test_a_friends_film_plays_while_the_own_disk_is_missing(federation: Federation, tmp_path: Path) -> None:
+    alice, _ = two_homes_with(federation, tmp_path, {"Up.mkv": FILM})
+    wait_for(lambda: alice.run("ls", "/media/Up.mkv@bob.media.collective").code == 0, "the film")
+    alice.ok("mount", "--merged", "/media", tmp_path / "films")
+    (alice.path / "storage").rename(tmp_path / "unplugged")
+    os.kill(alice.node_pid(), signal.SIGKILL)
+    assert subprocess.check_output(["cat", tmp_path / "films/Up.mkv"], timeout=10) == FILM
+
+
+@pytest.fixture
+def scanned(federation: Federation, tmp_path: Path) -> tuple[Home, Home]:
+    """alice and bob have twelve films; carol's merged mount has cached the beginnings of alice's."""
+    films = {f"{number}.mkv": FILM[number:] for number in range(12)}
+    alice, bob = two_homes_with(federation, tmp_path, films)
+    carol = federation.join("carol")
+    carol.start()
+    for address in ("/media@alice.media.collective", "/media@bob.media.collective"):
+        wait_for(lambda address=address: carol.run("ls", address).out.count(".mkv") == len(films), "the films")
+    bob.kill(signal.SIGSTOP)
+    mount = partial(carol.ok, "mount", "--merged", "/media", tmp_path / "films", "--cache-dir", tmp_path / "cache")
+    mount()
+    subprocess.check_output(["head", "-c", "1", *films], cwd=tmp_path / "films", timeout=20)
+    carol.ok("umount", tmp_path / "films")
+    bob.kill(signal.SIGCONT)
+    mount()
+    return alice, bob
+
+
+def test_a_rescan_does_not_wait_for_silent_homes_at_each_film(scanned: tuple[Home, Home], tmp_path: Path) -> None:
+    for home in scanned:
+        home.kill(signal.SIGSTOP)
+    subprocess.check_output(["head", "-c", "0", *(tmp_path / "films").iterdir()], timeout=15)
+
+
+def test_a_stalled_film_that_is_still_open_is_opened_again_from_another_home(
+    scanned: tuple[Home, Home], tmp_path: Path
+) -> None:
+    film = tmp_path / "films/0.mkv"
+    with film.open("rb") as stalled:
+        scanned[0].kill(signal.SIGSTOP)
+        with subprocess.Popen(["cat"], stdin=stalled, stdout=subprocess.DEVNULL) as player:
+            try:
+                before = os.fstat(stalled.fileno()).st_ino
+
+                def is_another_inode() -> bool:
+                    with film.open("rb") as again:
+                        return os.fstat(again.fileno()).st_ino != before
+
+                wait_for(is_another_inode, "bob's film", 10)
+                assert subprocess.check_output(["cat", film], timeout=10) == FILM
+            finally:
+                scanned[0].kill(signal.SIGCONT)
+        assert player.returncode == 0

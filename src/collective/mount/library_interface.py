@@ -142,8 +142,8 @@ class Sources:
 
 @dataclass(frozen=True)
 class Preparation:
-    """For names that take long. What is awaited before they are asked: for a folder's names, and for a file that no
-    program has open; neither raises. `list` without attributes. And what is called when the first program opens a file,
+    """For names that take long. What is awaited before they are asked: for a folder's names, and for a file that is
+    opened, which may raise ESTALE. `list` without attributes. And what is called when the first program opens a file,
     and when the last has closed it."""
 
     folder: Callable[[int], Awaitable[None]]

@@ -199,9 +199,11 @@ def _shown(
     tree.list(tree.root().ino, limit=1)
 
     def lies_here(reference: VersionReference) -> bool:
-        return bool(side.reader.held_layouts(reference.store_id, [reference.version_id]))
+        return side.reader.own_domain in side.reader.holders(reference.store_id, reference.version_id)
 
-    choose = NearestVersion(tree, side.fetcher.probe, lies_here, side.fetcher.has_cached).choose
+    choose = NearestVersion(
+        tree, side.fetcher.probe, lies_here, side.fetcher.has_cached, side.fetcher.has_failed
+    ).choose
     return tree, Preparation(tree.prepare, choose, tree.list_names, tree.opened, tree.closed, tree.lists_quickly)
 
 

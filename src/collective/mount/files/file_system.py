@@ -397,7 +397,7 @@ class FileSystem:
     async def open(self, ino: int, flags: int, *, by_root: bool = True, thread: int = 0) -> OpenedFile:
         """Makes no call, but for O_TRUNC. Raises: OSError (EROFS, EISDIR, ESTALE, …), CollectiveError."""
         to_read = not flags & CHANGING_FLAGS
-        if self.preparation is not None and ino not in self._files.open_inos:
+        if self.preparation is not None:
             await self.preparation.file(ino)
         found = self.again.opens(thread, ino) if to_read else None
         if found is None:

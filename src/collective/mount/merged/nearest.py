@@ -3,11 +3,15 @@
 It is chosen when a program opens the file, and stays until the last one has closed it: two homes' files of one name and
 size may still differ, and are never mixed. Some players open a film anew for every read. So the same home goes on for a
 while, unless it does not answer. So does the home whose file is partly in the disk cache.
+
+The kernel keeps a file open while its read-ahead waits, even after the player has ended. So after a failed read the
+home is chosen again for an open file too, and further opens get another inode.
 """
 
 from __future__ import annotations
 
 import asyncio
+import errno
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
@@ -26,7 +30,7 @@ HEAD_START_SECONDS = 1.0  # of the home that was chosen before
 
 class NearestVersion:
     """`lies_here` tells whether a content lies on this home's own nodes, `is_cached` whether the disk cache has a part
-    of it. `probe` raises a CollectiveError if it cannot be played now."""
+    of it, `has_failed` whether a read failed. `probe` raises a CollectiveError if it cannot be played now."""
 
     def __init__(
         self,
@@ -34,48 +38,50 @@ class NearestVersion:
         probe: Callable[[VersionReference], Awaitable[None]],
         lies_here: Callable[[VersionReference], bool],
         is_cached: Callable[[VersionReference], bool],
+        has_failed: Callable[[VersionReference], bool],
     ) -> None:
         self._tree = tree
         self._probe = probe
         self._lies_here = lies_here
         self._is_cached = is_cached
+        self._has_failed = has_failed
         self._choosing: dict[int, asyncio.Task[None]] = {}
         self._opened = BoundedMap[int, float](MOST_CHOSEN)  # when a home was chosen for a file, monotonic
 
     async def choose(self, ino: int) -> None:
-        """Before a file is opened that no program has open; never raises."""
+        """Before a file is opened. Raises: OSError (ESTALE), upon which the kernel looks the name up again."""
         choosing = self._choosing.get(ino)
         if choosing is None:
             choosing = self._choosing[ino] = asyncio.create_task(self._choose(ino))
             choosing.add_done_callback(lambda task: self._choosing.pop(ino, None))
         await asyncio.wait({choosing})
+        if ino in self._tree.superseded:
+            raise OSError(errno.ESTALE, "the name stands for another home's file")
 
     async def _choose(self, ino: int) -> None:
         with suppress(CollectiveError, TimeoutError):
             versions = self._tree.versions(ino)
             if not versions:
                 return
-            now, before = asyncio.get_running_loop().time(), self._tree.chosen(ino)
+            now, opened = asyncio.get_running_loop().time(), self._tree.open_as(ino)
+            before = opened or self._tree.chosen(ino)
             unused_seconds = now - self._opened.get(ino, -KEPT_SECONDS)
-            if before not in versions or unused_seconds >= KEPT_SECONDS:
-                before = next((one for one, reference in versions.items() if self._lies_here(reference)), None)
-                if before is not None:
-                    self._choose_now(ino, before, now)
-                    return
-                before = next((one for one, reference in versions.items() if self._is_cached(reference)), None)
+            head_start = HEAD_START_SECONDS
+            if not opened and (before not in versions or unused_seconds >= KEPT_SECONDS):
+                here = [one for one in versions if self._lies_here(versions[one])]
+                before = next(iter(here or [one for one in versions if self._is_cached(versions[one])]), None)
+                head_start = CHOICE_SECONDS if here else head_start if before else 0.0  # an own disk may be spinning up
                 if before is not None:
                     self._tree.choose(ino, before)  # also if no home answers
-            elif unused_seconds < SURE_SECONDS:
+            elif (opened or unused_seconds < SURE_SECONDS) and not (
+                before in versions and self._has_failed(versions[before])
+            ):
                 return
             in_order = sorted(versions, key=lambda one: one != before)
             attempts = [partial(self._try, one, versions[one]) for one in in_order]
-            head_start = HEAD_START_SECONDS if before is not None else 0.0
             async with asyncio.timeout(CHOICE_SECONDS):
-                self._choose_now(ino, await first_to_succeed(attempts, lambda late: None, head_start), now)
-
-    def _choose_now(self, ino: int, chosen: int, now: float) -> None:
-        self._tree.choose(ino, chosen)
-        self._opened[ino] = now
+                self._tree.choose(ino, await first_to_succeed(attempts, lambda late: None, head_start))
+            self._opened[ino] = now
 
     async def _try(self, ino: int, reference: VersionReference) -> int:
         await self._probe(reference)

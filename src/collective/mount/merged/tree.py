@@ -134,6 +134,7 @@ class MergedTree:
         self._large, self._small = _Budget(), _Budget()
         self._chosen = BoundedMap[int, int](MOST_CHOSEN)
         self._open: dict[int, int] = {}  # ino -> the inode of the library that programs are reading as it
+        self.superseded: set[int] = set()  # of those, the ones whose name leads to another home's file
         self._preparing: dict[int, asyncio.Task[None]] = {}
         self._thread = ThreadPoolExecutor(1, "merged-names")
         self._thread.submit(reader.change_counter)  # opens the database now: later another file may stand there
@@ -219,6 +220,11 @@ class MergedTree:
     def closed(self, ino: int) -> None:
         """The last program has closed a file."""
         self._open.pop(ino, None)
+        self.superseded.discard(ino)
+
+    def open_as(self, ino: int) -> int | None:
+        """The inode of the library that programs are reading as this file."""
+        return self._open.get(ino)
 
     def xattrs(self, ino: int) -> Mapping[bytes, bytes]:
         if ino == ROOT_INO:
@@ -247,7 +253,11 @@ class MergedTree:
         return self._chosen.get(ino)
 
     def choose(self, ino: int, chosen: int) -> None:
-        """From now on read this file from that inode of the library."""
+        """From now on read this file from that inode of the library; under another number, while a different one is
+        open. Raises: NotFound, Refused."""
+        if self._open.get(ino, chosen) != chosen:
+            self.superseded.add(ino)
+            self._chosen[self._free_number(ino, self._entry(*self._place(ino)))] = chosen
         self._chosen[ino] = chosen
 
     # ------------------------------------------------------------ folders
@@ -426,7 +436,7 @@ class MergedTree:
 
     def _free_number(self, number: int, entry: Entry) -> int:
         """The number of an entry's path, or the next under which no other file is open."""
-        while number in self._open and self._open[number] not in entry.inos:
+        while number in self._open and (self._open[number] not in entry.inos or number in self.superseded):
             number = _number(number, b"")
         return number
 

@@ -18,6 +18,7 @@ from typing import NamedTuple
 
 from collective.catalog import VersionReference
 from collective.chunks import HASH_BYTES, DiskReader, compute_layout_hash, room_for
+from collective.core.bounded_map import BoundedMap
 from collective.core.buffers import BufferPool
 from collective.core.clock import Clock
 from collective.core.errors import CollectiveError, Corrupt, NotFound, Refused, Unreachable
@@ -48,6 +49,9 @@ from collective.transfer.peers.connection_pool import ConnectionPool
 from collective.wire import control_pb2
 
 PROBED_SHARE = 0.9  # of a file's length: before the cached end of a film
+SILENT_SECONDS = 0.9  # a probe that is unanswered for so long is not repeated for the holders' other files
+STALLED_SECONDS = 2.5  # then probes count a read as failed; at a home without power it times out much later
+MOST_FAILURES = 1024  # that probes remember: more than there are players
 MOST_ASKING = 256  # requests for tickets: a holder that is slower than the first falls behind
 CHECK_SECONDS = 2.0  # a process that is done waits so long for a holder to look at its disk
 BACK_OFF_SECONDS = 10.0  # a holder that failed or stalled is asked last for so long
@@ -93,6 +97,8 @@ class Fetcher:
         self.short_reads = ShortReads(self.clock.monotonic, self.served, partial(self.back_off, reason="it is silent"))
         self._asking: deque[asyncio.Task[None]] = deque()
         self._checks = Tasks()
+        self.failed_at = BoundedMap[bytes, tuple[int, int, int]](MOST_FAILURES)  # version -> chunk, segment, bytes
+        self._silent = BoundedMap[frozenset[str], float](MOST_FAILURES)  # holders -> monotonic time until
 
     def ask_in_background(self, asking: Coroutine[object, object, None]) -> asyncio.Task[None]:
         """Run a request for a ticket. The reader goes on as soon as any holder has answered."""
@@ -152,7 +158,20 @@ class Fetcher:
 
     async def probe(self, reference: VersionReference) -> None:
         """Check that a version can be played now. Raises: as `open` and `VersionSource.fill`."""
-        await (await self.open(reference)).probe()
+        holders = frozenset(self.reader.holders(reference.store_id, reference.version_id))
+        began = self.clock.monotonic()
+        may_ask = self._silent.get(holders, began) <= began
+        try:
+            await (await self.open(reference, for_bytes=may_ask)).probe(may_ask=may_ask)
+        except (Unreachable, asyncio.CancelledError):
+            if (now := self.clock.monotonic()) - began > SILENT_SECONDS:
+                self._silent[holders] = now + BACK_OFF_SECONDS
+            raise
+        self.failed_at.pop(reference.version_id, None)
+
+    def has_failed(self, reference: VersionReference) -> bool:
+        """Whether a read of it has failed or stalls, and no probe or retry has succeeded since."""
+        return reference.version_id in self.failed_at
 
     def open_at_once(self, reference: VersionReference) -> VersionSource | None:
         """As `open`, without waiting, where the ticket was fetched ahead; else None, and `open` tells why."""
@@ -369,6 +388,20 @@ class VersionSource:
     async def fill(self, chunk_index: int, first_segment: int, segment_count: int, out: memoryview) -> None:
         """Plain bytes of a run of segments into `out`, verified. Raises, with each holder's reason: Unreachable;
         Corrupt when they are broken or missing at every holder. Raises: Refused when READ was taken back."""
+        failed_at, version_id = self._fetcher.failed_at, self._reference.version_id
+        run = chunk_index, first_segment, len(out)
+        stalled = asyncio.get_running_loop().call_later(STALLED_SECONDS, failed_at.update, {version_id: run})
+        try:
+            await self._fill(chunk_index, first_segment, segment_count, out)
+        except CollectiveError:
+            failed_at[version_id] = run
+            raise
+        finally:
+            stalled.cancel()
+        if failed_at.get(version_id) == run:
+            del failed_at[version_id]
+
+    async def _fill(self, chunk_index: int, first_segment: int, segment_count: int, out: memoryview) -> None:
         page_index, inside = divmod(chunk_index, CHUNKS_PER_PAGE)
         page = await self._pages.get(page_index, self._fetch_page)
         if page.chunks[inside].id is None:
@@ -391,15 +424,22 @@ class VersionSource:
                 if await self._cached.fill(chunk, first_segment + first, part, is_last=True) != 0:
                     raise
 
-    async def probe(self) -> None:
-        """Read a segment that is cached only if the file was played that far; a scan caches both ends. The segment is
-        not cached, and this source caches nothing afterwards. Raises: as `fill`."""
+    async def probe(self, *, may_ask: bool) -> None:
+        """Read what failed last, else a segment that is cached only if the file was played that far; a scan caches both
+        ends. From here on this source caches nothing. `may_ask`: holders too, not only the cache. Raises: as `fill`."""
         index, offset = divmod(int(self.layout.size_bytes * PROBED_SHARE), self.layout.chunk_size_bytes)
         first = offset // SEGMENT_BYTES
-        out = memoryview(bytearray(min(SEGMENT_BYTES, self.layout.chunk_size(index) - first * SEGMENT_BYTES)))
-        await self.chunks(index // CHUNKS_PER_PAGE)
+        usual = index, first, min(SEGMENT_BYTES, self.layout.chunk_size(index) - first * SEGMENT_BYTES)
+        index, first, size_bytes = self._fetcher.failed_at.get(self._reference.version_id, usual)
+        if may_ask:
+            await self.chunks(index // CHUNKS_PER_PAGE)
+        elif self._cached is None or not await self._cached.load_page(index // CHUNKS_PER_PAGE):
+            raise Unreachable("its holders are silent")
         chunk, cached, self._cached = self._pages.chunk(index), self._cached, None
+        out = memoryview(bytearray(size_bytes))
         if chunk is not None and (cached is None or await cached.fill(chunk, first, out)):
+            if not may_ask:
+                raise Unreachable("its holders are silent")
             await self._from_holders(chunk, first, out)
 
     async def _from_holders(self, chunk: KnownChunk, first: int, out: memoryview) -> None:
