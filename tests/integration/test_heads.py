@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from support.homes import DEADLINE_SECONDS, Federation, Home, free_ports, wait_for
 
+from collective.daemon.runtime import STOP_SECONDS
 from collective.wire import feed_pb2
 
 
@@ -189,7 +190,7 @@ def test_a_node_stops_while_its_disk_hangs(node: SeparateNode) -> None:
     assert node.process is not None
     with pipe.open("w"):
         node.process.terminate()
-        assert node.process.wait(15) == 1
+        assert node.process.wait(STOP_SECONDS + 6) == 1
 
 
 @pytest.mark.long

@@ -337,7 +337,7 @@ def _the_overlay_is_not_settled(patch: pytest.MonkeyPatch) -> None:
 
 
 def _a_number_is_handed_out_twice(patch: pytest.MonkeyPatch) -> None:
-    """The stock is read and not diminished."""
+    """The stock is read and not diminished, nor compared with the tree."""
     from collective.catalog.commit import inode_numbers as numbers
 
     original = numbers.take_numbers
@@ -349,6 +349,7 @@ def _a_number_is_handed_out_twice(patch: pytest.MonkeyPatch) -> None:
         return taken
 
     patch.setattr(numbers, "take_numbers", take_numbers)
+    patch.setattr(numbers, "_unused", lambda _writer, _store, held: held)
 
 
 # ---------------------------------------------------------------- the database
