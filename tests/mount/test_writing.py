@@ -1555,3 +1555,22 @@ async def test_programs_in_one_mount_make_no_conflicts(home: Home, seed: int) ->
         expected = await shown(mount)
         await mount.settled()
         assert stored(home, mount) == expected
+
+
+async def test_contents_that_wait_for_each_other_do_not_stop_the_queue(home: Home) -> None:
+    """The replaced file's place waits for its successor, which the second content of `draft` holds. That waits for
+    the answer to the first, which needs the name that the replaced file has left."""
+    mount, data = await home.mount(), b"x" * 5000
+    async with held_uploads(mount):
+        await create(mount, top(mount), b"draft", data)
+        await mount.files.rename((top(mount), b"draft"), (top(mount), b"state"), 0)
+        draft = await create(mount, top(mount), b"draft", b"small")
+        opened = await mount.files.open(draft.ino, os.O_WRONLY)
+        await mount.files.write(opened.handle, 0, data)
+        mount.files.release(opened.handle)
+        await create(mount, top(mount), b"new", data * 2)
+        await mount.files.rename((top(mount), b"new"), (top(mount), b"state"), 0)
+    seen = published(home, mount, b"state")
+    await asyncio.wait_for(mount.settled(), pipeline.HOLD_SECONDS / 3)
+    assert stored(home, mount) == {b"draft": data, b"state": data * 2}
+    assert b"" not in seen

@@ -211,6 +211,11 @@ class Contents:
         """Whether a content is being sent and nothing prevents it."""
         return any(ino not in self.waiting for ino in self._under_way)
 
+    def is_uploading(self, queue: StoreQueue) -> bool:
+        """Whether the queue waits for an upload that has not failed."""
+        flushes = (flush for ino, flush in self._under_way.items() if ino not in self.waiting)
+        return any(flush.queue is queue and flush.is_awaited for flush in flushes)
+
     def drop(self, file: DirtyFile) -> list[int]:
         """The content is no longer wanted: what has not reached the coordinator is not sent. Returns the records that
         are not needed now: all of the file's, except those that its create would be sent again from."""

@@ -476,7 +476,8 @@ class WriteBack:
             self._relieve(FEW_RECORDS)
             self._fewest_records = self.journal.unsettled_count
         for queue in self._queues.values():
-            queue.pass_contents(HOLD_SECONDS)
+            is_stuck = queue.is_idle and not self._contents.is_uploading(queue)
+            queue.pass_contents(0.0 if is_stuck else HOLD_SECONDS)
         if now >= self._next_sync or self.journal.gains_by_sync:
             self._next_sync = now + SYNC_SECONDS
             self._contents.retry_damaged()

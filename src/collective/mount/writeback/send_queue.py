@@ -5,7 +5,8 @@
 A content *holds* what was added after it until it is uploaded: who sees a new name, or another file's new content, sees
 what was closed before it too. It does so for HOLD_SECONDS at most, and not while its upload fails, so that a film on
 its way to a slow disk does not keep all other changes back; and for PATIENCE_SECONDS once somebody waits for one of
-them, such as another mount for the right to change the same folder.
+them, such as another mount for the right to change the same folder. With no upload and no batch under way, contents
+wait for each other or for a failed upload, and hold nothing either.
 
 A batch is sent when nothing was added for 20 ms, or for as long as the batch before took, or at 512 changes, or a
 second after its first, or at once when a program waits: others see a single change at once, and a program that makes
@@ -106,6 +107,7 @@ class StoreQueue:
         self._hurry = asyncio.Event()  # … and should be, at once
         self._woken = asyncio.Event()
         self._waiters = 0
+        self._is_sending = False
         self._limit = BACKLOG_OPERATIONS
         self.failure: CollectiveError | None = None
         """Why the last attempt to send failed, None when it did not."""
@@ -114,6 +116,11 @@ class StoreQueue:
 
     def __len__(self) -> int:
         return len(self._items)
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no batch is under way, and none can be taken."""
+        return not (self._is_sending or self.schedule.takeable_count)
 
     def unsent(self) -> Iterator[tuple[feed_pb2.TreeOperation, CollectiveError | None]]:
         """Each operation that is not answered, with what keeps it from being sent, if anything does."""
@@ -249,7 +256,9 @@ class StoreQueue:
             if len(batch) == BATCH_OPERATIONS and self.schedule.takeable_count:
                 self._hurry.set()  # that count omits what depends on a queued change, such as the files of a new folder
             began = asyncio.get_running_loop().time()
+            self._is_sending = True
             await self._send(batch)
+            self._is_sending = False
             took_seconds = asyncio.get_running_loop().time() - began
 
     async def _gather(self, quiet_seconds: float) -> None:
