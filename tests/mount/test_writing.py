@@ -1574,3 +1574,45 @@ async def test_contents_that_wait_for_each_other_do_not_stop_the_queue(home: Hom
     await asyncio.wait_for(mount.settled(), pipeline.HOLD_SECONDS / 3)
     assert stored(home, mount) == {b"draft": data, b"state": data * 2}
     assert b"" not in seen
+
+
+@pytest.mark.parametrize("batch_operations", [24, send_queue.BATCH_OPERATIONS])
+@pytest.mark.parametrize("seed", seeds(2, 12))
+async def test_files_that_are_saved_by_rename_side_by_side_are_never_empty(
+    home: Home, seed: int, batch_operations: int, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(send_queue, "QUIET_SECONDS", 0.0)
+    monkeypatch.setattr(send_queue, "BURST_BATCHES", 1000)
+    monkeypatch.setattr(send_queue, "BATCH_OPERATIONS", batch_operations)
+    mount, random = await home.mount(), Random(seed)
+    upload, files = mount.committer.upload, mount.files
+
+    async def pause(*turns: int) -> None:
+        for _ in range(random.choice(turns)):
+            await asyncio.sleep(0)
+
+    async def slow_upload(content: PlainContent) -> EncryptedContent:
+        await pause(0, 50, 500)
+        return await upload(content)
+
+    async def save_repeatedly(name: bytes) -> bytes:
+        for number in range(8):
+            data, temporary = random.randbytes(random.choice([10, 5000, 5000])), name + b"~%d" % (number * (seed % 2))
+            node = await create(mount, top(mount), temporary, data)
+            await pause(0, 0, 60)
+            await files.rename((top(mount), temporary), (top(mount), name), 0)
+            if random.random() < 0.3:
+                readers[(await files.open(node.ino, os.O_RDONLY)).handle] = data
+        return data
+
+    mount.committer.upload = slow_upload
+    readers: dict[int, bytes] = {}
+    seen = {name: published(home, mount, name) for name in (b"a", b"b", b"c")}
+    last = await asyncio.gather(*map(save_repeatedly, seen))
+    await mount.settled()
+    assert not [name for name, contents in seen.items() if b"" in contents]
+    assert stored(home, mount) == dict(zip(seen, last, strict=True))
+    for handle, data in readers.items():
+        assert await files.read(handle, 0, 5000) == data
+        files.release(handle)
+    assert not mount.writing.journal.unsettled_count

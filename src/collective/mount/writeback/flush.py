@@ -21,7 +21,8 @@ class Flush:
     create takes it along, `item` is the create's.
 
     A file that is replaced before its content was sent has nothing to send any more. Its place in the queue is kept all
-    the same until the content that `replaced_by` names can go, else others would see an empty file meanwhile.
+    the same until the content that `replaced_by` names and the replacing rename can go in one batch with it, else
+    others would see an empty file meanwhile.
     """
 
     file: DirtyFile
@@ -38,8 +39,10 @@ class Flush:
     dropped: bool = False
     is_late: bool = False  # a recall has waited for its upload in vain: the next ones do not
     replaced_by: Flush | None = None
+    replaced_at: int = 0  # the ticket of that rename
     is_needed: bool = False  # its file is replaced, and `replaced_by` cannot keep its place
-    emptied: list[Queued] = field(default_factory=list)  # the places that are kept until this one can go
+    emptied: list[Queued] = field(default_factory=list)  # the places that are kept until this one can go …
+    emptied_until: int = 0  # … and nothing holds this ticket
 
     @property
     def is_awaited(self) -> bool:
@@ -66,6 +69,12 @@ class Flush:
         """Whether it alone sends all changes of the file, before whatever is queued next."""
         is_ahead = self.queue.schedule.holds(self.item.ticket) if self.is_awaited else self.item.refusal is None
         return is_ahead and file is self.file and self.following is None and not self.growing and file.is_marked
+
+    def replace_with(self, successors: list[Flush]) -> None:
+        """The newest change in the queue renames the file with these flushes over this one's."""
+        self.replaced_by = successors[0] if successors else None
+        self.replaced_at = self.queue.schedule.last
+        self.is_needed = not (len(successors) == 1 and successors[0].is_awaited and self.queue.fits_one_batch)
 
     def cancel_upload(self) -> None:
         if self.task is not None:
@@ -97,9 +106,9 @@ class Flush:
     def let_go(self) -> None:
         """The place in the queue is what it shall be, and so are those that were kept for it."""
         emptied, self.emptied = self.emptied, []
-        self.queue.make_ready(self.item)
+        self.queue.make_ready(self.item, self.emptied_until if self.dropped else 0)
         for item in emptied:
-            self.queue.make_ready(item, self.item)
+            self.queue.make_ready(item, max(self.item.ticket, self.emptied_until))
 
     def drop_following(self) -> None:
         if self.following is not None:
@@ -110,13 +119,14 @@ class Flush:
         """The content is not wanted any more."""
         self.dropped = True
         self.let_pass()
-        successor = self.replaced_by
+        successor, self.emptied_until = self.replaced_by, max(self.emptied_until, self.replaced_at)
         while successor is not None and successor is not self and successor.dropped:
-            successor = successor.replaced_by
+            successor, self.emptied_until = successor.replaced_by, max(self.emptied_until, successor.emptied_until)
         # two files may have replaced each other, by other names
         self.replaced_by = successor if successor is not self else None
         if successor is not None and successor.is_awaited:
             successor.emptied += [*self.emptied, self.item]
+            successor.emptied_until = max(successor.emptied_until, self.emptied_until)
             self.emptied = []
         else:
             self.let_go()

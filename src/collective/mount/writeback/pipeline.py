@@ -89,7 +89,7 @@ class WriteBack:
         self._group: asyncio.TaskGroup | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self._closing: dict[int, None] = {}  # closed, and not released yet
-        self._replaced: dict[DirtyFile, float] = {}  # until when their uploads go on, by the event loop's clock
+        self._replaced: dict[DirtyFile, tuple[float, Callable[[DirtyFile], None]]] = {}  # when and how to drop them
         self._next_sync = 0.0
         self._fewest_records = 0  # in the journal, since GATHERED_RECORDS was last exceeded
         self._pace = Pace(self._needs_room)
@@ -170,10 +170,9 @@ class WriteBack:
             replaced = self.dirty.find(store_id, operation.rename.replaced_inode)
             source = self.dirty.find(store_id, operation.rename.inode)
             if replaced is not None:
-                flushes = self._contents.flushes_of(source.ino) if source is not None else []
+                successors = self._contents.flushes_of(source.ino) if source is not None else []
                 for flush in self._contents.flushes_of(replaced.ino):
-                    flush.replaced_by = flushes[0] if flushes else None
-                    flush.is_needed = len(flushes) != 1 or not flushes[0].is_awaited
+                    flush.replace_with(successors)
         attributes = operation.set_attributes
         named = operation.link.inode or operation.unlink.inode or operation.rename.inode
         number = named or attributes.inode or operation.set_xattr.inode
@@ -312,24 +311,30 @@ class WriteBack:
         (self.orphan if is_open else self.forget)(ino)
 
     def orphan(self, ino: int) -> None:
-        """The last name went while the file is open: nothing more of it is sent or recovered, all of it stays readable
+        """The last name went while the file is open: what is not sent is dropped, but all of it stays readable
         until `forget`."""
         if (file := self.dirty.get(ino)) is not None and not file.unowned:
             file.unowned = True
             file.chunks.count_in(None)
-            self.journal.disown(self._contents.drop(file))
+            self._drop_soon(file, self._disown)
+
+    def _disown(self, file: DirtyFile) -> None:
+        self.journal.disown(self._contents.drop(file))
 
     def forget(self, ino: int) -> None:
-        """The file is gone, and no program has it open: what is not sent is dropped, within REPLACED_SECONDS."""
+        """The file is gone, and no program has it open: what is not sent is dropped."""
         self.dirty.writers.pop(ino, None)
-        if (file := self.dirty.get(ino)) is None:
-            return
-        flushes = self._contents.flushes_of(ino)
+        if (file := self.dirty.get(ino)) is not None:
+            self._drop_soon(file, self.discard)
+
+    def _drop_soon(self, file: DirtyFile, drop: Callable[[DirtyFile], None]) -> None:
+        """At once, or after REPLACED_SECONDS if the upload under way is needed."""
+        flushes = self._contents.flushes_of(file.ino)
         is_needed = bool(flushes) and flushes[-1].is_needed and flushes[-1].is_awaited and flushes[-1].is_final
-        if is_needed and file.is_marked and ino not in self._contents.waiting:
-            self._replaced[file] = asyncio.get_running_loop().time() + REPLACED_SECONDS
+        if is_needed and file.is_marked and not file.writers and file.ino not in self._contents.waiting:
+            self._replaced[file] = (asyncio.get_running_loop().time() + REPLACED_SECONDS, drop)
         else:
-            self.discard(file)
+            drop(file)
 
     def discard(self, file: DirtyFile) -> None:
         """Drop the file's unsent content."""
@@ -491,10 +496,10 @@ class WriteBack:
 
     def _drop_replaced(self) -> None:
         now = asyncio.get_running_loop().time()
-        for file in [file for file, until in self._replaced.items() if until <= now]:
-            del self._replaced[file]
+        for file in [file for file, (until, _) in self._replaced.items() if until <= now]:
+            _, drop = self._replaced.pop(file)
             if self.dirty.get(file.ino) is file:
-                self.discard(file)
+                drop(file)
 
     def _needs_room(self) -> bool:
         return self.journal.space.half_full

@@ -122,6 +122,10 @@ class StoreQueue:
         """Whether no batch is under way, and none can be taken."""
         return not (self._is_sending or self.schedule.takeable_count)
 
+    @property
+    def fits_one_batch(self) -> bool:
+        return len(self) <= BATCH_OPERATIONS
+
     def unsent(self) -> Iterator[tuple[feed_pb2.TreeOperation, CollectiveError | None]]:
         """Each operation that is not answered, with what keeps it from being sent, if anything does."""
         yield from self.left
@@ -160,9 +164,9 @@ class StoreQueue:
             self.schedule.let_pass(self._holding.popleft()[0])
         self._look()
 
-    def make_ready(self, item: Queued, other: Queued | None = None) -> None:
-        """`item.change` is what it shall be. It goes when nothing holds the `other` either."""
-        self.schedule.make_ready(item.ticket, other.ticket if other is not None else 0)
+    def make_ready(self, item: Queued, other: int = 0) -> None:
+        """`item.change` is what it shall be. It goes when nothing holds the ticket `other` either."""
+        self.schedule.make_ready(item.ticket, other)
         if item.change is not None and item.change.layout.size_bytes >= LARGE_BYTES:
             self._hurry.set()
         self._look()
