@@ -116,6 +116,7 @@ async def test_nobody_sees_the_empty_file_of_one_that_was_replaced(
 ) -> None:
     """Saved again and again, faster than it can be uploaded: the old content stands until one of the new ones is there,
     also where the file in between was still open."""
+    monkeypatch.setattr(pipeline, "REMOVED_SMALL_SECONDS", 0.0)
     monkeypatch.setattr(pipeline, "HOLD_SECONDS", 0.0)
     gate, hook = held_uploads()
 
@@ -139,9 +140,12 @@ async def test_nobody_sees_the_empty_file_of_one_that_was_replaced(
 
 
 @pytest.mark.parametrize("is_killed", [False, True])
-async def test_a_name_that_two_files_had_one_after_the_other_holds_up_nothing(world: World, is_killed: bool) -> None:
+async def test_a_name_that_two_files_had_one_after_the_other_holds_up_nothing(
+    world: World, is_killed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
     """final is replaced by a file that is being saved again, from the name that the replaced file had before: the first
     content of the new file goes, though the second waits for it."""
+    monkeypatch.setattr(pipeline, "REMOVED_SMALL_SECONDS", 0.0)
     uploads = 0
 
     async def first_upload_hangs(place: str) -> None:

@@ -1569,7 +1569,9 @@ async def test_contents_that_wait_for_each_other_do_not_stop_the_queue(home: Hom
         await mount.files.write(opened.handle, 0, data)
         mount.files.release(opened.handle)
         await create(mount, top(mount), b"new", data * 2)
-        await mount.files.rename((top(mount), b"new"), (top(mount), b"state"), 0)
+        with patch.object(pipeline, "REMOVED_SMALL_SECONDS", 0.0):
+            await mount.files.rename((top(mount), b"new"), (top(mount), b"state"), 0)
+        await mount.writing.write_back.tick(0.0)
     seen = published(home, mount, b"state")
     await asyncio.wait_for(mount.settled(), pipeline.HOLD_SECONDS / 3)
     assert stored(home, mount) == {b"draft": data, b"state": data * 2}
@@ -1603,6 +1605,9 @@ async def test_files_that_are_saved_by_rename_side_by_side_are_never_empty(
             await files.rename((top(mount), temporary), (top(mount), name), 0)
             if random.random() < 0.3:
                 readers[(await files.open(node.ino, os.O_RDONLY)).handle] = data
+            if number == 3:
+                await pause(0, 60)
+                await files.unlink(top(mount), name)
         return data
 
     mount.committer.upload = slow_upload
@@ -1616,3 +1621,20 @@ async def test_files_that_are_saved_by_rename_side_by_side_are_never_empty(
         assert await files.read(handle, 0, 5000) == data
         files.release(handle)
     assert not mount.writing.journal.unsettled_count
+
+
+async def test_a_file_that_an_index_names_is_complete_until_its_removal_arrives(
+    home: Home, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(send_queue, "BATCH_OPERATIONS", 1)
+    monkeypatch.setattr(pipeline, "REMOVED_SECONDS", 0.0)
+    mount = await home.mount()
+    seen = published(home, mount, b"piece")
+    async with held_uploads(mount):
+        await create(mount, top(mount), b"piece", LOG)
+        await create(mount, top(mount), b"index", b"piece")
+        await mount.files.unlink(top(mount), b"piece")
+        await mount.writing.write_back.tick(0.0)
+    await mount.settled()
+    assert LOG in seen
+    assert stored(home, mount) == {b"index": b"piece"}

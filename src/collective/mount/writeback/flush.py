@@ -40,7 +40,6 @@ class Flush:
     is_late: bool = False  # a recall has waited for its upload in vain: the next ones do not
     replaced_by: Flush | None = None
     replaced_at: int = 0  # the ticket of that rename
-    is_needed: bool = False  # its file is replaced, and `replaced_by` cannot keep its place
     emptied: list[Queued] = field(default_factory=list)  # the places that are kept until this one can go …
     emptied_until: int = 0  # … and nothing holds this ticket
 
@@ -53,6 +52,11 @@ class Flush:
     def is_final(self) -> bool:
         """Of a file without writers: whether no flush has to follow that declares the content complete."""
         return self.frozen is None or not (self.frozen.provisional or self.growing)
+
+    @property
+    def is_needed(self) -> bool:
+        """Of a file that the newest change removes: whether a change before that may lead others to this content."""
+        return self.is_awaited and self.is_final and self.item.ticket < self.queue.schedule.last - 1
 
     @property
     def is_in_create(self) -> bool:
@@ -69,12 +73,6 @@ class Flush:
         """Whether it alone sends all changes of the file, before whatever is queued next."""
         is_ahead = self.queue.schedule.holds(self.item.ticket) if self.is_awaited else self.item.refusal is None
         return is_ahead and file is self.file and self.following is None and not self.growing and file.is_marked
-
-    def replace_with(self, successors: list[Flush]) -> None:
-        """The newest change in the queue renames the file with these flushes over this one's."""
-        self.replaced_by = successors[0] if successors else None
-        self.replaced_at = self.queue.schedule.last
-        self.is_needed = not (len(successors) == 1 and successors[0].is_awaited and self.queue.fits_one_batch)
 
     def cancel_upload(self) -> None:
         if self.task is not None:

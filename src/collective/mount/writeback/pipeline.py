@@ -47,9 +47,9 @@ holder may take to answer a recall (transfer/writes/lease_service)."""
 UPLOAD_SECONDS = 5.0
 """How long a recall waits for the upload that a change of names depends on, and up to 2 s more until it checks: a node
 restarts within that, and a command waits 10 s for the recall. A compare-and-set change waits as long."""
-REPLACED_SECONDS = 2.0
-"""How long the upload of a replaced file goes on where others would else find it empty until its successor arrives,
-which waits for it."""
+REMOVED_SECONDS, REMOVED_SMALL_SECONDS, SMALL_BYTES = 2.0, 30.0, MIB
+"""How long the upload of a file goes on after it is replaced or removed. Without its content others find it empty
+wherever a batch or a call to the owner ends before the removal."""
 BUSY_SECONDS = 0.001  # between two looks whether a write that was under way is sent too
 GATHERED_BYTES = 64 * MIB  # of one file, before what is complete of it is sent; a share of a large file's size …
 GATHERED_MOST_BYTES = 512 * MIB  # … since each time the list of all its chunks is sent, but never more than this
@@ -89,7 +89,7 @@ class WriteBack:
         self._group: asyncio.TaskGroup | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self._closing: dict[int, None] = {}  # closed, and not released yet
-        self._replaced: dict[DirtyFile, tuple[float, Callable[[DirtyFile], None]]] = {}  # when and how to drop them
+        self._removed: dict[DirtyFile, tuple[float, Callable[[DirtyFile], None]]] = {}  # when and how to drop them
         self._next_sync = 0.0
         self._fewest_records = 0  # in the journal, since GATHERED_RECORDS was last exceeded
         self._pace = Pace(self._needs_room)
@@ -172,7 +172,8 @@ class WriteBack:
             if replaced is not None:
                 successors = self._contents.flushes_of(source.ino) if source is not None else []
                 for flush in self._contents.flushes_of(replaced.ino):
-                    flush.replace_with(successors)
+                    flush.replaced_by = successors[0] if successors else None
+                    flush.replaced_at = flush.queue.schedule.last
         attributes = operation.set_attributes
         named = operation.link.inode or operation.unlink.inode or operation.rename.inode
         number = named or attributes.inode or operation.set_xattr.inode
@@ -328,11 +329,12 @@ class WriteBack:
             self._drop_soon(file, self.discard)
 
     def _drop_soon(self, file: DirtyFile, drop: Callable[[DirtyFile], None]) -> None:
-        """At once, or after REPLACED_SECONDS if the upload under way is needed."""
+        """At once, or later if the upload under way is needed."""
         flushes = self._contents.flushes_of(file.ino)
-        is_needed = bool(flushes) and flushes[-1].is_needed and flushes[-1].is_awaited and flushes[-1].is_final
+        is_needed = bool(flushes) and flushes[-1].is_needed
         if is_needed and file.is_marked and not file.writers and file.ino not in self._contents.waiting:
-            self._replaced[file] = (asyncio.get_running_loop().time() + REPLACED_SECONDS, drop)
+            seconds = REMOVED_SECONDS if file.size_bytes > SMALL_BYTES else REMOVED_SMALL_SECONDS
+            self._removed[file] = (asyncio.get_running_loop().time() + seconds, drop)
         else:
             drop(file)
 
@@ -469,7 +471,7 @@ class WriteBack:
     async def tick(self, now: float) -> None:
         """Send files that were left alone; now and then sync the journal, and have go of it what can."""
         self.journal.space.node_reserve_bytes = self._committer.space().reserve_bytes
-        self._drop_replaced()
+        self._drop_removed()
         for file in self.dirty:
             if not file.records or self._contents.is_under_way(file.ino) or not self._timing.is_over(file, now):
                 continue
@@ -494,10 +496,12 @@ class WriteBack:
             except CollectiveError as error:
                 self._observer.error("replay.journal_failed", reason=error.message)
 
-    def _drop_replaced(self) -> None:
+    def _drop_removed(self) -> None:
         now = asyncio.get_running_loop().time()
-        for file in [file for file, (until, _) in self._replaced.items() if until <= now]:
-            _, drop = self._replaced.pop(file)
+        for file, (until, drop) in list(self._removed.items()):
+            if now < until and self._contents.is_under_way(file.ino) and file.ino not in self._contents.waiting:
+                continue
+            del self._removed[file]
             if self.dirty.get(file.ino) is file:
                 drop(file)
 

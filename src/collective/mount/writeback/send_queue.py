@@ -122,10 +122,6 @@ class StoreQueue:
         """Whether no batch is under way, and none can be taken."""
         return not (self._is_sending or self.schedule.takeable_count)
 
-    @property
-    def fits_one_batch(self) -> bool:
-        return len(self) <= BATCH_OPERATIONS
-
     def unsent(self) -> Iterator[tuple[feed_pb2.TreeOperation, CollectiveError | None]]:
         """Each operation that is not answered, with what keeps it from being sent, if anything does."""
         yield from self.left
