@@ -119,7 +119,8 @@ class Flush:
         self.let_pass()
         successor, self.emptied_until = self.replaced_by, max(self.emptied_until, self.replaced_at)
         while successor is not None and successor is not self and successor.dropped:
-            successor, self.emptied_until = successor.replaced_by, max(self.emptied_until, successor.emptied_until)
+            self.emptied_until = max(self.emptied_until, successor.emptied_until)
+            successor = successor.replaced_by
         # two files may have replaced each other, by other names
         self.replaced_by = successor if successor is not self else None
         if successor is not None and successor.is_awaited:
