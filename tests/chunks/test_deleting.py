@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import os
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
+
+import pytest
 
 from collective.chunks import ChunkStore, chunk_id, hash_segments
 from collective.chunks.index import ChunkIndex
+from collective.core.errors import Corrupt
 
 
 def test_what_is_deleted_is_gone_and_can_come_again(tmp_path: Path) -> None:
@@ -47,3 +51,35 @@ def test_all_chunks_are_listed_in_portions() -> None:
         found += portion
         after = portion[-1][0]
     assert found == chunks
+
+
+async def put_random(store: ChunkStore) -> bytes:
+    encrypted = memoryview(os.urandom(5000))
+    await store.put(id_ := chunk_id(hash_segments(encrypted)), encrypted)
+    return id_
+
+
+async def test_chunks_are_read_while_the_disk_moves_another(store: ChunkStore, monkeypatch: pytest.MonkeyPatch) -> None:
+    played, deleted, broken = [await put_random(store) for _ in range(3)]
+    rename, read = Path.rename, []
+    with ThreadPoolExecutor(1) as reader:
+
+        def slow_rename(path: Path, target: Path) -> Path:
+            read.append(reader.submit(store.read_hashes, played).result(timeout=5))
+            return rename(path, target)
+
+        monkeypatch.setattr(Path, "rename", slow_rename)
+        store.delete([deleted])
+        store.quarantine(broken, "a test")
+    assert [*map(chunk_id, read)] == [played, played]
+    assert [*map(store.has, (played, deleted, broken))] == [True, False, False]
+
+
+async def test_a_read_in_the_event_loop_leaves_the_quarantine_to_a_thread(store: ChunkStore) -> None:
+    id_ = await put_random(store)
+    (file,) = store.directory.glob("chunks/*/*")
+    file.write_bytes(bytes(file.stat().st_size))
+    assert store.read_cached_hashes(id_) is None
+    with pytest.raises(Corrupt):
+        store.read_hashes(id_)
+    assert not store.has(id_)

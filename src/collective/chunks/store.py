@@ -56,6 +56,7 @@ class ChunkStore:
         self._capacity_bytes = capacity_bytes
         self._reserve_bytes = reserve_bytes
         self._lock = threading.RLock()  # of the index and of what is arriving
+        self._moving = threading.RLock()  # taken first: keeps files and index in step while the disk is waited for
         self._index = ChunkIndex()
         self._arriving: dict[bytes, Future[None]] = {}
         self._arriving_bytes = 0
@@ -270,14 +271,14 @@ class ChunkStore:
     def read_cached(self, id_: bytes, first: int, count: int, memory: memoryview) -> memoryview | None:
         """As `read_segments`, if all of it lies in the page cache; None, with nothing promised of `memory`, if not.
 
-        Never waits for the disk, so an event loop may call it. Raises: NotFound, Corrupt, ValueError.
+        Never waits for the disk, so an event loop may call it, and sets nothing aside. Raises: NotFound, ValueError.
         """
         size = self.size_of(id_)
         start, wanted = range_of(size, first, count, memory)
-        if not self._backend.opens_at_once(id_, size):
-            return None
-        with self._reading(id_, size) as file:
-            return file.read_cached(memory, start, wanted)
+        if self._backend.opens_at_once(id_, size):
+            with contextlib.suppress(BrokenFileError, OSError), self._backend.reading(id_, size) as file:
+                return file.read_cached(memory, start, wanted)
+        return None
 
     def read_hashes(self, id_: bytes) -> bytes:
         """The chunk's hash list, verified against its id. Raises: NotFound, Corrupt (the chunk is set aside)."""
@@ -285,11 +286,11 @@ class ChunkStore:
             return file.hash_list(id_)
 
     def read_cached_hashes(self, id_: bytes) -> bytes | None:
-        """As `read_hashes`, without waiting for the disk; None if that is needed."""
-        if not self._backend.opens_at_once(id_, size := self.size_of(id_)):
-            return None
-        with self._reading(id_, size) as file:
-            return file.cached_hash_list(id_) or None
+        """As `read_hashes`, without waiting for the disk; None if that is needed, also to set the chunk aside."""
+        if self._backend.opens_at_once(id_, size := self.size_of(id_)):
+            with contextlib.suppress(BrokenFileError, OSError), self._backend.reading(id_, size) as file:
+                return file.cached_hash_list(id_) or None
+        return None
 
     def check(self, id_: bytes) -> None:
         """Read the whole chunk from the disk and check every segment. Raises: NotFound, Corrupt (it is set aside)."""
@@ -377,7 +378,7 @@ class ChunkStore:
                     if (unchanged := unchanged + len(there)) >= LISTED_PER_LOOK:
                         return
                     continue
-                with self._lock:
+                with self._moving, self._lock:
                     there, known = set(self._backend.load(folder)), set(self._index.in_folder(folder))
                     self._backend.ensure_ours()
                     for id_, size_bytes in known - there:
@@ -389,7 +390,7 @@ class ChunkStore:
                             self._found(id_, size_bytes)
 
     def _found(self, id_: bytes, size_bytes: int) -> None:
-        with self._lock:
+        with self._moving, self._lock:
             if id_ not in self._arriving or not self.is_scrubbed:  # else the new file may not be durable yet
                 self._index.add(id_, size_bytes)
                 self._missing.remove(id_)
@@ -400,28 +401,28 @@ class ChunkStore:
 
         Raises: Full, Misconfigured (the disk does not let it be moved: it stays where it is).
         """
-        with self._lock:
-            size = self._index.size_of(id_)
-            if size is None:
+        with self._moving:
+            if not self.has(id_):
                 return
             try:
-                self._backend.set_aside(id_, size, reason)
+                self._backend.set_aside(id_, self.size_of(id_), reason)
             except OSError as error:
                 raise disk_error(error, "a broken chunk cannot be set aside") from error
-            self._index.remove(id_)
-            self._missing.add(id_, 0)
+            with self._lock:
+                self._index.remove(id_)
+                self._missing.add(id_, 0)
 
     def delete(self, ids: Iterable[bytes]) -> int:
         """Remove chunks for good; the encrypted bytes of those that were here. Raises: Misconfigured, Unreachable."""
         self._backend.ensure_ours()
         freed = 0
         for id_ in ids:
-            with self._lock:
-                size = self._index.size_of(id_)
-                if size is None:
+            with self._moving:
+                if not self.has(id_):
                     continue
-                free = self._backend.take_out(id_, size)
-                self._index.remove(id_)
+                free = self._backend.take_out(id_, size := self.size_of(id_))
+                with self._lock:
+                    self._index.remove(id_)
             with contextlib.suppress(OSError):  # emptied at the next opening
                 free()
             freed += size
