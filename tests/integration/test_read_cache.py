@@ -14,6 +14,7 @@ from pathlib import Path
 import pytest
 from support.homes import Federation, Home, wait_for
 
+from collective.chunks.cache_room import LEAST_FREE_BYTES
 from collective.core.sizes import MIB
 
 pytestmark = [pytest.mark.timeout(300), pytest.mark.long]
@@ -114,6 +115,35 @@ def test_warm_fetches_what_then_needs_nobody(pair: tuple[Home, Home], place: Pat
     assert bob.ok("warm", "/media", "--json").json["fetched_bytes"] == 0
     alice.kill()
     assert (place / "media" / "film").read_bytes() == film.read_bytes()
+
+
+def test_warm_fails_when_the_disk_keeps_only_a_part(pair: tuple[Home, Home], place: Path) -> None:
+    _, bob = pair
+    (cache := bob.path / "cache").mkdir()
+    size = f"size={LEAST_FREE_BYTES + SIZE_BYTES}"
+    if subprocess.run(["mount", "-t", "tmpfs", "-o", size, "cache", cache], check=False).returncode:
+        pytest.skip("this user cannot mount a tmpfs")
+    try:
+        mount(bob, place)
+        refused = bob.run("warm", "/media")
+        assert refused.code
+        assert "no room for all of /media/film" in refused.err
+    finally:
+        subprocess.run(["umount", "-l", cache], check=True)
+
+
+def test_warm_keeps_a_file_of_zeros_and_names_links(pair: tuple[Home, Home], place: Path, tmp_path: Path) -> None:
+    alice, bob = pair
+    (odd := tmp_path / "odd").mkdir()
+    (odd / "zeros").write_bytes(bytes(16 * MIB))
+    (odd / "link").symlink_to("../film")
+    alice.ok("put", odd, "/media/odd")
+    wait_for(lambda: len(bob.run("ls", "/media/odd").out.splitlines()) == 2, "bob to see both")
+    mount(bob, place)
+    warmed = bob.ok("warm", "/media/odd")
+    alice.kill()
+    assert subprocess.check_output(["cat", place / "media/odd/zeros"], timeout=10) == bytes(16 * MIB)
+    assert "not followed: /media/odd/link" in warmed.err
 
 
 def test_a_scan_fetches_little_and_the_next_one_nothing(pair: tuple[Home, Home], place: Path, tmp_path: Path) -> None:

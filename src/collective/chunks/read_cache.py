@@ -86,6 +86,14 @@ class ReadCache:
                 return hashes
         return b""
 
+    def is_whole(self, id_: bytes, size_bytes: int) -> bool:
+        """Whether a chunk of this plain size is here without holes; it is not read."""
+        size = encrypted_size(size_bytes)
+        for area in CHUNK_AREAS:
+            with suppress(OSError), self._path(area, id_, size).open("rb", buffering=0) as file:
+                return file.seek(0, os.SEEK_HOLE) >= size
+        return False
+
     def write(self, run: CachedRun, hashes: bytes, encrypted: memoryview) -> int:
         """Keep encrypted segments; `hashes` is the chunk's verified list. How many bytes more the file takes of the
         disk: all of the chunk where a file system has no holes (exFAT). Raises: OSError."""

@@ -52,12 +52,12 @@ async def warm_path(home: Home, path: bytes, owner: str, advance: Advance, clock
         side.fetcher.cache = cache
         wanted = Spool(home.path, _contents(side, path, owner, result))
         needed = sum(content.size_bytes for _, content in wanted)
-        if needed > limit_bytes - limit_bytes // KEPT_PART:
+        if needed > (most_bytes := limit_bytes - limit_bytes // KEPT_PART):
             raise Full(
-                f"{format_size(needed)} are to be cached, and the cache takes {format_size(limit_bytes)} in all",
+                f"{format_size(needed)} are to be cached, and `warm` may fill {format_size(most_bytes)} of the cache",
                 "mount with a larger --vfs-cache-max-size, or name fewer files",
             )
-        progress = Progress(needed, advance)
+        progress, failed = Progress(needed, advance), set[bytes]()
         with io.FileIO(os.devnull, "w") as nowhere:
 
             async def fetch(file: tuple[bytes, VersionReference]) -> None:
@@ -65,18 +65,20 @@ async def warm_path(home: Home, path: bytes, owner: str, advance: Advance, clock
                 try:
                     await stream_file(side, content, nowhere.fileno(), progress.of_file(), cache.has_written)
                 except CollectiveError as error:
+                    failed.add(name)
                     result.failures.add(os.fsdecode(name), error)
 
             await fetch_each(((file, file[1].size_bytes) for file in wanted), fetch, side.fetcher.served.total, clock)
-        await cache.has_written(0)
-        if cache.lacks_room:
-            raise Full(
-                f"the disk of {folder} has no room for a cache",
-                "a tenth of it stays free, and all that this home's storage nodes there may still fill: "
-                "put --cache-dir on another disk, or offer less --storage",
-            )
+        await cache.trim()
         if cache.failure is not None:
             raise cache.failure
+        for name, content in wanted:
+            if name not in failed and not await (await side.fetcher.open(content, for_bytes=False)).is_local():
+                raise Full(
+                    f"the cache in {folder} has no room for all of {os.fsdecode(name)}",
+                    "a tenth of its disk stays free, 8 GiB at least, and all that this home's storage nodes there may "
+                    "still fill: put --cache-dir on another disk, offer less --storage, or raise --vfs-cache-max-size",
+                )
         result.fetched_bytes = side.fetcher.served.total()
     return result
 
@@ -106,5 +108,7 @@ def _contents(side: ReadSide, path: bytes, owner: str, result: WarmResult) -> It
                     result.own_files += 1
                 else:
                     yield name, content
+        elif stat.S_ISLNK(node.mode):
+            result.left_out.add("left out, because symbolic links are not followed", os.fsdecode(name))
         elif node.is_directory and not node.readable:
             result.left_out.add("left out, because this home may not read it", os.fsdecode(name))

@@ -35,6 +35,14 @@ class CachedVersion:
             return False
         return True
 
+    async def is_whole(self) -> bool:
+        """Whether all its pages and chunks are here."""
+        for index in range(len(self._pages.key_pages)):
+            page = self._pages.known(index) if await self.load_page(index, is_last=True) else None
+            if page is None or not await self._cache.has_all(page.chunks):
+                return False
+        return True
+
     def keep_page(self, index: int) -> None:
         if (page := self._pages.known(index)) is not None:
             self._cache.keep_pages(self._pages.key_pages[index], page.public, page.encrypted)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from functools import partial
@@ -19,7 +19,7 @@ from collective.core.buffers import BufferPool
 from collective.core.clock import Clock
 from collective.core.disk_errors import disk_error
 from collective.core.errors import CollectiveError
-from collective.core.layout import SEGMENT_BYTES, stretches
+from collective.core.layout import SEGMENT_BYTES, ChunkReference, stretches
 from collective.core.observe import Observer
 from collective.core.sizes import MIB
 from collective.core.tasks import finish
@@ -110,6 +110,11 @@ class DiskCache:
         """Whether something of the version that has this encrypted page was cached, as far as this process knows."""
         return page in self._names
 
+    async def has_all(self, chunks: Iterable[ChunkReference]) -> bool:
+        """Whether these chunks are here whole. A slow disk is waited for."""
+        found = (self._files.is_whole(chunk.id, chunk.size_bytes) for chunk in chunks if chunk.id is not None)
+        return await asyncio.get_running_loop().run_in_executor(self._readers, all, found)
+
     async def pages(self, name: bytes, *, is_last: bool = False) -> tuple[bytes, bytes] | None:
         """The public page and the encrypted one of that name, not verified. Another process may have cached them.
         `is_last`: as in `fill`."""
@@ -146,6 +151,10 @@ class DiskCache:
         way."""
         if self._queued_bytes > left_bytes or not left_bytes:
             await asyncio.get_running_loop().run_in_executor(self._writer, lambda: None)
+
+    async def trim(self) -> None:
+        """Finish the writes, and evict now what the next writer would."""
+        await asyncio.get_running_loop().run_in_executor(self._writer, self._room.look)
 
     def keep(self, run: CachedRun, hashes: bytes, encrypted: memoryview, written: Callable[[], None]) -> None:
         """Write verified segments some time. `written` is called once `encrypted` is not needed any more."""

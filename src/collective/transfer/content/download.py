@@ -289,6 +289,12 @@ class VersionSource:
         page = await self._pages.get(index, self._fetch_page)
         return page.chunks, page.keys
 
+    async def is_local(self) -> bool:
+        """Whether it needs no other home: this one holds it, or the disk cache has all its pages and chunks."""
+        if self._cached is None:
+            return self._fetcher.own_domain in self._holders.domains()
+        return await self._cached.is_whole()
+
     async def _fetch_page(self, index: int) -> None:
         """From this home's catalogue, else the disk cache, else a holder."""
         names = [self._layout.pages[index], self._reference.key_pages[index]]
@@ -406,6 +412,8 @@ class VersionSource:
         page = await self._pages.get(page_index, self._fetch_page)
         if page.chunks[inside].id is None:
             out[:] = bytes(len(out))
+            if self._cached is not None:
+                self._cached.keep_page(page_index)  # it may list nothing but holes
             return
         if (chunk := self._pages.chunk(chunk_index)) is None:
             raise Corrupt("a chunk has no key")
