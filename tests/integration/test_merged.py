@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 import pytest
-from support.homes import Federation, Home, wait_for
+from support.homes import Federation, Home, flip_a_byte, wait_for
 
 pytestmark = [pytest.mark.timeout(200), pytest.mark.long]
 
@@ -228,3 +228,38 @@ def test_a_stalled_film_that_is_still_open_is_opened_again_from_another_home(
             finally:
                 scanned[0].kill(signal.SIGCONT)
         assert player.returncode == 0
+
+
+BOBS = FILM[::-1]
+
+
+@pytest.fixture
+def viewer(federation: Federation, tmp_path: Path) -> Home:
+    """carol, who has scanned alice's Up.mkv. bob's has the same size and other bytes."""
+    _, bob = two_homes_with(federation, tmp_path, {"Up.mkv": FILM})
+    put(bob, tmp_path / "other", {"Up.mkv": BOBS})
+    carol = federation.join("carol")
+    carol.start()
+    federation.connected()
+    for address in ("/media/Up.mkv@alice.media.collective", "/media/Up.mkv@bob.media.collective"):
+        wait_for(lambda address=address: carol.run("ls", address).code == 0, "the film")
+    mount = partial(carol.ok, "mount", tmp_path / "films", "--cache-dir", tmp_path / "cache", "--merged")
+    mount("/media@alice.media.collective")
+    subprocess.check_output(["head", "-c", "1", tmp_path / "films/Up.mkv"], timeout=10)
+    wait_for(lambda: any((tmp_path / "cache").rglob("new/*/*")), "the cache")
+    carol.ok("umount", tmp_path / "films")
+    mount("/media@alice.media.collective", "--merged", "/media@bob.media.collective")
+    return carol
+
+
+def test_a_warmed_film_plays_rather_than_a_scanned_one(viewer: Home, tmp_path: Path) -> None:
+    viewer.ok("warm", "/media/Up.mkv@bob.media.collective")
+    assert (tmp_path / "films/Up.mkv").read_bytes() == BOBS
+
+
+def test_a_damaged_film_is_opened_again_from_another_home(viewer: Home, federation: Federation, tmp_path: Path) -> None:
+    flip_a_byte(federation.homes["alice"])
+    play = partial(subprocess.run, ["cat", tmp_path / "films/Up.mkv"], capture_output=True, timeout=10)
+    first = play().stdout
+    assert FILM.startswith(first) or first == BOBS  # alice's node may have found the damage already
+    assert play().stdout == BOBS

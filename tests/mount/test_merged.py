@@ -330,7 +330,10 @@ async def test_a_film_plays_from_the_home_that_answers(homes: Homes, monkeypatch
         if owner_of(reference) in off:
             raise Unreachable("it is off")
 
-    nearest = NearestVersion(homes.tree, probe, lambda _: False, lambda one: owner_of(one) == "bob", lambda _: False)
+    async def cache_rank(reference: VersionReference) -> int:
+        return int(owner_of(reference) == "bob")
+
+    nearest = NearestVersion(homes.tree, probe, lambda _: False, cache_rank, lambda _: False)
     film = homes.tree.lookup(homes.tree.root().ino, b"Up.mkv")
 
     async def played_from() -> str:

@@ -202,7 +202,7 @@ def _shown(
         return side.reader.own_domain in side.reader.holders(reference.store_id, reference.version_id)
 
     choose = NearestVersion(
-        tree, side.fetcher.probe, lies_here, side.fetcher.has_cached, side.fetcher.has_failed
+        tree, side.fetcher.probe, lies_here, side.fetcher.cache_rank, side.fetcher.has_failed
     ).choose
     return tree, Preparation(tree.prepare, choose, tree.list_names, tree.opened, tree.closed, tree.lists_quickly)
 

@@ -29,21 +29,21 @@ HEAD_START_SECONDS = 1.0  # of the home that was chosen before
 
 
 class NearestVersion:
-    """`lies_here` tells whether a content lies on this home's own nodes, `is_cached` whether the disk cache has a part
-    of it, `has_failed` whether a read failed. `probe` raises a CollectiveError if it cannot be played now."""
+    """`lies_here` tells whether a content lies on this home's own nodes, `cache_rank` how much of it the disk cache has
+    (0: none), `has_failed` whether a read failed. `probe` raises a CollectiveError if it cannot be played now."""
 
     def __init__(
         self,
         tree: MergedTree,
         probe: Callable[[VersionReference], Awaitable[None]],
         lies_here: Callable[[VersionReference], bool],
-        is_cached: Callable[[VersionReference], bool],
+        cache_rank: Callable[[VersionReference], Awaitable[int]],
         has_failed: Callable[[VersionReference], bool],
     ) -> None:
         self._tree = tree
         self._probe = probe
         self._lies_here = lies_here
-        self._is_cached = is_cached
+        self._cache_rank = cache_rank
         self._has_failed = has_failed
         self._choosing: dict[int, asyncio.Task[None]] = {}
         self._opened = BoundedMap[int, float](MOST_CHOSEN)  # when a home was chosen for a file, monotonic
@@ -69,7 +69,7 @@ class NearestVersion:
             head_start = HEAD_START_SECONDS
             if not opened and (before not in versions or unused_seconds >= KEPT_SECONDS):
                 here = [one for one in versions if self._lies_here(versions[one])]
-                before = next(iter(here or [one for one in versions if self._is_cached(versions[one])]), None)
+                before = here[0] if here else await self._best_cached(versions)
                 head_start = CHOICE_SECONDS if here else head_start if before else 0.0  # an own disk may be spinning up
                 if before is not None:
                     self._tree.choose(ino, before)  # also if no home answers
@@ -82,6 +82,10 @@ class NearestVersion:
             async with asyncio.timeout(CHOICE_SECONDS):
                 self._tree.choose(ino, await first_to_succeed(attempts, lambda late: None, head_start))
             self._opened[ino] = now
+
+    async def _best_cached(self, versions: dict[int, VersionReference]) -> int | None:
+        ranks = {one: rank for one in versions if (rank := await self._cache_rank(versions[one]))}
+        return max(ranks, key=ranks.__getitem__, default=None)
 
     async def _try(self, ino: int, reference: VersionReference) -> int:
         await self._probe(reference)

@@ -124,8 +124,8 @@ class DiskCache:
         done, _ = await asyncio.wait([reading], timeout=None if is_last else PATIENCE_SECONDS)
         if not done:
             self._back_off()
-        found = reading.result() if done else None
-        if found is None:
+            return None
+        if (found := reading.result()) is None:
             self._names.discard(name)
         elif len(self._names) < MOST_NAMES:
             self._names.add(name)

@@ -12,6 +12,7 @@ import asyncio
 import mmap
 from collections import Counter, deque
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import NamedTuple
@@ -188,6 +189,14 @@ class Fetcher:
     def has_cached(self, reference: VersionReference) -> bool:
         """Whether the disk cache is known to have a part of it: then holders are asked when the rest is wanted."""
         return self.cache is not None and self.cache.has(reference.key_pages[0])
+
+    async def cache_rank(self, reference: VersionReference) -> int:
+        """How much of it the disk cache has: 0 nothing, 1 a part, 2 also the segment that `probe` reads."""
+        if self.cache is not None and await self.cache.pages(reference.key_pages[0]):
+            with suppress(CollectiveError):
+                await (await self.open(reference, for_bytes=False)).probe(may_ask=False)
+                return 2
+        return int(self.has_cached(reference))
 
     async def close(self) -> None:
         await self._checks.ended(CHECK_SECONDS)
