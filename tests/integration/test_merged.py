@@ -263,3 +263,15 @@ def test_a_damaged_film_is_opened_again_from_another_home(viewer: Home, federati
     first = play().stdout
     assert FILM.startswith(first) or first == BOBS  # alice's node may have found the damage already
     assert play().stdout == BOBS
+
+
+def test_a_film_is_pinned_by_the_path_that_the_hint_names(viewer: Home, federation: Federation, tmp_path: Path) -> None:
+    """It then plays while its homes are off, and is unpinned as it is listed."""
+    hinted = viewer.run("pin", tmp_path / "films/up.mkv").err.strip().partition(" such as ")[2].split(" and ")
+    (bobs,) = (path for path in hinted if subprocess.check_output(viewer.command("get", path, "-")) == BOBS)
+    viewer.ok("pin", bobs)
+    wait_for(lambda: "all here" in viewer.ok("pin").out, "the copy")
+    for name in ("alice", "bob"):
+        federation.homes[name].kill()
+    assert subprocess.check_output(["cat", tmp_path / "films/Up.mkv"], timeout=10) == BOBS
+    assert viewer.ok("unpin", viewer.ok("pin").out.split()[0]).out == "Nothing is pinned.\n"

@@ -7,7 +7,7 @@ import os
 import re
 import sys
 import traceback
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from pathlib import Path
 from shlex import quote
 
@@ -111,7 +111,11 @@ def main(arguments: Sequence[str] | None = None) -> None:
 def _explain(error: Exception, words: Sequence[str]) -> CollectiveError:
     """What the person who typed `words` reads of an error."""
     if isinstance(error, NotFound):
-        error.hint = _hint_for_mounted(word for word in words if word.rstrip("/") in error.message) or error.hint
+        from collective.cli.mounted_paths import hint_for_mounted  # no command that works waits for it
+
+        with collective.make_context("collective", [*option_words(words)]) as context:
+            context.obj = context.params["home"]
+            error.hint = hint_for_mounted(word for word in words if word.rstrip("/") in error.message) or error.hint
     if isinstance(error, CollectiveError):
         return error
     if isinstance(error, OSError):  # a file that a person named, or where the output goes
@@ -125,17 +129,6 @@ def _explain(error: Exception, words: Sequence[str]) -> CollectiveError:
             return Refused(f"{os.fsencode(word).decode(errors='backslashreplace')} is not UTF-8 text")
     hint = "set COLLECTIVE_DEBUG=1 and run it again to see where; please report it"
     return CollectiveError(f"internal error: {type(error).__name__}: {error}", hint)
-
-
-def _hint_for_mounted(paths: Iterable[str]) -> str:
-    """For a path that was typed as it is in a mount of the library, which the Tab key suggests; else ""."""
-    from collective.mount import library_around  # no command that works waits for it
-
-    for path in map(Path, paths):
-        if path.is_absolute() and (mount := library_around(path)) is not None:
-            inside = quote(str(Path("/", path.relative_to(mount.mountpoint))))
-            return f"{mount.mountpoint} is a mount; commands take the path in the library, such as {inside}"
-    return ""
 
 
 def _own_home_around(file: object) -> str:

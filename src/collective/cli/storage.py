@@ -219,4 +219,4 @@ def _set_pin(address: str, *, undo: bool) -> None:
         files = format_count(one.files, "file")
         if one.is_popular:
             state = "read on two days, and here while there is room"
-        say(f"  {shown_name(one.path)}  {files}, {format_size(one.size_bytes)}, {state}{reason}")
+        say(f"  {shown_name(one.path, one.owner)}  {files}, {format_size(one.size_bytes)}, {state}{reason}")

@@ -283,6 +283,7 @@ def _figures(parts: _Parts) -> dict[str, object]:
     settings, cache, writer = parts.settings, parts.side.fetcher.cache, parts.writer
     return {
         "directory": str(settings.mountpoint),
+        "merged": [[os.fsdecode(path), owner] for path, owner in settings.merged],
         "cache": None
         if cache is None
         else {

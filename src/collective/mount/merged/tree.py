@@ -248,6 +248,17 @@ class MergedTree:
                     found[one] = content
         return found if len(found) > 1 else {}
 
+    def library_paths(self, names: Sequence[bytes]) -> Sequence[bytes]:
+        """Where the library has what is shown at a path. Raises: NotFound, Refused."""
+        node, tree = self.root(), self._reader.tree
+        for name in names:
+            node = self.lookup(node.ino, name)
+        plan = self._plan(node.ino) if node.is_directory else None
+        inos = (*plan.inos, *(origin.ino for origin in plan.origins)) if plan else self._sources(node.ino)
+        return [
+            tree.path_of(self._reader.store(one.store_id), one.number) for one in map(tree.get, inos) if one.store_id
+        ]
+
     def chosen(self, ino: int) -> int | None:
         """The inode of the library from which this file was read last."""
         return self._chosen.get(ino)

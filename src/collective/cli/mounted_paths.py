@@ -1,0 +1,40 @@
+"""The hint for a path that was typed as it is in a mount, which the Tab key suggests."""
+
+from __future__ import annotations
+
+import os
+from collections.abc import Iterable, Sequence
+from contextlib import closing, suppress
+from pathlib import Path
+from shlex import quote
+from typing import Any
+
+from collective.cli.arguments import current_home, shown_name
+from collective.daemon.runtime import SystemClock
+from collective.core.errors import CollectiveError
+from collective.mount import library_around, real_directory
+from collective.mount.merged.tree import MergedPath, MergedTree
+
+
+def hint_for_mounted(paths: Iterable[str]) -> str:
+    """What to type instead of the first path that lies in a mount; "" if none does."""
+    for path in map(Path, paths):
+        if path.is_absolute() and (mount := library_around(path)) is not None:
+            hint = f"{mount.mountpoint} is a mount; commands take the path in the library"
+            with suppress(CollectiveError):
+                found = _library_paths(mount.mountpoint, [*map(os.fsencode, path.relative_to(mount.mountpoint).parts)])
+                hint += f", such as {' and '.join(quote(shown_name(one)) for one in found)}"
+            return hint
+    return ""
+
+
+def _library_paths(mountpoint: Path, names: Sequence[bytes]) -> Sequence[bytes]:
+    """In a merged mount one for each home that has it. Raises: NotFound, Refused."""
+    home = current_home()
+    rows: list[Any] = home.read_mounts()
+    for row in rows:
+        if row.get("merged") and real_directory(Path(row["directory"])) == mountpoint:
+            merged = [MergedPath(os.fsencode(path), owner) for path, owner in row["merged"]]
+            with home.reading() as reader, closing(MergedTree(reader, merged, SystemClock())) as tree:
+                return tree.library_paths(names)
+    return [b"/" + b"/".join(names)]
