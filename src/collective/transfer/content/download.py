@@ -299,10 +299,8 @@ class VersionSource:
         return page.chunks, page.keys
 
     async def is_local(self) -> bool:
-        """Whether it needs no other home: this one holds it, or the disk cache has all its pages and chunks."""
-        if self._cached is None:
-            return self._fetcher.own_domain in self._holders.domains()
-        return await self._cached.is_whole()
+        """Of a fetcher with a disk cache: whether this home holds the version, or the cache has all of it."""
+        return self._cached is None or await self._cached.is_whole()
 
     async def _fetch_page(self, index: int) -> None:
         """From this home's catalogue, else the disk cache, else a holder."""
