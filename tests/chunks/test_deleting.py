@@ -83,3 +83,23 @@ async def test_a_read_in_the_event_loop_leaves_the_quarantine_to_a_thread(store:
     with pytest.raises(Corrupt):
         store.read_hashes(id_)
     assert not store.has(id_)
+
+
+async def test_a_chunk_that_is_put_during_its_deletion_is_kept(
+    store: ChunkStore, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """The disk is still busy with an earlier chunk of the same deletion."""
+    first, second = await put_random(store), await put_random(store)
+    encrypted = bytes(store.read_segments(second, 0, 1, memoryview(bytearray(5000))))
+    loop, unlink, puts = asyncio.get_running_loop(), Path.unlink, []
+
+    def slow_unlink(path: Path, missing_ok: bool) -> None:
+        if not puts:
+            puts.append(asyncio.run_coroutine_threadsafe(store.put(second, encrypted), loop))
+            asyncio.run_coroutine_threadsafe(put_random(store), loop).result(timeout=5)
+        unlink(path, missing_ok)
+
+    monkeypatch.setattr(Path, "unlink", slow_unlink)
+    await asyncio.to_thread(store.delete, [first, second])
+    await asyncio.wrap_future(puts[0])
+    store.check(second)

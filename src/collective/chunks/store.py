@@ -60,6 +60,7 @@ class ChunkStore:
         self._index = ChunkIndex()
         self._arriving: dict[bytes, Future[None]] = {}
         self._arriving_bytes = 0
+        self._leaving: dict[Future[None], set[bytes]] = {}  # the end of each removal under way, and its chunks
         self._writers = ThreadPoolExecutor(WRITERS, thread_name_prefix="chunk-writer")
         self._closed = False
         for folder in range(FOLDERS):
@@ -140,12 +141,15 @@ class ChunkStore:
         return found
 
     def _begin(self, id_: bytes, size_bytes: int, free_on_disk: int) -> tuple[Future[None] | None, bool]:
-        """What to wait for: nothing (it is here), another write, or ours (True), for which room is set apart."""
+        """What to wait for: nothing (it is here), a removal, another write, or ours (True), which gets its room."""
         if len(id_) != CHUNK_ID_BYTES or not 0 < size_bytes <= MAX_ENCRYPTED_CHUNK_BYTES:
             raise Corrupt(f"an encrypted chunk of {size_bytes} bytes with an id of {len(id_)} cannot be")
         with self._lock:
             if self._closed:
                 raise Unreachable("the storage is closing")
+            for removed, ids in self._leaving.items():
+                if id_ in ids:
+                    return removed, False
             if self._index.size_of(id_) is not None:
                 return None, False
             if (arriving := self._arriving.get(id_)) is not None:
@@ -396,12 +400,26 @@ class ChunkStore:
                 self._missing.remove(id_)
                 self._gone.remove(id_)
 
+    @contextlib.contextmanager
+    def _removing(self, ids: Iterable[bytes]) -> Iterator[None]:
+        """A put of these chunks waits for the end of the block: it must not count on a file that is about to go."""
+        removed: Future[None] = Future()
+        removed.set_running_or_notify_cancel()
+        with self._lock:
+            self._leaving[removed] = set(ids)
+        try:
+            yield
+        finally:
+            with self._lock:
+                del self._leaving[removed]
+            removed.set_result(None)
+
     def quarantine(self, id_: bytes, reason: str) -> None:
         """Set a chunk aside with its reason: from then on it counts as absent. An unknown chunk is ignored.
 
         Raises: Full, Misconfigured (the disk does not let it be moved: it stays where it is).
         """
-        with self._moving:
+        with self._removing([id_]), self._moving:
             if not self.has(id_):
                 return
             try:
@@ -414,19 +432,20 @@ class ChunkStore:
 
     def delete(self, ids: Iterable[bytes]) -> int:
         """Remove chunks for good; the encrypted bytes of those that were here. Raises: Misconfigured, Unreachable."""
-        self._backend.ensure_ours()
-        freed = 0
-        for id_ in ids:
-            with self._moving:
-                if not self.has(id_):
-                    continue
-                free = self._backend.take_out(id_, size := self.size_of(id_))
-                with self._lock:
-                    self._index.remove(id_)
-            with contextlib.suppress(OSError):  # emptied at the next opening
-                free()
-            freed += size
-        return freed
+        with self._removing(ids := list(ids)):
+            self._backend.ensure_ours()
+            return sum(map(self._delete, ids))
+
+    def _delete(self, id_: bytes) -> int:
+        with self._moving:
+            if not self.has(id_):
+                return 0
+            free = self._backend.take_out(id_, size := self.size_of(id_))
+            with self._lock:
+                self._index.remove(id_)
+        with contextlib.suppress(OSError):  # emptied at the next opening
+            free()
+        return size
 
     def chunks_after(self, id_: bytes, limit: int) -> bytes:
         """The next chunks past an id, b"" for the first: 32 bytes of id and 4 of encrypted size (big-endian) each."""
