@@ -10,10 +10,9 @@ from shlex import quote
 from typing import Any
 
 from collective.cli.arguments import current_home, shown_name
-from collective.daemon.runtime import SystemClock
 from collective.core.errors import CollectiveError
+from collective.daemon.runtime import SystemClock
 from collective.mount import library_around, real_directory
-from collective.mount.merged.tree import MergedPath, MergedTree
 
 
 def hint_for_mounted(paths: Iterable[str]) -> str:
@@ -30,6 +29,8 @@ def hint_for_mounted(paths: Iterable[str]) -> str:
 
 def _library_paths(mountpoint: Path, names: Sequence[bytes]) -> Sequence[bytes]:
     """In a merged mount one for each home that has it. Raises: NotFound, Refused."""
+    from collective.mount.merged.tree import MergedPath, MergedTree  # loads the catalogue, half a second
+
     home = current_home()
     rows: list[Any] = home.read_mounts()
     for row in rows:
