@@ -33,8 +33,15 @@ class Pinned(NamedTuple):
 
 
 def pin(writer: FeedWriter, node: Node) -> None:
-    """Keep a file, or all that is and comes below a folder. May be repeated."""
+    """Keep a file, or all that is and comes below a folder. Its owner's DataStores inside it get pins of their own."""
+    assert node.store_id is not None
+    outer = writer.reader.store(node.store_id)
+    path = writer.reader.tree.committed().own_path(outer, node.number)
     writer.database.set_meta(_key(writer, node), 1)
+    for store in writer.reader.datastores():
+        is_inside = path is not None and store.path != path and path_covers(path, store.path)
+        if is_inside and store.owner == outer.owner and store.readable and not (store.is_deleted or store.is_hidden):
+            writer.database.set_meta(f"{_KEY}{store.store_number} {ROOT_NUMBER}", 1)
 
 
 def unpin(writer: FeedWriter, node: Node) -> bool:
