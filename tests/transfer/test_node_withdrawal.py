@@ -12,6 +12,7 @@ from support.writing import World
 
 from collective.catalog import datastores, holdings
 from collective.catalog.commit import outbox
+from collective.catalog.snapshots import create
 from collective.chunks import page_name
 from collective.core.layout import ChunkReference, encode_page
 from collective.transfer.replicas.node_withdrawal import NodeWithdrawal
@@ -74,3 +75,19 @@ async def test_a_copy_that_is_not_confirmed_makes_no_node_safe_to_revoke(members
     withdrawal = NodeWithdrawal(alice.catalog, disk, unused, unused, AsyncMock(side_effect=[set(), {bob.domain}]))
     assert not (await withdrawal.consequences("node-01")).unknown_reason
     assert bob.domain in (await withdrawal.consequences("node-01")).unknown_reason
+
+
+async def test_a_snapshot_counts_as_no_file(members: World) -> None:
+    """One part is here alone. The other may be what a silent home needs, so that is still reported."""
+    alice, bob = members.members["alice"], members.members["bob"]
+    writer = alice.catalog.writer
+    store = datastores.create_datastore(writer, b"/media", 0, 2, {}).feed_id
+    parts = [a_layout(5000, pages=[b"p" * 32], members=[*others, alice.domain]) for others in ([], [bob.domain])]
+    create.point_to(writer, store, create.fold(writer, store), *parts)
+    holdings.hold(writer, store, [part.version_id for part in parts])
+    disk: Any = Disk()
+    unused: Any = None
+    withdrawal = NodeWithdrawal(alice.catalog, disk, unused, unused, AsyncMock(return_value={bob.domain}))
+    found = await withdrawal.consequences("node-01")
+    assert (found.contents_lost, found.contents_elsewhere, found.lost_paths) == (0, 0, [])
+    assert bob.domain in found.unknown_reason

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from collective.catalog import Catalog
 from collective.catalog.commit.outbox import queued_versions
-from collective.catalog.holdings import all_lost_here, versions_stated_here
+from collective.catalog.holdings import all_lost_here, snapshot_versions, versions_stated_here
 from collective.catalog.retention.surplus_copies import Version
 from collective.chunks.index import ChunkIndex
 from collective.core.errors import CollectiveError, Refused, Unreachable
@@ -52,14 +52,15 @@ class NodeWithdrawal:
             reply.unknown_reason = error.message
             return reply
         portions, unconfirmed = self._lacking(others, self._set_aside(address)), await self.unconfirmed()
+        snapshots = snapshot_versions(self.catalog.writer)  # no files: the owner replaces a lost one
         while (lacking := await asyncio.to_thread(next, portions, None)) is not None:
             for store_id, version_id in lacking:
                 if holders := set(self.catalog.reader.holders(store_id, version_id)) - {self.catalog.own_domain}:
-                    reply.contents_elsewhere += 1
+                    reply.contents_elsewhere += version_id not in snapshots
                     if holders <= unconfirmed:
                         reply.unknown_reason = f"{min(holders)} cannot confirm its copies now"
                     continue
-                reply.contents_lost += 1
+                reply.contents_lost += version_id not in snapshots
                 path = self.catalog.reader.tree.committed().path_of_version(store_id, version_id)
                 if len(reply.lost_paths) < NAMED_AT_MOST and path != self.catalog.reader.store(store_id).path:
                     reply.lost_paths.append(path)
