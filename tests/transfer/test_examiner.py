@@ -116,6 +116,7 @@ async def test_a_new_copy_counts_once_it_was_shown(world: World) -> None:
     await world.asks.rounds(DAY_SECONDS)
     await world.asks.rounds(1)
     assert not unproven_members(world.alice.writer), "what is not placed there is forgotten"
+    assert not world.asks._pauses
 
 
 async def test_a_copy_that_is_lost_before_it_was_shown_is_sent_again_at_once(world: World) -> None:

@@ -309,6 +309,12 @@ class Examiner:
             self.catalog.observer.info(
                 "copies.examined", member=domain, questions=examination.asked, missing=len(examination.missing)
             )
+            for key in await asyncio.to_thread(self._unwanted, list(self._pauses)):
+                self._pauses.pop(key, None)
+
+    def _unwanted(self, copies: Iterable[tuple[str, Version]]) -> list[tuple[str, Version]]:
+        """Those that were released or assigned to another member: they are never shown."""
+        return [(one, version) for one, version in copies if not is_wanted_at(self.catalog.writer, version, one)]
 
     async def _may_have_borrowed(self, domain: str, version: Version) -> bool:
         """Whether a member may read a version at another home now, also at one that has not shown its copy yet, or that
