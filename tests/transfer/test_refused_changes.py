@@ -214,3 +214,6 @@ async def test_a_file_without_its_content_replaces_no_other(
     await submit(member, media, await member.make(media.feed_id, b"behind"))
     assert outbox.discard(queue, [outbox.pending(queue)[0].number]) == 1
     assert outbox.retry_refused(queue) == 0, "nor when that content was discarded"
+    outbox.keep_refused(queue, media.feed_id, [(edit, "no right"), (rename, "no right")], now=0)
+    assert outbox.discard(queue, [outbox.pending(queue)[0].number]) == 1
+    assert outbox.retry_refused(queue) == 0, "whatever reason the owner gave"

@@ -23,7 +23,7 @@ from operator import itemgetter
 from typing import Protocol
 
 from collective.catalog.commit.preconditions import changed_inode, named_places
-from collective.catalog.commit.refused_creates import NOT_WRITTEN
+from collective.catalog.commit.refused_creates import NOT_WRITTEN, replacing_inode
 from collective.catalog.feeds.writer import FeedWriter
 from collective.catalog.holdings import put_pages
 from collective.catalog.models import DataStore
@@ -204,15 +204,20 @@ def note_outcomes(writer: FeedWriter, numbers: Sequence[int], outcomes: Sequence
     is all there will ever be, and the row goes at once.
     """
     statement = "UPDATE staged SET state = ?, reason = ?, shown = shown AND ? WHERE number = ?"
-    store_of = cache(writer.reader.store)
+    store_of, not_written = cache(writer.reader.store), set()
     with writer.database.change() as connection:
         for number, outcome in zip(numbers, outcomes, strict=True):
             row = connection.execute("SELECT feed_id, operation FROM staged WHERE number = ?", (number,)).fetchone()
             if row is None:
                 continue
             if outcome.outcome in (submit_pb2.REFUSED, submit_pb2.MISSED):
-                kind = Change.FromString(row[1]).operation.WhichOneof("change")
-                connection.execute(statement, (REFUSED, outcome.reason, kind in _KEEPS_CONTENT, number))
+                operation = Change.FromString(row[1]).operation
+                kind, reason = operation.WhichOneof("change"), outcome.reason
+                if kind == "set_content":
+                    not_written.add(operation.set_content.inode)
+                elif replacing_inode(operation) in not_written:  # for `retry_refused`; earlier releases do not say so
+                    reason = NOT_WRITTEN + reason.removeprefix(NOT_WRITTEN)
+                connection.execute(statement, (REFUSED, reason, kind in _KEEPS_CONTENT, number))
             elif outcome.outcome in (submit_pb2.APPLIED, submit_pb2.CONFLICT):
                 if store_of(row[0]).readable:
                     connection.execute(statement, (DONE, outcome.reason, True, number))
