@@ -119,6 +119,13 @@ def test_the_owners_home_may_be_lost_only_while_others_have_all_that_recovers_it
     assert "snapshot" in survives()
     assert bob_confirms(*(layout.version_id for layout in layouts)) == "any one home"
 
+    create.point_to(alice.writer, store_id, create.fold(alice.writer, store_id), a_layout(), a_layout())
+    assert "snapshot" in bob_confirms(), "an earlier release offers only the newest"
+    updated = bob.reader.own_member_record()
+    updated.chunk_format = 1
+    bob.writer.publish(updated)
+    assert bob_confirms() == "any one home"
+
     for clock_error_seconds in (-3600, 3600):
         wall_milliseconds = int((alice.clock.wall() + clock_error_seconds) * 1000)
         alice.writer.publish(feed_pb2.RecoveryNotice(member_domain=BOB, wall_milliseconds=wall_milliseconds))

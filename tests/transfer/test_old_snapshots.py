@@ -220,6 +220,7 @@ async def test_an_owner_whose_snapshot_is_lost_is_told_so_and_can_go_on(homes: H
         await homes.take(BOB, offers.offer_for(homes.bob.writer, store, None))
     assert "waiting for the snapshot of /media:" in mend(alice.writer)
     assert f"--without {BOB}" in mend(alice.writer)
+    assert "update those" in mend(alice.writer)
     alice = homes.federation.restart("alice", None, "bob")
     homes.federation.exchange("alice", "bob")
     assert not alice.writer.unverified_feeds()

@@ -32,6 +32,11 @@ class Member:
         """The newest that its programs read, as far as it has said."""
         return max(AES_GCM, self.record.chunk_format if self.record is not None else 0)
 
+    @property
+    def is_current(self) -> bool:
+        """False for the first releases, which name no chunk format in their member record."""
+        return self.record is not None and self.record.chunk_format > 0
+
 
 @dataclass(frozen=True)
 class DataStore:

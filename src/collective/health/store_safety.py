@@ -175,9 +175,10 @@ def assess(catalog: Catalog, store: DataStore, reach: Reach | None, history: Hea
 def _recovery_copies(reader: Reader, store: DataStore, history: HealthHistory, others: Set[str]) -> dict[str, int]:
     """How many of the `others` have each thing. Only the owner's home knows who has its keys and grants."""
     up_to_date = reader.holders_of_entry(store.feed_id, reader.head(store.feed_id).position())
+    outdated = {domain for domain, member in reader.active_members().items() if not member.is_current}
     copies = {
         _KEYS: len(others) if key_backup(reader, store.owner) else 0,
-        _SNAPSHOT: hosted_copies(reader, store.feed_id, others),
+        _SNAPSHOT: hosted_copies(reader, store.feed_id, others, outdated),
         "latest changes": len(others & {reader.own_domain, *up_to_date}),
     }
     if store.owner == reader.own_domain:
@@ -229,8 +230,9 @@ def copy_findings(
             path,
         )
     elif min(store.replicas, homes) > 1 and not safety.away and safety.recovery_copies.get(_SNAPSHOT) == 0:
-        what = f"{path}: no other home holds its snapshot, which a recovery of this home needs"
-        yield Finding("warning", what, "add a member with room if this stays", "snapshot-missing", path)
+        what = f"{path}: no other home offers its snapshot, which a recovery of this home needs"
+        mend = "if this stays, add a member with room, or update the hosts that run an earlier release"
+        yield Finding("warning", what, mend, "snapshot-missing", path)
     waited_for = {domain: f"each storage node of {domain}" for domain in safety.silent_nodes}
     waited_for[store.owner] = "each storage node of this home"
     silent = [waited_for.get(domain, domain) for domain in safety.away]

@@ -226,8 +226,8 @@ def mend(writer: FeedWriter) -> str:
     without = " ".join(f"--without {domain}" for domain in waiting)
     if paths := ", ".join(_lacking_snapshots(writer)):
         return (
-            f"waiting for the snapshot of {paths}: start the homes and storage nodes that have copies. If all are lost,"
-            " restore the newest backup of this home's database"
+            f"waiting for the snapshot of {paths}: start the homes and storage nodes that have copies, and update"
+            " those that run an earlier release. If all are lost, restore the newest backup of this home's database"
         ) + (
             f"; or give up those files: have friends save what they can read, then start with {without}"
             if waiting

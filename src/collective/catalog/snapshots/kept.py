@@ -47,11 +47,14 @@ def kept_snapshots(reader: Reader, store_id: bytes, least_base_seq: int = 0) -> 
     ]
 
 
-def hosted_copies(reader: Reader, store_id: bytes, members: Set[str]) -> int | None:
+def hosted_copies(reader: Reader, store_id: bytes, members: Set[str], outdated: Set[str] = frozenset()) -> int | None:
     """How many copies these members, without the owner, have of a snapshot for the entries that are dropped here. None
-    while none are dropped: a recovery needs no snapshot."""
+    while none are dropped: a recovery needs no snapshot. `outdated` members offer only the newest."""
     feed = reader.feed(store_id)
     if feed is None or not feed.dropped_seq:
         return None
-    hosts, usable = members - {feed.owner}, kept_snapshots(reader, store_id, feed.dropped_seq)
-    return max((min(len(hosts & holders) for holders in one.holders.values()) for one in usable), default=0)
+    hosts, most = members - {feed.owner}, 0
+    for snapshot in reversed(kept_snapshots(reader, store_id, feed.dropped_seq)):
+        most = max(most, min(len(hosts & holders) for holders in snapshot.holders.values()))
+        hosts -= outdated
+    return most

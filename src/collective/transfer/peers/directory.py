@@ -133,9 +133,9 @@ class PeerDirectory:
         return found
 
     def is_current(self, domain: str) -> bool:
-        """See `Paths`. The releases that need gRPC name no chunk format in their member record."""
+        """See `Paths`."""
         member = self._catalog.active_members().get(domain)
-        return member is not None and member.record is not None and member.record.chunk_format > 0
+        return member is not None and member.is_current
 
     def members(self) -> list[str]:
         """Every other member that is not removed."""
