@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from contextlib import closing
-
 from support.catalogs import FEDERATION, TestFederation, put_versions
 
 from collective.catalog import datastores, holdings
-from collective.catalog.retention import pins
 from collective.catalog.retention.pins import missing_versions, pin, pinned, pinned_versions, unpin
 from collective.catalog.retention.surplus_copies import is_surplus_here
 from collective.wire import feed_pb2
@@ -43,13 +40,12 @@ def test_a_pinned_copy_of_a_friends_file_stays_until_it_is_unpinned(federation: 
     assert is_surplus_here(bob.writer, (store, version), in_step)
 
 
-def test_a_pin_covers_the_datastores_of_its_owner_inside_the_folder(tmp_path):
-    with closing(TestFederation(tmp_path)) as federation:
-        alice, bob = federation.add("alice"), federation.add("bob")
-        for path in (b"/media", b"/media/kids", b"/media-old"):
-            datastores.create_datastore(alice.writer, path, feed_pb2.MEDIA, 1, {})
-            datastores.grant(alice.writer, path, [feed_pb2.READ], f"bob@{FEDERATION}")
-        datastores.create_datastore(bob.writer, b"/media/own", feed_pb2.MEDIA, 1, {})
-        federation.sync()
-        pins.pin(bob.writer, bob.reader.tree.resolve(b"/media", alice.own_domain))
-        assert {one.path for one in pins.pinned(bob.writer)} == {b"/media", b"/media/kids"}
+def test_a_pin_covers_the_datastores_of_its_owner_inside_the_folder(federation: TestFederation) -> None:
+    alice, bob = federation.catalogs["alice"], federation.add("bob")
+    for path in (b"/media", b"/media/kids", b"/media-old"):
+        datastores.create_datastore(alice.writer, path, feed_pb2.MEDIA, 1, {})
+        datastores.grant(alice.writer, path, [feed_pb2.READ], f"bob@{FEDERATION}")
+    datastores.create_datastore(bob.writer, b"/media/own", feed_pb2.MEDIA, 1, {})
+    federation.sync()
+    pin(bob.writer, bob.reader.tree.resolve(b"/media", alice.own_domain))
+    assert {one.path for one in pinned(bob.writer)} == {b"/media", b"/media/kids"}
