@@ -13,7 +13,7 @@ from unittest.mock import Mock
 import pytest
 from home_in_memory import Mount, coordinator_of, make_home, mount_in_memory
 
-from collective.catalog import DataStore, Node, datastores
+from collective.catalog import DataStore, datastores
 from collective.catalog.limits import DAY_SECONDS
 from collective.catalog.queries import space_used
 from collective.mount.changes import store_rules
@@ -122,7 +122,7 @@ async def test_a_file_that_is_sent_while_a_write_waits_for_the_quota_keeps_its_e
     opened, node = await mount.files.create(top(mount), b"file", FILE, os.O_RDWR)
     await mount.files.write(opened.handle, 0, b"1" * 20_000)
 
-    async def wait_for_room(store: DataStore, node: Node, more_bytes: int) -> None:
+    async def wait_for_room(store: DataStore, *_: object) -> None:
         await mount.committer.coordinator.recall((store.feed_id, node.number))
 
     assert node.store_id is not None

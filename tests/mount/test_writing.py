@@ -1638,3 +1638,44 @@ async def test_a_file_that_an_index_names_is_complete_until_its_removal_arrives(
     await mount.settled()
     assert LOG in seen
     assert stored(home, mount) == {b"index": b"piece"}
+
+
+async def remove_indexed_piece(mount: Mount) -> Node:
+    piece = await create(mount, top(mount), b"piece", LOG)
+    await create(mount, top(mount), b"index")
+    await mount.files.unlink(top(mount), b"piece")
+    return piece
+
+
+@pytest.mark.parametrize("need", ["space", "quota", "folder", "file"])
+async def test_the_upload_of_a_removed_file_gives_way(home: Home, need: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(send_queue, "PATIENCE_SECONDS", 0.01 if need == "folder" else 60.0)
+    monkeypatch.setattr(pipeline, "TICK_SECONDS", 0.01)
+    committer, room_bytes = SmallCommitter(home.coordinator), len(LOG) * 3 // 2
+    if need == "space":
+        committer.free_bytes = room_bytes
+    request = control_pb2.CreateDataStoreRequest(path=b"/media", limits={"quota_bytes": room_bytes})
+    datastores.configure_datastore(home.coordinator.catalog.writer, request)
+    mount = await home.mount(committer)
+    async with held_uploads(mount), asyncio.timeout(pipeline.UPLOAD_SECONDS):
+        piece = await remove_indexed_piece(mount)
+        if need in ("space", "quota"):
+            await create(mount, top(mount), b"next", LOG)
+        else:
+            recalled = piece if need == "file" else mount.writing.view.get(top(mount))
+            await mount.writing.give_up(piece.store_id, recalled.number)
+            assert stored(home, mount) == {b"index": b""}
+        assert mount.writing.write_back.dirty.get(piece.ino) is None
+
+
+async def test_the_upload_of_a_removed_file_is_neither_listed_nor_resumed(home: Home) -> None:
+    mount = await home.mount()
+    async with held_uploads(mount):
+        piece = await remove_indexed_piece(mount)
+        assert "write" not in [one.change for one in mount.writing.unsent(10)]
+        await create(mount, top(mount), b"next")
+        shutil.copytree(home.folder / "journals-1", home.folder / "journals-2")
+        successor = await home.mount()
+        assert successor.writing.write_back.dirty.get(piece.ino) is None
+        await successor.settled()
+        assert stored(home, successor) == {b"index": b"", b"next": b""}

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import stat
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 
 from collective.catalog import Reader
@@ -140,10 +140,10 @@ class StoreRules:
 
     # ------------------------------------------------------------ quotas
 
-    async def room(self, store: DataStore, node: Node, more_bytes: int) -> None:
+    async def room(self, store: DataStore, more_bytes: int, make_room: Callable[[bytes], None]) -> None:
         """Before a write by which a file grows, or not (0). Raises: OSError (EDQUOT).
 
-        What is being removed is waited for.
+        What is being removed is waited for; meanwhile `make_room` is called with the store id.
         """
         if more_bytes < 0:
             return
@@ -155,6 +155,7 @@ class StoreRules:
             if self._clock.monotonic() > deadline:
                 raise OSError(errno.EDQUOT, left.message)
             await asyncio.sleep(LOOK_SECONDS)
+            make_room(store.feed_id)
             self._quotas.pop(store.feed_id, None)
 
     def _left(self, store: DataStore, more_bytes: int = 0) -> QuotaLeft | None:

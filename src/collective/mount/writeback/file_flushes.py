@@ -217,8 +217,8 @@ class Contents:
         return any(flush.queue is queue and flush.is_awaited for flush in flushes)
 
     def drop(self, file: DirtyFile) -> list[int]:
-        """The content is no longer wanted: what has not reached the coordinator is not sent. Returns the records that
-        are not needed now: all of the file's, except those that its create would be sent again from."""
+        """The content is no longer wanted: what has not reached the coordinator is not sent. Returns `records_of`."""
+        records = self.records_of(file)
         self._forget_failure(file)
         self._made_anew.discard(file.ino)
         if (flush := self._under_way.get(file.ino)) is not None:
@@ -228,8 +228,13 @@ class Contents:
             if flush.is_awaited:
                 flush.cancel_upload()
                 flush.drop()
-            elif flush.frozen is not None and flush.is_in_create:
-                return [seq for seq in file.records if seq > flush.frozen.upto]
+        return records
+
+    def records_of(self, file: DirtyFile) -> list[int]:
+        """All of the file's, except those that its create would be sent again from."""
+        flush = self._under_way.get(file.ino)
+        if flush is not None and flush.frozen is not None and flush.is_in_create:
+            return [seq for seq in file.records if seq > flush.frozen.upto]
         return [*file.records, file.base_seq]
 
     def take_overdue(self, ino: int) -> list[int]:

@@ -47,9 +47,9 @@ holder may take to answer a recall (transfer/writes/lease_service)."""
 UPLOAD_SECONDS = 5.0
 """How long a recall waits for the upload that a change of names depends on, and up to 2 s more until it checks: a node
 restarts within that, and a command waits 10 s for the recall. A compare-and-set change waits as long."""
-REMOVED_SECONDS, REMOVED_SMALL_SECONDS, SMALL_BYTES = 2.0, 30.0, MIB
+REMOVED_SECONDS, REMOVED_SMALL_SECONDS, SMALL_BYTES = 2.0, 20.0, MIB
 """How long the upload of a file goes on after it is replaced or removed. Without its content others find it empty
-wherever a batch or a call to the owner ends before the removal."""
+wherever a batch or a call to the owner ends before the removal. Shorter than a write waits for room in the journal."""
 BUSY_SECONDS = 0.001  # between two looks whether a write that was under way is sent too
 GATHERED_BYTES = 64 * MIB  # of one file, before what is complete of it is sent; a share of a large file's size …
 GATHERED_MOST_BYTES = 512 * MIB  # … since each time the list of all its chunks is sent, but never more than this
@@ -89,7 +89,7 @@ class WriteBack:
         self._group: asyncio.TaskGroup | None = None
         self._tasks: list[asyncio.Task[None]] = []
         self._closing: dict[int, None] = {}  # closed, and not released yet
-        self._removed: dict[DirtyFile, tuple[float, Callable[[DirtyFile], None]]] = {}  # when and how to drop them
+        self._removed: dict[DirtyFile, tuple[float, Callable[[DirtyFile], object]]] = {}  # when and how to drop them
         self._next_sync = 0.0
         self._fewest_records = 0  # in the journal, since GATHERED_RECORDS was last exceeded
         self._pace = Pace(self._needs_room)
@@ -113,7 +113,7 @@ class WriteBack:
     def unsent(self) -> Iterator[Unsent]:
         """What the library does not show yet, contents first."""
         for file in self.dirty:
-            if file.dirty and not file.unowned:
+            if file.dirty and not self._is_removed(file):
                 failure = self._contents.waiting.get(file.ino)
                 yield Unsent(file.store_id, file.ino & NUMBER_MASK, None, file.extents.size_bytes, failure)
         for store_id, queue in self._queues.items():
@@ -317,10 +317,7 @@ class WriteBack:
         if (file := self.dirty.get(ino)) is not None and not file.unowned:
             file.unowned = True
             file.chunks.count_in(None)
-            self._drop_soon(file, self._disown)
-
-    def _disown(self, file: DirtyFile) -> None:
-        self.journal.disown(self._contents.drop(file))
+            self._drop_soon(file, self._contents.drop)
 
     def forget(self, ino: int) -> None:
         """The file is gone, and no program has it open: what is not sent is dropped."""
@@ -328,15 +325,35 @@ class WriteBack:
         if (file := self.dirty.get(ino)) is not None:
             self._drop_soon(file, self.discard)
 
-    def _drop_soon(self, file: DirtyFile, drop: Callable[[DirtyFile], None]) -> None:
-        """At once, or later if the upload under way is needed."""
+    def _drop_soon(self, file: DirtyFile, drop: Callable[[DirtyFile], object]) -> None:
+        """At once, or later if the upload under way is needed. The next mount does not resume that upload."""
+        self.journal.disown(self._contents.records_of(file))
         flushes = self._contents.flushes_of(file.ino)
-        is_needed = bool(flushes) and flushes[-1].is_needed
-        if is_needed and file.is_marked and not file.writers and file.ino not in self._contents.waiting:
+        if flushes and flushes[-1].is_needed and file.is_marked and not file.writers and self._may_finish(file):
             seconds = REMOVED_SECONDS if file.size_bytes > SMALL_BYTES else REMOVED_SMALL_SECONDS
             self._removed[file] = (asyncio.get_running_loop().time() + seconds, drop)
         else:
             drop(file)
+
+    def _is_removed(self, file: DirtyFile) -> bool:
+        return file.unowned or file in self._removed
+
+    def _may_finish(self, file: DirtyFile) -> bool:
+        """Whether a removed file's upload works, takes no scarce space, and is still of use: once later changes have
+        passed it, it only delays the removal."""
+        flushes = self._contents.flushes_of(file.ino)
+        if not flushes or file.ino in self._contents.waiting or self.dirty.need.is_scarce():
+            return False
+        return bool(flushes[-1].replaced_at) or flushes[-1].queue.schedule.holds(flushes[-1].item.ticket)
+
+    def drop_removed(self, full_store_id: bytes = b"") -> None:
+        """End the uploads of removed files that may not go on, and all those in a DataStore that is at its quota."""
+        now = asyncio.get_running_loop().time()
+        for file, (until, drop) in list(self._removed.items()):
+            if now >= until or file.store_id == full_store_id or not self._may_finish(file):
+                del self._removed[file]
+                if self.dirty.get(file.ino) is file:
+                    drop(file)
 
     def discard(self, file: DirtyFile) -> None:
         """Drop the file's unsent content."""
@@ -414,11 +431,15 @@ class WriteBack:
         changes that wait for an upload: after UPLOAD_SECONDS, or at once where it found no room, since a command or
         another mount may need the lease to free space."""
         if (queue := self._queues.get(store_id)) is not None:
+            tickets = queue.schedule.changing_names_in(inode)
+            if (file := self.dirty.find(store_id, inode)) is not None and file in self._removed:
+                self._removed[file] = (0.0, self._removed[file][1])  # its upload ends at the next tick
+                tickets = queue.schedule.concerning(Keys((inode,)))  # the removal would take what is written next
             with suppress(Unreachable):
-                await self._finished_unless_stalled(queue, queue.schedule.changing_names_in(inode), is_patient=True)
+                await self._finished_unless_stalled(queue, tickets, is_patient=True)
         try:
             async with asyncio.timeout(CONTENT_SECONDS):
-                while (file := self.dirty.find(store_id, inode)) is not None and not file.unowned:
+                while (file := self.dirty.find(store_id, inode)) is not None and not self._is_removed(file):
                     self._contents.ask(file, last=True)
                     try:
                         await self.flush(store_id, file.ino)
@@ -471,7 +492,7 @@ class WriteBack:
     async def tick(self, now: float) -> None:
         """Send files that were left alone; now and then sync the journal, and have go of it what can."""
         self.journal.space.node_reserve_bytes = self._committer.space().reserve_bytes
-        self._drop_removed()
+        self.drop_removed()
         for file in self.dirty:
             if not file.records or self._contents.is_under_way(file.ino) or not self._timing.is_over(file, now):
                 continue
@@ -495,15 +516,6 @@ class WriteBack:
                     continue
             except CollectiveError as error:
                 self._observer.error("replay.journal_failed", reason=error.message)
-
-    def _drop_removed(self) -> None:
-        now = asyncio.get_running_loop().time()
-        for file, (until, drop) in list(self._removed.items()):
-            if now < until and self._contents.is_under_way(file.ino) and file.ino not in self._contents.waiting:
-                continue
-            del self._removed[file]
-            if self.dirty.get(file.ino) is file:
-                drop(file)
 
     def _needs_room(self) -> bool:
         return self.journal.space.half_full

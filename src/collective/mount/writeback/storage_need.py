@@ -156,6 +156,11 @@ class StorageNeed:
         reported = self._space()
         return Space(reported.total_bytes, max(0, reported.free_bytes - self.taken_bytes()), reported.as_of)
 
+    def is_scarce(self) -> bool:
+        """Whether the contents on their way take more than they leave free."""
+        space = self.space()
+        return bool(space.total_bytes) and self.waiting_bytes + self._stored_bytes > space.free_bytes
+
     def fits(self, size_bytes: int) -> bool:
         """Whether so much more surely does; else ask `room`."""
         return size_bytes <= 0 or size_bytes <= self._space().free_bytes - self.taken_bytes()
