@@ -16,6 +16,7 @@ from pathlib import Path
 import pytest
 from support.file_calls import Side, compare_calls
 from support.homes import Federation, Home, wait_for
+from support.processes import processes_of
 
 from collective.core.layout import CHUNK_SIZE_BYTES
 from collective.core.sizes import GIB
@@ -474,3 +475,34 @@ def test_get_leaves_the_holes_of_a_disk_image(alice: Home, tmp_path: Path) -> No
     alice.ok("get", "/media/disk.img", fetched)
     assert fetched.read_bytes() == image.read_bytes()
     assert fetched.stat().st_blocks * 512 < CHUNK_SIZE_BYTES
+
+
+@pytest.mark.long
+def test_a_command_comes_after_the_unsent_changes_of_a_mount(federation: Federation, tmp_path: Path) -> None:
+    """They wait behind an upload to a suspended node."""
+    alice, source, top = federation.found("alice"), tmp_path / "source", tmp_path / "library/media"
+    alice.start()
+    alice.ok("datastore", "create", "/media", "--replicas", "1")
+    source.write_bytes(b"old")
+    for path in ("removed/file", "renamed/file", "kept/file"):
+        alice.ok("put", source, f"/media/{path}")
+    top.parent.mkdir()
+    alice.ok("mount", top.parent)
+    os.kill(node := processes_of(alice)["node"], signal.SIGSTOP)
+    try:
+        (top / "film-1").write_bytes(os.urandom(50_000))
+        (top / "removed/file").unlink()
+        alice.ok("put", "--move", source, "/media/removed/file")
+        (top / "film-2").write_bytes(os.urandom(50_000))
+        (top / "renamed").rename(top / "renamed.old")
+        source.write_bytes(b"new")
+        alice.ok("put", source, "/media/renamed/file")
+        (top / "film-3").write_bytes(os.urandom(50_000))
+        (top / "kept").rename(top / "kept.old")
+        alice.run("rm", "/media/kept/file")
+    finally:
+        os.kill(node, signal.SIGCONT)
+    alice.ok("umount", top.parent)
+    alice.ok("get", "/media", tmp_path / "got")
+    found = {path.parent.name: path.read_bytes() for path in (tmp_path / "got").rglob("file")}
+    assert found == {"removed": b"old", "renamed": b"new", "renamed.old": b"old", "kept.old": b"old"}

@@ -12,10 +12,12 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import posixpath
 import stat
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass, field
+from itertools import accumulate
 from shlex import quote
 
 from blake3 import blake3
@@ -27,7 +29,7 @@ from collective.catalog.requests.path_changes import done_before
 from collective.catalog.requests.planner import Plan
 from collective.catalog.tree.operations import ROOT_NUMBER
 from collective.core.address import FederatedAddress, member_identity
-from collective.core.errors import CollectiveError, Conflict, Full, Refused, Unreachable
+from collective.core.errors import CollectiveError, Conflict, Full, NotFound, Refused, Unreachable
 from collective.net.methods import Caller
 from collective.transfer.api.control import actor_of, owner_named, shown
 from collective.transfer.time_slices import in_slices
@@ -69,6 +71,7 @@ class PathChangeService:
         if not rest:
             raise Conflict(f"{shown(request.path)} is a DataStore, not a file")
         self._check_may_write(store, rest)
+        await self._recall_along(store, [request.path], owner, insists=False)
         find = self.catalog.reader.tree.find
         standing = await asyncio.to_thread(find, request.path, owner) if store.readable else None
         self._check_quota(store, standing, request.size_bytes)
@@ -77,6 +80,28 @@ class PathChangeService:
             reply.current_inode = standing.number
             reply.current_version_id = standing.version_id or b""
         return reply
+
+    async def _recall_along(
+        self, store: DataStore, paths: Sequence[bytes], owner: str | None, *, insists: bool
+    ) -> None:
+        """Have this home's mounts send what they changed at and above these paths. A command would otherwise change a
+        file, or find it stored, that a mount has already removed or renamed. Raises: Unreachable, if it `insists`."""
+        leases, tree = self.submit.leases, self.catalog.reader.tree
+
+        def inodes() -> list[tuple[bytes, int]]:
+            prefixes = {
+                prefix for path in paths for prefix in accumulate(b"/" + name for name in path.split(b"/") if name)
+            }
+            found = []
+            for prefix in prefixes:
+                with contextlib.suppress(NotFound, Refused):
+                    if (node := tree.resolve(prefix, owner)).store_id == store.feed_id:
+                        found.append((store.feed_id, node.number))
+            return found
+
+        if leases.may_have_unsent(store.feed_id):
+            async with leases.changing(None, await asyncio.to_thread(inodes), compare_and_set=insists):
+                pass
 
     # ------------------------------------------------------------ changes
 
@@ -101,6 +126,11 @@ class PathChangeService:
             reply = _reply(request, store, done_before(self.catalog.writer, request.id))
             reply.staged = not reply.position.seq
             return reply
+        asked = getattr(request, request.WhichOneof("change") or "")
+        files = [file.path for file in _files_of(request)]
+        folders = [posixpath.dirname(getattr(asked, name, b"")) for name in ("path", "source", "destination")]
+        insists = bool(files) and self.submit.commits(store)
+        await self._recall_along(store, files or folders, asked.owner or None, insists=insists)
         if request.HasField("check_removal"):
             planned = await self._plan(request, actor)
             return control_pb2.CommitReply(store_id=store.feed_id, changes=len(planned.changes))
@@ -345,10 +375,14 @@ def _parts(plan: Plan) -> deque[slice]:
     return deque(slice(at, at + OPERATIONS_AT_ONCE) for at in range(0, len(plan.changes), OPERATIONS_AT_ONCE))
 
 
+def _files_of(request: control_pb2.CommitRequest) -> Sequence[control_pb2.PutFile]:
+    return [request.put_file] if request.HasField("put_file") else request.put_many.files
+
+
 def _judge_found(request: control_pb2.CommitRequest, plan: Plan, reply: control_pb2.CommitReply) -> None:
     """Say `staged` when some of the files to be put were there already as asked, while changes of this home wait or
     were refused: they may be in no entry, and `put --move` must not delete the only other copy."""
-    files = [request.put_file] if request.HasField("put_file") else request.put_many.files
+    files = _files_of(request)
     operations = [one.operation for one in plan.changes] if files else []
     brought = sum(one.WhichOneof("change") in ("create", "set_content", "link") for one in operations)
     if not reply.staged and brought < sum(not stat.S_ISDIR(file.mode) for file in files):

@@ -210,6 +210,12 @@ class LeaseService:
             self.table.finish(touched)
             self._wake()
 
+    def may_have_unsent(self, store_id: bytes) -> bool:
+        """Whether a mount, running or dead, may have changes of a DataStore in its journal alone."""
+        now = self._clock.monotonic()
+        is_leased = any(leased == store_id for _, (leased, _) in self.table.all_held(now))
+        return is_leased or bool(self.orphaned_journals.open) or now < self.table.quiet_until
+
     def is_left_alone(self, directory: Directory) -> bool:
         """Whether no mount has made names in the directory from memory, or is about to."""
         return not self.orphaned_journals.open and self.table.is_left_alone(directory, self._clock.monotonic())
