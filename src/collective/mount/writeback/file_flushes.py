@@ -217,7 +217,7 @@ class Contents:
         return any(flush.queue is queue and flush.is_awaited for flush in flushes)
 
     def drop(self, file: DirtyFile) -> list[int]:
-        """The content is no longer wanted: what has not reached the coordinator is not sent. Returns `records_of`."""
+        """Cancel the file's flushes that are still to be uploaded. Returns its `records_of`."""
         records = self.records_of(file)
         self._forget_failure(file)
         self._made_anew.discard(file.ino)
@@ -231,7 +231,7 @@ class Contents:
         return records
 
     def records_of(self, file: DirtyFile) -> list[int]:
-        """All of the file's, except those that its create would be sent again from."""
+        """The file's journal records, except those that its create would be sent again from."""
         flush = self._under_way.get(file.ino)
         if flush is not None and flush.frozen is not None and flush.is_in_create:
             return [seq for seq in file.records if seq > flush.frozen.upto]

@@ -20,7 +20,7 @@ class Flush:
     """One content of one file. `growing`: leave the chunk that is being written; `last`: the file was closed. When a
     create takes it along, `item` is the create's.
 
-    A file that is replaced before its content was sent has nothing to send any more. Its place in the queue is kept all
+    A replaced file whose upload is dropped has nothing to send any more. Its place in the queue is kept all
     the same until the content that `replaced_by` names and the replacing rename can go in one batch with it, else
     others would see an empty file meanwhile.
     """
@@ -39,7 +39,7 @@ class Flush:
     dropped: bool = False
     is_late: bool = False  # a recall has waited for its upload in vain: the next ones do not
     replaced_by: Flush | None = None
-    replaced_at: int = 0  # the ticket of that rename
+    rename_ticket: int = 0  # of the rename that replaces its file
     emptied: list[Queued] = field(default_factory=list)  # the places that are kept until this one can go …
     emptied_until: int = 0  # … and nothing holds this ticket
 
@@ -117,7 +117,8 @@ class Flush:
         """The content is not wanted any more."""
         self.dropped = True
         self.let_pass()
-        successor, self.emptied_until = self.replaced_by, max(self.emptied_until, self.replaced_at)
+        self.emptied_until = max(self.emptied_until, self.rename_ticket)
+        successor = self.replaced_by
         while successor is not None and successor is not self and successor.dropped:
             self.emptied_until = max(self.emptied_until, successor.emptied_until)
             successor = successor.replaced_by

@@ -173,7 +173,7 @@ class WriteBack:
                 successors = self._contents.flushes_of(source.ino) if source is not None else []
                 for flush in self._contents.flushes_of(replaced.ino):
                     flush.replaced_by = successors[0] if successors else None
-                    flush.replaced_at = flush.queue.schedule.last
+                    flush.rename_ticket = flush.queue.schedule.last
         attributes = operation.set_attributes
         named = operation.link.inode or operation.unlink.inode or operation.rename.inode
         number = named or attributes.inode or operation.set_xattr.inode
@@ -344,7 +344,7 @@ class WriteBack:
         flushes = self._contents.flushes_of(file.ino)
         if not flushes or file.ino in self._contents.waiting or self.dirty.need.is_scarce():
             return False
-        return bool(flushes[-1].replaced_at) or flushes[-1].queue.schedule.holds(flushes[-1].item.ticket)
+        return bool(flushes[-1].rename_ticket) or flushes[-1].queue.schedule.holds(flushes[-1].item.ticket)
 
     def drop_removed(self, full_store_id: bytes = b"") -> None:
         """End the uploads of removed files that may not go on, and all those in a DataStore that is at its quota."""

@@ -5,8 +5,8 @@
 A content *holds* what was added after it until it is uploaded: who sees a new name, or another file's new content, sees
 what was closed before it too. It does so for HOLD_SECONDS at most, and not while its upload fails, so that a film on
 its way to a slow disk does not keep all other changes back; and for PATIENCE_SECONDS once somebody waits for one of
-them, such as another mount for the right to change the same folder. With no upload and no batch under way, contents
-wait for each other or for a failed upload, and hold nothing either.
+them, such as another mount for the right to change the same folder. When neither an upload nor a batch is under way,
+waiting cannot help, and all holds end.
 
 A batch is sent when nothing was added for 20 ms, or for as long as the batch before took, or at 512 changes, or a
 second after its first, or at once when a program waits: others see a single change at once, and a program that makes
