@@ -122,6 +122,8 @@ def test_warm_fails_when_the_disk_keeps_only_a_part(pair: tuple[Home, Home], pla
     (cache := bob.path / "cache").mkdir()
     size = f"size={LEAST_FREE_BYTES + SIZE_BYTES}"
     if subprocess.run(["mount", "-t", "tmpfs", "-o", size, "cache", cache], check=False).returncode:
+        if os.environ.get("CI"):
+            pytest.fail("CI must be able to mount a tmpfs")
         pytest.skip("this user cannot mount a tmpfs")
     try:
         mount(bob, place)
